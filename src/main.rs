@@ -14,7 +14,7 @@ const _: () = assert!(
     "a release build of `quorate` must not enable `fault-injection`; build `quorate-sim` in a separate command"
 );
 
-/// A node allocates hundreds of thousands of small messages per second.
+/// The global allocator. Its speed matters because a node allocates hundreds of thousands of small messages per second.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,14 +1,12 @@
-//! The floor: what this machine could do if nothing but transport and storage cost anything.
+//! The baseline: the CPU cost of an operation if only transport and storage had a cost.
 //!
-//! Two parts are measured on the same machine in the same minutes as the runs that they stand beside:
+//! Two components are measured on the same machine as the runs that they are compared with, right after those runs:
 //!
-//! ```text
-//!   echo      two threads, one QUIC connection, our own endpoint, lanes and settings: real requests of the size that
-//!             the operation's messages have; each is answered by a frame of its answer's size, unread
-//!   storage   our own store: column families, options and batches, records of the size that nodes keep
-//! ```
+//! - **Echo**: two threads exchange frames over one QUIC connection, with a node's endpoint, streams and settings.
+//!   Requests and replies have their real sizes, but their bodies are not decoded.
+//! - **Storage**: a node's store, with its column families, options and batches, and records of the real size.
 //!
-//! and an operation is made of them by counting its messages (a coordinator that is a replica; N copies, R answers):
+//! The cost of an operation follows from counting its messages, assuming that the coordinator is a replica:
 //!
 //! ```text
 //!   put   client -> coordinator -> N - 1 others and back   2 N messages = N round trips, N read-modify-writes
@@ -17,15 +15,16 @@
 //!   operation_us = messages / 2 x echo_us + accesses x storage_us        N=3: put 3 + 3, get 2 + 2
 //! ```
 //!
-//! All in microseconds of CPU, of both ends and of all threads. With `q` requests in flight each of the nodes
-//! coordinates `q / nodes` of them, and so many frames are on a lane at once and so many puts in a batch: what can be
-//! batched at that load. (A node that gathered the frames of several lanes in one turn would batch its writes more; the
-//! difference is below a tenth of the floor.)
+//! All costs are microseconds of CPU time, summed over both ends and all threads. With `q` requests in flight, each
+//! node coordinates `q / nodes`, which is used as the number of frames in flight per stream and of puts per batch. A
+//! node that combines frames from several streams in one turn gets larger batches, but the difference is less than 10%
+//! of the baseline.
 //!
-//! *Caveats.* The floor has no rules, no versions, no checksums, no client. It says what part of an operation's CPU is
-//! the price of QUIC and RocksDB, and so what is left to be gained without replacing them. Nodes find recent items in
-//! memory in front of RocksDB (`storage/item_cache.rs`); the floor does not, so that it stays what RocksDB costs: a
-//! cluster whose reads are all found there pays less for storage than its floor says.
+//! # Limitations
+//!
+//! The baseline excludes replication logic, versioning, checksums and the client. It shows how much CPU time QUIC and
+//! RocksDB cost, and thus how much could be saved without replacing them. It also bypasses the item cache
+//! (`storage/item_cache.rs`), so a cluster whose reads all hit that cache spends less on storage than its baseline.
 
 use std::sync::atomic::AtomicBool;
 
@@ -46,9 +45,10 @@ mod error;
 mod frames;
 mod plan;
 
-/// Measures a floor; `on_step` hears each step when it is done. Takes two parts of `time` and a half for each step, and
-/// must run while this process does nothing else: all of its CPU is charged to the step. `stop` ends it within one
-/// part.
+/// Measures the CPU cost of transport and storage for each step of `plan`, calling `on_step` after each step.
+///
+/// A step has an echo and a storage measurement, which take 1.5 times `plan.time` each. The process must be otherwise
+/// idle, because all of its CPU time is attributed to the step. Setting `stop` cancels between measurements.
 pub fn measure(
     plan: &BaselinePlan,
     stop: &AtomicBool,
@@ -60,7 +60,7 @@ pub fn measure(
     for &value_bytes in &plan.value_bytes {
         let messages = SampleMessages::new(value_bytes)?;
         let dir = ScratchDir::create(plan.dir.as_deref())?;
-        // One store for all steps of a size: opening 64 column families takes longer than measuring.
+        // Share one store among all steps of a size: opening 64 column families takes longer than measuring.
         let disk = disk::measure(plan, &messages, &dir.path().join("floor"), stop)?;
         for (operation, &in_flight) in
             operations().flat_map(|operation| plan.in_flight.iter().map(move |q| (operation, q)))
@@ -93,7 +93,7 @@ fn operations() -> impl Iterator<Item = BaselineOp> {
 }
 
 impl Baseline {
-    /// The step for an operation, as it was measured; none for a size or a number in flight that was not.
+    /// Returns the baseline measurement for exactly this operation, value size and concurrency, if there is one.
     #[must_use]
     pub fn step(&self, operation: &str, value_bytes: usize, in_flight: usize) -> Option<&BaselineStep> {
         let fits = |step: &&BaselineStep| {
@@ -102,8 +102,9 @@ impl Baseline {
         self.steps.iter().find(fits)
     }
 
-    /// CPU that an operation of this run needs at least, microseconds, from the nearest steps; none when nothing near
-    /// enough was measured, or for scans and ranges, of which the floor knows nothing.
+    /// Estimates the minimum CPU time per operation of `run`, in microseconds, from the closest baseline measurements.
+    ///
+    /// Returns `None` if no measured value size is close enough, or if the run includes scans or range reads.
     #[must_use]
     pub fn cpu_us_for(&self, run: &RunReport) -> Option<f64> {
         let (bytes, in_flight) = (mean_value_bytes(run), mean_in_flight(run)?);
@@ -112,7 +113,7 @@ impl Baseline {
             return None;
         }
         let (reads, writes) = (get + read_modify_write, put + delete + insert + read_modify_write);
-        // A read-modify-write is two operations of the cluster's, and one of the run's.
+        // A read-modify-write counts as one operation but sends two requests.
         let operations = f64::from(get + put + delete + insert + read_modify_write);
         let mut needed = 0.0;
         for (operation, share) in [(BaselineOp::Get, reads), (BaselineOp::Put, writes)] {
@@ -124,7 +125,7 @@ impl Baseline {
         (needed > 0.0).then_some(needed)
     }
 
-    /// The step that is nearest by size and then by number in flight, each as a factor.
+    /// Returns the baseline step with the closest value size and then the closest concurrency, both compared by ratio.
     fn nearest(&self, operation: BaselineOp, bytes: f64, in_flight: f64) -> Option<&BaselineStep> {
         let log_ratio = |measured: usize, wanted: f64| ((measured as f64).max(1.0) / wanted.max(1.0)).ln().abs();
         let distance = |step: &BaselineStep| (log_ratio(step.value_bytes, bytes), log_ratio(step.in_flight, in_flight));
@@ -137,7 +138,7 @@ impl Baseline {
     }
 }
 
-/// Values more than twice as large or as small as the measured ones have another floor.
+/// Largest factor by which a run's value size may differ from that of the baseline step used for it.
 const BYTES_FACTOR_MAX: f64 = 2.0;
 
 #[cfg(test)]
@@ -148,19 +149,19 @@ mod tests {
     use crate::settings::{Pacing, ValueSize};
 
     #[test]
-    fn operation_is_the_sum_of_its_messages_and_accesses() {
+    fn operation_cost_is_sum_of_round_trips_and_storage_accesses() {
         let of = |operation: BaselineOp, quorums| operation.min_cpu_us(quorums, 4.0, 1.5);
-        // The design's: a put has six messages and three read-modify-writes, a get four and two reads.
+        // A put has six messages and three read-modify-writes. A get has four messages and two reads.
         assert_eq!((BaselineOp::Put.messages(3, 2), BaselineOp::Get.messages(3, 2)), (6, 4));
         assert!((of(BaselineOp::Put, (3, 2)) - (3.0 * 4.0 + 3.0 * 1.5)).abs() < 1e-12);
         assert!((of(BaselineOp::Get, (3, 2)) - (2.0 * 4.0 + 2.0 * 1.5)).abs() < 1e-12);
-        // One copy: the client's round trip and one access.
+        // With N = 1, only the client's round trip and one storage access remain.
         assert!((of(BaselineOp::Put, (1, 1)) - 5.5).abs() < 1e-12);
         assert!((of(BaselineOp::Get, (5, 3)) - 16.5).abs() < 1e-12);
     }
 
     #[test]
-    fn plan_that_measures_nothing_is_refused() {
+    fn empty_or_out_of_range_plan_is_rejected() {
         let is_rejected = |change: fn(&mut BaselinePlan)| {
             let mut plan = BaselinePlan::default();
             change(&mut plan);
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_beside_runs_has_their_sizes_and_depths_once() {
+    fn plan_for_report_lists_each_size_and_concurrency_once() {
         let run = |bytes, pace, in_flight| {
             let mut run = crate::fixtures::run("a", &[1000.0; 5], &[3000.0; 5]);
             (run.settings.value, run.settings.pace, run.settings.in_flight) =
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn floor_of_a_tiny_plan_is_positive_and_adds_up() {
+    fn small_plan_yields_positive_costs_that_add_up() {
         let plan = BaselinePlan {
             value_bytes: vec![100],
             in_flight: vec![1, 12],
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn run_finds_its_floor_by_mix_size_and_load() {
+    fn baseline_is_selected_by_mix_size_and_concurrency() {
         let step = |operation: &str, in_flight, operation_us| BaselineStep {
             operation: operation.to_owned(),
             value_bytes: 128,

@@ -1,18 +1,19 @@
-//! A local cluster: server processes of this program on this machine, with which nothing else interferes.
+//! An isolated cluster of Quorate server processes on this machine.
 //!
 //! ```text
-//!   DIR/quorate-bench-1f2e../     0700, made at the start, removed at the end
+//!   DIR/quorate-bench-1f2e../     mode 0700, created at startup and removed on drop
 //!     ca n1 n2 n3 client admin    certificates and keys
-//!     n1.toml  n1/  n1.log        configuration, data, what the node printed
-//!     client.toml                 a profile, for other client processes
+//!     n1.toml  n1/  n1.log        configuration, data directory and log of each node
+//!     client.toml                 client profile for worker processes
 //! ```
 //!
-//! It is real in everything but distance: processes that are killed with `kill -9`, mutual TLS, QUIC over the loopback
-//! device, RocksDB on the disk under `DIR`. What it cannot show is a network's latency and loss, and the servers share
-//! the cores with whoever asks them.
+//! The nodes are real processes that use mutual TLS, QUIC over loopback and RocksDB under `DIR`, and they can be killed
+//! with SIGKILL. Dropping the cluster kills the processes and removes the files.
 //!
-//! Dropped, it kills the processes and removes the files. *Caveat.* A harness that is itself killed with `kill -9` can
-//! do neither: its servers go on, each with `quorate-bench-` in its command line.
+//! # Limitations
+//!
+//! There is no network latency or packet loss, and the servers share the CPUs with their clients. If the harness itself
+//! receives SIGKILL, the servers keep running; they can be found by `quorate-bench-` in their command lines.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -38,28 +39,29 @@ mod error;
 mod ports;
 mod server;
 
-/// What local clusters differ in.
+/// Options for starting a benchmark cluster on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalClusterOptions {
-    /// Where the cluster's own directory is made: the disk that is measured. Default: the system's temporary directory.
+    /// Parent of the cluster's temporary directory, which selects the disk under test. Defaults to the system's
+    /// temporary directory.
     pub dir: Option<PathBuf>,
-    /// The program that serves. Default: this one.
+    /// Path of the server binary. Defaults to the current executable.
     pub server: Option<PathBuf>,
-    /// `sync`, `interval` or `os`.
+    /// Durability mode of the nodes: `sync`, `interval` or `os`.
     pub durability: String,
-    /// Nodes, each a process.
+    /// Number of nodes, each in its own process.
     pub nodes: u16,
-    /// Shards of each.
+    /// Number of shards per node.
     pub shards: u16,
-    /// Partitions of the cluster's keys.
+    /// Number of partitions in the cluster.
     pub partitions: u32,
-    /// Copies of an item.
+    /// Replication factor (N).
     pub replicas: u8,
-    /// Answers that a read waits for.
+    /// Number of replies that a read needs (R).
     pub read_quorum: u8,
-    /// Copies that a write waits for.
+    /// Number of acknowledgments that a write needs (W).
     pub write_quorum: u8,
-    /// Each node has an S3 door, at the TCP port beside its control port, which is UDP.
+    /// Whether each node serves the S3 API, on the TCP port with the same number as its UDP control port.
     pub s3: bool,
 }
 
@@ -80,14 +82,16 @@ impl Default for LocalClusterOptions {
     }
 }
 
-/// How long the nodes may take to start and to find each other: ten times what two busy cores take.
+/// Time allowed for the nodes to start and connect to each other: ten times what they need on two busy cores.
 pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(40);
-/// Between two attempts.
+/// Delay between attempts to reach a server that is starting.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// What one attempt may take.
+/// Timeout of one administrative request to a local node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A running local cluster. Fields are dropped in this order: processes, files, ports.
+/// A running cluster of server processes on this machine.
+///
+/// The field order matters on drop: the processes are killed, then the files removed, then the ports released.
 #[derive(Debug)]
 pub struct LocalCluster {
     servers: Vec<ServerProcess>,
@@ -99,7 +103,7 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts the nodes, makes them a cluster, and returns when every node stores a copy of a write.
+    /// Starts the nodes, bootstraps the cluster and waits until all N replicas have acknowledged a probe write.
     pub async fn start(options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
         let mut cluster = Self::prepare(options)?;
         for server in &mut cluster.servers {
@@ -110,24 +114,24 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// For clients, with the cluster's own quorums.
+    /// Returns options for connecting a client to this cluster with the cluster's default quorums.
     #[must_use]
     pub fn client_options(&self) -> ClientOptions {
         ClientOptions::new(self.addresses.clone(), self.client.clone())
     }
 
-    /// The profile of a client, for other processes.
+    /// Returns the path of the client profile with which other processes can connect to this cluster.
     #[must_use]
     pub fn profile(&self) -> PathBuf {
         self.dir.0.join(PROFILE_FILE)
     }
 
-    /// Where the S3 doors are, when there are any.
+    /// Returns the addresses of the nodes' S3 listeners. They are open only if [`LocalClusterOptions::s3`] is set.
     pub fn s3_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.addresses.iter().copied()
     }
 
-    /// Makes a key for the S3 doors, which every node knows when this returns: its id and its secret.
+    /// Creates an S3 access key, installs it on every node, and returns its ID and secret.
     pub async fn create_access_key(&self) -> Result<(String, String), LocalClusterError> {
         let (id, secret) =
             (format!("QBENCH{:016X}", random_u64()?), format!("{:016x}{:016x}", random_u64()?, random_u64()?));
@@ -149,19 +153,19 @@ impl LocalCluster {
         Ok((id, secret))
     }
 
-    /// The nodes' names.
+    /// Returns the names of the nodes.
     #[must_use]
     pub fn names(&self) -> Vec<&str> {
         self.servers.iter().map(|server| server.name.as_str()).collect()
     }
 
-    /// The processes that run.
+    /// Returns the running server processes, for CPU and memory accounting.
     #[must_use]
     pub fn monitored_processes(&self) -> Vec<MonitoredProcess> {
         self.servers.iter().filter_map(monitored_process).collect()
     }
 
-    /// Does something to a node; its process, when that is a new one.
+    /// Kills, restarts, pauses or resumes a node. Returns the new process after a restart.
     pub fn apply(&mut self, node: &str, action: NodeAction) -> Result<Option<MonitoredProcess>, LocalClusterError> {
         let known = self.names().join(", ");
         let server = self.servers.iter_mut().find(|server| server.name == node);
@@ -170,12 +174,12 @@ impl LocalCluster {
         Ok((action == NodeAction::Restart).then(|| monitored_process(server)).flatten())
     }
 
-    /// An error, when a node has ended by itself.
+    /// Returns an error if a node has exited unexpectedly.
     pub fn check_alive(&mut self) -> Result<(), LocalClusterError> {
         self.servers.iter_mut().try_for_each(ServerProcess::check_alive)
     }
 
-    /// Everything but processes.
+    /// Reserves ports and writes certificates and configuration files, without starting any process.
     fn prepare(options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
         check_options(options)?;
         let program = match &options.server {
@@ -202,7 +206,7 @@ impl LocalCluster {
         Ok(Self { servers, dir, addresses, client, admin, _ports: ports })
     }
 
-    /// Makes the nodes a cluster.
+    /// Bootstraps the cluster by sending the same cluster spec to every node.
     async fn create(&mut self, options: &LocalClusterOptions) -> Result<(), LocalClusterError> {
         let started_at = Instant::now();
         let mut controls = Vec::new();
@@ -222,7 +226,7 @@ impl LocalCluster {
         getrandom::fill(&mut key).map_err(|error| LocalClusterError::Entropy(error.to_string()))?;
         let spec = ClusterSpec::initial(self.admin.cluster(), roster, parameters, key)?;
         for control in controls {
-            // Making the partitions takes a busy disk longer than one attempt; the same creation again succeeds.
+            // On a busy disk, creating the partitions can outlast the timeout. The request is idempotent, so retry.
             while let Err(error) = control.create(&spec).await {
                 if !matches!(error, ClientError::NoResponse { .. }) || started_at.elapsed() > STARTUP_TIMEOUT {
                     return Err(self.not_serving(&error));
@@ -234,7 +238,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// A control session with a node that may still be starting.
+    /// Connects to a node's control port, retrying while the node starts.
     async fn dial(&mut self, index: usize, started_at: Instant) -> Result<AdminClient, LocalClusterError> {
         loop {
             self.check_alive()?;
@@ -247,10 +251,10 @@ impl LocalCluster {
         }
     }
 
-    /// Returns when all nodes have stored one write.
+    /// Waits until a probe write succeeds with W = N.
     async fn wait_until_serving(&mut self, options: &LocalClusterOptions) -> Result<(), LocalClusterError> {
         let started_at = Instant::now();
-        // Of a table of its own: an attempt that fails here may still surface, as its error says.
+        // Use a separate table, because a failed attempt may still take effect later.
         let probe = Address::new("probe".into(), "ready".into(), "".into())?;
         let connected = Client::connect(self.client_options()).await;
         let client = connected.map_err(|error| self.not_serving(&error))?;
@@ -306,7 +310,7 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
     )
 }
 
-/// Somebody's credentials, whose files are left for other processes.
+/// Issues a certificate for `role` and writes it with its key to `dir`, where other processes can load them.
 pub(crate) fn issue_credentials(
     authority: &Authority,
     dir: &ScratchDir,
@@ -339,12 +343,12 @@ fn random_u64() -> Result<u64, LocalClusterError> {
     Ok(u64::from_be_bytes(bytes))
 }
 
-/// A directory that nobody had before and that goes when it is dropped.
+/// A new, private temporary directory that is removed on drop.
 #[derive(Debug)]
 pub(crate) struct ScratchDir(PathBuf);
 
 impl ScratchDir {
-    /// Makes one inside another, which is made when it is missing.
+    /// Creates a temporary directory with a random name in `parent`, creating `parent` too if needed.
     pub(crate) fn create(parent: Option<&Path>) -> Result<Self, LocalClusterError> {
         let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
         fs::create_dir_all(&parent).map_err(|source| LocalClusterError::file(&parent, source))?;
@@ -354,7 +358,6 @@ impl ScratchDir {
         Ok(Self(path))
     }
 
-    /// Where it is.
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
@@ -378,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_out_of_bounds_name_the_bounds() {
+    fn out_of_range_options_report_the_valid_range() {
         let rejected = |change: fn(&mut LocalClusterOptions)| {
             let mut options = LocalClusterOptions::default();
             change(&mut options);
@@ -392,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_of_its_own_is_private_and_goes_with_it() {
+    fn scratch_dir_is_private_and_removed_on_drop() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = ScratchDir::create(None).unwrap();
         let path = dir.0.clone();

@@ -1,19 +1,18 @@
-//! Two reports side by side, and whether one is better.
+//! Statistical comparison of two benchmark reports.
 //!
-//! Runs are matched by name. Several runs of one name in a report are repetitions of it. A difference is called one
-//! only when three things hold:
+//! Runs are matched by name, and runs with the same name in one report are treated as repetitions. A difference is
+//! reported only if three conditions hold:
 //!
-//! 1. it is improbable between equals: Welch's t-test (`statistics`) at a chance of one in a thousand that *any* of all
-//!    the metrics of all the runs compared raises a false alarm (Holm). One in a hundred looks strict and is not: who
-//!    compares twice a day would be sent to look for nothing twice a year;
-//! 2. it is large enough to matter: [`MIN_EFFECT_REPEATED`], or [`MIN_EFFECT_SINGLE_RUN`] when one of the sides is a
-//!    single run, for nothing inside a run tells how much whole runs differ from each other;
-//! 3. the machine was theirs: when other processes took more than [`BACKGROUND_LOAD_MAX`] of it in some run, nothing is
-//!    said.
+//! 1. It is significant by Welch's t-test (`statistics`), with Holm's correction for a 0.1% probability of *any* false
+//!    positive across all metrics and runs. At 1%, two comparisons a day would raise several false alarms a year.
+//! 2. It is at least [`MIN_EFFECT_REPEATED`], or [`MIN_EFFECT_SINGLE_RUN`] if either side has only one run. A single
+//!    run does not show how much runs vary.
+//! 3. Other processes used at most [`BACKGROUND_LOAD_MAX`] of the machine in every repetition. Otherwise the result is
+//!    inconclusive.
 //!
-//! The noise of a side comes from its repetitions, or else from its seconds. A single run has one figure for its CPU,
-//! so that is judged between repetitions only. Where repetitions lie within 2 % of each other, three a side find a
-//! difference of 25 %, five one of 10 %, ten one of 5 %.
+//! The variance of each side is estimated from its repetitions or, for a single run, from its per-second samples. CPU
+//! time is measured once per run, so comparing it requires repetitions. If repetitions vary by 2%, three per side
+//! detect a difference of 25%, five detect 10%, and ten detect 5%.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,99 +20,99 @@ use crate::report::{ClusterInfo, Report, RunReport};
 use crate::settings::RunSettings;
 use crate::statistics::{Estimate, holm, mean};
 
-/// The chance that a comparison of equal reports calls anything different.
+/// Accepted probability that a comparison of two equivalent benchmark reports finds any difference.
 pub const SIGNIFICANCE_LEVEL: f64 = 0.001;
-/// The smallest relative difference between repeated runs that counts.
+/// Smallest relative difference that a comparison reports when both sides have repeated runs.
 pub const MIN_EFFECT_REPEATED: f64 = 0.03;
-/// The smallest relative difference that counts when a side is one run.
+/// Smallest relative difference that a comparison reports when either side has only one run.
 pub const MIN_EFFECT_SINGLE_RUN: f64 = 0.10;
-/// The smallest difference between shares of failed operations that counts: a tenth of a per cent, as a search does.
+/// Smallest absolute difference in error rates that a comparison reports. The rate search also tolerates 0.1%.
 pub const MIN_EFFECT_ERRORS: f64 = 0.001;
-/// The most of the machine that other processes may have used.
+/// Fraction of the machine's CPU that other processes may use before a comparison becomes inconclusive.
 pub const BACKGROUND_LOAD_MAX: f64 = 0.10;
 
-/// What is compared.
+/// A quantity by which benchmark runs are compared, such as throughput or p99 latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Metric {
-    /// Operations per second, without errors.
+    /// Successful operations per second.
     Rate,
-    /// Median latency, microseconds.
+    /// Median latency in microseconds.
     Median,
-    /// 99th percentile.
+    /// 99th percentile latency in microseconds.
     P99,
-    /// 99.9th percentile.
+    /// 99.9th percentile latency in microseconds.
     P999,
-    /// Servers' CPU per operation, microseconds.
+    /// Server CPU time per operation in microseconds.
     ServerCpu,
-    /// Generators' CPU per operation, microseconds.
+    /// Load generator CPU time per operation in microseconds.
     ClientCpu,
-    /// Share of the operations that failed.
+    /// Fraction of operations that failed.
     Errors,
 }
 
-/// Better or worse, said of the second report.
+/// The result of comparing one metric of two benchmark reports: better, worse, unchanged or inconclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The second is better.
+    /// The second report is significantly better than the first.
     Better,
-    /// The second is worse.
+    /// The second report is significantly worse than the first.
     Worse,
-    /// No difference beyond noise.
+    /// The difference between the reports is within the noise or too small to matter.
     Same,
-    /// Nothing can be said, and why.
+    /// The significance of the difference cannot be tested, for the given reason.
     Inconclusive(&'static str),
 }
 
-/// One side of one line.
+/// The mean and standard error of one metric in one benchmark report.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Measurement {
-    /// Mean over the repetitions.
+    /// Mean of the metric over all repetitions of the run.
     pub mean: f64,
-    /// Standard error of the mean, when it is known.
+    /// Standard error of the mean, if there are enough samples to estimate it.
     pub std_error: Option<f64>,
 }
 
-/// One metric of one run.
+/// A before-and-after comparison of one metric of a benchmark run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct MetricComparison {
-    /// What was measured.
+    /// The metric being compared.
     pub metric: Metric,
-    /// The first report's.
+    /// The metric's value in the first report.
     pub before: Measurement,
-    /// The second report's.
+    /// The metric's value in the second report.
     pub after: Measurement,
-    /// How much larger the second is, relative to the first; infinite from zero.
+    /// Relative change from `before` to `after`, where 0.05 means +5%. Infinite for an increase from zero.
     pub change: f64,
-    /// The chance of such a difference between equals, raised for the number of lines.
+    /// The p-value of the difference, adjusted for multiple comparisons. `None` if no test was possible.
     pub p_value: Option<f64>,
-    /// What that says.
+    /// The conclusion drawn from the p-value and the size of the change.
     pub verdict: Verdict,
 }
 
-/// One run, in both reports.
+/// A comparison of all metrics of a benchmark run that appears in two reports.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RunComparison {
-    /// The runs' name.
+    /// The name of the run in both reports.
     pub name: String,
-    /// Repetitions in the first and in the second report.
+    /// Number of repetitions of the run in the first and in the second report.
     pub repetitions: (usize, usize),
-    /// A line for each metric that both reports have.
+    /// One comparison for each metric that both reports contain.
     pub metrics: Vec<MetricComparison>,
-    /// What a reader has to know.
+    /// Caveats about the compared runs, such as different settings or a busy machine.
     pub warnings: Vec<String>,
 }
 
-/// What two reports have to say about each other.
+/// The result of comparing two benchmark reports run by run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Comparison {
-    /// Runs that both have, in the order of the first.
+    /// Comparisons of the runs that appear in both reports, in the order of the first report.
     pub cases: Vec<RunComparison>,
-    /// What a reader has to know: runs that only one of them has, different machines.
+    /// Caveats about the two reports, such as unmatched runs or different machines.
     pub warnings: Vec<String>,
 }
 
 impl Comparison {
-    /// Compares two reports.
+    /// Compares benchmark report `b` against `a`, matching runs by name and skipping invalid ones.
     #[must_use]
     pub fn from_reports(a: &Report, b: &Report) -> Self {
         let mut warnings = environment_differences(a, b);
@@ -131,7 +130,7 @@ impl Comparison {
         Self { cases, warnings }
     }
 
-    /// Compares runs that were made in turn, pair by pair: what the machine did meanwhile, it did to both.
+    /// Compares pairs of back-to-back runs by their ratios, which cancels out changes in the machine's speed.
     #[must_use]
     pub fn from_pairs(pairs: &[[RunReport; 2]]) -> Self {
         let (mut named, mut warnings) = (Vec::<(&str, Vec<&[RunReport; 2]>)>::new(), Vec::new());
@@ -151,7 +150,7 @@ impl Comparison {
         Self { cases, warnings }
     }
 
-    /// Lines with this verdict.
+    /// Returns the number of compared metrics, across all runs, that have the given verdict.
     #[must_use]
     pub fn count(&self, verdict: Verdict) -> usize {
         self.cases.iter().flat_map(|case| &case.metrics).filter(|line| line.verdict == verdict).count()
@@ -161,7 +160,7 @@ impl Comparison {
 impl RunComparison {
     fn new(name: &str, a: &[&RunReport], b: &[&RunReport]) -> Self {
         let mut warnings = BTreeSet::new();
-        // Repetitions differ in their random choices.
+        // Ignore the seed, which differs between repetitions.
         let settings = |run: &&RunReport| RunSettings { seed: 0, ..run.settings.clone() };
         let first = a.first().map(settings);
         if a.iter().chain(b).any(|run| Some(settings(run)) != first) {
@@ -196,7 +195,7 @@ impl RunComparison {
                 (before > 0.0).then(|| after / before)
             };
             let ratios: Option<Vec<f64>> = pairs.iter().map(ratio).collect();
-            // Errors are none as a rule, and nothing is a multiple of none: they stay as they were compared.
+            // Error rates are usually zero and then have no ratio, so they keep the unpaired result.
             if let Some(ratios) = ratios.as_deref().and_then(Estimate::from_repetitions) {
                 line.change = ratios.mean - 1.0;
                 line.p_value = Some(ratios.p_value(&Estimate::EQUAL));
@@ -205,7 +204,7 @@ impl RunComparison {
         case
     }
 
-    /// The smallest difference that counts.
+    /// Returns the smallest difference in the metric that is reported as better or worse.
     fn min_effect(&self, line: &MetricComparison) -> f64 {
         match line.metric {
             Metric::Errors => MIN_EFFECT_ERRORS,
@@ -242,7 +241,7 @@ impl MetricComparison {
         Some(Self { metric, before: first, after: second, change, p_value, verdict })
     }
 
-    /// How much the sides differ, in the metric's own way: errors by their share of all operations.
+    /// Returns the effect size: the absolute difference for error rates, and the relative change for other metrics.
     fn difference(&self) -> f64 {
         match self.metric {
             Metric::Errors => self.after.mean - self.before.mean,
@@ -252,11 +251,11 @@ impl MetricComparison {
 }
 
 impl Metric {
-    /// In the order in which they are shown.
+    /// All metrics, in display order.
     pub const ALL: [Self; 7] =
         [Self::Rate, Self::Median, Self::P99, Self::P999, Self::ServerCpu, Self::ClientCpu, Self::Errors];
 
-    /// What people call it.
+    /// Returns the metric's display name, including its unit.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -270,7 +269,7 @@ impl Metric {
         }
     }
 
-    /// A value as people read it, in the unit of its name.
+    /// Formats a value of this metric in the unit given by [`Self::name`].
     #[must_use]
     pub fn format(self, value: f64) -> String {
         match self {
@@ -281,13 +280,13 @@ impl Metric {
         }
     }
 
-    /// Whether more is better.
+    /// Returns whether a higher value of this metric is an improvement.
     #[must_use]
     pub const fn higher_is_better(self) -> bool {
         matches!(self, Self::Rate)
     }
 
-    /// The figure of a whole run; `None` when it has none.
+    /// Returns this metric's value for the entire run, or `None` if it was not measured.
     fn value(self, run: &RunReport) -> Option<f64> {
         let all = run.all().ok().filter(|all| all.count > 0)?;
         let measured = |servers: bool| {
@@ -305,9 +304,9 @@ impl Metric {
         }
     }
 
-    /// The figure of each whole second of a run, where seconds have one.
+    /// Returns this metric's value for each complete second of the run, or `None` if it is not sampled per second.
     fn by_second(self, run: &RunReport) -> Option<Vec<f64>> {
-        // The last second may be a part of one.
+        // The last second may be incomplete.
         let full_seconds = run.timeline.iter().filter(|second| (second.at + 1) as f64 <= run.seconds + 0.01);
         let values = full_seconds.map(|second| match self {
             Self::Rate => Some(second.operations.saturating_sub(second.errors) as f64),
@@ -320,7 +319,7 @@ impl Metric {
     }
 }
 
-/// What a side knows of its noise.
+/// Estimates a metric's mean and standard error from repeated runs, or from the per-second samples of a single run.
 fn estimate(metric: Metric, runs: &[&RunReport], values: &[f64]) -> Option<Estimate> {
     match runs {
         [run] => Estimate::from_series(&metric.by_second(run)?),
@@ -328,7 +327,7 @@ fn estimate(metric: Metric, runs: &[&RunReport], values: &[f64]) -> Option<Estim
     }
 }
 
-/// Turns chances into verdicts, all lines being one family.
+/// Applies Holm's correction across all metrics of all runs, then marks significant differences as better or worse.
 fn assign_verdicts(cases: &mut [RunComparison]) {
     let p_values: Vec<f64> = cases.iter().flat_map(|case| &case.metrics).filter_map(|line| line.p_value).collect();
     let mut adjusted = holm(&p_values).into_iter();
@@ -349,7 +348,7 @@ fn assign_verdicts(cases: &mut [RunComparison]) {
     }
 }
 
-/// The valid runs of a report by name, in the order in which the names come.
+/// Groups a report's valid runs by name, in order of first appearance. Adds a warning for each invalid run.
 fn valid_runs_by_name<'a>(
     report: &'a Report,
     which: &str,
@@ -372,7 +371,7 @@ fn valid_runs_by_name<'a>(
     order.into_iter().map(|name| (name, named.remove(name).unwrap_or_default())).collect()
 }
 
-/// What makes two reports hard to compare.
+/// Returns warnings if two reports come from different machines or cluster configurations.
 fn environment_differences(a: &Report, b: &Report) -> Vec<String> {
     let mut warnings = Vec::new();
     if a.machine != b.machine {

@@ -1,11 +1,11 @@
-//! Two builds of this store, asked for the same in turn, on clusters that stay up.
+//! Interleaved benchmark of two Quorate builds, each on its own long-running cluster.
 //!
 //! ```text
-//!   a round:   put, put   get, get     by both clusters, one right after the other; who begins is drawn
+//!   one round:   put, put   get, get     each pair runs back to back on the two clusters, in random order
 //! ```
 //!
-//! Machines that are shared change under a measurement: what one build cost in one minute, it cost twice in another.
-//! Runs of one pair were made in the same four seconds, so only they are held against each other
+//! On a shared machine, the CPU cost of the same build can double from one minute to the next. The two runs of a pair
+//! take about four seconds together, so each run is compared only with its partner
 //! ([`Comparison::from_pairs`](crate::compare::Comparison::from_pairs)).
 
 use quorate_client::Client;
@@ -18,15 +18,16 @@ use crate::run::{Preparation, prepare, run};
 use crate::settings::RunSettings;
 use crate::versus::{ComparisonConfig, Contender};
 
-/// What is asked of both. Writes without a context are left out: builds before ranges kept both values.
+/// The request types on which two builds are compared. Puts without a context are excluded because early builds stored
+/// them as siblings.
 const REQUESTS: [Contender; 2] = [Contender::Put, Contender::Get];
 
-/// Loads two clusters and has them take turns. Pairs of runs, the first cluster's first.
+/// Loads two clusters, runs the same workloads on them alternately, and returns pairs of runs in cluster order.
 ///
-/// Must be awaited on a `current_thread` runtime, the clients' own. `on_progress` hears how many rounds are done.
+/// Must be awaited on the clients' `current_thread` runtime. `on_progress` receives the number of completed rounds.
 ///
 /// # Errors
-/// A cluster that does not answer.
+/// Fails if either cluster does not respond.
 pub async fn run_interleaved(
     config: &ComparisonConfig,
     clusters: [(&Client, &[MonitoredProcess]); 2],

@@ -1,23 +1,23 @@
-//! The contexts that the generator remembers, in bounded memory.
+//! The load generator's bounded cache of causal contexts.
 //!
-//! Every key has one place, and where there are more keys than [`CONTEXTS_MAX`], several share one and the last that
-//! was remembered has it. So popular keys are there even in a key space that is far larger. A put whose context is not
-//! there reads it first.
+//! The cache is direct-mapped. With more than [`CONTEXTS_MAX`] keys, several keys share a slot and the most recently
+//! inserted one wins, so popular keys stay cached even in a much larger key space. A put whose context is not cached
+//! reads the item first.
 
 use crate::error::SettingsError;
 
-/// Most contexts that are remembered: with their tokens of some 80 bytes about 200 MiB.
+/// Maximum number of cached causal contexts. With tokens of about 80 bytes, they use about 200 MiB.
 pub const CONTEXTS_MAX: usize = 1 << 21;
-/// Most memory of their tokens; a key that is written through many coordinators has longer ones.
+/// Maximum total size of the cached context tokens. Keys written through many coordinators have longer tokens.
 const TOKEN_BYTES_MAX: usize = 512 << 20;
-/// Nobody's key.
+/// Key number that marks a cache slot as vacant.
 const EMPTY_KEY: u64 = u64::MAX;
 
-/// Contexts by key.
+/// A direct-mapped cache of causal context tokens, indexed by key number.
 #[derive(Debug)]
 pub(crate) struct ContextCache {
     slots: Vec<ContextSlot>,
-    /// Bytes of all tokens.
+    /// Total size of the cached tokens.
     bytes: usize,
 }
 
@@ -28,12 +28,12 @@ struct ContextSlot {
 }
 
 impl ContextCache {
-    /// Nothing remembered yet. There are places for keys as far as they are remembered.
+    /// Creates an empty cache. Slots are allocated on demand.
     pub(crate) const fn new() -> Self {
         Self { slots: Vec::new(), bytes: 0 }
     }
 
-    /// Whether every one of so many keys has a place of its own.
+    /// Returns whether the cache can hold this many keys without collisions.
     pub(crate) fn can_hold(keys: u64) -> bool {
         usize::try_from(keys).is_ok_and(|keys| keys <= CONTEXTS_MAX)
     }
@@ -50,16 +50,16 @@ impl ContextCache {
         self.slots.get_mut(index).expect("there is a place for it now")
     }
 
-    /// A key's token, if it is remembered.
+    /// Returns the cached context token of `key`.
     pub(crate) fn token(&self, key: u64) -> Option<&[u8]> {
         let slot = self.slots.get(Self::slot_index(key))?;
         (slot.key == key).then_some(&slot.token)
     }
 
-    /// Remembers a token.
+    /// Caches the context token of `key`, evicting any other key in its slot, unless that exceeds the memory limit.
     pub(crate) fn insert(&mut self, key: u64, token: &[u8]) {
         let slot = self.slot_mut(key);
-        // Nearly always the new token of a key is as long as its old one, and takes its memory.
+        // The new token almost always has the length of the old one, so reuse the allocation.
         if slot.token.len() == token.len() {
             slot.token.copy_from_slice(token);
             slot.key = key;
@@ -73,14 +73,15 @@ impl ContextCache {
         self.bytes = self.bytes - replaced + token.len();
     }
 
-    /// Remembers a token in a place that is free, so that reading does not push out what was written.
+    /// Caches a context token only if its slot is vacant, so that reads do not evict the contexts of writes.
     pub(crate) fn insert_if_vacant(&mut self, key: u64, token: &[u8]) {
         if self.slots.get(Self::slot_index(key)).is_none_or(|slot| slot.key == EMPTY_KEY) {
             self.insert(key, token);
         }
     }
 
-    /// The next write of the key has to read first: its last one may have happened or not, or left siblings.
+    /// Evicts the context of `key`, so that its next write reads first. Used after a write that failed or left
+    /// siblings.
     pub(crate) fn remove(&mut self, key: u64) {
         if let Some(slot) = self.slots.get_mut(Self::slot_index(key)).filter(|slot| slot.key == key) {
             slot.key = EMPTY_KEY;
@@ -88,15 +89,15 @@ impl ContextCache {
     }
 }
 
-/// A bit for each key: whether it is being written.
+/// A bitmap of the keys that have a write in flight.
 #[derive(Debug, Default)]
 pub(crate) struct KeyBitmap(Vec<u64>);
 
-/// Most keys of a run: a bit each is 128 MiB.
+/// Maximum number of keys in a benchmark run. At one bit per key, tracking them takes 128 MiB.
 pub const KEYS_MAX: u64 = 1 << 30;
 
 impl KeyBitmap {
-    /// Refuses key spaces that no machine has the memory for.
+    /// Checks that the number of keys is between 1 and [`KEYS_MAX`].
     pub(crate) fn check_key_count(keys: u64) -> Result<(), SettingsError> {
         match keys {
             1..=KEYS_MAX => Ok(()),
@@ -109,7 +110,7 @@ impl KeyBitmap {
         (usize::try_from(key / 64).unwrap_or(usize::MAX), 1 << (key % 64))
     }
 
-    /// Marks a key; false when it was marked.
+    /// Sets the bit of `key`. Returns `false` if it was already set.
     pub(crate) fn set(&mut self, key: u64) -> bool {
         let (index, bit) = Self::position(key);
         if self.0.len() <= index {
@@ -121,7 +122,6 @@ impl KeyBitmap {
         was_free
     }
 
-    /// Takes a key's mark away.
     pub(crate) fn clear(&mut self, key: u64) {
         let (index, bit) = Self::position(key);
         if let Some(word) = self.0.get_mut(index) {
@@ -129,7 +129,6 @@ impl KeyBitmap {
         }
     }
 
-    /// Whether a key is marked.
     pub(crate) fn contains(&self, key: u64) -> bool {
         let (index, bit) = Self::position(key);
         self.0.get(index).is_some_and(|word| word & bit != 0)
@@ -141,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remembered_is_what_was_kept_last() {
+    fn cache_returns_the_last_inserted_token() {
         let mut contexts = ContextCache::new();
         assert_eq!(contexts.token(3), None);
         contexts.insert(3, b"first");
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_one_place_never_take_each_others_context() {
+    fn colliding_keys_never_get_each_others_context() {
         let mut contexts = ContextCache::new();
         assert!(!ContextCache::can_hold(1 << 40) && ContextCache::can_hold(1 << 21));
         let other = 5 + (1 << 21);
@@ -174,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_taken_once() {
+    fn bitmap_set_succeeds_once_until_cleared() {
         let mut bitmap = KeyBitmap::default();
         for key in [0, 63, 64, 1000] {
             assert!(!bitmap.contains(key) && bitmap.set(key) && !bitmap.set(key) && bitmap.contains(key));

@@ -1,8 +1,8 @@
-//! Where a run is made: the machine, the cluster, and the server processes on this machine (Linux).
+//! Discovery of the benchmark environment: the machine, the cluster and the local server processes (Linux only).
 //!
-//! A server is found by the UDP port of its address on the roster: `/proc/net/udp` names the socket behind the port,
-//! and `/proc/PID/fd` whose socket it is. A node elsewhere cannot be charged, and several nodes in one process, as
-//! `quorate dev` has them, only together; both is said in words.
+//! A server process is found through the UDP port of its roster address: `/proc/net/udp` maps the port to a socket, and
+//! `/proc/PID/fd` maps the socket to a process. The resource usage of remote nodes cannot be measured, and nodes that
+//! share a process, as in `quorate dev`, are measured together. Both cases produce a warning.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,17 +17,17 @@ use quorate_protocol::ring::Roster;
 use crate::observer::MonitoredProcess;
 use crate::report::{ClusterInfo, MachineInfo, REPORT_FORMAT, Report, RunReport};
 
-/// The server processes of a roster that run on this machine.
+/// The server processes of a cluster that run on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LocalServers {
-    /// Those that were found, by name.
+    /// The server processes that were found, sorted by node name.
     pub monitored: Vec<MonitoredProcess>,
-    /// What a reader has to know: nodes elsewhere, several nodes in one process.
+    /// Warnings about nodes that are remote, are not visible to this user, or share a process.
     pub warnings: Vec<String>,
 }
 
 impl LocalServers {
-    /// Looks for the processes behind the addresses of a roster.
+    /// Finds the local processes that listen on the addresses of the cluster's members.
     #[must_use]
     pub fn discover(roster: &Roster) -> Self {
         let mut nodes: Vec<(String, SocketAddr)> =
@@ -76,12 +76,12 @@ fn names_with_verb(names: &[String]) -> String {
     format!("{} {}", names.join(", "), if names.len() == 1 { "is" } else { "are" })
 }
 
-/// Whether an address is one of this machine's: only then a socket can be bound to it.
+/// Returns whether `ip` belongs to this machine, by trying to bind a socket to it.
 fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// The UDP sockets of this machine: local address and inode.
+/// The local address and inode of each UDP socket on this machine.
 #[derive(Debug, Default)]
 struct UdpSockets(Vec<(SocketAddr, u64)>);
 
@@ -91,7 +91,7 @@ impl UdpSockets {
         Self(sockets.map(|socket| (socket.local_address, socket.inode)).collect())
     }
 
-    /// The socket that gets what is sent to an address of this machine: one that is bound to it, else to all addresses.
+    /// Returns the inode of the socket bound to `address` or, failing that, to the wildcard address with the same port.
     fn inode(&self, address: SocketAddr) -> Option<u64> {
         let bound = |ip: IpAddr| {
             let wanted = SocketAddr::new(ip, address.port());
@@ -102,7 +102,7 @@ impl UdpSockets {
     }
 }
 
-/// Whose sockets they are: process to names, sorted. Processes that may not be looked into are left out.
+/// Maps each process ID to the sorted names of the nodes whose sockets it holds. Skips inaccessible processes.
 fn socket_owners<'a>(wanted: &BTreeMap<u64, &'a str>) -> BTreeMap<u32, Vec<&'a str>> {
     let mut owners: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
     for process in all_processes().into_iter().flatten().flatten() {
@@ -121,7 +121,7 @@ fn socket_owners<'a>(wanted: &BTreeMap<u64, &'a str>) -> BTreeMap<u32, Vec<&'a s
 }
 
 impl MachineInfo {
-    /// The machine that this program runs on.
+    /// Detects the CPU, memory and kernel of this machine.
     #[must_use]
     pub fn detect() -> Self {
         let cpu = CpuInfo::current().ok().and_then(|cpus| cpus.model_name(0).map(str::to_owned));
@@ -136,8 +136,9 @@ impl MachineInfo {
 }
 
 impl ClusterInfo {
-    /// Asks every node how it is set. What one that does not answer has is `unknown`: a cluster may be measured while a
-    /// node of it is down.
+    /// Queries every node for its version and durability mode.
+    ///
+    /// An unreachable node is reported as `unknown`, so that a cluster can be benchmarked while a node is down.
     pub async fn query(client: &Client) -> Self {
         let view = client.view();
         let (mut durability, mut versions) = (Vec::new(), Vec::new());
@@ -169,7 +170,7 @@ impl ClusterInfo {
 }
 
 impl Report {
-    /// A report of runs that this program has just made on this machine, without a floor. `commit` identifies the
+    /// Creates a report, without a baseline, of runs that have just finished on this machine. `commit` identifies the
     /// build.
     #[must_use]
     pub fn new(cluster: ClusterInfo, runs: Vec<RunReport>, commit: &str) -> Self {
@@ -194,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_sockets_are_found_by_their_ports_and_strangers_are_named() {
+    fn local_nodes_are_found_by_port_and_remote_nodes_warn() {
         let sockets: Vec<UdpSocket> = ["127.0.0.1:0", "0.0.0.0:0", "[::1]:0"]
             .iter()
             .filter_map(|address| UdpSocket::bind(address).ok())
@@ -207,7 +208,7 @@ mod tests {
             }
             members.push((n, address));
         }
-        // A documentation address: nobody's.
+        // An address reserved for documentation, which is never local.
         members.push((9, "192.0.2.9:7400".parse().unwrap()));
         let member = |(n, address): &(u8, SocketAddr)| Member {
             id: NodeId::new(u128::from(*n)),
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_has_a_name() {
+    fn detected_machine_has_cores_memory_and_kernel() {
         let machine = MachineInfo::detect();
         assert!(machine.cores >= 1 && machine.memory_bytes > 0 && machine.kernel.len() > 5, "{machine:?}");
     }

@@ -1,47 +1,47 @@
-//! Why a run could not be made, or not be trusted to have been one.
+//! Errors that prevent or abort a benchmark run.
 
 use quorate_client::ClientError;
 use quorate_protocol::types::AddressError;
 
-/// Why a run was not made. What was written to the cluster before it stays there.
+/// An error that prevented or aborted a benchmark run. Data that was already written stays in the cluster.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum LoadError {
-    /// Settings that contradict each other or are out of bounds. Nothing was sent. Whose fault: the caller's.
+    /// The benchmark settings are inconsistent or out of range. No request was sent.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// A key could not be loaded before the run, however often it was tried. Mend the cluster and begin again.
+    /// A key could not be loaded before the run, despite retries. Fix the cluster and start the run again.
     #[error("key {key} could not be {verb} before the run: {source}")]
     Prepare {
         key: u64,
-        /// `written` or `read`.
+        /// The access that failed, as the message words it: `written` or `read`.
         verb: &'static str,
         source: Box<ClientError>,
     },
-    /// Values are to be checked, and a key that is kept has one that no checked run wrote. Nothing was written.
+    /// Verification is on, but an existing key has a value that was not written with `--verify`. Nothing was written.
     #[error("key {key} has a value that no run with --verify wrote; load the keys anew, without --keep")]
     ForeignValue { key: u64 },
-    /// This machine could not do what the generator needs of it. Whose fault: the machine's.
+    /// A local resource of the load generator failed, such as a pipe, timer or task.
     #[error("{what}: {source}")]
     Io { what: String, source: std::io::Error },
-    /// One of the other processes of the generator failed, so the run is incomplete.
+    /// A worker process of the load generator failed, so the run is incomplete.
     #[error("client process {index} {what}{}", format_stderr(.stderr))]
     Process {
-        /// Which, from 1; the first is 0.
+        /// Index of the worker process, starting at 1. The parent process has index 0.
         index: u16,
         what: String,
         stderr: String,
     },
 }
 
-/// What is wrong with settings: field, limit and way out. Nothing was sent. Whose fault: the caller's.
+/// An invalid benchmark setting. The message names the field, its limit and the remedy. No request was sent.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum SettingsError {
-    /// The table cannot have this name.
+    /// The table name is invalid.
     #[error("table: {0}")]
     Table(#[from] AddressError),
-    /// A field is out of its bounds, or does not go with another.
+    /// A setting is out of range or conflicts with another setting.
     #[error("{field}: {reason}")]
     Field { field: &'static str, reason: String },
 }
@@ -53,12 +53,12 @@ impl SettingsError {
 }
 
 impl LoadError {
-    /// A key could not be written or read.
+    /// Creates the error for a key that could not be written or read before the run.
     pub(crate) fn prepare(key: u64, verb: &'static str, source: ClientError) -> Self {
         Self::Prepare { key, verb, source: Box::new(source) }
     }
 
-    /// A worker's task was lost.
+    /// Creates the error for a worker task that panicked or was canceled.
     pub(crate) fn panicked(source: tokio::task::JoinError) -> Self {
         Self::Io { what: "a worker of the generator ended".to_owned(), source: std::io::Error::other(source) }
     }

@@ -1,12 +1,12 @@
-//! What is done to a local cluster while a run is made, and when.
+//! Scheduled faults in a local cluster during a benchmark run.
 //!
 //! ```text
-//!   generator's thread          stage's thread
-//!     began(at) ------------->  waits until at + 20 s, kills n2, notes when it was done
-//!     appeared() <------------  the process of a node that was started again
+//!   generator thread                 injector thread
+//!     start(at) ------------------>  waits until at + 20 s, kills n2, records the time
+//!     take_new_processes() <-------  the process of a restarted node
 //! ```
 //!
-//! The generator's thread does nothing else than generate, so nodes are ended and started by a thread of their own.
+//! A separate thread kills and starts the nodes so that the load generator is never blocked.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,38 +19,38 @@ use crate::cluster::{LocalCluster, LocalClusterError, NodeAction};
 use crate::observer::MonitoredProcess;
 use crate::report::FaultEvent;
 
-/// A node and a time, as typed: `n2@20s`.
+/// The target node and time of a scheduled fault, written as `n2@20s`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FaultTrigger {
-    /// The node's name.
+    /// Name of the node that the fault affects.
     pub node: String,
-    /// After the beginning of the measured time.
+    /// Time of the fault, relative to the start of the measurement.
     pub at: Duration,
 }
 
-/// One thing that is done.
+/// An action, such as a kill or restart, scheduled for one node during a benchmark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScriptedFault {
-    /// What is done to the node.
+    /// The action to apply to the node.
     pub action: NodeAction,
-    /// To whom, and when.
+    /// The target node and the time of the action.
     pub trigger: FaultTrigger,
 }
 
-/// Why a script cannot be played. Nothing was started. Whose fault: the caller's.
+/// An error in a benchmark's schedule of node faults. No process was started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum ScriptError {
-    /// Not of the form.
+    /// The argument does not have the form `NODE@TIME`.
     #[error("{0:?} is not NODE@TIME, such as n2@20s or n1@1m30s")]
     InvalidFormat(String),
-    /// A node that there is not.
+    /// The fault names a node that is not in the cluster.
     #[error("{fault}: there is no such node; there are {known}")]
     UnknownNode { fault: ScriptedFault, known: String },
-    /// Its time comes after the end of the run.
+    /// The fault is scheduled at or after the end of the run.
     #[error("{fault}: the run is over after {} s; make it longer with --duration", duration.as_secs_f64())]
     AfterEnd { fault: ScriptedFault, duration: Duration },
-    /// Something that makes no sense by then.
+    /// The action is impossible in the node's state at that time, such as restarting a running node.
     #[error("{fault}: {state} by then")]
     InvalidState { fault: ScriptedFault, state: &'static str },
 }
@@ -72,11 +72,11 @@ impl fmt::Display for ScriptedFault {
     }
 }
 
-/// Deeds in the order of their times, which make sense together.
+/// A validated schedule of node faults for a benchmark, sorted by time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FaultScript(Vec<ScriptedFault>);
 
-/// What a node does, as far as the script has made it.
+/// The state in which the preceding scheduled faults leave a node: running, paused or killed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NodeState {
     Running,
@@ -85,7 +85,7 @@ enum NodeState {
 }
 
 impl FaultScript {
-    /// Checks deeds against the nodes that there are and the time that the run takes.
+    /// Sorts `faults` by time and validates them against the node names, the node states and the run's duration.
     pub fn new(mut faults: Vec<ScriptedFault>, nodes: &[&str], duration: Duration) -> Result<Self, ScriptError> {
         faults.sort_by_key(|fault| fault.trigger.at);
         let mut states = vec![NodeState::Running; nodes.len()];
@@ -121,16 +121,18 @@ impl FaultScript {
     }
 }
 
-/// A cluster to which something is done. Dropped, it stops doing it and ends the cluster.
+/// A background thread that applies scheduled faults to a local cluster.
+///
+/// Dropping the injector cancels the remaining faults and shuts down the cluster.
 #[derive(Debug)]
 pub struct FaultInjector {
-    /// Dropping it ends the thread.
+    /// Sends the start time to the injector thread. Dropping the sender stops the thread.
     start_tx: Option<SyncSender<Instant>>,
     thread: Option<JoinHandle<Result<LocalCluster, LocalClusterError>>>,
     log: Arc<Mutex<FaultLog>>,
 }
 
-/// What was done so far.
+/// The faults injected so far, and the server processes that restarts have created.
 #[derive(Debug, Default)]
 struct FaultLog {
     events: Vec<FaultEvent>,
@@ -138,9 +140,9 @@ struct FaultLog {
 }
 
 impl FaultInjector {
-    /// Hands a cluster over to a thread that waits for the beginning.
+    /// Moves `cluster` to a new thread, which runs `script` once [`Self::start`] is called.
     pub fn spawn(cluster: LocalCluster, script: FaultScript) -> std::io::Result<Self> {
-        // Two: the second ends a thread that has begun.
+        // The first message starts the script. A second message or a disconnect cancels it.
         let (start_tx, start_rx) = sync_channel(1);
         let log = Arc::new(Mutex::new(FaultLog::default()));
         let shared = Arc::clone(&log);
@@ -149,21 +151,21 @@ impl FaultInjector {
         Ok(Self { start_tx: Some(start_tx), thread: Some(thread), log })
     }
 
-    /// The measured time begins.
+    /// Starts the fault script. Fault times are relative to `at`, the start of the measurement.
     pub fn start(&self, at: Instant) {
         if let Some(start_tx) = &self.start_tx {
-            // A thread that has ended says why when it is joined.
+            // If the thread has already exited, joining it returns the error.
             start_tx.try_send(at).unwrap_or_default();
         }
     }
 
-    /// Processes that have come since the last call.
+    /// Returns the server processes started since the previous call.
     #[must_use]
     pub fn take_new_processes(&self) -> Vec<MonitoredProcess> {
         std::mem::take(&mut self.lock_log().new_processes)
     }
 
-    /// Stops what is not done yet: the cluster, and what was done to it.
+    /// Cancels the remaining faults, and returns the cluster and the faults that were injected.
     pub fn finish(mut self) -> Result<(LocalCluster, Vec<FaultEvent>), LocalClusterError> {
         drop(self.start_tx.take());
         let thread = self.thread.take().map(JoinHandle::join);
@@ -185,13 +187,13 @@ impl Drop for FaultInjector {
     fn drop(&mut self) {
         drop(self.start_tx.take());
         if let Some(thread) = self.thread.take() {
-            // With it go the cluster's processes and files.
+            // Dropping the returned cluster kills its processes and removes its files.
             drop(thread.join());
         }
     }
 }
 
-/// The stage's thread: does each deed at its time, until all are done or nobody wants them any more.
+/// Applies each fault at its scheduled time, until the script ends or is canceled.
 fn run_script(
     mut cluster: LocalCluster,
     script: FaultScript,
@@ -203,10 +205,10 @@ fn run_script(
         let left = (started_at + fault.trigger.at).saturating_duration_since(Instant::now());
         match start_rx.recv_timeout(left) {
             Err(RecvTimeoutError::Timeout) => {}
-            // The run has ended before its time.
+            // The run ended before this fault was due.
             Ok(_) | Err(RecvTimeoutError::Disconnected) => return Ok(cluster),
         }
-        // Noted when it is done: a process takes a moment to end.
+        // Take the timestamp afterward, because a process needs a moment to exit.
         let new_process = cluster.apply(&fault.trigger.node, fault.action)?;
         let event = FaultEvent {
             at: started_at.elapsed().as_secs_f64(),
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn cues_are_what_people_type() {
+    fn trigger_parses_node_and_time() {
         assert_eq!("n2@20s".parse(), Ok(FaultTrigger { node: "n2".to_owned(), at: Duration::from_secs(20) }));
         assert_eq!("n1@1m30s".parse(), Ok(FaultTrigger { node: "n1".to_owned(), at: Duration::from_secs(90) }));
         for text in ["", "n2", "@3s", "n2@", "n2@x", "n2@3"] {
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn script_is_sorted_and_makes_sense() {
+    fn script_is_sorted_and_impossible_faults_are_rejected() {
         let nodes = ["n1", "n2", "n3"];
         let minute = Duration::from_secs(60);
         let script = |faults: &[(NodeAction, &str)]| {

@@ -1,4 +1,4 @@
-//! Runs and reports for tests: what a real one looks like, with numbers that are chosen.
+//! Realistic benchmark runs and reports with fixed numbers, for tests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::report::{
 };
 use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
 
-/// Settings of a plain run of puts.
+/// Returns the settings of a closed-loop run of puts.
 pub(crate) fn settings() -> RunSettings {
     RunSettings {
         mix: OpMix { put: 1, ..OpMix::default() },
@@ -32,7 +32,7 @@ pub(crate) fn settings() -> RunSettings {
     }
 }
 
-/// A run with these rates by second and latencies.
+/// Returns a run with the given throughput and p99 latency in each second.
 pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
     let timeline: Vec<SecondStats> = (0..)
         .zip(rates.iter().zip(p99s_us))
@@ -78,7 +78,7 @@ pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
     }
 }
 
-/// An open loop of ten seconds that kept its schedule.
+/// Returns a ten-second open-loop run in which no request was late.
 pub(crate) fn open_run(rate: f64, p99_us: f64) -> RunReport {
     let mut run = run("open", &[rate; 10], &[p99_us; 10]);
     run.settings.pace = Pacing::Poisson(rate);
@@ -86,7 +86,7 @@ pub(crate) fn open_run(rate: f64, p99_us: f64) -> RunReport {
     run
 }
 
-/// A run with errors and events, as a node that was killed leaves it.
+/// Returns a run in which a node is killed and restarted, with errors in between.
 pub(crate) fn run_with_faults() -> RunReport {
     let mut run = open_run(1000.0, 3000.0);
     run.name = "timeline".to_owned();
@@ -104,7 +104,7 @@ pub(crate) fn run_with_faults() -> RunReport {
     run
 }
 
-/// A report of these runs.
+/// Returns a report that contains `runs`.
 pub(crate) fn report(runs: Vec<RunReport>) -> Report {
     Report {
         format: REPORT_FORMAT,
@@ -131,7 +131,7 @@ pub(crate) fn report(runs: Vec<RunReport>) -> Report {
     }
 }
 
-/// Latencies around a third of this 99th percentile.
+/// Returns `count` latencies with the given p99 and a median of one third of it.
 fn distribution(count: u64, p99_us: f64) -> LatencyDistribution {
     let share = |part: f64| round_to_u64(count as f64 * part);
     let low = share(0.5);
@@ -144,7 +144,6 @@ fn distribution(count: u64, p99_us: f64) -> LatencyDistribution {
     )
 }
 
-/// A number of the specimens as an integer.
 fn round_to_u64(value: f64) -> u64 {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the specimens are small and positive")]
     let rounded = value.round() as u64;

@@ -1,13 +1,13 @@
-//! A report as one page: HTML with its style and its plots in it, for a browser, a printer or an attachment.
+//! Rendering of a benchmark report as a self-contained HTML page.
 //!
-//! No scripts, no fonts, nothing fetched: what is sent to somebody is all there is. Light and dark follow the reader's
-//! system. Plots are SVG in coordinates of their own and grow with the window; a reader who cannot see them finds their
-//! numbers in the tables, and a title on each.
+//! The page has no scripts and loads no fonts or other resources, so it can be attached or printed. It follows the
+//! system's light or dark mode. Plots are inline SVG and scale with the window. For accessibility, each plot has a
+//! title, and the tables repeat the main numbers.
 //!
-//! Everything that comes from a report is text to this module, escaped in one place (`markup::escape`): the names of
-//! nodes and of errors are chosen by whoever was asked. Numbers that are no numbers are drawn as zero, never written.
+//! All text from the report goes through `markup::escape`, because the cluster under test controls the names of nodes
+//! and errors. Non-finite numbers are rendered as zero.
 //!
-//! *Invariant.* The page is well-formed XML too: that is how the tests know that nothing was left open.
+//! The page is also well-formed XML, which lets the tests check that every tag is closed.
 
 use std::fmt::Write as _;
 
@@ -22,7 +22,7 @@ mod plot;
 mod summary;
 mod timeline;
 
-/// Draws a report.
+/// Renders a benchmark report as a self-contained HTML page.
 #[must_use]
 pub fn render(report: &Report) -> String {
     let mut page = HtmlPage::default();
@@ -65,7 +65,7 @@ fn write_header(page: &mut HtmlPage, report: &Report) {
     page.line("<main>");
 }
 
-/// What was measured, on what, and when.
+/// Returns the labeled fields of the page header: date, build, machine, cluster and command.
 fn facts(report: &Report) -> Vec<(&'static str, String)> {
     let (machine, cluster) = (&report.machine, &report.cluster);
     let gib = machine.memory_bytes as f64 / f64::from(1 << 30);
@@ -90,7 +90,7 @@ fn facts(report: &Report) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// One run: its plots, and what there is to say.
+/// Writes the HTML section of one run, with its warnings, errors and plots.
 fn section(page: &mut HtmlPage, run: &RunReport) {
     page.line("<section>");
     page.line(&format!("<h2>{}</h2>", escape(&run.name)));

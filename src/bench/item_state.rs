@@ -1,18 +1,19 @@
-//! The items of a run, as far as the generator has to remember them: contexts, who is being written, which write was
-//! the last.
+//! The load generator's per-item state: causal contexts, writes in flight and write sequence numbers.
 //!
-//! Keys have numbers. Those below the number of keys are loaded before the run, `key-000000000042`; the ones after them
-//! are inserted meanwhile, `new-000000020000`. With several processes, numbers go round: process p of n *owns* the
-//! numbers whose remainder by n is p, and writes no other. Where items have keys in common, with 100 a key, item 1234
-//! has the key `key-000000000012` and the sort key `000000000034`.
+//! Items are numbered. Numbers below the key count are loaded before the run (`key-000000000042`), and higher numbers
+//! are inserted during it (`new-000000020000`). With n client processes, process p *owns* the numbers that equal p
+//! modulo n and writes only those. With 100 items per key, item 1234 has the key `key-000000000012` and the sort key
+//! `000000000034`.
 //!
-//! **One writer at a time has a key**, unless writes are blind. Two puts of one key with the same context are
-//! concurrent, and leave a sibling each time: under Zipf's law, where one of ten operations takes the most popular of
-//! 20,000 keys, most of all puts would, and the run would measure the reading and merging of siblings that no sane
-//! application breeds. So a key that is being written is passed over, and another one drawn by the same law: the keys
-//! of the writes obey the law among all keys that are free at that moment. To wait for the key instead would let all
-//! workers end up in the queue of the most popular one, and measure that queue. Reads take every key. How many writes
-//! took another key is told with the run.
+//! # One writer per key
+//!
+//! Unless writes are blind, each key has at most one write in flight. Two puts with the same context are concurrent and
+//! create siblings. Under a Zipf distribution over 20,000 keys, one in ten operations targets the most popular key, so
+//! most puts would conflict and the run would measure an unrealistic amount of sibling merging.
+//!
+//! A write that samples a busy key therefore samples again, so writes follow the distribution restricted to the free
+//! keys. Waiting instead would queue all workers on the most popular key and measure that queue. Reads may use any key.
+//! The report warns if many writes had to resample.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,46 +32,47 @@ use crate::values::{Arena, ValueGenerator};
 use crate::verify::{AckedSequence, ObservedVersion, Verifier, WriteKind};
 use crate::worker_share::WorkerShare;
 
-/// A draw is repeated so often, until its key is free and ours; then the next such key in the order of numbers is
-/// taken. With Zipf's law and one process of four it happens once in a hundred million draws.
+/// Maximum number of attempts to sample a free key owned by this process, before falling back to the next such key in
+/// numeric order. With a Zipf distribution and four processes, one in 100 million samples needs the fallback.
 const DRAWS_MAX: u32 = 64;
 
-/// The items of a run. Made by [`prepare`](crate::run::prepare), used by runs one after the other.
+/// A handle to the load generator's per-item state, such as cached causal contexts.
+///
+/// Created by [`prepare`](crate::run::prepare) and reusable by consecutive runs.
 #[derive(Debug)]
 pub struct SharedItemState(pub(crate) Rc<RefCell<ItemState>>);
 
-/// What is remembered.
+/// The load generator's state for the items of one client process: cached contexts, busy keys and write history.
 #[derive(Debug)]
 pub(crate) struct ItemState {
     table: TableName,
     pub(crate) share: WorkerShare,
-    /// Keys that were loaded.
+    /// Number of items loaded before the run.
     loaded: u64,
-    /// Items that have a key in common.
+    /// Number of items (sort keys) per key.
     per_key: u64,
-    /// Inserts that were begun here, in this run and, as far as they were found, before.
+    /// Number of inserts started by this process, including those found from earlier runs.
     inserts_started: u64,
-    /// Inserts that have ended, all before them too: these keys are read.
+    /// Length of the contiguous prefix of completed inserts. Reads may sample the keys in this prefix.
     inserted: u64,
-    /// Inserts that have ended before an earlier one has.
+    /// Inserts that completed while an earlier insert was still in flight.
     inserted_out_of_order: BTreeSet<u64>,
     contexts: ContextCache,
     busy: KeyBitmap,
-    /// Only when values are checked.
+    /// The write history against which reads are checked. Present only with `--verify`.
     verifier: Option<Verifier>,
     arena: Arena,
 }
 
-/// What was drawn for a write.
+/// A key that the load generator picked at random for a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SampledKey {
     pub(crate) key: u64,
-    /// The key that was drawn first was being written.
+    /// Whether the key was resampled because the first choice had a write in flight.
     pub(crate) is_redrawn: bool,
 }
 
 impl ItemState {
-    /// Nothing remembered yet.
     pub(crate) fn new(settings: &RunSettings, share: WorkerShare) -> Result<Self, SettingsError> {
         Ok(Self {
             table: TableName::new(Bytes::copy_from_slice(settings.table.as_bytes()))?,
@@ -87,7 +89,7 @@ impl ItemState {
         })
     }
 
-    /// Refuses to be used for a run that needs others.
+    /// Checks that `settings` match the settings with which the keys were prepared.
     pub(crate) fn check(&self, settings: &RunSettings) -> Result<(), SettingsError> {
         let invalid = |field, reason: String| Err(SettingsError::field(field, reason));
         if settings.table != self.table.as_str() {
@@ -109,22 +111,22 @@ impl ItemState {
         &self.table
     }
 
-    /// The first number of an insert here: above all that were loaded.
+    /// Returns the key number of this process's first insert, which is above all loaded keys.
     fn first_insert(&self) -> u64 {
         self.share.key(self.loaded.div_ceil(self.share.count()))
     }
 
-    /// The key of an insert.
+    /// Returns the key number of this process's `number`-th insert.
     pub(crate) fn insert_key(&self, number: u64) -> u64 {
         self.first_insert() + number * self.share.count()
     }
 
-    /// Keys that reads choose from.
+    /// Returns the number of keys from which reads sample.
     pub(crate) const fn readable_count(&self) -> u64 {
         self.loaded + self.inserted
     }
 
-    /// The keys that this process writes: loaded, then inserted.
+    /// Returns the keys that this process writes: first the loaded keys, then the inserted keys.
     pub(crate) fn owned_keys(&self) -> impl Iterator<Item = u64> + Clone + use<> {
         let (first, step) = (self.first_insert(), self.share.count());
         self.share.keys(self.loaded).chain((0..self.inserts_started).map(move |number| first + number * step))
@@ -134,7 +136,8 @@ impl ItemState {
         if index < self.loaded { index } else { self.insert_key(index - self.loaded) }
     }
 
-    /// A key to read. Where values are checked, one of ours: only whoever writes a key knows what it has to show.
+    /// Samples a key to read. With `--verify`, the key is owned by this process, because only the writer of a key knows
+    /// its expected value.
     pub(crate) fn sample(&self, sampler: &KeySampler, rng: &mut WorkloadRng) -> u64 {
         let key = self.key_at(sampler.sample(rng));
         if self.verifier.is_none() || self.share.owns(key) {
@@ -144,7 +147,7 @@ impl ItemState {
         draws.find(|key| self.share.owns(*key)).unwrap_or_else(|| self.nearest_owned(key))
     }
 
-    /// The key of ours beside this one; the first one beside the last.
+    /// Returns the key owned by this process that is adjacent to `key`, wrapping around at the end of the key space.
     fn nearest_owned(&self, key: u64) -> u64 {
         let key = self.share.key(self.share.local_index(key));
         let offset_from = |first: u64| self.share.local_index(key) - self.share.local_index(first);
@@ -152,7 +155,8 @@ impl ItemState {
         if key < self.loaded || is_inserted(self.first_insert()) { key } else { self.share.key(0) }
     }
 
-    /// A key to write, which is taken until it is [released](Self::release). Blind writes take any.
+    /// Samples a free key to write and marks it busy until it is [released](Self::release). Blind writes may get any
+    /// key.
     pub(crate) fn sample_free(&mut self, sampler: &KeySampler, rng: &mut WorkloadRng, is_blind: bool) -> SampledKey {
         if is_blind {
             return SampledKey { key: self.key_at(sampler.sample(rng)), is_redrawn: false };
@@ -169,7 +173,7 @@ impl ItemState {
             }
             is_redrawn = true;
         }
-        // Settings promise more keys than requests in flight, so one of them is free.
+        // The loop ends because valid settings have more keys than requests in flight.
         let mut key = self.nearest_owned(last);
         while !self.busy.set(self.share.local_index(key)) {
             key = self.nearest_owned(key + self.share.count());
@@ -177,7 +181,7 @@ impl ItemState {
         SampledKey { key, is_redrawn }
     }
 
-    /// A key to insert, taken until it is released: its number among the inserts, and the key.
+    /// Allocates a new key and marks it busy until it is released. Returns the insert's sequence number and the key.
     pub(crate) fn begin_insert(&mut self) -> (u64, u64) {
         let number = self.inserts_started;
         self.inserts_started += 1;
@@ -186,7 +190,7 @@ impl ItemState {
         (number, key)
     }
 
-    /// An insert has ended. How many keys more may be read now.
+    /// Records that an insert has completed, and returns the number of keys that have become readable.
     pub(crate) fn end_insert(&mut self, number: u64) -> u64 {
         self.inserted_out_of_order.insert(number);
         let before = self.inserted;
@@ -196,17 +200,17 @@ impl ItemState {
         self.inserted - before
     }
 
-    /// A key is free again.
+    /// Marks `key` as free for other writes.
     pub(crate) fn release(&mut self, key: u64) {
         self.busy.clear(self.share.local_index(key));
     }
 
-    /// Whether a key is being written.
+    /// Returns whether `key` has a write in flight.
     pub(crate) fn is_busy(&self, key: u64) -> bool {
         self.busy.contains(self.share.local_index(key))
     }
 
-    /// Where a key's item is.
+    /// Returns the table, key and sort key of the item with the number `key`.
     pub(crate) fn address(&mut self, key: u64) -> Address {
         let prefix = if key < self.loaded { b"key-" } else { b"new-" };
         let (number, index) = (key / self.per_key, key % self.per_key);
@@ -221,10 +225,11 @@ impl ItemState {
         Address::new(self.table.as_bytes().clone(), name, sort).expect("a table that was checked, short keys")
     }
 
-    /// What a range from this item on has to show at least of each item of ours, if values are checked.
+    /// Returns the last acknowledged write of each owned item that a range read from `first` may cover. The result is
+    /// empty without `--verify`.
     pub(crate) fn begin_range(&self, first: u64) -> Vec<(u64, Option<AckedSequence>)> {
         let end = (first / self.per_key + 1) * self.per_key;
-        // Keys that were loaded and keys that are inserted have different names.
+        // Loaded and inserted keys have different prefixes, so no range spans both.
         let end = if first < self.loaded { end.min(self.loaded) } else { end };
         match self.verifier {
             None => Vec::new(),
@@ -234,7 +239,7 @@ impl ItemState {
         }
     }
 
-    /// Checks what it showed: every item that it went over, those too that it left out.
+    /// Verifies every item in the span that a range read covered, including items missing from the page.
     pub(crate) fn end_range(
         &mut self,
         min_acked_by_key: Vec<(u64, Option<AckedSequence>)>,
@@ -262,14 +267,14 @@ impl ItemState {
         }
     }
 
-    /// The context that the next write of a key carries; none when it has to be read first.
+    /// Returns the cached context for the next write of `key`, or `None` if the item must be read first.
     pub(crate) fn context(&mut self, key: u64) -> Option<Context> {
         let token = self.contexts.token(self.share.local_index(key))?;
         Some(Context::from_token(self.arena.alloc(token.len(), |out| out.put_slice(token))))
     }
 
-    /// Remembers the context of a write, unless siblings stand beside it: the context does not know them, so the next
-    /// write has to read and replace them.
+    /// Caches the context returned by a write. If the item has siblings, which that context does not cover, evicts the
+    /// entry instead so that the next write reads and replaces them.
     pub(crate) fn store_context(&mut self, key: u64, context: &Context, versions: usize) {
         let index = self.share.local_index(key);
         match versions {
@@ -278,7 +283,7 @@ impl ItemState {
         }
     }
 
-    /// Learns from a read, unless a write is under way, whose answer is newer.
+    /// Caches the context returned by a read, unless a write in flight will return a newer one.
     pub(crate) fn offer_context(&mut self, key: u64, read: &Versions) {
         if !self.share.owns(key) || self.is_busy(key) {
             return;
@@ -290,22 +295,22 @@ impl ItemState {
         }
     }
 
-    /// The next write of the key reads first.
+    /// Evicts the cached context of `key`, so that its next write reads the item first.
     pub(crate) fn forget_context(&mut self, key: u64) {
         self.contexts.remove(self.share.local_index(key));
     }
 
-    /// Whether every key's context can be remembered.
+    /// Returns whether the context cache is large enough for all keys of this process.
     pub(crate) fn caches_all_contexts(&self) -> bool {
         ContextCache::can_hold(self.readable_count().div_ceil(self.share.count()))
     }
 
-    /// The checks that a key's write goes through: its number, if values are checked.
+    /// Registers a write with the verifier and returns its sequence number, or `None` without `--verify`.
     pub(crate) fn begin_write(&mut self, key: u64, change: WriteKind) -> Option<u64> {
         self.verifier.as_mut().map(|verifier| verifier.begin_write(key, change))
     }
 
-    /// The write was acknowledged, or not.
+    /// Records in the verifier whether a write was acknowledged or has an unknown outcome.
     pub(crate) fn end_write(&mut self, key: u64, number: Option<u64>, is_acked: bool) {
         if let (Some(verifier), Some(number)) = (&mut self.verifier, number) {
             match is_acked {
@@ -315,12 +320,12 @@ impl ItemState {
         }
     }
 
-    /// What a read that begins now has to show at least, if values are checked.
+    /// Returns the oldest write that a read of `key` starting now may return, or `None` without `--verify`.
     pub(crate) fn begin_read(&self, key: u64) -> Option<AckedSequence> {
         Some(self.verifier.as_ref()?.begin_read(key))
     }
 
-    /// Checks what it showed.
+    /// Verifies a read's result against `min_acked`, the last write acknowledged before the read started.
     pub(crate) fn end_read(
         &mut self,
         key: u64,
@@ -333,32 +338,33 @@ impl ItemState {
         }
     }
 
-    /// Checks what the last read showed.
+    /// Verifies the final read of `key`, which follows the run.
     pub(crate) fn end_final_read(&mut self, key: u64, read: &Versions, values: &ValueGenerator) {
         if let Some(verifier) = &mut self.verifier {
             verifier.end_final_read(key, &observed_versions(key, read, values));
         }
     }
 
-    /// Takes what is there for the beginning. False when values are checked and it is none of ours.
+    /// Uses a key's existing contents as its initial state. Returns `false` if verification is on and a value was not
+    /// written by a verified run.
     pub(crate) fn adopt(&mut self, key: u64, read: &Versions, values: &ValueGenerator) -> bool {
-        // The first write replaces all that is there, siblings too.
+        // This context lets the first write replace all existing siblings.
         self.contexts.insert(self.share.local_index(key), read.context.as_token());
         self.verifier.as_mut().is_none_or(|verifier| verifier.adopt(key, &observed_versions(key, read, values)))
     }
 
-    /// An item that an earlier run inserted was found.
+    /// Counts an item that an earlier run inserted.
     pub(crate) const fn adopt_insert(&mut self) {
         self.inserts_started += 1;
         self.inserted += 1;
     }
 
-    /// The ledger, if values are checked.
+    /// Returns the verifier, or `None` without `--verify`.
     pub(crate) const fn verifier_mut(&mut self) -> Option<&mut Verifier> {
         self.verifier.as_mut()
     }
 
-    /// Where pieces of requests are laid.
+    /// Returns the arena from which keys, tokens and values of requests are allocated.
     pub(crate) const fn arena(&mut self) -> &mut Arena {
         &mut self.arena
     }
@@ -366,7 +372,7 @@ impl ItemState {
 
 const DIGITS: usize = 12;
 
-/// A number that is ordered as text.
+/// Formats `number` as zero-padded decimal digits, so that byte order matches numeric order.
 fn digits(mut number: u64) -> [u8; DIGITS] {
     let mut digits = [b'0'; DIGITS];
     for digit in digits.iter_mut().rev() {
@@ -376,7 +382,7 @@ fn digits(mut number: u64) -> [u8; DIGITS] {
     digits
 }
 
-/// What a read shows of a key's writes.
+/// Decodes the write sequence number from each value that a read of `key` returned.
 fn observed_versions(key: u64, read: &Versions, values: &ValueGenerator) -> Vec<ObservedVersion> {
     let number = |bytes: &[u8]| values.decode_tag(bytes).filter(|tag| tag.key == key).map(|tag| tag.sequence);
     read.values.iter().map(|value| number(&value.bytes)).collect()

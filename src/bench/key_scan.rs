@@ -1,4 +1,4 @@
-//! Going over all keys of a process: to load them, to learn what is there, to read what is left at the end.
+//! Passes over all keys of a client process: the initial load, the read of existing data, and the final verification.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,18 +15,18 @@ use crate::rng::WorkloadRng;
 use crate::values::{ValueGenerator, ValueTag};
 use crate::verify::WriteKind;
 
-/// Keys under way at once: enough for full batches, not so many that timeouts are met on a slow machine.
+/// Number of keys processed concurrently: enough to fill batches without causing timeouts on a slow machine.
 const IN_FLIGHT: usize = 64;
-/// A key is tried so often before the run is given up; each try has its timeout, and the client's own retries in it.
+/// Maximum number of attempts per key. Each attempt has its own timeout and includes the client's retries.
 const ATTEMPTS_MAX: u32 = 5;
-/// Between two tries.
+/// Delay between attempts to read or write a key.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Keys that are looked at together when earlier inserts are looked for; it ends where none of them is there.
+/// Number of keys read per batch when searching for the inserts of earlier runs. An empty batch ends the search.
 const PROBE_BATCH: u64 = 64;
-/// Between two words of progress.
+/// Interval between progress reports.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the tasks of a sweep share.
+/// State shared by the tasks that load or read all benchmark keys before and after a run.
 pub(crate) struct KeyScan {
     pub(crate) client: Client,
     pub(crate) timeout: Duration,
@@ -36,19 +36,19 @@ pub(crate) struct KeyScan {
 }
 
 impl KeyScan {
-    /// Writes every key.
+    /// Writes an initial value to every key owned by this process.
     pub(crate) async fn load(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<(), LoadError> {
         let (keys, scan) = (self.items.borrow().owned_keys(), self.clone());
         for_each_key(RunPhase::Loading, keys, async move |key| scan.load_key(key).await, observer).await
     }
 
-    /// Reads every key, for its context.
+    /// Reads every key owned by this process to cache its causal context.
     pub(crate) async fn adopt(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<(), LoadError> {
         let (keys, scan) = (self.items.borrow().owned_keys(), self.clone());
         for_each_key(RunPhase::Reading, keys, async move |key| scan.adopt_key(key).await.map(drop), observer).await
     }
 
-    /// Looks for keys that earlier runs inserted: a second insert would leave siblings.
+    /// Finds the keys that earlier runs inserted, because inserting them again would create siblings.
     pub(crate) async fn find_inserted(self: &Rc<Self>) -> Result<(), LoadError> {
         let (mut first, mut found) = (0, 0);
         loop {
@@ -73,7 +73,7 @@ impl KeyScan {
         Ok(())
     }
 
-    /// Reads every key and checks it against all that was acknowledged. Returns how many could not be read.
+    /// Reads every key and verifies it against the acknowledged writes. Returns the number of unreadable keys.
     pub(crate) async fn verify(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<u64, LoadError> {
         let unread = Rc::new(Cell::new(0));
         let (keys, scan, missed) = (self.items.borrow().owned_keys(), self.clone(), unread.clone());
@@ -91,7 +91,7 @@ impl KeyScan {
         Ok(unread.get())
     }
 
-    /// Writes a key once, or, when something is there, once more in place of all that is there.
+    /// Writes the initial value of `key`. If that creates a sibling, reads the item and overwrites all of its versions.
     async fn load_key(&self, key: u64) -> Result<(), LoadError> {
         let failed = |source| LoadError::prepare(key, "written", source);
         let written = self.write(key, None).await.map_err(failed)?;
@@ -113,7 +113,7 @@ impl KeyScan {
             };
             (items.address(key), value, number)
         };
-        // The same write in every try, so that none of them leaves a sibling.
+        // Use the same write ID in every attempt so that retries do not create siblings.
         let id = self.client.next_write_id();
         let was_sent = std::cell::Cell::new(false);
         let put = async || {
@@ -133,7 +133,7 @@ impl KeyScan {
         Ok(written)
     }
 
-    /// Whether anything was ever there.
+    /// Reads `key` to initialize its state, and returns whether the item has any write history.
     async fn adopt_key(&self, key: u64) -> Result<bool, LoadError> {
         let read = self.read(key).await.map_err(|source| LoadError::prepare(key, "read", source))?;
         match self.items.borrow_mut().adopt(key, &read, &self.values) {
@@ -148,7 +148,7 @@ impl KeyScan {
     }
 }
 
-/// Tries until it succeeds, [`ATTEMPTS_MAX`] times.
+/// Sends a request until it succeeds, at most [`ATTEMPTS_MAX`] times.
 async fn with_retries<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
     for _ in 1..ATTEMPTS_MAX {
         match request().await {
@@ -160,7 +160,7 @@ async fn with_retries<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> R
     request().await
 }
 
-/// Does something with every key, [`IN_FLIGHT`] at a time. The first error ends it.
+/// Runs `task` for every key, [`IN_FLIGHT`] at a time, and stops at the first error.
 async fn for_each_key<K, F>(phase: RunPhase, keys: K, task: F, observer: &mut dyn RunObserver) -> Result<(), LoadError>
 where
     K: Iterator<Item = u64> + Clone + 'static,

@@ -1,27 +1,26 @@
-//! Which key an operation takes.
+//! Random selection of the key for each benchmark operation.
 //!
-//! A choice is made in two steps. A *rank* is drawn by the law, 0 the most popular; then the rank is turned into a
-//! place among the keys. Zipf's ranks are scattered over the places by an affine permutation, `place = rank * step mod
-//! count`, so popular keys have nothing to do with each other; unlike YCSB's hash, it maps no two ranks to one key and
-//! leaves none out. The latest keys are the popular ones of [`Latest`](crate::settings::KeyDistribution::Latest), so
-//! there rank r is the r-th place from the end.
+//! The sampler first draws a popularity *rank*, where 0 is the most popular, and then maps it to a key index. Zipf
+//! ranks are scattered by the affine permutation `index = rank * step mod count`, so that popular keys are not
+//! adjacent. Unlike YCSB's hash, this mapping has no collisions and skips no key. For
+//! [`Latest`](crate::settings::KeyDistribution::Latest), rank r is the r-th key from the end.
 //!
-//! Zipf's law is drawn by rejection-inversion (Hoermann and Derflinger, "Rejection-inversion to generate variates from
-//! monotone discrete distributions", 1996): exact for every exponent, two logarithms a draw, no table, and hardly ever
-//! a second round. YCSB's formula (Gray et al., SIGMOD 1994) needs a sum over all keys first, works below an exponent
-//! of 1 only, and is exact for two ranks only.
+//! Zipf ranks are sampled by rejection-inversion (Hoermann and Derflinger, "Rejection-inversion to generate variates
+//! from monotone discrete distributions", 1996). The method is exact for every exponent, needs two logarithms per
+//! sample and no table, and rarely rejects. YCSB's formula (Gray et al., SIGMOD 1994) needs a sum over all keys,
+//! requires an exponent below 1, and is exact for only two ranks.
 
 use crate::rng::{WorkloadRng, truncate_to_u64};
 use crate::settings::KeyDistribution;
 
-/// YCSB's exponent.
+/// The default Zipf exponent, as in YCSB.
 pub const ZIPF_EXPONENT: f64 = 0.99;
 
-/// Draws places among keys.
+/// A sampler of random key indexes from a uniform, Zipf, latest or hotspot distribution.
 #[derive(Debug, Clone)]
 pub(crate) struct KeySampler {
     distribution: SamplerKind,
-    /// Keys to choose from.
+    /// Number of keys to sample from.
     count: u64,
 }
 
@@ -34,7 +33,7 @@ enum SamplerKind {
 }
 
 impl KeySampler {
-    /// Among `count` keys, at least one.
+    /// Creates a sampler over `count` keys. A count of 0 is treated as 1.
     pub(crate) fn new(keys: KeyDistribution, count: u64) -> Self {
         let count = count.max(1);
         let distribution = match keys {
@@ -51,8 +50,8 @@ impl KeySampler {
         Self { distribution, count }
     }
 
-    /// There is one key more: the latest one. The scattered laws go on among the keys that they began with, for another
-    /// count would give every key another popularity.
+    /// Adds a newly inserted key to the sampled range. The Zipf and hotspot distributions keep their initial range,
+    /// because a different count would change the popularity of every key.
     pub(crate) fn grow(&mut self) {
         match &mut self.distribution {
             SamplerKind::Uniform => self.count += 1,
@@ -64,7 +63,7 @@ impl KeySampler {
         }
     }
 
-    /// A place, 0 to one below the number of keys.
+    /// Returns a random key index below the number of keys.
     pub(crate) fn sample(&self, rng: &mut WorkloadRng) -> u64 {
         match &self.distribution {
             SamplerKind::Uniform => rng.below(self.count),
@@ -78,13 +77,13 @@ impl KeySampler {
     }
 }
 
-/// Where a rank is: a permutation of the places, for `step` and `count` have no divisor in common.
+/// Maps a popularity rank to a key index. The mapping is a permutation because `step` and `count` are coprime.
 fn scramble(rank: u64, step: u64, count: u64) -> u64 {
     let product = u128::from(rank) * u128::from(step) % u128::from(count);
     u64::try_from(product).expect("a remainder is below its divisor")
 }
 
-/// A step near the golden section of the count, which spreads the first ranks best, without a divisor in common.
+/// Returns a step coprime to `count` and close to its golden section, which spreads the top ranks most evenly.
 fn coprime(count: u64) -> u64 {
     let first = truncate_to_u64(count as f64 * 0.618_033_988_749_895).max(1);
     let mut steps = first..=first + count;
@@ -98,15 +97,16 @@ fn gcd(mut a: u64, mut b: u64) -> u64 {
     a
 }
 
-/// Zipf's law: rank r (from 0) of `count` comes with a probability in proportion to `1 / (r + 1)^exponent`.
+/// A Zipf distribution: rank r (from 0) has a probability proportional to `1 / (r + 1)^exponent`.
 #[derive(Debug, Clone)]
 struct Zipf {
     count: f64,
     exponent: f64,
-    /// The integral of the law's hat from its left end, at 1.5 less the first probability, and at count + 0.5.
+    /// Lower bound of the sampled area under the hat function: its integral at 1.5, minus the weight of the first rank.
+    /// The upper bound, `last`, is the integral at `count + 0.5`.
     first: f64,
     last: f64,
-    /// A draw that falls so near below its rank needs no second look.
+    /// Distance below a rank within which a sample is accepted without the full rejection test.
     squeeze: f64,
 }
 
@@ -120,7 +120,7 @@ impl Zipf {
         zipf
     }
 
-    /// A rank, below the count.
+    /// Returns a random rank in `0..count`.
     fn sample(&self, rng: &mut WorkloadRng) -> u64 {
         loop {
             let area = self.last + rng.next_f64() * (self.first - self.last);
@@ -136,25 +136,25 @@ impl Zipf {
         (-self.exponent * x.ln()).exp()
     }
 
-    /// `(x^(1 - exponent) - 1) / (1 - exponent)`, which is the logarithm of x where the exponent is 1.
+    /// Returns the integral of the hat function: `(x^(1 - exponent) - 1) / (1 - exponent)`, or `ln(x)` for exponent 1.
     fn integral(&self, x: f64) -> f64 {
         let log = x.ln();
         expm1_by((1.0 - self.exponent) * log) * log
     }
 
     fn inverse(&self, area: f64) -> f64 {
-        // Rounding may carry it below the left end, where there is no logarithm.
+        // Rounding can push the argument below -1, where the logarithm is undefined.
         let t = (area * (1.0 - self.exponent)).max(-1.0);
         (log1p_by(t) * area).exp()
     }
 }
 
-/// `(e^x - 1) / x`, also near 0.
+/// Computes `(e^x - 1) / x`, accurately even near 0.
 fn expm1_by(x: f64) -> f64 {
     if x.abs() > 1e-8 { x.exp_m1() / x } else { 1.0 + x / 2.0 * (1.0 + x / 3.0) }
 }
 
-/// `ln(1 + x) / x`, also near 0.
+/// Computes `ln(1 + x) / x`, accurately even near 0.
 fn log1p_by(x: f64) -> f64 {
     if x.abs() > 1e-8 { x.ln_1p() / x } else { 1.0 - x * (0.5 - x / 3.0) }
 }

@@ -1,43 +1,41 @@
-//! The highest rate that a cluster serves with a bounded latency.
+//! Search for the highest request rate that a cluster sustains within a latency bound.
 //!
-//! Open loop, for a closed one slows down with the cluster and hides what its users would have waited. A rate counts
-//! only when its run met all of [`Slo`]: the bound on the 99th percentile of the time from the *intended* send time,
-//! few errors, and a generator that kept its schedule, without which the rate was never offered.
+//! The search uses an open loop, because a closed loop slows down with the cluster and hides the delay that users would
+//! see. A rate passes only if its run meets the [`Slo`]: a bounded p99 from the *intended* send time, few errors, and a
+//! load generator that kept its schedule and thus really offered the rate.
 //!
-//! ```text
-//!   begin, x2, x2, x2 .. until one fails | then the middle (geometric) between the best and the worst, until they
-//!   lie within the precision of each other
-//! ```
+//! The rate doubles until it fails. The search then bisects geometrically between the highest passing and the lowest
+//! failing rate, until they are within the requested precision.
 //!
-//! A rate that fails is tried once more: one hiccup of a neighbour would otherwise end the doubling far too low, and
-//! nothing above it would be tried again. A rate that succeeds is not, so the result leans to the high side by a step.
+//! A failing rate is retried once, since a brief disturbance could otherwise cap the search far too low. A passing rate
+//! is not retried, so the result tends to be one step too high.
 //!
-//! [`RateSearch`] is the decision alone: it says which rate is next and is told what came of it.
+//! [`RateSearch`] performs no I/O: it proposes rates, and the caller records the outcomes.
 
 use std::time::Duration;
 
 use crate::report::RunReport;
 
-/// What a rate has to meet.
+/// A service level objective: the limits on latency, errors and send delay that a benchmark run must meet.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Slo {
-    /// The most that the 99th percentile may be.
+    /// Maximum 99th percentile latency.
     pub p99_max: Duration,
-    /// The largest share of operations that may fail.
+    /// Maximum fraction of operations that may fail.
     pub errors_max: f64,
-    /// The largest share of requests that may be sent late, when the latest of them was by more than half of `p99_max`.
-    /// Lateness is in the latencies: what it must not do is make them.
+    /// Maximum fraction of requests that may be sent late. It applies only if the longest send delay exceeds half of
+    /// `p99_max`: send delays are part of the latencies but must not dominate them.
     pub late_max: f64,
 }
 
 impl Slo {
-    /// With this bound, at most one error in a thousand and one late request in a hundred.
+    /// Creates an objective with the given p99 limit that allows 0.1% errors and 1% late requests.
     #[must_use]
     pub const fn new(p99_max: Duration) -> Self {
         Self { p99_max, errors_max: 0.001, late_max: 0.01 }
     }
 
-    /// What came of a run under these terms.
+    /// Checks whether `run` met this service level objective.
     #[must_use]
     pub fn evaluate(&self, run: &RunReport) -> SloOutcome {
         let Ok(all) = run.all() else { return SloOutcome::Failed("nothing was counted".to_owned()) };
@@ -72,21 +70,21 @@ impl Slo {
     }
 }
 
-/// What came of one step.
+/// The result of checking a benchmark run against a service level objective.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SloOutcome {
-    /// The terms were met.
+    /// The run met the service level objective.
     Met,
-    /// They were not, and why.
+    /// The run missed the service level objective for the given reason.
     Failed(String),
 }
 
-/// How to search.
+/// Parameters of the search for the highest sustainable request rate.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SearchPlan {
-    /// The first rate, per second.
+    /// The first rate to try, in requests per second.
     pub initial_rate: f64,
-    /// The search ends when the best and the worst rate lie within this share of each other.
+    /// Relative gap between the highest passing and the lowest failing rate at which the search stops.
     pub precision: f64,
 }
 
@@ -96,32 +94,33 @@ impl Default for SearchPlan {
     }
 }
 
-/// A search under way.
+/// The state of a binary search for the highest sustainable request rate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RateSearch {
     plan: SearchPlan,
     best: Option<f64>,
     lowest_failed: Option<f64>,
-    /// A rate that has failed once, and is tried again.
+    /// A rate that has failed once and will be retried.
     retry_rate: Option<f64>,
     steps: u32,
 }
 
-/// A rate below this is no rate: the search gives up.
+/// Lowest rate that the search tries, in requests per second.
 const RATE_MIN: f64 = 1.0;
-/// No cluster serves this from one generator: the search ends there.
+/// Highest rate that the search tries, in requests per second. One load generator cannot reach it.
 const RATE_MAX: f64 = 10_000_000.0;
-/// Twice the doublings and halvings between the two, and the bisections of the finest precision.
+/// Maximum number of runs per search: about twice the doublings from `RATE_MIN` to `RATE_MAX` plus the bisections at
+/// the finest precision.
 const STEPS_MAX: u32 = 64;
 
 impl RateSearch {
-    /// A search that has not begun.
+    /// Creates a search that starts at the plan's initial rate.
     #[must_use]
     pub const fn new(plan: SearchPlan) -> Self {
         Self { plan, best: None, lowest_failed: None, retry_rate: None, steps: 0 }
     }
 
-    /// The rate to try next; none when the search is over.
+    /// Returns the next rate to try, in requests per second, or `None` if the search is complete.
     #[must_use]
     pub fn next(&self) -> Option<f64> {
         if self.steps >= STEPS_MAX {
@@ -140,7 +139,7 @@ impl RateSearch {
         }
     }
 
-    /// Notes what came of the rate that was next.
+    /// Records the outcome of a run at the rate returned by [`Self::next`].
     pub fn record(&mut self, rate: f64, outcome: &SloOutcome) {
         self.steps += 1;
         match outcome {
@@ -156,7 +155,7 @@ impl RateSearch {
         }
     }
 
-    /// The highest rate that met the terms.
+    /// Returns the highest rate that has met the service level objective, in requests per second.
     #[must_use]
     pub const fn best(&self) -> Option<f64> {
         self.best

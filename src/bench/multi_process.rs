@@ -1,21 +1,21 @@
-//! Several client processes that share the load of one run: one thread sends only so much.
+//! Benchmark runs with several client processes, for loads that one thread cannot generate.
 //!
-//! The first process starts the others, which are this program with a hidden subcommand, and talks with them in lines
-//! of JSON over their standard input and output:
+//! The parent starts each worker as a hidden subcommand of this executable. They exchange lines of JSON over the
+//! worker's standard input and output:
 //!
 //! ```text
-//!   first                         another
-//!     | -- assignment ------------> |  connects, prepares the keys that are its own
+//!   parent                        worker
+//!     | -- assignment ------------> |  connects and prepares its own keys
 //!     | <------------- progress --- |
 //!     | <---------------- ready --- |
-//!     | -- go --------------------> |  all begin at once
+//!     | -- go --------------------> |  all processes start together
 //!     | <------------- progress --- |
-//!     | <---------------- tally --- |  counts add up, latencies as counts too
+//!     | <--------------- totals --- |  the parent sums counters and histograms
 //! ```
 //!
-//! Each draws from the same law with another part of the seed, has its part of rate and requests in flight, and writes
-//! the keys that are its own ([`items`](crate::item_state)). A process that ends without a tally fails the run, with
-//! what it said on standard error. One whose first process is gone ends by itself.
+//! Each process samples the same distribution with its own random stream, takes its share of the rate and concurrency,
+//! and writes only the keys that it owns ([`item_state`](crate::item_state)). If a worker exits without sending its
+//! totals, the run fails with the worker's standard error. Workers exit when their parent does.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -38,21 +38,21 @@ use crate::settings::RunSettings;
 use crate::totals::RunTotals;
 use crate::worker_share::WorkerShare;
 
-/// What a process may say on standard error and have repeated.
+/// Maximum number of bytes of a worker's standard error that are kept for error messages.
 const STDERR_BYTES_MAX: u64 = 16 * 1024;
-/// What begins the run.
+/// The line that the parent sends to the worker processes to start the run.
 const GO: &str = "go";
 
-/// How the other processes are started: this program, with its hidden subcommand.
+/// The command line that starts an additional load generator process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WorkerCommand {
-    /// The path of this program.
+    /// Path of the `quorate` executable.
     pub program: PathBuf,
-    /// Its arguments; those that find the cluster are among them.
+    /// Arguments of the worker process, including the options for connecting to the cluster.
     pub arguments: Vec<OsString>,
 }
 
-/// What another process is to do.
+/// The benchmark settings and share of the load that the parent sends to a worker process.
 #[derive(Debug, Serialize, Deserialize)]
 struct WorkerAssignment {
     settings: RunSettings,
@@ -60,7 +60,7 @@ struct WorkerAssignment {
     preparation: Preparation,
 }
 
-/// What another process says.
+/// A message from a load generator worker process to its parent.
 #[derive(Debug, Serialize, Deserialize)]
 enum WorkerMessage {
     Progress(RunProgress),
@@ -68,7 +68,9 @@ enum WorkerMessage {
     Done(Box<RunTotals>),
 }
 
-/// Prepares and makes one run with as many processes as the settings say. With one, it is [`prepare`] and [`run`].
+/// Prepares the keys and executes one run with `settings.processes` client processes.
+///
+/// With one process, this is equivalent to [`prepare`] followed by [`run`].
 pub async fn run_multi_process(
     client: &Client,
     settings: &RunSettings,
@@ -97,7 +99,7 @@ pub async fn run_multi_process(
     Ok(totals.into_run(settings, MachineInfo::detect().cores))
 }
 
-/// What the hidden subcommand does: another process's part, as the first one says on standard input.
+/// Runs a worker process: reads its assignment from standard input, generates the load and reports to the parent.
 pub async fn run_worker(client: &Client) -> Result<(), LoadError> {
     let assignment = next_line().await?;
     let WorkerAssignment { settings, share, preparation } =
@@ -109,7 +111,7 @@ pub async fn run_worker(client: &Client) -> Result<(), LoadError> {
     if line.trim_end() != GO {
         return Err(ipc_error("the word to begin", io::Error::other(format!("{line:?} instead of {GO:?}"))));
     }
-    // The first process holds the other end until it ends.
+    // Exit with the parent, which keeps the pipe open as long as it runs.
     std::thread::spawn(|| {
         io::copy(&mut io::stdin().lock(), &mut io::sink()).unwrap_or_default();
         std::process::exit(1);
@@ -118,7 +120,7 @@ pub async fn run_worker(client: &Client) -> Result<(), LoadError> {
     send_message(&WorkerMessage::Done(Box::new(totals)))
 }
 
-/// A line of standard input; an empty one when the first process is gone.
+/// Reads a line from standard input. Returns an empty string if the parent process has exited.
 async fn next_line() -> Result<String, LoadError> {
     let read = tokio::task::spawn_blocking(|| {
         let mut line = String::new();
@@ -127,7 +129,7 @@ async fn next_line() -> Result<String, LoadError> {
     read.await.map_err(LoadError::panicked)?.map_err(|source| ipc_error("standard input", source))
 }
 
-/// One line on standard output.
+/// Sends a message to the parent process as one line of JSON on standard output.
 fn send_message(message: &WorkerMessage) -> Result<(), LoadError> {
     let mut line = serde_json::to_string(message).map_err(|error| ipc_error("a message", error.into()))?;
     line.push('\n');
@@ -139,7 +141,7 @@ fn ipc_error(what: &str, source: io::Error) -> LoadError {
     LoadError::Io { what: format!("{what} between the processes of the generator"), source }
 }
 
-/// Says how far it is.
+/// An observer that forwards a worker process's progress to its parent.
 struct ProgressSender;
 
 impl RunObserver for ProgressSender {
@@ -150,21 +152,21 @@ impl RunObserver for ProgressSender {
     }
 }
 
-/// The other processes, as the first one has them. They end with it.
+/// The parent's handle to all load generator worker processes. Dropping it kills them.
 struct WorkerProcesses {
     processes: Vec<WorkerProcess>,
     messages: UnboundedReceiver<(u16, Option<WorkerMessage>)>,
     progress: BTreeMap<u16, RunProgress>,
     ready: usize,
     totals: BTreeMap<u16, RunTotals>,
-    /// Processes that have closed their output.
+    /// Indexes of the workers that have closed their standard output.
     exited: Vec<u16>,
 }
 
 struct WorkerProcess {
     index: u16,
     child: Child,
-    /// Closed when the process is to end.
+    /// The worker's standard input. Closing it makes the worker exit.
     input: ChildStdin,
     stderr: Option<JoinHandle<String>>,
 }
@@ -172,14 +174,14 @@ struct WorkerProcess {
 impl Drop for WorkerProcesses {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            // One that has ended cannot be killed, and need not.
+            // Ignore errors: the process may already have exited.
             process.child.kill().and_then(|()| process.child.wait()).map(drop).unwrap_or_default();
         }
     }
 }
 
 impl WorkerProcesses {
-    /// Starts all but the first, each with its assignment.
+    /// Starts `settings.processes - 1` worker processes and sends each its assignment.
     fn start(
         settings: &RunSettings,
         preparation: Preparation,
@@ -203,7 +205,7 @@ impl WorkerProcesses {
         Ok(workers)
     }
 
-    /// Waits until all are prepared.
+    /// Waits until every worker has prepared its keys.
     async fn wait_ready(&mut self) -> Result<(), LoadError> {
         while self.ready < self.processes.len() {
             self.receive().await?;
@@ -211,7 +213,7 @@ impl WorkerProcesses {
         Ok(())
     }
 
-    /// Lets all begin.
+    /// Sends the start signal to every worker.
     fn send_go(&mut self) -> Result<(), LoadError> {
         for at in 0..self.processes.len() {
             let Some(process) = self.processes.get_mut(at) else { continue };
@@ -223,7 +225,7 @@ impl WorkerProcesses {
         Ok(())
     }
 
-    /// Waits for what all have counted.
+    /// Waits for the results of every worker.
     async fn collect_totals(&mut self) -> Result<Vec<RunTotals>, LoadError> {
         while self.totals.len() < self.processes.len() {
             self.receive().await?;
@@ -231,7 +233,7 @@ impl WorkerProcesses {
         Ok(std::mem::take(&mut self.totals).into_values().collect())
     }
 
-    /// Waits for the next word. A process that ends without a tally is the end of the run.
+    /// Receives and handles one worker message. Fails if a worker has exited without sending its totals.
     async fn receive(&mut self) -> Result<(), LoadError> {
         let exited_early =
             |workers: &Self| workers.exited.iter().copied().find(|index| !workers.totals.contains_key(index));
@@ -244,7 +246,7 @@ impl WorkerProcesses {
         exited_early(self).map_or(Ok(()), |index| Err(self.failure(index)))
     }
 
-    /// None is the end.
+    /// Handles a message from the worker `index`. `None` means that the worker's output has ended.
     fn handle_message(&mut self, index: u16, message: Option<WorkerMessage>) {
         match message {
             Some(WorkerMessage::Progress(progress)) => {
@@ -258,19 +260,19 @@ impl WorkerProcesses {
         }
     }
 
-    /// What has come meanwhile, without waiting.
+    /// Handles all pending worker messages without waiting.
     fn drain(&mut self) {
         while let Ok((index, message)) = self.messages.try_recv() {
             self.handle_message(index, message);
         }
     }
 
-    /// Why a process did not do its part: how it ended, and what it said.
+    /// Waits for a failed worker to exit, and returns an error with its exit status and standard error.
     fn failure(&mut self, index: u16) -> LoadError {
         let Some(process) = self.processes.iter_mut().find(|process| process.index == index) else {
             return ipc_error("all words", io::ErrorKind::BrokenPipe.into());
         };
-        // It has closed its output, or its input, so it has ended or is about to.
+        // The worker has closed a pipe, so it has exited or is about to.
         let what = match process.child.wait() {
             Ok(status) => format!("ended early ({status})"),
             Err(error) => format!("is lost ({error})"),
@@ -303,25 +305,25 @@ impl WorkerProcess {
                     return;
                 }
             }
-            // Nobody may be left to hear it.
+            // The receiver may already have been dropped.
             messages.send((index, None)).unwrap_or_default();
         });
         let stderr = std::thread::spawn(move || {
             let (mut captured, mut stderr) = (Vec::new(), stderr);
-            // What is too much is read all the same, so that the process never waits for us.
+            // Drain the excess too, so that the worker never blocks on a full pipe.
             let read = stderr.by_ref().take(STDERR_BYTES_MAX).read_to_end(&mut captured);
             read.and_then(|_| io::copy(&mut stderr, &mut io::sink())).map(drop).unwrap_or_default();
             String::from_utf8_lossy(&captured).into_owned()
         });
         let assignment =
             serde_json::to_string(assignment).map_err(|error| ipc_error("the assignment", error.into()))?;
-        // One that has ended already is found by its silence, with its words.
+        // If the worker has already exited, `receive` notices its closed output and reports its stderr.
         writeln!(input, "{assignment}").and_then(|()| input.flush()).unwrap_or_default();
         Ok(Self { index, child, input, stderr: Some(stderr) })
     }
 }
 
-/// Looks on for all processes at once.
+/// An observer that sums the progress of all client processes and forwards it to another observer.
 struct AggregatingObserver<'a> {
     observer: &'a mut dyn RunObserver,
     workers: &'a mut WorkerProcesses,
@@ -332,8 +334,8 @@ impl RunObserver for AggregatingObserver<'_> {
         self.observer.on_start(at);
     }
 
-    /// Keys and operations add up. The percentiles of a second are those of the first process: of all together they are
-    /// in the report.
+    /// Sums the key and operation counts of all processes. Live percentiles cover only the parent; the final report
+    /// covers all processes.
     fn on_progress(&mut self, progress: &RunProgress) {
         self.workers.drain();
         let mut sum = progress.clone();

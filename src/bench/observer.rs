@@ -1,4 +1,4 @@
-//! Who looks on while a run is made, and whom its CPU is charged to.
+//! Progress callbacks of a benchmark run, and the processes whose resource usage it measures.
 
 use std::time::Instant;
 
@@ -6,60 +6,63 @@ use serde::{Deserialize, Serialize};
 
 use crate::report::SecondStats;
 
-/// A process to charge CPU and memory to. The generator's own need not be named.
+/// A process whose CPU and memory usage a benchmark measures. The load generator is included automatically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MonitoredProcess {
-    /// The node's name. Processes of one name, such as a node before and after its restart, are one in the report.
+    /// The node's name. The report merges processes with the same name, such as a node before and after a restart.
     pub name: String,
-    /// Its id on this machine.
+    /// The process ID on this machine.
     pub pid: u32,
-    /// A node of the cluster, not a generator.
+    /// Whether the process is a server rather than a load generator.
     pub is_server: bool,
 }
 
-/// What a run is doing.
+/// A phase of a benchmark run, such as loading, warmup or measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RunPhase {
-    /// Every key is written once.
+    /// Every key is being written once to load the data set.
     Loading,
-    /// Every key is read once, for the contexts of what an earlier run has left.
+    /// Every key left by an earlier run is being read to obtain its causal context.
     Reading,
-    /// The load runs and is not counted.
+    /// The workload is running, but its results are discarded.
     Warmup,
-    /// The load runs and is counted.
+    /// The workload is running and its results are recorded.
     Measuring,
-    /// Every key is read once more, and compared with what was acknowledged.
+    /// Every key is being read after the run and verified against the acknowledged writes.
     Checking,
 }
 
-/// How far a run is.
+/// A progress update from a benchmark run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunProgress {
-    /// What it is doing.
+    /// The current phase of the run.
     pub phase: RunPhase,
-    /// Keys that are done; seconds, while the load runs.
+    /// Progress within the phase: elapsed seconds during warmup and measurement, otherwise completed keys.
     pub done: u64,
-    /// Of so many.
+    /// Total number of seconds or keys in the phase.
     pub total: u64,
-    /// While the load runs, the second that has just ended; its `at` counts from the beginning of the phase.
+    /// Statistics of the last complete second, during warmup and measurement. Its `at` is relative to the phase's
+    /// start.
     pub second: Option<SecondStats>,
 }
 
-/// Who looks on. Called from the generator's own thread: whatever takes long here makes the generator late.
+/// A receiver of progress updates from a benchmark run.
+///
+/// The methods are called on the load generator's thread, so a slow implementation delays requests.
 pub trait RunObserver {
-    /// The measured time begins now. What is done to the cluster meanwhile is reported in seconds since then.
+    /// Called when the measurement starts. Faults are reported in seconds since this instant.
     fn on_start(&mut self, _at: Instant) {}
 
-    /// About once a second.
+    /// Receives a progress update, about once per second.
     fn on_progress(&mut self, progress: &RunProgress);
 
-    /// Processes that have come since the last call, such as a node that was started again. Asked every second.
+    /// Returns the processes started since the previous call, such as restarted nodes. Polled every second.
     fn take_new_processes(&mut self) -> Vec<MonitoredProcess> {
         Vec::new()
     }
 }
 
-/// Nobody looks on.
+/// A benchmark observer that ignores all progress updates.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoopObserver;
 

@@ -1,4 +1,4 @@
-//! The kinds of operations, and the share that each has of a run.
+//! Benchmark operation types and their relative weights in a workload.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::SettingsError;
 use crate::rng::WorkloadRng;
 
-/// What an operation is.
+/// A type of benchmark operation, such as get, put or scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum OpKind {
     /// Reads an item.
@@ -17,22 +17,22 @@ pub enum OpKind {
     Put,
     /// Deletes an item.
     Delete,
-    /// Lists a few addresses.
+    /// Lists the addresses of up to 100 items of the table.
     Scan,
-    /// Reads neighbours of one key.
+    /// Reads up to 100 consecutive items of one key, in sort-key order.
     Range,
-    /// Reads an item and writes it with the context of that.
+    /// Reads an item and then writes it with the context of that read.
     ReadModifyWrite,
-    /// Writes an item that was never there.
+    /// Writes a new item.
     Insert,
 }
 
 impl OpKind {
-    /// All of them, in the order of reports.
+    /// All operation types, in report order.
     pub const ALL: [Self; 7] =
         [Self::Get, Self::Put, Self::Delete, Self::Scan, Self::Range, Self::ReadModifyWrite, Self::Insert];
 
-    /// As reports and the command line have it.
+    /// Returns the operation's name in reports and on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -46,7 +46,7 @@ impl OpKind {
         }
     }
 
-    /// Its place in [`ALL`](Self::ALL).
+    /// Returns the operation's position in [`ALL`](Self::ALL).
     pub(crate) const fn index(self) -> usize {
         match self {
             Self::Get => 0,
@@ -60,27 +60,27 @@ impl OpKind {
     }
 }
 
-/// Shares of the operations, in any unit: 95 and 5 are the same as 19 and 1.
+/// Relative weights of the operation types in a workload. Only ratios matter: 95:5 equals 19:1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OpMix {
-    /// Reads of one item.
+    /// Relative weight of single-item reads.
     pub get: u32,
-    /// Writes of one item, with the context of its last read or write unless blind or replacing.
+    /// Relative weight of single-item writes. They carry the item's latest context unless `blind` or `replace` is set.
     pub put: u32,
-    /// Deletes of one item.
+    /// Relative weight of single-item deletes.
     pub delete: u32,
-    /// Short scans.
+    /// Relative weight of short table scans.
     pub scan: u32,
-    /// Short ranges of the items of one key (YCSB E).
+    /// Relative weight of short range reads within one key (YCSB E).
     pub range: u32,
-    /// A get, and a put with its context.
+    /// Relative weight of read-modify-writes: a get followed by a put with its context.
     pub read_modify_write: u32,
-    /// Puts of keys that were never there (YCSB D and E).
+    /// Relative weight of puts of new keys (YCSB D and E).
     pub insert: u32,
 }
 
 impl OpMix {
-    /// The share of a kind.
+    /// Returns the relative weight of an operation type.
     #[must_use]
     pub const fn weight(&self, kind: OpKind) -> u32 {
         match kind {
@@ -106,24 +106,24 @@ impl OpMix {
         }
     }
 
-    /// The sum of the shares.
+    /// Returns the sum of the weights of all operation types.
     #[must_use]
     pub fn total_weight(&self) -> u64 {
         OpKind::ALL.into_iter().map(|kind| u64::from(self.weight(kind))).sum()
     }
 
-    /// The kinds that occur, in the order of reports.
+    /// Returns the operation types with a nonzero weight, in report order.
     pub fn kinds(&self) -> impl Iterator<Item = OpKind> + use<'_> {
         OpKind::ALL.into_iter().filter(|kind| self.weight(*kind) > 0)
     }
 
-    /// Whether items are written that a later operation reads.
+    /// Returns whether the workload includes any operation that modifies items.
     #[must_use]
     pub const fn has_writes(&self) -> bool {
         self.put > 0 || self.delete > 0 || self.read_modify_write > 0 || self.insert > 0
     }
 
-    /// A kind, each as often as its share says.
+    /// Picks a random operation type, with a probability proportional to its weight.
     pub(crate) fn sample(&self, rng: &mut WorkloadRng) -> OpKind {
         let mut left = rng.below(self.total_weight());
         for kind in self.kinds() {
@@ -133,12 +133,12 @@ impl OpMix {
             }
             left -= weight;
         }
-        // Settings without any share are refused before.
+        // Not reached: settings with a total weight of zero are rejected.
         OpKind::Get
     }
 }
 
-/// `get=95,put=5`.
+/// Parses a list of operation weights such as `get=95,put=5`.
 impl FromStr for OpMix {
     type Err = SettingsError;
 
@@ -166,7 +166,7 @@ impl FromStr for OpMix {
 impl fmt::Display for OpMix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut kinds = self.kinds();
-        // One kind alone needs no share.
+        // Omit the weight if there is only one operation type.
         if let (Some(only), None) = (kinds.next(), kinds.next()) {
             return f.write_str(only.name());
         }

@@ -1,4 +1,4 @@
-//! Counts what became of operations while a run is made, and makes a second of it every second.
+//! Recording of latencies and errors during a benchmark run, by operation type and by second.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -9,37 +9,39 @@ use crate::operations::OpKind;
 use crate::report::{LATENCY_MAX_US, LatencyDistribution, OpStats, SecondStats, VersionStats};
 use crate::schedule::SendSlot;
 
-/// Whether the real send time is recorded beside the intended one, which are the same in a closed loop.
+/// The load model: a closed loop sends after each reply, and an open loop sends on a schedule.
+///
+/// Only an open loop records service time separately, because its actual and intended send times can differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LoopKind {
     Closed,
     Open,
 }
 
-/// Whether the latencies of each second are kept, to be added to those of other processes.
+/// The latency data kept per second: only percentiles, or full histograms that can be merged across processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LatencyDetail {
     Percentiles,
     Distributions,
 }
 
-/// An operation that was answered.
+/// The timing and outcome of a completed benchmark operation.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CompletedOp {
     pub(crate) kind: OpKind,
     pub(crate) slot: SendSlot,
-    /// When it was really sent.
+    /// The time at which the request was actually sent.
     pub(crate) sent: Instant,
     pub(crate) completed: Instant,
-    /// The error's name.
+    /// The name of the error, if the operation failed.
     pub(crate) error: Option<&'static str>,
 }
 
-/// Counts of one process.
+/// A collector of the latencies and errors of one load generator process.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     loop_kind: LoopKind,
-    /// By [`OpKind::index`].
+    /// Histograms per operation type, indexed by [`OpKind::index`].
     kinds: [Option<OpHistograms>; OpKind::ALL.len()],
     warmup: TimelineRecorder,
     measured: TimelineRecorder,
@@ -54,7 +56,7 @@ struct OpHistograms {
 }
 
 impl Recorder {
-    /// For a warmup that begins at `started_at` and a measured time of so many seconds from `measured_from` on.
+    /// Creates a recorder for a warmup from `started_at`, followed by `seconds` of measurement from `measured_from`.
     pub(crate) fn new(
         loop_kind: LoopKind,
         detail: LatencyDetail,
@@ -71,7 +73,7 @@ impl Recorder {
         }
     }
 
-    /// Counts an answer.
+    /// Records the latency and outcome of a completed operation.
     pub(crate) fn record(&mut self, op: CompletedOp) {
         let CompletedOp { kind, slot, sent, completed, error } = op;
         let latency = micros(slot.intended, completed);
@@ -94,7 +96,7 @@ impl Recorder {
         }
     }
 
-    /// Counts the versions that an answer told of an item; one that has none is no item.
+    /// Records the number of versions of an item in a reply. Absent items are ignored.
     pub(crate) fn record_versions(&mut self, slot: SendSlot, versions: usize) {
         if slot.is_measured && versions > 0 {
             let versions = u64::try_from(versions).unwrap_or(u64::MAX);
@@ -104,12 +106,12 @@ impl Recorder {
         }
     }
 
-    /// The last whole second of the warmup, or of the measured time.
+    /// Returns the statistics of the last complete second of the measurement or, if `is_measured` is false, the warmup.
     pub(crate) fn last_second(&mut self, is_measured: bool, now: Instant) -> SecondStats {
         if is_measured { self.measured.last(now) } else { self.warmup.last(now) }
     }
 
-    /// All that was counted: operations by kind, and second by second.
+    /// Returns the statistics per operation type, the statistics per second, and the per-second histograms if kept.
     pub(crate) fn finish(self) -> (BTreeMap<String, OpStats>, Vec<SecondStats>, Vec<LatencyDistribution>) {
         let operations = OpKind::ALL.into_iter().zip(self.kinds).filter_map(|(kind, counts)| {
             let OpHistograms { latency, service, errors } = counts?;
@@ -127,8 +129,10 @@ impl Recorder {
     }
 }
 
-/// Second by second. Answers after the last one count in it: they were asked for in the measured time, and a row for
-/// the few milliseconds of the end would look like a dip.
+/// A collector of per-second throughput and latency statistics.
+///
+/// Replies that arrive after the end count toward the last second. Their requests belong to the measurement, and an
+/// extra row for a few milliseconds would appear as a drop in throughput.
 #[derive(Debug)]
 struct TimelineRecorder {
     started_at: Instant,
@@ -153,7 +157,7 @@ impl TimelineRecorder {
         self.errors += u64::from(is_error);
     }
 
-    /// Closes the seconds that are over.
+    /// Finalizes the statistics of every second that ended before `now`.
     fn advance(&mut self, now: Instant) {
         let second = now.saturating_duration_since(self.started_at).as_secs().min(self.limit - 1);
         while self.current < second {
@@ -196,7 +200,7 @@ fn micros(from: Instant, to: Instant) -> u64 {
 }
 
 fn histogram() -> Histogram<u64> {
-    // Three digits of 1 us to a minute: 17 times 1024 counts.
+    // Three significant digits from 1 us to one minute need 17 x 1024 buckets.
     Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).expect("bounds and digits that the crate takes")
 }
 
@@ -213,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn latency_counts_from_the_intended_time_and_service_from_the_real_one() {
+    fn latency_starts_at_intended_and_service_time_at_actual_send() {
         let started_at = Instant::now();
         let mut recorder = Recorder::new(LoopKind::Open, LatencyDetail::Percentiles, started_at, started_at, 10);
         recorder.record(completed_op(started_at, 100, 900, 950));
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_latencies_too_and_have_names() {
+    fn errors_are_counted_by_name_and_included_in_latencies() {
         let started_at = Instant::now();
         let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Percentiles, started_at, started_at, 2);
         recorder.record(CompletedOp { error: Some("unanswered"), ..completed_op(started_at, 0, 0, 1500) });
@@ -240,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standstill_is_seconds_of_nothing_and_the_end_is_no_dip() {
+    fn stall_yields_empty_seconds_and_late_replies_join_last_second() {
         let started_at = Instant::now();
         let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Distributions, started_at, started_at, 4);
         for completed in [10, 20, 3_100, 4_600] {
@@ -254,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn warmup_is_shown_and_not_counted() {
+    fn warmup_appears_in_progress_but_not_in_results() {
         let started_at = Instant::now();
         let from = started_at + Duration::from_secs(2);
         let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Percentiles, started_at, from, 1);

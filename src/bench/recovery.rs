@@ -1,35 +1,35 @@
-//! How long a cluster takes to be what it was after something was done to it.
+//! Measurement of the time that a cluster needs to recover from an injected fault.
 //!
-//! What it was: the medians of rate and 99th percentile over the seconds before the first event. It is that again from
-//! the first second after an event in which nothing fails, the rate is `RATE_RATIO_MIN` of the median or more and the
-//! 99th percentile at most `P99_RATIO_MAX` the median, and the second after it as well: one good second may be chance.
+//! The reference is the median throughput and median p99 of the seconds before the first fault. A second is healthy if
+//! it has no errors, at least `RATE_RATIO_MIN` times the reference throughput, and at most `P99_RATIO_MAX` times the
+//! reference p99. The cluster has recovered at the first of two consecutive healthy seconds, since one may be luck.
 
 use crate::report::{RunReport, SecondStats};
 
-/// The least share of the earlier rate.
+/// Fraction of the pre-fault throughput that a recovered cluster must reach.
 const RATE_RATIO_MIN: f64 = 0.8;
-/// The most that the earlier 99th percentile may have grown by; a second has few requests beyond its 99th percentile.
+/// Factor by which a recovered cluster may exceed the pre-fault p99. A one-second p99 rests on few samples.
 const P99_RATIO_MAX: f64 = 3.0;
-/// Seconds in a row.
+/// Number of consecutive healthy seconds after which a cluster counts as recovered.
 const CONSECUTIVE_SECONDS: usize = 2;
 
-/// What came after one event.
+/// The impact of one injected fault on a benchmark: recovery time, errors and maximum latency.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Recovery {
-    /// What was done.
+    /// Description of the fault, such as `kill n2`.
     pub event: String,
-    /// When, seconds since the measured time began.
+    /// Time of the fault, in seconds since the start of the measurement.
     pub at: f64,
-    /// Seconds from the event until all was as before, in steps of a second; none when it was not before the next event
-    /// or the end.
+    /// Seconds from the fault to recovery, with one-second resolution. `None` if the cluster did not recover before the
+    /// next fault or the end of the run.
     pub seconds: Option<f64>,
-    /// Requests that failed until the next event or the end.
+    /// Number of requests that failed between this fault and the next one or the end of the run.
     pub errors: u64,
-    /// The longest latency until then, microseconds.
+    /// Maximum latency between this fault and the next one or the end of the run, in microseconds.
     pub max_us: u64,
 }
 
-/// One for each event of a run; none at all when no whole second came before the first.
+/// Returns the impact of each fault in `run`. The result is empty if no complete second precedes the first fault.
 #[must_use]
 pub fn recoveries(run: &RunReport) -> Vec<Recovery> {
     let Some(first) = run.events.first().map(|event| event.at) else { return Vec::new() };
@@ -43,7 +43,7 @@ pub fn recoveries(run: &RunReport) -> Vec<Recovery> {
     };
     let ends = run.events.iter().skip(1).map(|event| event.at).chain([f64::INFINITY]);
     let recovery = |(event, until): (&crate::report::FaultEvent, f64)| {
-        // The second in which it was done counts: an error in it is its own. The next event's is the next event's.
+        // Include the second in which this fault occurred, but not the second of the next fault.
         let is_in_window = |second: &&SecondStats| {
             let (from, to) = (second.at as f64, (second.at + 1) as f64);
             to > event.at && (to <= until || from <= event.at)
@@ -78,12 +78,12 @@ mod tests {
     use crate::report::FaultEvent;
 
     #[test]
-    fn recovery_is_counted_from_the_event_to_two_good_seconds() {
+    fn recovery_time_runs_from_fault_to_two_healthy_seconds() {
         let run = fixtures::run_with_faults();
         let found = recoveries(&run);
         assert_eq!(found.len(), 2);
         assert_eq!((&*found[0].event, found[0].seconds, found[0].errors), ("kill n2", None, 360));
-        // Restarted at 6.02 s: from then on nothing fails.
+        // No request fails after the restart at 6.02 s.
         assert_eq!((&*found[1].event, found[1].seconds, found[1].errors), ("restart n2", Some(0.0), 0));
         let mut run = run;
         run.events.pop();
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn one_good_second_is_none_and_nothing_before_says_nothing() {
+    fn recovery_needs_two_healthy_seconds_and_a_reference_period() {
         let mut run = fixtures::run_with_faults();
         run.events.pop();
         for second in &mut run.timeline {

@@ -1,8 +1,7 @@
-//! Redis as it would be set up where ours would do: a primary with two replicas, mutual TLS on all connections, an
-//! append-only file, and a write that waits for one replica.
+//! A local Redis deployment configured to be comparable to Quorate.
 //!
-//! Three copies and two confirmations, as N = 3 and W = 2 have. What stays different is what Redis is: one process
-//! takes all writes, and reads ask one copy.
+//! It has a primary and two replicas, mutual TLS on all connections and an append-only file. Each write waits for one
+//! replica, which matches N = 3 and W = 2. Unlike in Quorate, one process accepts all writes and reads use one copy.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,42 +23,44 @@ use crate::observer::MonitoredProcess;
 
 mod connection;
 
-/// How its servers are started.
+/// Options for starting the local Redis servers of a benchmark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisOptions {
-    /// The program, 6.0 or later and built with TLS, as Debian's is.
+    /// Path of `redis-server`. It must be version 6.0 or later with TLS support, like Debian's build.
     pub program: PathBuf,
-    /// Where its files are made, and removed afterwards. Default: the system's temporary directory.
+    /// Parent of the temporary directory for Redis. Defaults to the system's temporary directory.
     pub dir: Option<PathBuf>,
-    /// `always`, `everysec` or `no`: when its log is fsynced.
+    /// The Redis `appendfsync` setting: `always`, `everysec` or `no`.
     pub fsync: &'static str,
 }
 
-/// Why there is no Redis to compare with. What was started is ended.
+/// An error while starting or benchmarking Redis. Any servers already started are stopped.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum RedisError {
-    /// The program is not there.
+    /// The Redis executable could not be started.
     #[error("{} cannot be started: {source}; `apt install redis-server`, or say where it is", program.display())]
     Missing { program: PathBuf, source: io::Error },
-    /// Processes, files and certificates.
+    /// Setting up the processes, files or certificates for Redis failed.
     #[error(transparent)]
     Local(#[from] LocalClusterError),
-    /// The client's side of TLS.
+    /// The TLS configuration of the Redis client could not be built.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// It did not serve in time.
+    /// Redis did not replicate a write to both replicas within the startup timeout.
     #[error("Redis did not serve with two replicas within {} s: {last}; it said: {log}", within.as_secs())]
     NotServing { within: Duration, last: String, log: String },
-    /// A request failed.
+    /// A request to Redis failed.
     #[error("Redis, in the middle of a run: {0}")]
     Request(#[from] io::Error),
 }
 
-/// Servers, the primary first.
+/// Number of Redis servers: one primary and two replicas.
 const SERVERS: usize = 3;
 
-/// A primary and its replicas. Fields are dropped in this order: processes, files, ports.
+/// A Redis primary and its replicas, running on this machine.
+///
+/// The field order matters on drop: the processes are killed, then the files removed, then the ports released.
 #[derive(Debug)]
 pub struct RedisCluster {
     servers: Vec<ServerProcess>,
@@ -70,7 +71,7 @@ pub struct RedisCluster {
 }
 
 impl RedisCluster {
-    /// Starts the servers, and returns when a write has reached both replicas.
+    /// Starts the Redis servers and waits until a write has reached both replicas.
     ///
     /// # Errors
     /// See [`RedisError`].
@@ -128,27 +129,27 @@ impl RedisCluster {
         }
     }
 
-    /// An error, when a server has ended by itself.
+    /// Checks that all Redis servers are still running.
     ///
     /// # Errors
-    /// What it said last.
+    /// Returns the exit status and the end of the log of a server that has exited.
     pub fn check_alive(&mut self) -> Result<(), LocalClusterError> {
         self.servers.iter_mut().try_for_each(ServerProcess::check_alive)
     }
 
-    /// The processes that run.
+    /// Returns the running Redis processes, for CPU and memory accounting.
     #[must_use]
     pub fn monitored_processes(&self) -> Vec<MonitoredProcess> {
         self.servers.iter().filter_map(monitored_process).collect()
     }
 
-    /// A connection to the primary.
+    /// Opens a connection to the Redis primary.
     pub(crate) async fn connect(&self) -> io::Result<RedisConnection> {
         RedisConnection::open(self.primary, self.tls.clone()).await
     }
 }
 
-/// No snapshots beside the log: ours makes none either.
+/// Returns the configuration file of one Redis server. Snapshots are disabled because Quorate takes none.
 fn render_config(dir: &Path, name: &str, address: SocketAddr, primary: Option<SocketAddr>, fsync: &str) -> String {
     let (dir, port, ip) = (dir.display(), address.port(), address.ip());
     let replica_of =
@@ -166,7 +167,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn missing_redis_says_how_to_get_it() {
+    async fn missing_redis_error_explains_how_to_install_it() {
         let program = PathBuf::from("/nonexistent/redis-server");
         let result = RedisCluster::start(&RedisOptions { program, dir: None, fsync: "everysec" }).await;
         let text = result.expect_err("there is none").to_string();

@@ -1,7 +1,6 @@
-//! What was found: the JSON of a report, and what the table, the page and the comparison are drawn from.
+//! The benchmark report: the JSON document from which tables, HTML pages and comparisons are produced.
 //!
-//! Distributions are kept as counts, never as percentiles alone: counts of several processes and seconds add up,
-//! percentiles do not.
+//! Latency distributions are stored as histograms, which unlike percentiles can be merged across processes and time.
 
 use std::collections::BTreeMap;
 
@@ -10,241 +9,241 @@ use serde::{Deserialize, Serialize};
 
 use crate::settings::RunSettings;
 
-/// Raised when a field changes its meaning.
+/// Version of the benchmark report format. Incremented when a field changes its meaning.
 pub const REPORT_FORMAT: u32 = 1;
-/// Longest latency that is told apart, microseconds: a minute, the longest that a request may take.
+/// Largest latency that the histograms resolve, in microseconds. It equals the maximum request timeout of one minute.
 pub const LATENCY_MAX_US: u64 = 60_000_000;
-/// The kind under which the sum over all kinds of operations stands.
+/// The key in [`RunReport::operations`] for the total over all operation types.
 pub const ALL_OPERATIONS: &str = "all";
 
-/// One report: what was measured where, in one or several runs.
+/// The results of one or more benchmark runs, with the machine and cluster on which they ran.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// [`REPORT_FORMAT`].
+    /// Version of the report format; see [`REPORT_FORMAT`].
     pub format: u32,
-    /// When it was made, RFC 3339.
+    /// Creation time of the report, in RFC 3339 format.
     pub made_at: String,
-    /// The command as it was typed.
+    /// The command line that produced the report.
     pub command: Vec<String>,
-    /// Version and commit of the generator.
+    /// Version and commit of the load generator.
     pub program: String,
-    /// What it ran on.
+    /// The machine on which the load generator ran.
     pub machine: MachineInfo,
-    /// What was asked.
+    /// Configuration of the cluster under test.
     pub cluster: ClusterInfo,
-    /// The runs, in the order in which they were made.
+    /// The benchmark runs, in execution order.
     pub runs: Vec<RunReport>,
-    /// The limit of this machine, measured beside the runs.
+    /// The CPU cost of transport and storage alone on this machine, if it was measured.
     #[serde(rename = "floor")]
     pub baseline: Option<Baseline>,
 }
 
-/// The machine of the generator.
+/// The hardware and kernel of the machine that ran the load generator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineInfo {
-    /// The processor's name.
+    /// CPU model name.
     pub cpu: String,
-    /// Processors that the generator may use.
+    /// Number of CPUs available to the load generator.
     pub cores: usize,
-    /// Memory of the machine.
+    /// Total memory of the machine in bytes.
     pub memory_bytes: u64,
-    /// Kernel and its version.
+    /// Kernel name and version.
     pub kernel: String,
 }
 
-/// The cluster that was asked.
+/// The size and settings of a benchmarked cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterInfo {
-    /// Nodes on its roster.
+    /// Number of cluster members.
     pub nodes: usize,
-    /// Partitions of the cluster's keys.
+    /// Number of partitions in the cluster.
     pub partitions: u32,
-    /// Copies of an item.
+    /// Replication factor (N).
     pub replicas: u8,
-    /// Answers that a read waits for.
+    /// Number of replies that a read needs (R).
     pub read_quorum: u8,
-    /// Copies that a write waits for.
+    /// Number of acknowledgments that a write needs (W).
     pub write_quorum: u8,
-    /// When a write counts as safe, as the nodes say; the different answers, sorted.
+    /// The distinct durability modes that the nodes reported, sorted.
     pub durability: Vec<String>,
-    /// Versions of the nodes, sorted.
+    /// The distinct software versions that the nodes reported, sorted.
     pub versions: Vec<String>,
 }
 
-/// What one run was asked to do, and what came of it.
+/// The settings and results of one benchmark run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RunReport {
-    /// Such as `put 1024 B, 256 in flight`: what a comparison matches by.
+    /// The name by which comparisons match runs, such as `put 1024 B, 256 in flight`.
     pub name: String,
-    /// What was asked for.
+    /// The workload settings of the run.
     pub settings: RunSettings,
-    /// Measured time, seconds.
+    /// Duration of the measurement in seconds, excluding the warmup.
     pub seconds: f64,
-    /// What became of the operations, by kind; [`ALL_OPERATIONS`] is their sum.
+    /// Results by operation type, with the total under [`ALL_OPERATIONS`].
     pub operations: BTreeMap<String, OpStats>,
-    /// Every process that worked for the run: servers on this machine, and the generator.
+    /// Resource usage of the load generator and of the servers on this machine.
     pub processes: Vec<ProcessStats>,
-    /// Share of the machine's processor time that anything else took, 0 to 1, as far as the system tells.
+    /// Fraction (0 to 1) of the machine's CPU capacity used by unrelated processes, if known.
     #[serde(rename = "others")]
     pub background_load: Option<f64>,
-    /// Second by second.
+    /// Throughput and latency for each second of the run.
     pub timeline: Vec<SecondStats>,
-    /// What was done to the cluster meanwhile.
+    /// The faults injected during the run.
     pub events: Vec<FaultEvent>,
-    /// Versions per item, as reads and writes found them.
+    /// Number of versions per item, as observed by reads and writes.
     pub versions: VersionStats,
-    /// What checking the values found.
+    /// Results of checking reads against acknowledged writes. Present only with `--verify`.
     pub verification: Option<VerificationStats>,
-    /// Whether an open loop kept its schedule.
+    /// Counts of late and unsent requests. Present only for open-loop runs.
     pub schedule: Option<ScheduleStats>,
-    /// Why the run says nothing; empty for a valid one.
+    /// Reasons why the run's results are invalid. Empty for a valid run.
     pub invalid: Vec<String>,
-    /// What a reader should know.
+    /// Caveats for interpreting the results, such as an overloaded load generator.
     pub warnings: Vec<String>,
 }
 
-/// What became of the operations of one kind.
+/// The count, errors and latencies of one operation type in a benchmark run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpStats {
-    /// Answered, errors included.
+    /// Number of completed operations, including failed ones.
     pub count: u64,
-    /// Errors by their name; timeouts are among them.
+    /// Number of failed operations by error name, including timeouts.
     pub errors: BTreeMap<String, u64>,
-    /// From the intended send time (open loop) or the real one (closed loop) to the answer; errors are in it.
+    /// Time from the intended (open loop) or actual (closed loop) send time to completion. Includes failed operations.
     pub latency: LatencyDistribution,
-    /// From the real send time to the answer.
+    /// Service time: the time from actually sending a request to its completion.
     pub service: LatencyDistribution,
 }
 
-/// Latencies as counts: `(microseconds, how many)`, rising.
+/// A latency histogram, stored as `(microseconds, count)` pairs in ascending order of latency.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LatencyDistribution(pub Vec<(u64, u64)>);
 
-/// A process that worked for a run.
+/// The CPU and memory usage of one process during a benchmark run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessStats {
-    /// The node's name, or `client`.
+    /// The node's name, or `client` for the load generator.
     pub name: String,
-    /// A node of the cluster, not a generator.
+    /// Whether the process is a server rather than a load generator.
     pub is_server: bool,
-    /// User and system time in the measured time, microseconds.
+    /// User and system CPU time during the measurement, in microseconds.
     pub cpu_us: u64,
-    /// Resident memory at the end, bytes.
+    /// Resident memory at the end of the run, in bytes.
     pub memory_bytes: u64,
-    /// Most resident memory so far, bytes.
+    /// Peak resident memory since the process started, in bytes.
     pub memory_peak_bytes: u64,
 }
 
-/// One second of a run.
+/// Throughput, errors and latency during one second of a benchmark run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecondStats {
-    /// Seconds since the measured time began.
+    /// Seconds since the start of the measurement.
     pub at: u64,
-    /// Answered in it, errors included.
+    /// Number of operations completed in this second, including failed ones.
     pub operations: u64,
-    /// Errors among them.
+    /// Number of operations that failed in this second.
     pub errors: u64,
-    /// Median latency, microseconds.
+    /// Median latency in microseconds.
     pub p50_us: u64,
-    /// 99th percentile.
+    /// 99th percentile latency in microseconds.
     pub p99_us: u64,
-    /// The longest latency.
+    /// Maximum latency in microseconds.
     pub max_us: u64,
 }
 
-/// Something that was done to the cluster.
+/// A fault that was injected into the cluster during a benchmark run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct FaultEvent {
-    /// Seconds since the measured time began.
+    /// Time of the fault, in seconds since the start of the measurement.
     pub at: f64,
-    /// Such as `kill n2`.
+    /// The action and its target node, such as `kill n2`.
     pub what: String,
 }
 
-/// Versions per item, as answers told them.
+/// Statistics on the number of versions (siblings) per item in the replies of a benchmark run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionStats {
-    /// Answers that told a number of versions.
+    /// Number of items in replies that had at least one version.
     pub answers: u64,
-    /// Sum of the numbers.
+    /// Total number of versions over all observed items.
     pub sum: u64,
-    /// The greatest of the numbers.
+    /// Largest number of versions observed for one item.
     pub max: u64,
 }
 
-/// What checking values against acknowledged writes found.
+/// The results of verifying a benchmark's reads against its acknowledged writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerificationStats {
-    /// Reads that were checked.
+    /// Number of reads that were verified.
     pub checked: u64,
-    /// Values that nobody wrote under this key, or whose bytes are not what was written.
+    /// Number of reads that returned a corrupt value or one that was never written to the key.
     pub wrong: u64,
-    /// Reads that showed an older value than one acknowledged before the read began.
+    /// Number of reads that missed a write acknowledged before the read started.
     pub stale: u64,
-    /// Acknowledged writes that the last read of all keys did not find, nor anything newer.
+    /// Number of keys whose final read returned neither the last acknowledged write nor a newer one.
     pub lost: u64,
 }
 
-/// Whether an open loop kept its schedule.
+/// Statistics on how closely an open-loop load generator kept its send schedule.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct ScheduleStats {
-    /// Requests per second that were intended.
+    /// The target rate in requests per second.
     pub offered: f64,
-    /// Requests sent more than a millisecond after their time, for the generator was busy or its bound reached.
+    /// Number of requests sent more than 1 ms late, because the load generator was busy or at its concurrency limit.
     pub late: u64,
-    /// The longest such delay, microseconds.
+    /// Longest delay of a late request, in microseconds.
     pub late_max_us: u64,
-    /// Requests of the measured time that were never sent, for it was over.
+    /// Number of requests that were due during the measurement but still unsent when it ended.
     pub unsent: u64,
 }
 
-/// What this machine could do without a database, measured beside the runs.
+/// The measured CPU cost of QUIC and RocksDB alone, as a reference for benchmark results.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Baseline {
-    /// The steps, one a combination of value size, frames in flight and so on.
+    /// One measurement for each combination of operation, value size and concurrency.
     pub steps: Vec<BaselineStep>,
 }
 
-/// One measured limit.
+/// The CPU cost of QUIC and RocksDB alone for one operation type, value size and concurrency.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BaselineStep {
-    /// `put` or `get`.
+    /// The operation type: `put` or `get`.
     pub operation: String,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub value_bytes: usize,
-    /// Requests in flight.
+    /// Number of requests in flight across the cluster.
     pub in_flight: usize,
-    /// Frames in flight on one lane, when each node coordinates its share of the requests.
+    /// Number of frames in flight per stream if all nodes coordinate equal shares of the requests.
     #[serde(rename = "lane_frames")]
     pub stream_frames: usize,
-    /// CPU of one quinn round trip with these frames, both ends, microseconds.
+    /// CPU time of one QUIC round trip, summed over both ends, in microseconds.
     pub echo_us: f64,
-    /// Round trips per second.
+    /// QUIC round trips per second.
     pub echo_rate: f64,
-    /// CPU of one RocksDB operation with the node's options and this batch size, microseconds.
+    /// CPU time of one RocksDB access with a node's options and this batch size, in microseconds.
     pub storage_us: f64,
-    /// Operations in one batch.
+    /// Number of operations per RocksDB batch.
     pub batch: usize,
-    /// CPU that a quorum operation needs at least, all processes, microseconds: what the parts add up to.
+    /// CPU time of all round trips and storage accesses of one quorum operation, in microseconds.
     pub operation_us: f64,
 }
 
 impl LatencyDistribution {
-    /// Counts of a histogram.
+    /// Copies the non-empty buckets of an HDR histogram.
     #[must_use]
     pub fn from_histogram(histogram: &Histogram<u64>) -> Self {
         let counts = histogram.iter_recorded();
         Self(counts.map(|step| (step.value_iterated_to(), step.count_since_last_iteration())).collect())
     }
 
-    /// How many values it has.
+    /// Returns the number of recorded latencies.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.iter().map(|(_, count)| count).sum()
     }
 
-    /// The smallest value that so great a share (0 to 1) does not exceed, microseconds; 0 of nothing.
+    /// Returns the latency at `quantile` (0 to 1) in microseconds, or 0 if the histogram is empty.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> u64 {
         let (mut seen, rank) = (0, (self.count() as f64 * quantile).ceil().max(1.0));
@@ -257,20 +256,20 @@ impl LatencyDistribution {
         self.max()
     }
 
-    /// The longest, microseconds.
+    /// Returns the maximum latency in microseconds, or 0 if the histogram is empty.
     #[must_use]
     pub fn max(&self) -> u64 {
         self.0.last().map_or(0, |(value, _)| *value)
     }
 
-    /// The mean, microseconds; 0 of nothing.
+    /// Returns the mean latency in microseconds, or 0 if the histogram is empty.
     #[must_use]
     pub fn mean(&self) -> f64 {
         let sum: f64 = self.0.iter().map(|(value, count)| *value as f64 * *count as f64).sum();
         sum / (self.count() as f64).max(1.0)
     }
 
-    /// Adds another's counts.
+    /// Adds the counts of `other` to this histogram.
     pub fn merge(&mut self, other: &Self) {
         let mut counts: BTreeMap<u64, u64> = self.0.iter().copied().collect();
         for (value, count) in &other.0 {
@@ -281,17 +280,17 @@ impl LatencyDistribution {
 }
 
 impl RunReport {
-    /// The sum over all kinds of operations.
+    /// Returns the run's totals over all operation types.
     ///
     /// # Errors
-    /// The text of a report that has none: it was not written by this program.
+    /// Returns a message if the totals are missing, which never happens in reports written by this crate.
     pub fn all(&self) -> Result<&OpStats, String> {
         self.operations
             .get(ALL_OPERATIONS)
             .ok_or_else(|| format!("the run {:?} has no sum of its operations", self.name))
     }
 
-    /// Answers without an error per second.
+    /// Returns the number of successful operations per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
         let all = self.operations.get(ALL_OPERATIONS);
@@ -299,7 +298,7 @@ impl RunReport {
         successes as f64 / self.seconds.max(0.001)
     }
 
-    /// CPU of servers (or of generators) per answered operation, microseconds.
+    /// Returns the CPU time per operation in microseconds, of the servers or, if `servers` is false, the clients.
     #[must_use]
     pub fn cpu_us(&self, servers: bool) -> f64 {
         let used: u64 = self.processes.iter().filter(|p| p.is_server == servers).map(|p| p.cpu_us).sum();
@@ -309,13 +308,13 @@ impl RunReport {
 }
 
 impl VerificationStats {
-    /// Whether everything was as it was written.
+    /// Returns whether verification found no wrong, stale or lost values.
     #[must_use]
     pub const fn is_clean(&self) -> bool {
         self.wrong == 0 && self.stale == 0 && self.lost == 0
     }
 
-    /// Adds another process's.
+    /// Adds the verification counts of another client process.
     pub(crate) const fn merge(&mut self, other: &Self) {
         self.checked += other.checked;
         self.wrong += other.wrong;

@@ -1,4 +1,4 @@
-//! Reports as files: JSON, in a format that says its own number.
+//! Reading and writing of benchmark reports as versioned JSON files.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -7,40 +7,40 @@ use serde::Deserialize;
 
 use crate::report::{REPORT_FORMAT, Report};
 
-/// A report was not read or written. The file is as it was, or, when writing failed, perhaps cut short.
+/// An error while reading or writing a benchmark report. A failed write may leave a truncated file.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum ReportFileError {
-    /// The file itself.
+    /// An I/O operation on the report file failed.
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
-    /// Something else than a report.
+    /// The file does not contain a valid benchmark report.
     #[error(
         "{} is no report of `quorate bench`: {reason}; pass a file that was written with --out", path.display()
     )]
     NotReport { path: PathBuf, reason: String },
-    /// A report of a newer program.
+    /// The report was written in a newer format than this build supports.
     #[error(
         "{} has format {found}, and this quorate reads format {REPORT_FORMAT}; a newer quorate wrote it: use that one",
         path.display()
     )]
     UnsupportedFormat { path: PathBuf, found: u32 },
-    /// A report that is larger than any run makes one.
+    /// The report file is larger than [`REPORT_BYTES_MAX`].
     #[error("{} has {found} bytes, and a report has at most {REPORT_BYTES_MAX}", path.display())]
     TooLarge { path: PathBuf, found: u64 },
 }
 
-/// A thousand runs of an hour each would be as large.
+/// Maximum size of a benchmark report file, enough for about a thousand one-hour runs.
 pub const REPORT_BYTES_MAX: u64 = 512 * 1024 * 1024;
 
-/// The field that every format has.
+/// The format version of a report file, which is parsed before the rest of the report.
 #[derive(Deserialize)]
 struct FormatHeader {
     format: u32,
 }
 
 impl Report {
-    /// Reads a report.
+    /// Reads and validates a benchmark report from a JSON file.
     pub fn read(path: &Path) -> Result<Self, ReportFileError> {
         let failed = |source| ReportFileError::File { path: path.to_owned(), source };
         let found = fs::metadata(path).map_err(failed)?.len();
@@ -50,17 +50,17 @@ impl Report {
         Self::parse(path, &fs::read(path).map_err(failed)?)
     }
 
-    /// Takes a report from bytes; the path is for errors.
+    /// Parses and validates a JSON report. `path` is used only in error messages.
     fn parse(path: &Path, bytes: &[u8]) -> Result<Self, ReportFileError> {
         let not_report =
             |error: serde_json::Error| ReportFileError::NotReport { path: path.to_owned(), reason: error.to_string() };
-        // First the number alone: what follows may be of a shape that is not known yet.
+        // Check the version first, because a newer format may have a different structure.
         let FormatHeader { format } = serde_json::from_slice(bytes).map_err(not_report)?;
         if format > REPORT_FORMAT {
             return Err(ReportFileError::UnsupportedFormat { path: path.to_owned(), found: format });
         }
         let report: Self = serde_json::from_slice(bytes).map_err(not_report)?;
-        // Percentiles are read off counts that rise; a report whose counts do not was not written by this program.
+        // Computing percentiles requires sorted histograms, which this crate always writes.
         for run in &report.runs {
             for operations in run.operations.values() {
                 for counts in [&operations.latency, &operations.service] {
@@ -74,7 +74,7 @@ impl Report {
         Ok(report)
     }
 
-    /// Writes the report, and makes the directory when it is missing.
+    /// Writes the report as JSON, creating the parent directory if needed.
     pub fn write(&self, path: &Path) -> Result<(), ReportFileError> {
         let mut text = serde_json::to_string(self)
             .map_err(|error| ReportFileError::File { path: path.to_owned(), source: io::Error::other(error) })?;
@@ -83,7 +83,7 @@ impl Report {
     }
 }
 
-/// Writes a file that somebody asked for, and makes its directory when it is missing.
+/// Writes `text` to a file, creating the parent directory if needed.
 pub fn write(path: &Path, text: &str) -> Result<(), ReportFileError> {
     let failed = |source| ReportFileError::File { path: path.to_owned(), source };
     if let Some(parent) = path.parent() {
@@ -98,7 +98,7 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn report_comes_back_as_it_went() {
+    fn report_round_trips_through_a_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/report.json");
         let report = fixtures::report(vec![fixtures::run_with_faults()]);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_report_is_told_with_file_and_way_out() {
+    fn invalid_report_error_names_file_and_remedy() {
         let path = Path::new("a.json");
         let error_for = |text: &str| Report::parse(path, text.as_bytes()).unwrap_err().to_string();
         let error = error_for("{\"format\": 1, \"runs\": 3}");
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_that_do_not_rise_are_refused() {
+    fn unsorted_histogram_is_rejected() {
         let mut report = fixtures::report(vec![fixtures::open_run(100.0, 1000.0)]);
         if let Some(all) = report.runs[0].operations.get_mut("all") {
             all.latency.0.reverse();
@@ -132,8 +132,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_json_does_not_know_make_no_report_that_cannot_be_read() {
-        // JSON has no infinities; they are written as null, and a report must not have them where a number is due.
+    fn report_with_infinite_number_is_rejected() {
+        // JSON has no infinity. It is written as null, which must not be accepted as a number.
         let mut report = fixtures::report(vec![fixtures::open_run(100.0, 1000.0)]);
         report.runs[0].seconds = f64::INFINITY;
         let text = serde_json::to_string(&report).unwrap();

@@ -1,8 +1,8 @@
-//! What processes use while a run is made: CPU and memory, from the proc filesystem (Linux).
+//! CPU and memory usage of processes during a benchmark run, read from Linux's `/proc`.
 //!
-//! `stat` counts user and system time in hundredths of a second, threads that have ended included. `schedstat` counts
-//! nanoseconds, of the threads that live. So the nanoseconds of all threads are taken, unless hundredths show that much
-//! was done by threads that have ended.
+//! `stat` counts user and system time in 10 ms ticks and includes threads that have exited. `schedstat` counts
+//! nanoseconds, but only for live threads. The nanoseconds are used unless the ticks show that exited threads did
+//! significant work.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::observer::MonitoredProcess;
 use crate::report::ProcessStats;
 
-/// Linux shows 100 ticks a second to programs, whatever it counts inside.
+/// Length of a clock tick in microseconds. Linux always reports 100 ticks per second to user space.
 const TICK_US: u64 = 10_000;
 
-/// Processes, from the beginning of the measured time to its end.
+/// A tracker of the CPU and memory usage of processes during a benchmark.
 #[derive(Debug, Default)]
 pub(crate) struct UsageTracker {
     tracked: Vec<TrackedProcess>,
-    /// Processes that were not there, and why.
+    /// Warnings about processes whose usage could not be read.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -28,23 +28,23 @@ pub(crate) struct UsageTracker {
 struct TrackedProcess {
     process: MonitoredProcess,
     first: UsageSample,
-    /// What was seen last: a process may end before the run does.
+    /// The latest usage sample, kept because the process may exit before the run ends.
     last: UsageSample,
 }
 
-/// What a process has used so far.
+/// A snapshot of a process's cumulative CPU time and its memory usage.
 #[derive(Debug, Clone, Default)]
 struct UsageSample {
-    /// Whole process, in steps of a tick, microseconds.
+    /// CPU time of the process in microseconds, with the resolution of a clock tick.
     ticks_us: u64,
-    /// Nanoseconds by thread; empty when only a glance was taken.
+    /// CPU time in nanoseconds by thread ID. Empty in samples from `read_summary`.
     threads: BTreeMap<i32, u64>,
     memory_bytes: u64,
     memory_peak_bytes: u64,
 }
 
 impl UsageTracker {
-    /// The measured time begins.
+    /// Takes the initial usage sample of each process at the start of the measurement.
     pub(crate) fn start(monitored: &[MonitoredProcess]) -> Self {
         let mut usage = Self::default();
         for monitored in monitored {
@@ -62,7 +62,7 @@ impl UsageTracker {
         usage
     }
 
-    /// Processes that began after the measured time did: all that they use is charged.
+    /// Tracks processes that started during the measurement. All of their CPU time counts.
     pub(crate) fn add(&mut self, new_processes: Vec<MonitoredProcess>) {
         for monitored in new_processes {
             if !self.tracked.iter().any(|tracked| tracked.process.pid == monitored.pid) {
@@ -75,10 +75,10 @@ impl UsageTracker {
         }
     }
 
-    /// The same after a look, taken now and then for processes that may end.
+    /// Samples every process again, so that its usage is known even if it exits before the run ends.
     pub(crate) fn refresh(mut self) -> Self {
         for tracked in &mut self.tracked {
-            // One that has ended keeps what was seen last.
+            // A process that has exited keeps its last sample.
             if let Ok(sample) = UsageSample::read_summary(tracked.process.pid) {
                 tracked.last = sample;
             }
@@ -86,7 +86,7 @@ impl UsageTracker {
         self
     }
 
-    /// The measured time is over: what each name has used.
+    /// Takes the final samples and returns the usage per process name, along with any warnings.
     pub(crate) fn finish(mut self) -> (Vec<ProcessStats>, Vec<String>) {
         let mut processes: Vec<ProcessStats> = Vec::new();
         for tracked in &mut self.tracked {
@@ -115,10 +115,10 @@ impl UsageTracker {
 }
 
 impl UsageSample {
-    /// Everything, each thread by itself.
+    /// Samples a process, including the CPU time of each thread.
     fn read_full(pid: u32) -> ProcResult<Self> {
         let mut sample = Self::read_summary(pid)?;
-        // A thread may end between the list and the look; its time stays in the ticks.
+        // A thread may exit between listing and reading. The ticks still include its time.
         for thread in process(pid)?.tasks()?.flatten() {
             if let Ok(times) = thread.schedstat() {
                 sample.threads.insert(thread.tid, times.sum_exec_runtime);
@@ -127,7 +127,7 @@ impl UsageSample {
         Ok(sample)
     }
 
-    /// Without the threads: two small files.
+    /// Samples a process without per-thread times, which takes only two small reads.
     fn read_summary(pid: u32) -> ProcResult<Self> {
         let process = process(pid)?;
         let (stat, status) = (process.stat()?, process.status()?);
@@ -139,13 +139,13 @@ impl UsageSample {
         })
     }
 
-    /// CPU between two samples, microseconds.
+    /// Returns the CPU time used between this sample and `later`, in microseconds.
     fn cpu_us_until(&self, later: &Self) -> u64 {
         let ticks = later.ticks_us.saturating_sub(self.ticks_us);
         let since =
             |(thread, time): (&i32, &u64)| time.saturating_sub(self.threads.get(thread).copied().unwrap_or_default());
         let threads = later.threads.iter().map(since).sum::<u64>() / 1000;
-        // Two samples are each up to a tick off; what is missing beyond that was done by threads that have ended.
+        // Each sample can be off by one tick. A larger gap is the work of threads that have exited.
         if ticks > threads + 2 * TICK_US { ticks } else { threads }
     }
 }
@@ -154,7 +154,7 @@ fn process(pid: u32) -> ProcResult<procfs::process::Process> {
     procfs::process::Process::new(i32::try_from(pid).unwrap_or(-1))
 }
 
-/// CPU that this process has used, all threads together.
+/// Returns the CPU time used by all threads of this process.
 pub(crate) fn process_cpu_time() -> Duration {
     let used = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
@@ -169,10 +169,10 @@ mod tests {
     }
 
     #[test]
-    fn busy_thread_is_charged_also_after_its_end() {
+    fn cpu_time_of_exited_thread_is_counted() {
         let usage = UsageTracker::start(&[own()]);
         let used = || UsageSample::read_summary(std::process::id()).unwrap().ticks_us;
-        // Until the kernel has counted so much, however many others want the core.
+        // Spin on CPU time rather than wall time, so that other load does not affect the test.
         let busy = std::thread::spawn(move || {
             let first = used();
             while used() < first + 10 * TICK_US {}
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_ended_are_found_in_the_ticks() {
+    fn ticks_are_used_when_thread_times_are_incomplete() {
         let threads = |pairs: &[(i32, u64)]| pairs.iter().copied().collect();
         let first = UsageSample {
             ticks_us: 50_000,
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn process_that_is_gone_is_told_and_a_node_started_again_is_one() {
+    fn missing_process_warns_and_same_name_processes_are_merged() {
         let gone = MonitoredProcess { name: "n1".to_owned(), pid: u32::MAX, is_server: true };
         let mut usage = UsageTracker::start(&[gone, own()]).refresh();
         usage.add(vec![own(), MonitoredProcess { name: "client".to_owned(), pid: u32::MAX, is_server: false }]);

@@ -1,12 +1,13 @@
-//! One run: the keys are prepared, the load runs for its time, and what came of it is a [`RunReport`].
+//! Execution of one benchmark run: prepares the keys, generates the load and produces a [`RunReport`].
 //!
 //! ```text
-//!   prepare: load or read all keys --> Items
-//!   run:     workers begin | warmup | measured time: CPU before .. CPU after | answers are awaited | last read
+//!   prepare: load or read all keys --> SharedItemState
+//!   run:     start workers | warmup | measurement, between two CPU samples | await replies | final verification
 //! ```
 //!
-//! What counts is what was *meant to be sent* in the measured time, whenever it is answered: a stall at the end is in
-//! the latencies like one in the middle. Answers per second are so many, divided by the measured time.
+//! A request counts if its *intended* send time is within the measurement, regardless of when it completes. A stall at
+//! the end therefore affects the latencies like one in the middle. Throughput is the number of these requests divided
+//! by the duration of the measurement.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -34,19 +35,19 @@ use crate::values::ValueGenerator;
 use crate::worker::{OpGenerator, WorkerContext, WriteCounters};
 use crate::worker_share::WorkerShare;
 
-/// The generator's name among the processes of a report.
+/// The process name of the load generator in benchmark reports.
 pub const CLIENT_PROCESS_NAME: &str = "client";
 
-/// How a run finds its keys.
+/// The way a benchmark prepares its keys: by writing them, or by reusing those of an earlier run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Preparation {
     /// Every key is written before the run.
     Load,
-    /// The keys are there from an earlier run: they are read, for their contexts.
+    /// The keys of an earlier run are reused. Each is read once to obtain its causal context.
     Keep,
 }
 
-/// Which of the random choices of a seed.
+/// The purpose of an independent stream of random numbers derived from the benchmark's seed.
 #[derive(Debug, Clone, Copy)]
 enum RngStream {
     Operations,
@@ -55,10 +56,10 @@ enum RngStream {
     Values,
 }
 
-/// Loads all keys, or learns the contexts of those that are there. Items may be used for several runs with the same
-/// table, number of keys and `verify`, one after the other.
+/// Loads all benchmark keys, or reads the contexts of existing keys.
 ///
-/// Must be awaited on a `current_thread` runtime, the client's own.
+/// The returned state can be reused by consecutive runs with the same table, key count, items per key and `verify`
+/// setting. Must be awaited on the client's `current_thread` runtime.
 pub async fn prepare(
     client: &Client,
     settings: &RunSettings,
@@ -68,9 +69,9 @@ pub async fn prepare(
     prepare_share(client, settings, WorkerShare::ALL, preparation, observer).await
 }
 
-/// Makes one run with this process alone; of several, see [`processes`](crate::multi_process).
+/// Executes one benchmark run in this process. See [`multi_process`](crate::multi_process) for several processes.
 ///
-/// Must be awaited on a `current_thread` runtime, the client's own, that does nothing else meanwhile.
+/// Must be awaited on the client's `current_thread` runtime, which must be otherwise idle.
 pub async fn run(
     client: &Client,
     settings: &RunSettings,
@@ -82,7 +83,7 @@ pub async fn run(
     Ok(totals.into_run(settings, MachineInfo::detect().cores))
 }
 
-/// Prepares one process's keys.
+/// Loads or reads the keys owned by one client process.
 pub(crate) async fn prepare_share(
     client: &Client,
     settings: &RunSettings,
@@ -124,7 +125,7 @@ fn stream_rng(settings: &RunSettings, share: WorkerShare, stream: RngStream) -> 
     WorkloadRng::new(settings.seed, u64::from(share.index) * 4 + stream)
 }
 
-/// Makes one process's part of a run.
+/// Executes one client process's share of a run and returns its results.
 pub(crate) async fn measure(
     client: &Client,
     settings: &RunSettings,
@@ -179,7 +180,7 @@ async fn measure_local(
     };
     let busy_us = background_load::busy_us().zip(busy).map(|(after, before)| after.saturating_sub(before));
     while let Some(joined) = workers.join_next().await {
-        // Without the alarm nobody would be woken any more.
+        // Return immediately if the timer task failed, because nothing would wake the workers.
         joined.map_err(LoadError::panicked)??;
     }
     let session = Rc::into_inner(session).expect("the workers have ended");
@@ -200,7 +201,7 @@ async fn measure_local(
     Ok(totals)
 }
 
-/// When what begins.
+/// The instants at which a benchmark's warmup starts and its measurement starts and ends.
 #[derive(Debug, Clone, Copy)]
 struct RunTimes {
     started_at: Instant,
@@ -250,7 +251,7 @@ fn new_session(
     }
 }
 
-/// Rings whenever a request of an open loop is due.
+/// Wakes a worker whenever an open-loop request is due, until the run ends.
 async fn run_timer(session: &WorkerContext, timer: &PreciseTimer, until: Instant) -> std::io::Result<()> {
     loop {
         let now = Instant::now();
@@ -261,7 +262,7 @@ async fn run_timer(session: &WorkerContext, timer: &PreciseTimer, until: Instant
     }
 }
 
-/// Watches a phase, second by second.
+/// Reports progress and samples resource usage every second until the phase ends.
 async fn observe_phase(
     session: &Rc<WorkerContext>,
     phase: RunPhase,
@@ -289,12 +290,12 @@ async fn observe_phase(
     }
 }
 
-/// Charges the servers and this process from now on.
+/// Returns a closure that starts tracking the resource usage of the servers and of this process.
 fn usage_sampler(monitored: &[MonitoredProcess], share: WorkerShare) -> impl FnOnce() -> UsageTracker + Send + use<> {
     let name =
         if share.count > 1 { format!("{CLIENT_PROCESS_NAME} {}", share.index) } else { CLIENT_PROCESS_NAME.to_owned() };
     let mut monitored = monitored.to_vec();
-    // Already there when a run is made in the process of the servers, as tests do.
+    // This process is already listed if it also hosts the servers, as in tests.
     let own = std::process::id();
     if !monitored.iter().any(|monitored| monitored.pid == own) {
         monitored.push(MonitoredProcess { name, pid: own, is_server: false });
@@ -302,7 +303,7 @@ fn usage_sampler(monitored: &[MonitoredProcess], share: WorkerShare) -> impl FnO
     move || UsageTracker::start(&monitored)
 }
 
-/// Reads small files of the kernel elsewhere: some hundred of them would hold up answers for a millisecond.
+/// Runs `work` on the blocking pool. Reading hundreds of `/proc` files inline would delay replies by a millisecond.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, LoadError> {
     tokio::task::spawn_blocking(work).await.map_err(LoadError::panicked)
 }

@@ -1,16 +1,16 @@
-//! When requests are sent.
+//! Scheduling of benchmark requests.
 //!
-//! A closed loop sends the next when the last is answered, so it stops asking while the cluster stands still, and hides
-//! that it did ("coordinated omission", Gil Tene). An open loop has a list of times that does not care:
+//! A closed loop sends the next request when a reply arrives. It stops sending while the cluster stalls and so hides
+//! the stall ("coordinated omission", Gil Tene). An open loop follows a schedule that is independent of the replies:
 //!
 //! ```text
-//!   intended:  |    |    |    |    |    |    |       latency = answer - intended     what a user waits
-//!   sent:      |    |    |              ||||  |      service = answer - sent         what the cluster took
-//!                        ^ all in flight  ^ sent as soon as anybody is free, late, and charged from their times
+//!   intended:  |    |    |    |    |    |    |       latency = reply - intended     the wait that a user sees
+//!   sent:      |    |    |              ||||  |      service = reply - sent         the time that the cluster took
+//!                        ^ all busy     ^ sent late, as workers become free
 //! ```
 //!
-//! The times are reckoned from the beginning, never from the request before, so they do not drift. Whoever is woken
-//! sends all that is due: the alarm, and every worker whose request was answered.
+//! Intended times are offsets from the start of the run and never depend on actual send times, so they do not drift.
+//! All due requests are sent whenever the timer fires or a worker completes a request.
 
 use std::cell::RefCell;
 use std::task::{Poll, Waker};
@@ -20,32 +20,33 @@ use crate::report::ScheduleStats;
 use crate::rng::{WorkloadRng, truncate_to_u64};
 use crate::settings::Pacing;
 
-/// A request counts as late when it was sent so long after its time.
+/// Delay after its intended send time beyond which a request counts as late.
 pub(crate) const LATE_THRESHOLD: Duration = Duration::from_millis(1);
 
-/// The intended times of an open loop, as nanoseconds since the beginning.
+/// A generator of the intended send times of an open-loop benchmark, as offsets from its start.
 #[derive(Debug, Clone)]
 pub(crate) struct Arrivals {
     process: ArrivalProcess,
-    /// Nanoseconds between two, on average.
+    /// Mean interval between requests in nanoseconds.
     mean: f64,
-    /// How many have been taken.
+    /// Number of send times generated so far.
     count: u64,
-    /// The next, nanoseconds.
+    /// The next send time, in nanoseconds since the start.
     next: f64,
 }
 
 #[derive(Debug, Clone)]
 enum ArrivalProcess {
-    /// The n-th is at `(n + phase) * mean`.
+    /// Evenly spaced requests: request n is due at `(n + phase) * mean`.
     Constant { phase: f64 },
-    /// Each is an exponential time after the one before.
+    /// Exponentially distributed intervals between requests.
     Poisson(WorkloadRng),
 }
 
 impl Arrivals {
-    /// The times of a pace; none of a closed loop. `phase`, 0 to 1, is how far into the first interval an even schedule
-    /// begins: several processes take turns.
+    /// Creates the send schedule for `pace`, or returns `None` for a closed loop.
+    ///
+    /// `phase` (0 to 1) shifts a constant-rate schedule by a fraction of an interval, so that processes interleave.
     pub(crate) fn new(pace: Pacing, phase: f64, mut rng: WorkloadRng) -> Option<Self> {
         let arrivals = |rate: f64, process, first: f64| {
             let mean = 1e9 / rate;
@@ -61,12 +62,12 @@ impl Arrivals {
         }
     }
 
-    /// When the next is due.
+    /// Returns the next send time without consuming it.
     pub(crate) fn peek(&self) -> Duration {
         Duration::from_nanos(truncate_to_u64(self.next))
     }
 
-    /// Takes the next.
+    /// Consumes and returns the next send time.
     pub(crate) fn advance(&mut self) -> Duration {
         let taken = self.peek();
         self.count += 1;
@@ -78,7 +79,7 @@ impl Arrivals {
     }
 }
 
-/// Hands out turns to the workers of one process.
+/// The scheduler that decides when each worker task of a load generator sends its next request.
 #[derive(Debug)]
 pub(crate) struct Scheduler(RefCell<SchedulerState>);
 
@@ -86,30 +87,29 @@ pub(crate) struct Scheduler(RefCell<SchedulerState>);
 struct SchedulerState {
     arrivals: Option<Arrivals>,
     started_at: Instant,
-    /// Requests from here on are counted.
+    /// The end of the warmup. Requests due from this instant on are measured.
     measured_from: Instant,
     until: Instant,
-    /// Workers that have nothing to do, the last one first. One that was polled for another reason and took a turn is
-    /// still among them, without a waker.
+    /// Stack of idle workers. A worker that got a slot after a spurious poll stays on the stack without a waker.
     idle: Vec<usize>,
-    /// By worker, while it has nothing to do.
+    /// The waker of each idle worker, indexed by worker number.
     wakers: Vec<Option<Waker>>,
     stats: ScheduleStats,
 }
 
-/// A request's turn.
+/// Permission to send one benchmark request, with its intended and actual send times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SendSlot {
-    /// When it was meant to be sent.
+    /// The time at which the request was scheduled to be sent.
     pub(crate) intended: Instant,
-    /// When it was taken, which is when it is sent.
+    /// The time at which a worker took the slot and sent the request.
     pub(crate) taken: Instant,
-    /// Whether it is in the measured time.
+    /// Whether the request belongs to the measurement rather than the warmup.
     pub(crate) is_measured: bool,
 }
 
 impl Scheduler {
-    /// Turns from `started_at` to `until`. `offered` is what the pace asks for, requests a second.
+    /// Creates a scheduler for the period from `started_at` to `until`. `offered` is the target rate per second.
     pub(crate) fn new(
         arrivals: Option<Arrivals>,
         offered: f64,
@@ -122,8 +122,8 @@ impl Scheduler {
         Self(RefCell::new(SchedulerState { arrivals, started_at, measured_from, until, idle, wakers, stats }))
     }
 
-    /// The next turn of a worker; none when the time is over. Waits in an open loop until one is due. Workers are
-    /// numbered from 0 without gaps.
+    /// Returns the next send slot for `worker`, or `None` once the run has ended. In an open loop, waits until a
+    /// request is due. Workers must be numbered consecutively from 0.
     pub(crate) async fn next(&self, worker: usize) -> Option<SendSlot> {
         std::future::poll_fn(|cx| {
             let now = Instant::now();
@@ -139,20 +139,20 @@ impl Scheduler {
             if let Some(waker) = state.wakers.get_mut(worker) {
                 *waker = None;
             }
-            // Whoever takes a turn wakes the next when there is one more, so nobody has to count them.
+            // Each worker wakes the next if another request is due, so the timer need not count them.
             state.wake_one(now);
             Poll::Ready(Some(slot))
         })
         .await
     }
 
-    /// When somebody has to be woken next: a turn is due, or the time is over.
+    /// Returns the time at which the next request is due or the run ends, whichever is earlier.
     pub(crate) fn next_deadline(&self) -> Instant {
         let state = self.0.borrow();
         state.next().map_or(state.until, |next| next.min(state.until))
     }
 
-    /// Wakes a worker when a turn is due, and all when the time is over. Whether it is over.
+    /// Wakes one worker if a request is due, or all workers if the run has ended. Returns whether it has ended.
     pub(crate) fn wake(&self, now: Instant) -> bool {
         let mut state = self.0.borrow_mut();
         let is_finished = now >= state.until;
@@ -164,7 +164,7 @@ impl Scheduler {
         is_finished
     }
 
-    /// How the schedule was kept; none of a closed loop. What is left of it was never sent.
+    /// Returns the schedule statistics, counting all remaining requests as unsent. Returns `None` for a closed loop.
     pub(crate) fn finish(self) -> Option<ScheduleStats> {
         let mut state = self.0.into_inner();
         while state.next()? < state.until {
@@ -187,7 +187,7 @@ impl SchedulerState {
         self.next().is_some_and(|next| next <= now)
     }
 
-    /// A turn that is due.
+    /// Takes the next send slot if it is due.
     fn take(&mut self, now: Instant) -> Option<SendSlot> {
         let Some(arrivals) = &mut self.arrivals else {
             return Some(SendSlot { intended: now, taken: now, is_measured: now >= self.measured_from });
@@ -200,7 +200,7 @@ impl SchedulerState {
         Some(SendSlot { intended, taken: now, is_measured })
     }
 
-    /// Notes how late a turn was taken.
+    /// Records the send delay of a measured request that is late.
     fn record_delay(&mut self, slot: SendSlot) {
         let delay = slot.taken.saturating_duration_since(slot.intended);
         if slot.is_measured && delay > LATE_THRESHOLD {
@@ -220,7 +220,7 @@ impl SchedulerState {
         *entry = Some(waker.clone());
     }
 
-    /// Wakes a worker that has nothing to do, when a turn is due.
+    /// Wakes one idle worker if a request is due.
     fn wake_one(&mut self, now: Instant) {
         if !self.is_due(now) {
             return;
@@ -234,7 +234,7 @@ impl SchedulerState {
 }
 
 impl ScheduleStats {
-    /// Adds another process's.
+    /// Adds the schedule statistics of another client process.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.offered += other.offered;
         self.late += other.late;

@@ -1,4 +1,4 @@
-//! What a run does: which operations on which keys, how many at a time or how often, and for how long.
+//! Settings of a benchmark run: operations, keys, concurrency or rate, and duration.
 
 use std::time::Duration;
 
@@ -13,109 +13,109 @@ use crate::error::SettingsError;
 
 pub use crate::operations::OpMix;
 
-/// Most requests in flight: what a client's line to one shard holds.
+/// Maximum number of benchmark requests in flight, which is the capacity of a client's connection to one shard.
 pub const IN_FLIGHT_MAX: usize = 16_384;
-/// Highest rate, requests a second: far above what one machine can send.
+/// Maximum target rate in requests per second, far more than one machine can send.
 pub const RATE_MAX: f64 = 10_000_000.0;
-/// Longest run.
+/// Maximum duration of a benchmark's measurement or warmup.
 pub const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Most items of one key: what a page of a range has.
+/// Maximum number of benchmark items per key, which is the largest page of a range read.
 pub const ITEMS_PER_KEY_MAX: u16 = RANGE_ITEMS_MAX;
-/// Most client processes.
+/// Maximum number of load generator processes.
 pub const PROCESSES_MAX: u16 = 64;
 
-/// Most keys that are checked: twelve bytes each.
+/// Maximum number of keys with `--verify`, which needs 12 bytes of memory per key.
 pub const CHECKED_KEYS_MAX: u64 = 50_000_000;
 
-/// Bytes of a mark: the shortest value that can be checked.
+/// Size of the header that identifies a value for `--verify`, and thus the minimum size of a verified value.
 pub const VALUE_TAG_BYTES: usize = 32;
 
-/// What one run does. Written into its report, so that the run can be made again.
+/// The workload settings of one benchmark run. They are stored in the report so that the run can be reproduced.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RunSettings {
-    /// Shares of the operations.
+    /// Relative weights of the operation types.
     pub mix: OpMix,
-    /// Which keys they take.
+    /// The distribution from which keys are sampled.
     pub keys: KeyDistribution,
-    /// How many different items; keys, where each has one.
+    /// Number of distinct items. It equals the number of keys if `items_per_key` is 1.
     pub key_count: u64,
-    /// Items that have a key in common and differ in their sort keys.
+    /// Number of items that share a key and differ in their sort keys.
     pub items_per_key: u16,
-    /// How large values are.
+    /// Size of the written values.
     pub value: ValueSize,
-    /// When requests are sent.
+    /// The load model: a closed loop, or an open loop with a target rate.
     pub pace: Pacing,
-    /// Requests under way at most: of a closed loop exactly so many, of an open one the bound beyond which the
-    /// generator counts as behind its schedule.
+    /// Number of concurrent requests: exact in a closed loop, and an upper limit in an open loop, which falls behind
+    /// its schedule at the limit.
     pub in_flight: usize,
-    /// How long is measured, after the warm-up.
+    /// Duration of the measurement, which follows the warmup.
     pub duration: Duration,
-    /// Time before that, in which the same is done and nothing counted.
+    /// Duration of the warmup, during which the workload runs but is not measured.
     pub warmup: Duration,
-    /// Puts beside what is there: each leaves a sibling beside the others until somebody merges.
+    /// Whether each put adds a sibling instead of replacing the existing versions.
     pub blind: bool,
-    /// Puts without the item's context: each has its coordinator read what it replaces.
+    /// Whether puts omit the context, so that the coordinator first reads the versions to replace.
     pub replace: bool,
-    /// Values carry their key and a sequence number, and what is read is checked against what was acknowledged.
+    /// Whether values embed their key and a sequence number, and reads are verified against acknowledged writes.
     pub verify: bool,
-    /// Time for one request.
+    /// Timeout of each request.
     pub timeout: Duration,
-    /// What the random choices come from.
+    /// Seed for all random choices of the workload.
     pub seed: u64,
-    /// Client processes that share the load.
+    /// Number of client processes that share the load.
     pub processes: u16,
-    /// The table that is used.
+    /// Name of the table that the benchmark reads and writes.
     pub table: String,
 }
 
-/// Which key an operation takes.
+/// The probability distribution from which a benchmark picks keys.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyDistribution {
-    /// Each as often as the others.
+    /// All keys are equally likely.
     Uniform,
-    /// Zipf's law with this exponent, popular keys scattered over the key space (YCSB's default is 0.99).
+    /// A Zipf distribution with the given exponent (YCSB uses 0.99). Popular keys are scattered over the key space.
     Zipfian(f64),
-    /// The keys inserted last are the popular ones.
+    /// The most recently inserted keys are the most popular.
     Latest,
-    /// So great a share of the operations goes to so great a share of the keys.
+    /// A fixed fraction of the operations targets a hot subset of the keys.
     Hotspot {
-        /// Share of the keys that are hot, 0 to 1.
+        /// Fraction of the keys that are hot, from 0 to 1.
         keys: f64,
-        /// Share of the operations that take one of them, 0 to 1.
+        /// Fraction of the operations that target a hot key, from 0 to 1.
         operations: f64,
     },
 }
 
-/// How large values are, bytes.
+/// The size in bytes of the values that a benchmark writes, either fixed or random.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ValueSize {
-    /// All the same.
+    /// Every value has the given size in bytes.
     Fixed(usize),
-    /// Each size of the range as often as the others.
+    /// Value sizes are uniformly distributed over an inclusive range.
     Uniform {
-        /// The smallest.
+        /// Minimum value size in bytes.
         min: usize,
-        /// The largest.
+        /// Maximum value size in bytes.
         max: usize,
     },
 }
 
-/// When requests are sent.
+/// The timing of benchmark requests: a closed loop, or an open loop at a target rate.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Pacing {
-    /// Closed loop: the next when the last is answered.
+    /// Closed loop: each worker sends its next request when the previous one completes.
     Closed,
-    /// Open loop: so many a second, at even intervals, whatever the answers do.
+    /// Open loop: the given number of requests per second, evenly spaced and independent of the replies.
     Constant(f64),
-    /// Open loop: so many a second on average, at random (a Poisson process).
+    /// Open loop: the given mean number of requests per second, at random times (a Poisson process).
     Poisson(f64),
 }
 
 impl RunSettings {
-    /// What a comparison matches runs by, such as `put 1024 B, 256 in flight`.
+    /// Returns the name by which comparisons match runs, such as `put 1024 B, 256 in flight`.
     #[must_use]
     pub fn name(&self) -> String {
         let size = match self.value {
@@ -145,10 +145,10 @@ impl RunSettings {
         format!("{} {size}{group}{keys}{write_mode}, {pace}", self.mix)
     }
 
-    /// Whether a run can be made of them.
+    /// Validates the benchmark settings.
     ///
     /// # Errors
-    /// Names the first field that is wrong, its limit, and the way out.
+    /// Returns the first invalid field, with its limit and a remedy.
     pub fn check(&self) -> Result<(), SettingsError> {
         TableName::new(Bytes::copy_from_slice(self.table.as_bytes()))?;
         if self.mix.total_weight() == 0 {
@@ -207,7 +207,7 @@ impl RunSettings {
             let reason = format!("{in_flight} requests; use {processes} (one for each process) to {IN_FLIGHT_MAX}");
             return Err(SettingsError::field("in-flight", reason));
         }
-        // Each key is written by one request at a time, and each process has keys of its own.
+        // Each key has at most one write in flight, and each process writes its own keys.
         let needed = in_flight + processes;
         if !self.blind && self.mix.has_writes() && usize::try_from(self.key_count).is_ok_and(|keys| keys < needed) {
             let reason = format!(
@@ -264,7 +264,7 @@ impl KeyDistribution {
 }
 
 impl Pacing {
-    /// Requests a second that an open loop sends.
+    /// Returns the target rate in requests per second, or `None` for a closed loop.
     #[must_use]
     pub const fn rate(self) -> Option<f64> {
         match self {
@@ -273,7 +273,7 @@ impl Pacing {
         }
     }
 
-    /// One of so many equal parts.
+    /// Returns the pacing for one of `count` processes that share the rate equally.
     #[must_use]
     pub(crate) fn split(self, count: u16) -> Self {
         let count = f64::from(count.max(1));
@@ -295,7 +295,7 @@ impl Pacing {
 }
 
 impl ValueSize {
-    /// The smallest size that is drawn.
+    /// Returns the smallest possible value size in bytes.
     #[must_use]
     pub const fn min(self) -> usize {
         match self {
@@ -304,7 +304,7 @@ impl ValueSize {
         }
     }
 
-    /// The largest size that is drawn.
+    /// Returns the largest possible value size in bytes.
     #[must_use]
     pub const fn max(self) -> usize {
         match self {

@@ -1,67 +1,70 @@
-//! When a difference is more than noise.
+//! Significance tests for differences between benchmark results.
 //!
-//! Two ways to know the noise of a mean, and one test:
+//! The variance of a mean is estimated in one of two ways:
 //!
-//! | what there is | error of the mean |
+//! | Samples | Variance of the mean |
 //! |---|---|
-//! | repetitions of a run | their variance, at least that of [`RELATIVE_STD_DEV_MIN`], over their number |
-//! | one run, second by second | long-run variance over the number of seconds |
+//! | Repetitions of a run | Sample variance, bounded below by [`RELATIVE_STD_DEV_MIN`], divided by their number |
+//! | The seconds of one run | Long-run variance divided by the number of seconds |
 //!
-//! Seconds that follow each other resemble each other (a compaction, a neighbour), so `n` of them tell less than `n`
-//! independent ones. How much less is the *effective size*: `n (1 - r) / (1 + r)` for a series in which each value
-//! keeps the share `r` of the last one's deviation (Zwiers and von Storch, "Taking serial correlation into account in
-//! tests of the mean", J. Climate 8, 1995), or `n` times variance over long-run variance with Bartlett's weights (Newey
-//! and West, Econometrica 55, 1987), which is what `latte` (pkolaczk/latte, its `stats.rs`) does. The smaller of the
-//! two is taken: each alone is too bold for one of the series that clusters really give. `r` is estimated too low in
-//! short series; what it lacks on average is added (Marriott and Pope, Biometrika 41, 1954). And ten seconds cannot
-//! show that they are independent: no series counts for more than half of its seconds ([`EFFECTIVE_FRACTION_MAX`]).
+//! Consecutive seconds are correlated, for example by a compaction or a noisy neighbor, so `n` seconds carry less
+//! information than `n` independent samples. The *effective sample size* is the smaller of two estimates, because each
+//! alone is too optimistic for some series that real clusters produce:
 //!
-//! The test is Welch's: means of unequal variances, Student's t with Welch's and Satterthwaite's degrees of freedom.
-//! Who asks about many metrics finds a difference by chance in some; [`holm`] asks for more of each (Holm, 1979).
+//! - `n (1 - r) / (1 + r)` for an AR(1) series with lag-1 autocorrelation `r` (Zwiers and von Storch, "Taking serial
+//!   correlation into account in tests of the mean", J. Climate 8, 1995). Short series underestimate `r`, so the bias
+//!   is corrected (Marriott and Pope, Biometrika 41, 1954).
+//! - `n` times the variance divided by the long-run variance with Bartlett weights (Newey and West, Econometrica 55,
+//!   1987), as in `stats.rs` of `pkolaczk/latte`.
+//!
+//! Ten samples cannot establish independence, so the effective size is also capped by [`EFFECTIVE_FRACTION_MAX`].
+//!
+//! Means are compared by Welch's t-test with the Welch-Satterthwaite degrees of freedom. [`holm`] corrects for testing
+//! many metrics (Holm, 1979).
 
-/// Repetitions lie apart at least so much, relative to their mean. Three that lie within a tenth of a per cent do so by
-/// chance: on a shared machine the same three, a minute later, were 10 % away, and a test that takes their closeness
-/// for knowledge is sure of a difference that is none.
+/// Lower bound on the standard deviation of repeated runs, relative to their mean.
+///
+/// Three runs can agree within 0.1% by chance: on a shared machine, the same runs differed by 10% a minute later.
+/// Trusting such a small variance would produce false positives.
 pub(crate) const RELATIVE_STD_DEV_MIN: f64 = 0.02;
-/// Fewer seconds tell nothing of how they hang together.
+/// Minimum number of per-second samples needed to estimate their autocorrelation.
 pub(crate) const SERIES_MIN: usize = 5;
 
-/// A mean, and how well it is known.
+/// An estimated mean with its standard error and degrees of freedom.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Estimate {
-    /// The mean.
     pub(crate) mean: f64,
-    /// Its standard error.
+    /// Standard error of the mean.
     pub(crate) std_error: f64,
-    /// Degrees of freedom of the error.
+    /// Degrees of freedom of the standard error.
     pub(crate) degrees: f64,
 }
 
 impl Estimate {
-    /// The ratio of what is equal.
+    /// A ratio of exactly 1, the null hypothesis of a paired comparison.
     pub(crate) const EQUAL: Self = Self { mean: 1.0, std_error: 0.0, degrees: 1.0 };
 
-    /// From repetitions, at least two.
+    /// Estimates the mean of independent repetitions. Returns `None` for fewer than two values.
     pub(crate) fn from_repetitions(values: &[f64]) -> Option<Self> {
         let (count, mean) = (values.len() as f64, mean(values));
         let variance = variance(values).max((RELATIVE_STD_DEV_MIN * mean).powi(2));
         (values.len() >= 2).then(|| Self { mean, std_error: (variance / count).sqrt(), degrees: count - 1.0 })
     }
 
-    /// From the seconds of one run, at least [`SERIES_MIN`].
+    /// Estimates the mean of an autocorrelated time series. Returns `None` for fewer than [`SERIES_MIN`] values.
     pub(crate) fn from_series(values: &[f64]) -> Option<Self> {
         if values.len() < SERIES_MIN {
             return None;
         }
         let count = values.len() as f64;
         let effective = effective_size(values).min(count * EFFECTIVE_FRACTION_MAX);
-        // Values that resemble each other also lie closer to their own mean than to the true one.
+        // Correlated values are closer to their sample mean than to the true mean, so correct the variance.
         let share = (1.0 - (count / effective - 1.0) / (count - 1.0)).max(1.0 / count);
         let std_error = (variance(values) / share / effective).sqrt();
         Some(Self { mean: mean(values), std_error, degrees: (effective - 1.0).max(1.0) })
     }
 
-    /// How probable so great a difference is between two that are equal (two-sided).
+    /// Returns the two-sided p-value of Welch's t-test for the hypothesis that both means are equal.
     pub(crate) fn p_value(&self, other: &Self) -> f64 {
         let (ours, theirs) = (self.std_error.powi(2), other.std_error.powi(2));
         let difference = (self.mean - other.mean).abs();
@@ -73,18 +76,18 @@ impl Estimate {
     }
 }
 
-/// The arithmetic mean; 0 of nothing.
+/// Returns the arithmetic mean, or 0 for an empty slice.
 pub(crate) fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / (values.len() as f64).max(1.0)
 }
 
-/// The variance that a sample shows; 0 of fewer than two.
+/// Returns the sample variance, or 0 for fewer than two values.
 pub(crate) fn variance(values: &[f64]) -> f64 {
     let center = mean(values);
     values.iter().map(|value| (value - center).powi(2)).sum::<f64>() / (values.len() as f64 - 1.0).max(1.0)
 }
 
-/// How many independent values tell as much of the mean: between 2 and the number of values.
+/// Returns the effective sample size of an autocorrelated series, between 2 and the number of values.
 pub(crate) fn effective_size(values: &[f64]) -> f64 {
     let count = values.len() as f64;
     let covariance = |lag: usize| {
@@ -99,7 +102,7 @@ pub(crate) fn effective_size(values: &[f64]) -> f64 {
     let first = covariance(1) / spread;
     let autocorrelation = (first + (1.0 + 4.0 * first) / count).clamp(0.0, AUTOCORRELATION_MAX);
     let markov = count * (1.0 - autocorrelation) / (1.0 + autocorrelation);
-    // The farthest lag whose covariance counts.
+    // The largest lag included in the long-run variance.
     let max_lag = count.powf(BANDWIDTH).round();
     let weighted = (1_u32..).map(f64::from).zip(1..values.len()).take_while(|(lag, _)| *lag <= max_lag);
     let long_run = spread + weighted.map(|(at, lag)| 2.0 * (1.0 - at / (max_lag + 1.0)) * covariance(lag)).sum::<f64>();
@@ -107,8 +110,8 @@ pub(crate) fn effective_size(values: &[f64]) -> f64 {
     markov.min(bartlett).clamp(2.0, count)
 }
 
-/// Chances of several metrics, each raised so that the chance of *any* false alarm among them is what the least
-/// says.
+/// Adjusts p-values for multiple comparisons by the Holm-Bonferroni method, which bounds the probability of any false
+/// positive.
 pub(crate) fn holm(p_values: &[f64]) -> Vec<f64> {
     let mut order: Vec<usize> = (0..p_values.len()).collect();
     let p_value = |index: usize| p_values.get(index).copied().unwrap_or(1.0);
@@ -124,7 +127,7 @@ pub(crate) fn holm(p_values: &[f64]) -> Vec<f64> {
     adjusted
 }
 
-/// The chance that Student's t lies farther from zero than `t`.
+/// Returns the two-sided p-value of `t` under Student's t-distribution.
 fn two_sided_p_value(t: f64, degrees: f64) -> f64 {
     incomplete_beta(degrees / (degrees + t * t), degrees / 2.0, 0.5).clamp(0.0, 1.0)
 }
@@ -178,12 +181,14 @@ fn ln_gamma(x: f64) -> f64 {
     0.5 * std::f64::consts::TAU.ln() + (x + 0.5) * t.ln() - t + sum.ln()
 }
 
-/// The most that a series counts for, as a share of its values. With all of them, 2 % of equal runs of ten seconds are
-/// called different at 1 % when each second keeps half of the last one's deviation; with half of them, 0.1 %.
+/// Maximum effective sample size of a time series, as a fraction of its length.
+///
+/// For equivalent ten-second runs with an autocorrelation of 0.5, tested at the 1% level, the false positive rate is 2%
+/// without this cap and 0.1% with it.
 const EFFECTIVE_FRACTION_MAX: f64 = 0.5;
-/// A series that keeps more of its deviation than this is a trend: it has no mean to speak of.
+/// Cap on the estimated lag-1 autocorrelation. A series above it is a trend without a meaningful mean.
 const AUTOCORRELATION_MAX: f64 = 0.95;
-/// The farthest lag is the number of values to this power; `latte` has the same exponent.
+/// Exponent that gives the largest lag of the long-run variance as `n^BANDWIDTH`, as in `latte`.
 const BANDWIDTH: f64 = 0.66;
 /// In place of a zero in a denominator.
 const TINY: f64 = 1e-300;

@@ -1,13 +1,14 @@
-//! The suite: the runs that show in three minutes what a change did, always the same and under the same names.
+//! The standard benchmark suite: a fixed set of runs with stable names that takes about three minutes.
 //!
 //! ```text
-//!   for each size:   put, get at 256 and 64 in flight: what the cluster does and what that costs
-//!                    put, get one at a time: what one request waits for when nobody else asks
-//!   for the last:    put, get in an open loop at half of the most that was reached: what users wait
-//!   one more cluster: put, with an fsync before each answer
+//!   each value size:   put and get at 256 and 64 in flight     throughput and CPU cost
+//!                      put and get at 1 in flight              latency of an otherwise idle cluster
+//!   the last size:     put and get, open loop at half of the   latency that users would see
+//!                      highest measured rate
+//!   a second cluster:  put with durability sync                cost of an fsync before each reply
 //! ```
 //!
-//! The keys of a size are loaded once; all runs of a size share them.
+//! The closed-loop runs of each value size share one set of keys, which is loaded once.
 
 use std::time::Duration;
 
@@ -17,33 +18,33 @@ use crate::operations::OpMix;
 use crate::report::RunReport;
 use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
 
-/// How long a suite is, and how fine.
+/// Parameters of the standard benchmark suite: value sizes, concurrency levels and durations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Suite {
-    /// Sizes of values, bytes.
+    /// The value sizes to measure, in bytes.
     pub sizes: Vec<usize>,
-    /// Requests in flight.
+    /// The numbers of concurrent requests to measure.
     pub in_flight: Vec<usize>,
-    /// Different keys of each size.
+    /// Number of distinct keys per value size.
     pub keys: u64,
-    /// Measured time of a run.
+    /// Duration of each run's measurement.
     pub duration: Duration,
-    /// Time before that.
+    /// Duration of the warmup before each run.
     pub warmup: Duration,
-    /// Time for each part of the floor.
+    /// Duration of each transport or storage measurement of the baseline.
     pub baseline_time: Duration,
 }
 
-/// Share of the highest rate at which an open loop is run.
+/// Rate of the open-loop runs, as a fraction of the highest closed-loop throughput.
 const OPEN_RATE_FRACTION: f64 = 0.5;
-/// An open loop's bound of requests under way, as `bench run` has it.
+/// Concurrency limit of the open-loop runs, equal to the default of `bench run`.
 const OPEN_IN_FLIGHT: usize = 1024;
 
-/// What the open loops are called: by the share, for the rate itself is another in each suite.
+/// Name suffix of the open-loop runs. It omits the rate, which varies, so that reports can be compared by run name.
 const OPEN_NAME: &str = "open loop at half the maximum";
 
 impl Suite {
-    /// About three minutes.
+    /// Returns the full benchmark suite, which takes about three minutes.
     #[must_use]
     pub fn full() -> Self {
         Self {
@@ -56,7 +57,7 @@ impl Suite {
         }
     }
 
-    /// Half a minute: whether everything works, not how fast.
+    /// Returns a 30-second smoke test of the suite, too short for meaningful measurements.
     #[must_use]
     pub fn quick() -> Self {
         Self {
@@ -69,7 +70,7 @@ impl Suite {
         }
     }
 
-    /// The closed loops of one size, in their order.
+    /// Returns the settings of the closed-loop runs for one value size, in execution order.
     #[must_use]
     pub fn closed_loop_runs(&self, size: usize) -> Vec<RunSettings> {
         let depths = || self.in_flight.iter().copied();
@@ -78,7 +79,7 @@ impl Suite {
         puts.chain(gets).collect()
     }
 
-    /// The open loops, whose rates follow from what the closed ones of that size reached; with their names.
+    /// Returns the names and settings of the open-loop runs, at half the highest throughput in `runs` for `size`.
     #[must_use]
     pub fn open_loop_runs(&self, size: usize, runs: &[RunReport]) -> Vec<(String, RunSettings)> {
         let best = |mix: OpMix| {
@@ -94,7 +95,7 @@ impl Suite {
         open.collect()
     }
 
-    /// The puts of the cluster that waits for its disks, with their name.
+    /// Returns the name and settings of the put run for the cluster with durability `sync`.
     #[must_use]
     pub fn sync_run(&self, size: usize) -> (String, RunSettings) {
         let in_flight = self.in_flight.first().copied().unwrap_or(1);
@@ -102,7 +103,7 @@ impl Suite {
         (format!("{}, sync", settings.name()), settings)
     }
 
-    /// How many runs it makes.
+    /// Returns the number of runs in the suite.
     #[must_use]
     pub fn count(&self) -> usize {
         2 * self.sizes.len() * self.in_flight.len() + 2 + 1
@@ -125,7 +126,7 @@ impl Suite {
             timeout: REQUEST_TIMEOUT,
             seed: 1,
             processes: 1,
-            // A table for each size: what is read has the size that is said.
+            // Use one table per size, so that gets return values of the stated size.
             table: format!("bench{size}"),
         }
     }
@@ -147,7 +148,7 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn every_run_can_be_made_and_has_a_name_of_its_own() {
+    fn every_run_has_valid_settings_and_a_unique_name() {
         for suite in [Suite::full(), Suite::quick()] {
             let mut names = BTreeSet::new();
             let mut runs = Vec::new();

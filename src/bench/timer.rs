@@ -1,8 +1,7 @@
-//! An alarm that rings to the tenth of a millisecond.
+//! A timer with a precision of about 0.1 ms.
 //!
-//! tokio's timers have steps of a millisecond: more than a whole request takes, and an open loop would charge it to
-//! the cluster. A timer of the kernel is a file that becomes readable when its time has come, so the runtime wakes for
-//! it as it wakes for a packet.
+//! tokio's timers have a resolution of 1 ms, which is longer than a request takes, and an open loop would count that
+//! delay as cluster latency. A `timerfd` becomes readable when it expires, so it wakes the runtime like a packet.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,11 +11,11 @@ pub(super) use kernel::PreciseTimer;
 #[cfg(not(target_os = "linux"))]
 pub(super) use runtime::PreciseTimer;
 
-/// Between two wakes at least: requests that are due within it leave together. At 20,000 a second it is five requests a
-/// wake; a wake costs up to 40 us on a virtual machine.
+/// Minimum interval between timer wakeups; requests due within it are sent together. A wakeup costs up to 40 us on a
+/// virtual machine, and at 20,000 requests per second each sends about five requests.
 pub(crate) const WAKE_INTERVAL_MIN: Duration = Duration::from_micros(200);
 
-/// How long from now, never nothing: a timer of the kernel that is set to nothing is off.
+/// Returns the time remaining until `until`, but at least 1 ns, because a zero timeout disarms a `timerfd`.
 fn time_until(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1))
 }
@@ -33,11 +32,11 @@ mod kernel {
 
     use super::{Instant, io, time_until};
 
-    /// A timer of the kernel.
+    /// A sub-millisecond async timer backed by a Linux `timerfd`.
     pub(crate) struct PreciseTimer(AsyncFd<OwnedFd>);
 
     impl PreciseTimer {
-        /// Must be called on a tokio runtime with IO.
+        /// Creates a timer. Must be called on a tokio runtime with I/O enabled.
         #[expect(
             deprecated,
             reason = "its successor is unsafe, for a type that changes its descriptor; an OwnedFd never does"
@@ -47,7 +46,6 @@ mod kernel {
             Ok(Self(AsyncFd::with_interest(timer, Interest::READABLE)?))
         }
 
-        /// Waits until then.
         pub(crate) async fn sleep_until(&self, until: Instant) -> io::Result<()> {
             let wait = time_until(until);
             let seconds = i64::try_from(wait.as_secs()).unwrap_or(i64::MAX);
@@ -57,9 +55,9 @@ mod kernel {
             loop {
                 let mut ready = self.0.readable().await?;
                 let mut expirations = [0; 8];
-                // Not readable after all: readiness was left over from the time before.
+                // `try_io` fails if the readiness is left over from the previous sleep.
                 if let Ok(result) = ready.try_io(|timer| Ok(rustix::io::read(timer.get_ref(), &mut expirations)?)) {
-                    // Spares the next sleep a look in vain.
+                    // Saves the next sleep a read that would block.
                     ready.clear_ready();
                     return result.map(drop);
                 }
@@ -72,7 +70,7 @@ mod kernel {
 mod runtime {
     use super::{Instant, io, time_until};
 
-    /// A timer of the runtime.
+    /// A fallback timer with tokio's millisecond resolution, for systems without `timerfd`.
     pub(crate) struct PreciseTimer;
 
     impl PreciseTimer {
@@ -80,7 +78,6 @@ mod runtime {
             Ok(Self)
         }
 
-        /// Waits until then.
         pub(crate) async fn sleep_until(&self, until: Instant) -> io::Result<()> {
             tokio::time::sleep(time_until(until)).await;
             Ok(())
@@ -93,14 +90,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn alarm_never_rings_early_and_rings_again() {
+    async fn timer_never_fires_early_and_is_reusable() {
         let timer = PreciseTimer::new().unwrap();
         for micros in [0, 50, 300, 2_000] {
             let until = Instant::now() + Duration::from_micros(micros);
             timer.sleep_until(until).await.unwrap();
             assert!(Instant::now() >= until);
         }
-        // One that was given up does not ring for the next.
+        // A canceled sleep must not wake the next one.
         let far = timer.sleep_until(Instant::now() + Duration::from_secs(3600));
         assert!(tokio::time::timeout(Duration::from_millis(5), far).await.is_err());
         let until = Instant::now() + Duration::from_millis(3);

@@ -1,5 +1,4 @@
-//! What one process counted, the sum over several, and the run that it becomes: with what makes it say nothing, and
-//! what a reader should know.
+//! Aggregation of per-process results into a run report, including its warnings and validity checks.
 
 use std::collections::BTreeMap;
 
@@ -13,34 +12,34 @@ use crate::report::{
 use crate::settings::{KeyDistribution, RunSettings};
 use crate::worker::WriteCounters;
 
-/// A mean number of versions per item beyond which a run with contexts measured the merging of siblings.
+/// Mean number of versions per item above which a non-blind run is invalid, because it measured sibling merging.
 pub(crate) const VERSIONS_MEAN_MAX: f64 = 1.1;
-/// A share of late requests beyond which the generator did not keep its schedule.
+/// Fraction of late requests above which the report warns that the load generator fell behind.
 const LATE_FRACTION_MAX: f64 = 0.01;
-/// A share of all CPU of the machine beyond which the generator takes too much of it from the servers beside it.
+/// Fraction of the machine's CPU above which the report warns that the load generator competes with the servers.
 const CLIENT_CPU_FRACTION_MAX: f64 = 0.3;
-/// A share of one core beyond which a generator, which is one thread, is what limits the run.
+/// Fraction of one core above which the report warns that a single-threaded load generator is the bottleneck.
 const CORE_FRACTION_MAX: f64 = 0.9;
-/// A share of the writes that is worth a word.
+/// Fraction of writes that may resample their key or need an extra read before the report warns about it.
 const WRITES_FRACTION_MAX: f64 = 0.01;
 
-/// What one process counted.
+/// The raw benchmark results of one client process, which can be merged with those of other processes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RunTotals {
-    /// By kind, without the sum.
+    /// Results by operation type, without the overall total.
     pub(crate) operations: BTreeMap<String, OpStats>,
     pub(crate) seconds: Vec<SecondStats>,
-    /// The latencies of each second; only where there are several processes.
+    /// The latency histogram of each second. Kept only in runs with several client processes.
     pub(crate) distributions: Vec<LatencyDistribution>,
     pub(crate) versions: VersionStats,
     pub(crate) verification: Option<VerificationStats>,
-    /// What checking found, in words.
+    /// Descriptions of the first verification failures.
     #[serde(rename = "findings")]
     pub(crate) violations: Vec<String>,
     pub(crate) schedule: Option<ScheduleStats>,
-    /// The process itself, and the servers where they are charged.
+    /// Resource usage of this client process and of any servers that it monitors.
     pub(crate) processes: Vec<ProcessStats>,
-    /// Busy time of the machine in the measured time, microseconds; of the first process only.
+    /// Busy CPU time of the machine during the measurement, in microseconds. Only the parent's value is used.
     pub(crate) busy_us: Option<u64>,
     #[serde(rename = "notes")]
     pub(crate) counters: WriteCounters,
@@ -48,7 +47,7 @@ pub(crate) struct RunTotals {
 }
 
 impl RunTotals {
-    /// Adds what another process counted.
+    /// Adds the results of another client process.
     pub(crate) fn merge(&mut self, other: Self) {
         for (kind, operations) in &other.operations {
             self.operations.entry(kind.clone()).or_default().merge(operations);
@@ -68,7 +67,7 @@ impl RunTotals {
         self.warnings.extend(other.warnings);
     }
 
-    /// Percentiles do not add up; the counts behind them do.
+    /// Merges another process's per-second histograms and recomputes the percentiles, which cannot be added directly.
     fn merge_seconds(&mut self, distributions: &[LatencyDistribution], seconds: &[SecondStats]) {
         for ((own, second), (other, from)) in
             self.distributions.iter_mut().zip(&mut self.seconds).zip(distributions.iter().zip(seconds))
@@ -85,7 +84,7 @@ impl RunTotals {
         }
     }
 
-    /// The run. `cores` are those of the machine.
+    /// Builds the run report. `cores` is the number of CPUs available on the machine.
     pub(crate) fn into_run(mut self, settings: &RunSettings, cores: usize) -> RunReport {
         let mut all = OpStats::default();
         self.operations.values().for_each(|operations| all.merge(operations));
@@ -111,8 +110,9 @@ impl RunTotals {
     }
 }
 
-/// The share of the machine that nobody of the run has used. Without servers on it there may be some that could not be
-/// seen, and they are no strangers.
+/// Returns the fraction of the machine's CPU used by processes outside the benchmark.
+///
+/// Returns `None` if no local server was found, because undetected servers would be counted as background load.
 fn background_load(
     busy_us: Option<u64>,
     processes: &[ProcessStats],
@@ -134,7 +134,7 @@ fn merge_option<T: Clone>(own: &mut Option<T>, other: Option<&T>, add: impl Fn(&
     }
 }
 
-/// Why a run says nothing.
+/// Returns the reasons why a run's results are invalid, if any.
 fn invalid_reasons(run: &RunReport, violations: &[String], counters: WriteCounters) -> Vec<String> {
     let mut reasons = Vec::new();
     let all = run.operations.get(ALL_OPERATIONS).cloned().unwrap_or_default();
@@ -159,7 +159,7 @@ fn invalid_reasons(run: &RunReport, violations: &[String], counters: WriteCounte
     reasons
 }
 
-/// What a reader should know.
+/// Returns warnings about conditions that may have distorted a run, such as an overloaded load generator.
 fn collect_warnings(run: &RunReport, counters: WriteCounters, cores: usize) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(ScheduleStats { offered, late, late_max_us, unsent }) = run.schedule {
@@ -192,7 +192,7 @@ fn collect_warnings(run: &RunReport, counters: WriteCounters, cores: usize) -> V
     }
     let writes = (counters.writes as f64).max(1.0);
     let redrawn = counters.redrawn as f64 / writes;
-    // Where all keys are alike it does not matter which of them is taken.
+    // Resampling does not distort a uniform distribution.
     if redrawn > WRITES_FRACTION_MAX && run.settings.keys != KeyDistribution::Uniform {
         warnings.push(format!(
             "{:.1} % of the writes took another key, for theirs was being written: popular keys had fewer writes than \
@@ -222,7 +222,7 @@ impl OpStats {
 }
 
 impl VersionStats {
-    /// The mean; 0 of nothing.
+    /// Returns the mean number of versions per item, or 0 if no item was observed.
     #[must_use]
     pub fn mean(&self) -> f64 {
         self.sum as f64 / (self.answers as f64).max(1.0)

@@ -1,14 +1,14 @@
-//! Values: what is written, and whether what is read is what was written.
+//! Generation and validation of benchmark values.
 //!
-//! Bytes come from a pool of random ones, for values of real programs do not compress to nothing. A plain value is a
-//! slice of it and costs no copy. A marked one tells whose it is:
+//! Values come from a pool of random bytes, because real data is not perfectly compressible. A plain value is a
+//! zero-copy slice of the pool. A tagged value identifies the write that produced it:
 //!
 //! ```text
-//!   magic u32 | length u32 | key u64 | sequence u64 | check u64 | fill ..
-//!   check: XXH3 of all before it; fill: bytes of the pool from a place that the check names
+//!   magic u32 | length u32 | key u64 | sequence u64 | checksum u64 | fill ..
+//!   checksum: XXH3 of the preceding fields; fill: pool bytes from an offset derived from the checksum
 //! ```
 //!
-//! The pool is the same in every run, whatever its seed, so a value that an earlier run marked can be read.
+//! The pool does not depend on the run's seed, so a run can validate the values of an earlier run.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
@@ -19,23 +19,23 @@ use crate::settings::ValueSize;
 
 pub use crate::settings::VALUE_TAG_BYTES;
 
-/// "QBV1".
+/// The magic number at the start of a tagged value: "QBV1" in ASCII.
 const MAGIC: u32 = 0x5142_5631;
-/// The seed of the pool.
+/// The fixed seed of the random bytes from which all benchmark values are taken.
 const POOL_SEED: u64 = 0x0051_756F_7261_7465;
-/// Places from which a value may be cut: two values share their bytes once in 65,536.
+/// Number of pool offsets at which a value can start. Two values have the same bytes with probability 1/65,536.
 const POOL_OFFSETS: usize = 65_536;
-/// Bytes that are laid together: some hundred keys, tokens and short values for one allocation.
+/// Size of an arena block, which holds hundreds of keys, tokens and short values in one allocation.
 const ARENA_BYTES: usize = 64 * 1024;
 
-/// What a marked value says it is.
+/// The key number and write sequence number embedded in a benchmark value for verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ValueTag {
     pub(crate) key: u64,
     pub(crate) sequence: u64,
 }
 
-/// Makes values and judges them.
+/// A generator of benchmark values that can also validate the values it has tagged.
 #[derive(Debug)]
 pub(crate) struct ValueGenerator {
     pool: Bytes,
@@ -44,13 +44,13 @@ pub(crate) struct ValueGenerator {
 
 impl ValueGenerator {
     pub(crate) fn new(size: ValueSize) -> Self {
-        // Whatever was written by a run with longer values can be checked too.
+        // Use at least 1 MiB, so that larger values from earlier runs can be validated too.
         let mut pool = vec![0; VALUE_BYTES_MAX.min(size.max().max(1 << 20)) + POOL_OFFSETS];
         WorkloadRng::new(POOL_SEED, 0).fill(&mut pool);
         Self { pool: pool.into(), size }
     }
 
-    /// The size of the next value.
+    /// Samples the size of the next value in bytes.
     pub(crate) fn sample_size(&self, rng: &mut WorkloadRng) -> usize {
         match self.size {
             ValueSize::Fixed(bytes) => bytes,
@@ -58,13 +58,13 @@ impl ValueGenerator {
         }
     }
 
-    /// A value that says nothing.
+    /// Returns an untagged value of `size` random bytes.
     pub(crate) fn plain(&self, size: usize, rng: &mut WorkloadRng) -> Bytes {
         let offset = rng.range_inclusive(0, POOL_OFFSETS - 1);
         self.pool.slice(offset..offset + size.min(self.pool.len() - POOL_OFFSETS))
     }
 
-    /// A value that says whose it is, of at least [`VALUE_TAG_BYTES`].
+    /// Returns a value that embeds `tag`, with a size of at least [`VALUE_TAG_BYTES`].
     pub(crate) fn tagged(&self, tag: ValueTag, size: usize, arena: &mut Arena) -> Bytes {
         let size = size.max(VALUE_TAG_BYTES);
         arena.alloc(size, |out| {
@@ -81,7 +81,7 @@ impl ValueGenerator {
         })
     }
 
-    /// Reads a marked value. None when it is none, or when a single byte differs.
+    /// Returns the tag of a value, or `None` if the value is untagged or any of its bytes is corrupt.
     pub(crate) fn decode_tag(&self, value: &[u8]) -> Option<ValueTag> {
         let (tag, fill) = value.split_at_checked(VALUE_TAG_BYTES)?;
         let (header, checksum) = tag.split_at_checked(VALUE_TAG_BYTES - 8)?;
@@ -104,16 +104,15 @@ impl ValueGenerator {
     }
 }
 
-/// Where small pieces of requests are laid, many for one allocation. A piece keeps its neighbours' memory, so it is for
-/// what goes soon.
+/// A bump allocator for small, short-lived request buffers. Each buffer keeps its entire block alive.
 #[derive(Debug, Default)]
 pub(crate) struct Arena(BytesMut);
 
 impl Arena {
-    /// Lays a piece of at most so many bytes.
+    /// Allocates a buffer of at most `bytes` bytes and fills it by calling `write`.
     pub(crate) fn alloc(&mut self, bytes: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
         if self.0.capacity() < bytes {
-            // What is left of the old one is given up; pieces that are in use keep it.
+            // Abandon the rest of the old block. It is freed when its last buffer is dropped.
             self.0 = BytesMut::with_capacity(ARENA_BYTES.max(bytes));
         }
         write(&mut self.0);
@@ -126,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marked_values_are_told_from_all_others() {
+    fn tagged_value_decodes_only_if_unmodified() {
         let (values, mut arena) = (ValueGenerator::new(ValueSize::Uniform { min: 32, max: 5000 }), Arena::default());
         for (size, sequence) in [(32, 0), (33, 1), (1024, 77), (5000, u64::MAX)] {
             let tag = ValueTag { key: 9, sequence };
@@ -146,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn any_run_reads_the_marks_of_any_other() {
+    fn tags_decode_across_generators_with_different_sizes() {
         let (long, short) = (ValueGenerator::new(ValueSize::Fixed(2 << 20)), ValueGenerator::new(ValueSize::Fixed(32)));
         let tag = ValueTag { key: 1, sequence: 2 };
         let value = short.tagged(tag, 32, &mut Arena::default());
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_values_have_the_sizes_of_their_law() {
+    fn plain_value_sizes_are_uniformly_distributed() {
         let values = ValueGenerator::new(ValueSize::Uniform { min: 10, max: 13 });
         let mut rng = WorkloadRng::new(5, 5);
         let mut found = [0_u32; 4];
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn arena_keeps_pieces_apart() {
+    fn arena_buffers_do_not_overlap() {
         let mut arena = Arena::default();
         let pieces: Vec<Bytes> =
             (0..20_000_u32).map(|n| arena.alloc(16, |out| out.put_slice(&n.to_be_bytes()))).collect();

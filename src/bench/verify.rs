@@ -1,30 +1,31 @@
-//! What was written and acknowledged, and whether a read agrees with it (`--verify`).
+//! Verification of reads against acknowledged writes (`--verify`).
 //!
-//! One writer at a time has a key, so a key's writes are numbered 1, 2, 3 .. in the order in which they began, and of
-//! each key three numbers are enough:
+//! A key has one writer at a time, so its writes are numbered 1, 2, 3 and so on in the order in which they start. Three
+//! numbers per key are enough:
 //!
 //! ```text
-//!   issued   the last write that was begun       acked   the last that was acknowledged
-//!   deleted  the last that was a delete
+//!   issued   the last write started       acked   the last write acknowledged
+//!   deleted  the last delete started
 //!
 //!   write   1--ok  2--ok   3--?        4 (delete) --ok    5--...
-//!   read                      begin: floor = acked = 2 .................. end: shows versions
+//!   read                      start: min_acked = 2 ...................... end: returns versions
 //! ```
 //!
-//! A read that began when write `min_acked` was acknowledged has to show it or a newer one:
+//! A read that starts after write `min_acked` was acknowledged must return that write or a newer one. The result is:
 //!
-//! - *wrong*: a version that is no value of ours, or whose number was never issued for this key;
-//! - *right*: the newest version is at least `min_acked`; also nothing at all, when a delete of at least `min_acked`
-//!   was issued, for a delete shows nothing;
-//! - *stale*: everything else. In the last read of all keys it is called *lost*.
+//! - *Wrong* if a version has no valid tag, or has a number that was never issued for this key.
+//! - *Valid* if the newest version is at least `min_acked`, or if the result is empty and a delete numbered at least
+//!   `min_acked` was issued.
+//! - *Stale* otherwise. In the final read of all keys, this is reported as *lost*.
 //!
-//! A write without an answer (3) may have happened, or happen later as a sibling of what was written since, and a
-//! delete that did not know it does not remove it. So a version that is older than the floor is right beside a delete
-//! when its own write had no answer.
+//! An unacknowledged write (3 above) may have taken effect, or may appear later as a sibling of newer writes. A delete
+//! whose context does not cover it does not remove it. After a delete, a version older than `min_acked` is therefore
+//! valid if its write was never acknowledged.
 //!
-//! *Caveats.* Several versions are right when one of them is new enough: an old one that came back beside it shows in
-//! the number of versions, not here. A write without an answer is excused for ever, also after it was seen and
-//! replaced.
+//! # Limitations
+//!
+//! A read with siblings is valid if any sibling is new enough, so a resurrected old sibling shows up only in the
+//! version counts. An unacknowledged write is tolerated forever, even after it was observed and replaced.
 
 use std::collections::BTreeMap;
 
@@ -33,22 +34,22 @@ use crate::worker_share::WorkerShare;
 
 pub use crate::settings::CHECKED_KEYS_MAX;
 
-/// So many findings are told in words; the rest are counted.
+/// Maximum number of verification failures that are described individually. Further failures are only counted.
 const VIOLATIONS_MAX: usize = 5;
 
-/// The writes of all keys, and what reads showed of them.
+/// A checker that tracks a benchmark's writes and detects reads of wrong, stale or lost values.
 #[derive(Debug)]
 pub(crate) struct Verifier {
-    /// Whose keys these are; others are not asked about.
+    /// The subset of keys owned by this process. No other keys are verified.
     share: WorkerShare,
     entries: Vec<KeyHistory>,
-    /// Writes without an answer, by key.
+    /// Sequence numbers of the writes with an unknown outcome, by key.
     indeterminate: BTreeMap<u64, Vec<u32>>,
     counts: VerificationStats,
     violations: Vec<String>,
 }
 
-/// A key's writes.
+/// The sequence numbers of a key's last acknowledged write, last started write and last delete.
 #[derive(Debug, Clone, Copy, Default)]
 struct KeyHistory {
     acked: u32,
@@ -56,21 +57,21 @@ struct KeyHistory {
     deleted: u32,
 }
 
-/// What a write is.
+/// The type of a benchmark write: a put or a delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteKind {
     Put,
     Delete,
 }
 
-/// The write that was acknowledged when a read began.
+/// The sequence number of a key's last acknowledged write at the time a read started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AckedSequence(u32);
 
-/// One version that a read showed: its number, or none when it is no value of ours or of another key.
+/// The write sequence number in a value that a read returned, or `None` if the value has no valid tag for its key.
 pub(crate) type ObservedVersion = Option<u64>;
 
-/// What a read's answer is.
+/// The result of verifying one read: valid, wrong or stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReadVerdict {
     Valid,
@@ -84,10 +85,10 @@ impl Verifier {
         Self { share, entries: Vec::new(), indeterminate: BTreeMap::new(), counts, violations }
     }
 
-    /// A key's new write begins: its number.
+    /// Records the start of a write to `key` and returns its sequence number.
     pub(crate) fn begin_write(&mut self, key: u64, change: WriteKind) -> u64 {
         let entry = self.entry_mut(key);
-        // Four thousand million writes of one key outlast every run.
+        // No run lasts for four billion writes to one key.
         entry.issued = entry.issued.saturating_add(1);
         if change == WriteKind::Delete {
             entry.deleted = entry.issued;
@@ -95,23 +96,23 @@ impl Verifier {
         entry.issued.into()
     }
 
-    /// It was acknowledged.
+    /// Records that the write `sequence` of `key` was acknowledged.
     pub(crate) fn acknowledge(&mut self, key: u64, sequence: u64) {
         let entry = self.entry_mut(key);
         entry.acked = entry.acked.max(u32::try_from(sequence).unwrap_or(u32::MAX));
     }
 
-    /// It had no answer, or a refusal: it may surface.
+    /// Records that a write timed out or was rejected, and so may or may not take effect.
     pub(crate) fn mark_indeterminate(&mut self, key: u64, sequence: u64) {
         self.indeterminate.entry(key).or_default().push(u32::try_from(sequence).unwrap_or(u32::MAX));
     }
 
-    /// A read of a key begins.
+    /// Returns the last acknowledged write of `key`, which a read that starts now must not miss.
     pub(crate) fn begin_read(&self, key: u64) -> AckedSequence {
         AckedSequence(self.entry(key).acked)
     }
 
-    /// It has ended.
+    /// Verifies the result of a read and counts it as wrong or stale if it is invalid.
     pub(crate) fn end_read(&mut self, key: u64, min_acked: AckedSequence, observed: &[ObservedVersion]) {
         self.counts.checked += 1;
         match self.check_read(key, min_acked, observed) {
@@ -127,7 +128,7 @@ impl Verifier {
         }
     }
 
-    /// The last read of a key has ended; nothing is being written.
+    /// Verifies the final read of `key`, after all writes have completed. A stale result counts as a lost write.
     pub(crate) fn end_final_read(&mut self, key: u64, observed: &[ObservedVersion]) {
         self.counts.checked += 1;
         let min_acked = self.begin_read(key);
@@ -144,8 +145,8 @@ impl Verifier {
         }
     }
 
-    /// What an earlier run has left of a key is where its numbers begin. False when it is nothing that such a run
-    /// wrote.
+    /// Continues a key's sequence numbers from the values left by an earlier run. Returns `false` if a value was not
+    /// written by a verified run.
     pub(crate) fn adopt(&mut self, key: u64, observed: &[ObservedVersion]) -> bool {
         let mut newest = 0;
         for version in observed {
@@ -157,7 +158,7 @@ impl Verifier {
         true
     }
 
-    /// What was found so far, and the first findings in words. The next run begins with none.
+    /// Returns the verification counts and the descriptions of the first failures, and resets both for the next run.
     pub(crate) fn take_results(&mut self) -> (VerificationStats, Vec<String>) {
         (std::mem::take(&mut self.counts), std::mem::take(&mut self.violations))
     }

@@ -1,16 +1,11 @@
-//! Ours beside Redis, on one machine in one sitting.
+//! Interleaved benchmark of Quorate and Redis on one machine.
 //!
-//! ```text
-//!   for each size:  both are loaded, and stay up
-//!   a round:        each line once, in an order that is drawn
-//!                     redis put    quorate put    quorate put without a context    redis get    quorate get
-//!   a figure:       CPU of the three servers, divided by the requests that they answered
-//!   a ratio:        of two slices of the same round
-//! ```
+//! For each value size, both stores are loaded once and keep running. Each round has one short run, a *slice*, for each
+//! [`Contender`] in random order: Redis put, Quorate put with and without a context, Redis get and Quorate get. A slice
+//! measures the CPU time of all three servers per completed request.
 //!
-//! Machines that are shared change under a measurement: what one build cost in one minute, it cost twice in another. So
-//! only slices of one round are divided by each other, and what is told is the median of these ratios and how far they
-//! lie apart.
+//! On a shared machine, the CPU cost of the same build can double from one minute to the next. Ratios are therefore
+//! computed only between slices of the same round, and reported as a median with quartiles.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -33,44 +28,44 @@ use crate::run::{Preparation, prepare, run};
 use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
 use crate::values::ValueGenerator;
 
-/// What is asked of both.
+/// The workload settings for an interleaved benchmark of two stores or two builds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ComparisonConfig {
-    /// Size of values, bytes.
+    /// Value size in bytes.
     pub value_bytes: usize,
-    /// Requests in flight.
+    /// Number of concurrent requests.
     pub in_flight: usize,
-    /// Different keys.
+    /// Number of distinct keys.
     pub keys: u64,
-    /// Slices of each line.
+    /// Number of rounds. Each round measures every request type once.
     pub rounds: u32,
-    /// How long each is, in whole seconds.
+    /// Duration of each measurement within a round, in whole seconds.
     pub duration: Duration,
-    /// What the orders and the keys come from.
+    /// Seed for the order of the measurements and the choice of keys.
     pub seed: u64,
 }
 
-/// One line of the comparison: a request, and who is asked.
+/// A combination of store and request type in the Quorate-versus-Redis benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Contender {
-    /// SET, and WAIT for one replica.
+    /// A Redis `SET`, followed by a `WAIT` for one replica.
     RedisPut,
-    /// With the context of what it replaces.
+    /// A Quorate put that carries the causal context of the value it replaces.
     Put,
-    /// Without one: its coordinator reads a quorum first.
+    /// A Quorate put without a context, for which the coordinator performs a quorum read first.
     PutUnread,
-    /// GET of the primary.
+    /// A Redis `GET` from the primary.
     RedisGet,
-    /// Of a read quorum.
+    /// A Quorate quorum read.
     Get,
 }
 
 impl Contender {
-    /// All of them, as they are shown.
+    /// All combinations of store and request type, in display order.
     pub const ALL: [Self; 5] = [Self::RedisPut, Self::Put, Self::PutUnread, Self::RedisGet, Self::Get];
 
-    /// What it is held against.
+    /// Returns the Redis request with which a Quorate request is compared, or `None` for a Redis request.
     #[must_use]
     pub const fn redis_counterpart(self) -> Option<Self> {
         match self {
@@ -81,48 +76,50 @@ impl Contender {
     }
 }
 
-/// What one slice showed.
+/// The CPU cost, throughput and latency of one short run (a slice) in the benchmark against Redis.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct SliceStats {
-    /// CPU of all three servers for one request, microseconds.
+    /// CPU time of all three servers per request, in microseconds.
     pub cpu_us: f64,
-    /// Answers a second.
+    /// Completed requests per second.
     pub rate: f64,
-    /// Median latency, microseconds.
+    /// Median latency in microseconds.
     pub p50_us: u64,
-    /// 99th percentile.
+    /// 99th percentile latency in microseconds.
     pub p99_us: u64,
 }
 
-/// The slices of each line, round by round.
+/// The per-round results of the benchmark against Redis, by store and request type.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct VersusResults(pub BTreeMap<Contender, Vec<SliceStats>>);
 
-/// Why there is no comparison. What was measured before is not told: half of a round compares nothing.
+/// An error that aborted the benchmark against Redis.
+///
+/// Partial results are discarded, because an incomplete round cannot be compared.
 #[derive(Debug, thiserror::Error)]
 pub enum VersusError {
     /// The load on the Quorate cluster failed.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// The other one.
+    /// Starting or benchmarking Redis failed.
     #[error(transparent)]
     Redis(#[from] RedisError),
-    /// A slice that says nothing.
+    /// A measurement is invalid, for example because requests failed or none completed.
     #[error("a slice of {contender:?} says nothing: {reason}")]
     Slice {
-        /// The store that failed.
+        /// The store and request type whose measurement is invalid.
         contender: Contender,
-        /// What its server or its connection said.
+        /// The errors or warnings that invalidated the measurement.
         reason: String,
     },
 }
 
-/// Time before each slice in which the same is done and nothing counted: caches and the clock of the processor.
+/// Unmeasured warmup before each short run, which lets caches fill and the CPU frequency settle.
 const WARMUP: Duration = Duration::from_millis(250);
 
-/// Holds one cluster against one Redis. Both keep what was loaded.
+/// Benchmarks a Quorate cluster against Redis in interleaved rounds. The loaded data stays in both stores.
 ///
-/// Must be awaited on a `current_thread` runtime, the client's own. `on_progress` hears how many slices are done.
+/// Must be awaited on the client's `current_thread` runtime. `on_progress` receives the number of completed slices.
 ///
 /// # Errors
 /// See [`VersusError`].
@@ -157,15 +154,15 @@ pub async fn compare(
 }
 
 impl ComparisonConfig {
-    /// Whether it can be held.
+    /// Validates the workload settings for every request type.
     ///
     /// # Errors
-    /// Names the first field that is wrong, its limit, and the way out.
+    /// Returns the first invalid field, with its limit and a remedy.
     pub fn check(&self) -> Result<(), SettingsError> {
         Contender::ALL.iter().try_for_each(|contender| self.settings(*contender).check())
     }
 
-    /// As the harness says it.
+    /// Returns the run settings for measuring one request type.
     pub(crate) fn settings(&self, contender: Contender) -> RunSettings {
         let mix = match contender {
             Contender::Get | Contender::RedisGet => OpMix { get: 1, ..OpMix::default() },
@@ -193,10 +190,10 @@ impl ComparisonConfig {
 }
 
 impl SliceStats {
-    /// Of one of our runs, or why it says nothing.
+    /// Summarizes a Quorate run, or returns the reason why it cannot be compared.
     fn from_run(run: &RunReport) -> Result<Self, String> {
         let all = run.all()?;
-        // A request that failed costs another than one that was answered.
+        // Failed requests have a different cost than successful ones and would distort the result.
         let errors: Vec<&String> = all.errors.keys().chain(&run.invalid).collect();
         if !errors.is_empty() || all.count == 0 {
             return Err(format!("{} answers, errors: {errors:?}", all.count));
@@ -207,13 +204,13 @@ impl SliceStats {
 }
 
 impl VersusResults {
-    /// The median of what a line's slices show.
+    /// Returns the median over all rounds of the statistic selected by `of`, for one store and request type.
     #[must_use]
     pub fn median(&self, contender: Contender, of: impl Fn(&SliceStats) -> f64) -> f64 {
         quartiles(self.0.get(&contender).into_iter().flatten().map(of).collect())[1]
     }
 
-    /// CPU of a line's requests, divided by that of its rival's in the same round: quartiles.
+    /// Returns the quartiles of the per-round ratio of Quorate's to Redis's CPU time per request.
     #[must_use]
     pub fn ratio(&self, contender: Contender) -> Option<[f64; 3]> {
         let (ours, theirs) = (self.0.get(&contender)?, self.0.get(&contender.redis_counterpart()?)?);
@@ -221,7 +218,7 @@ impl VersusResults {
     }
 }
 
-/// The lower quartile, the median and the upper quartile, between the neighbours that they lie between; 0 of nothing.
+/// Returns the lower quartile, median and upper quartile by linear interpolation, or zeros if `values` is empty.
 fn quartiles(mut values: Vec<f64>) -> [f64; 3] {
     values.sort_by(f64::total_cmp);
     let last = values.len().saturating_sub(1);
@@ -232,7 +229,7 @@ fn quartiles(mut values: Vec<f64>) -> [f64; 3] {
     })
 }
 
-/// Redis with what is asked of it: a connection for each request in flight, for WAIT holds up its connection.
+/// A load generator for Redis. It uses one connection per concurrent request, because `WAIT` blocks its connection.
 struct RedisTarget<'a> {
     config: &'a ComparisonConfig,
     servers: Vec<MonitoredProcess>,
@@ -240,7 +237,7 @@ struct RedisTarget<'a> {
     idle: RefCell<Vec<RedisConnection>>,
 }
 
-/// What the workers of one slice count.
+/// The latency histogram and time window shared by the workers of one Redis measurement.
 struct SliceRecorder {
     latency: RefCell<Histogram<u64>>,
     measured_from: Instant,
@@ -329,7 +326,7 @@ impl<'a> RedisTarget<'a> {
         })
     }
 
-    /// Has each connection do something, and keeps it for the next slice.
+    /// Runs `work` concurrently on every Redis connection, and keeps the connections for reuse.
     async fn for_each_connection<Work>(&self, work: impl Fn(u64, RedisConnection) -> Work) -> Result<(), RedisError>
     where
         Work: Future<Output = std::io::Result<RedisConnection>> + 'static,
@@ -351,7 +348,7 @@ impl<'a> RedisTarget<'a> {
     }
 }
 
-/// As long as table and key of ours.
+/// Returns a Redis key with the same length as Quorate's table name and key together.
 fn redis_key(size: usize, key: u64) -> Vec<u8> {
     format!("bench{size}key-{key:012}").into_bytes()
 }
@@ -368,9 +365,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_of_one_round_are_divided_by_each_other() {
+    fn cpu_ratios_are_computed_within_each_round() {
         let slice = |cpu_us: f64| SliceStats { cpu_us, rate: 1.0, p50_us: 1, p99_us: 2 };
-        // The machine was twice as slow in the second round, and again in the third.
+        // The machine's speed halves with each round.
         let slices = |first: f64| [first, first * 2.0, first * 4.0].map(slice).to_vec();
         let results = VersusResults([(Contender::RedisPut, slices(10.0)), (Contender::Put, slices(8.0))].into());
         let [low, median, high] = results.ratio(Contender::Put).expect("both are there");
@@ -380,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn quartiles_lie_between_their_neighbours() {
+    fn quartiles_are_interpolated_linearly() {
         for (values, expected) in [
             (vec![4.0, 1.0, 3.0, 2.0, 5.0], "[2.0, 3.0, 4.0]"),
             (vec![2.0, 1.0], "[1.25, 1.5, 1.75]"),

@@ -1,7 +1,7 @@
-//! Workers: each takes a turn, does an operation, counts what became of it, and takes the next.
+//! The load generator's worker tasks. Each waits for a send slot, executes an operation and records the result.
 //!
-//! All workers of a process are tasks of one thread, so what they share lies in cells and nobody waits for a lock.
-//! Between drawing a key and sending the request no task runs but this one.
+//! All workers of a process run on one thread, so shared state uses `RefCell` instead of locks. No other task runs
+//! between sampling a key and sending the request.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,20 +19,20 @@ use crate::schedule::{Scheduler, SendSlot};
 use crate::values::{ValueGenerator, ValueTag};
 use crate::verify::WriteKind;
 
-/// Addresses that a scan lists, and items that a range reads, at most, as YCSB has it.
+/// Maximum number of items per benchmark scan or range read, as in YCSB.
 const SCAN_KEYS_MAX: u16 = 100;
 
-/// What a write replaces.
+/// The choice of which existing versions a benchmark write replaces.
 enum WriteMode {
-    /// What its client has read or written.
+    /// Replaces the versions that the client has read or written.
     WithContext(Context),
-    /// What a quorum shows when it arrives.
+    /// Replaces the versions that the coordinator finds with a quorum read.
     Overwrite,
-    /// Nothing.
+    /// Replaces nothing and adds a sibling.
     Blind,
 }
 
-/// What the workers of a process share.
+/// State shared by all worker tasks of a load generator process.
 pub(crate) struct WorkerContext {
     pub(crate) client: Client,
     pub(crate) timeout: Duration,
@@ -46,37 +46,37 @@ pub(crate) struct WorkerContext {
     pub(crate) counters: RefCell<WriteCounters>,
 }
 
-/// What is drawn.
+/// The random generators and distributions that choose each benchmark operation, key and value.
 #[derive(Debug)]
 pub(crate) struct OpGenerator {
     pub(crate) rng: WorkloadRng,
-    /// Sizes and bytes, which are drawn when a request is laid, some after an answer.
+    /// Generator for value sizes and contents. It is separate because some values are generated only after a reply.
     pub(crate) value_rng: WorkloadRng,
     pub(crate) mix: OpMix,
     pub(crate) sampler: KeySampler,
-    /// Where scans begin.
+    /// Number of partitions. Each scan starts at a random one.
     pub(crate) partitions: u64,
 }
 
-/// What makes the load another one than was asked for.
+/// Counters of deviations from the requested benchmark workload, such as resampled keys and extra reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct WriteCounters {
-    /// Writes of the measured time.
+    /// Number of writes during the measurement.
     pub(crate) writes: u64,
-    /// Of these: took another key, for theirs was being written.
+    /// Number of measured writes that resampled their key because it had a write in flight.
     #[serde(rename = "moved")]
     pub(crate) redrawn: u64,
-    /// Of these: had to read the context first.
+    /// Number of measured writes that first had to read the item's context.
     pub(crate) read_first: u64,
-    /// Keys that the last read could not read.
+    /// Number of keys that could not be read for the final verification.
     pub(crate) unread: u64,
 }
 
-/// When a request was really sent, and what became of it.
+/// The actual send time and the outcome of a benchmark operation.
 type OpResult = (Instant, Result<(), ClientError>);
 
 impl WorkerContext {
-    /// Does what is due until the time is over.
+    /// Executes operations as they become due, until the run ends.
     pub(crate) async fn run_worker(&self, worker: usize) {
         while let Some(slot) = self.scheduler.next(worker).await {
             let kind = {
@@ -112,7 +112,7 @@ impl WorkerContext {
         (slot.taken, read.map(drop))
     }
 
-    /// Reads, and checks what is read.
+    /// Reads an item and, with `--verify`, checks the result.
     async fn read(&self, slot: SendSlot, key: u64, address: Address) -> Result<Versions, ClientError> {
         let min_acked = self.items.borrow().begin_read(key);
         let read = self.client.get(address).timeout(self.timeout).send().await?;
@@ -133,7 +133,7 @@ impl WorkerContext {
         } else {
             self.update_counters(slot, |counters| counters.read_first += 1);
             let read = self.read(slot, key, address.clone()).await;
-            // What the reading took is in the latency, which counts from the intended time, and not in the service.
+            // The extra read counts toward the latency, which starts at the intended time, but not the service time.
             (Instant::now(), read.map(|read| WriteMode::WithContext(read.context)))
         };
         let result = match mode {
@@ -163,14 +163,14 @@ impl WorkerContext {
         let result = self.write(slot, key, address, WriteKind::Put, &WriteMode::Blind).await;
         let mut items = self.items.borrow_mut();
         items.release(key);
-        // Also after an error: the keys after it have to be read some time, and an absent one is no error.
+        // Complete failed inserts too, or later keys would never become readable. Reading an absent key is valid.
         let more = items.end_insert(number);
         let mut generator = self.generator.borrow_mut();
         (0..more).for_each(|_| generator.sampler.grow());
         (slot.taken, result)
     }
 
-    /// Reads neighbours of one key, and checks what is read.
+    /// Reads consecutive items of one key and, with `--verify`, checks the result.
     async fn range(&self, slot: SendSlot) -> OpResult {
         let (min_acked_by_key, first, limit) = {
             let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
@@ -204,7 +204,7 @@ impl WorkerContext {
         (slot.taken, listing.await)
     }
 
-    /// Draws a key to write, and takes it.
+    /// Samples a key to write and marks it busy.
     fn claim_key(&self, slot: SendSlot) -> (u64, Address) {
         let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
         let SampledKey { key, is_redrawn } = items.sample_free(&generator.sampler, &mut generator.rng, self.is_blind);
@@ -221,7 +221,7 @@ impl WorkerContext {
         }
     }
 
-    /// Writes a key that was taken.
+    /// Puts or deletes a key that the caller has claimed, and updates its cached context.
     async fn write(
         &self,
         slot: SendSlot,
@@ -245,7 +245,7 @@ impl WorkerContext {
         items.end_write(key, number, written.is_ok());
         let written = written.inspect_err(|_| items.forget_context(key))?;
         match self.is_blind {
-            // Later runs with contexts find out what stands there.
+            // A later run that uses contexts must read the siblings first.
             true => items.forget_context(key),
             false => items.store_context(key, &written.context, usize::from(written.versions)),
         }
@@ -263,12 +263,12 @@ impl WorkerContext {
     }
 }
 
-/// How many a scan lists, or a range reads.
+/// Returns a random number of items for a scan or range read.
 fn sample_scan_length(rng: &mut WorkloadRng) -> u16 {
     1 + u16::try_from(rng.below(SCAN_KEYS_MAX.into())).unwrap_or(0)
 }
 
-/// An error as reports name it.
+/// Returns the name under which reports count a client error.
 pub(crate) fn error_name(error: &ClientError) -> &'static str {
     match error {
         ClientError::Rejected { failure, .. } => failure.code.as_str(),

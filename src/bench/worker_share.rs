@@ -1,19 +1,19 @@
-//! A process's part of a run: of its keys, and of its requests in flight.
+//! Division of a benchmark's keys and concurrent requests among client processes.
 
-/// A process's part of a run.
+/// One client process's share of a benchmark's keys and concurrent requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct WorkerShare {
-    /// Which process, from 0.
+    /// Index of the client process, starting at 0.
     pub(crate) index: u16,
-    /// Of so many.
+    /// Total number of client processes.
     pub(crate) count: u16,
 }
 
 impl WorkerShare {
-    /// All of it.
+    /// The share of a process that generates the entire load.
     pub(crate) const ALL: Self = Self { index: 0, count: 1 };
 
-    /// Its part of a number of requests in flight.
+    /// Returns this process's part of `total` concurrent requests.
     pub(crate) fn portion_of(self, total: usize) -> usize {
         let (index, count) = (usize::from(self.index), usize::from(self.count.max(1)));
         total / count + usize::from(index < total % count)
@@ -27,17 +27,17 @@ impl WorkerShare {
         key % self.count() == u64::from(self.index)
     }
 
-    /// The owned key with this place among all owned ones.
+    /// Returns the key number at `local_index` among the keys owned by this process.
     pub(crate) fn key(self, local_index: u64) -> u64 {
         local_index * self.count() + u64::from(self.index)
     }
 
-    /// An owned key's place among all owned ones.
+    /// Returns the index of `key` among the keys owned by this process.
     pub(crate) fn local_index(self, key: u64) -> u64 {
         key / self.count()
     }
 
-    /// The owned keys below a bound.
+    /// Returns the key numbers below `bound` that this process owns.
     pub(crate) fn keys(self, bound: u64) -> impl Iterator<Item = u64> + Clone {
         (0..).map(move |local_index| self.key(local_index)).take_while(move |key| *key < bound)
     }

@@ -1,17 +1,17 @@
-//! Which operations, in which shares: YCSB's six workloads.
+//! The six core workloads of YCSB (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", `SoCC` 2010).
 //!
-//! | workload | operations | keys | like |
+//! | Workload | Operations | Keys | Example |
 //! |---|---|---|---|
-//! | a | get 50, put 50 | zipfian 0.99 | a session store |
-//! | b | get 95, put 5 | zipfian 0.99 | tags of photographs |
-//! | c | get 100 | zipfian 0.99 | profiles of users |
-//! | d | get 95, insert 5 | latest | what is new |
-//! | e | range 95, insert 5 | zipfian 0.99, 100 items a key | threads of a conversation |
-//! | f | get 50, read-modify-write 50 | zipfian 0.99 | records of users |
+//! | a | get 50, put 50 | zipfian 0.99 | Session store |
+//! | b | get 95, put 5 | zipfian 0.99 | Photo tags |
+//! | c | get 100 | zipfian 0.99 | User profiles |
+//! | d | get 95, insert 5 | latest | Status updates |
+//! | e | range 95, insert 5 | zipfian 0.99, 100 items per key | Threaded conversations |
+//! | f | get 50, read-modify-write 50 | zipfian 0.99 | User records |
 //!
-//! (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", `SoCC` 2010.) *Caveat.* Keys are hashed over the
-//! ring, so a range is one of the items of a key, as a thread's posts are: from an item that is drawn on, 1 to 100 of
-//! them. A scan lists addresses of the table from a random partition on, without their values.
+//! Keys are hash-partitioned, so workload E reads 1 to 100 consecutive items of a single key, like the posts of a
+//! thread, starting at a random item. The `scan` operation is different: it lists addresses without values, starting at
+//! a random partition.
 
 use crate::keys::ZIPF_EXPONENT;
 use crate::operations::OpMix;
@@ -19,28 +19,28 @@ use crate::settings::KeyDistribution;
 
 pub use crate::operations::OpKind;
 
-/// One of YCSB's workloads.
+/// One of the six core workloads of the YCSB benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum YcsbWorkload {
-    /// Half updates.
+    /// YCSB A: 50% reads and 50% updates.
     A,
-    /// Mostly reads.
+    /// YCSB B: 95% reads and 5% updates.
     B,
-    /// Reads only.
+    /// YCSB C: reads only.
     C,
-    /// Reads of the latest.
+    /// YCSB D: 95% reads that favor recent keys, and 5% inserts.
     D,
-    /// Short ranges.
+    /// YCSB E: 95% short range reads and 5% inserts.
     E,
-    /// Read, modify, write.
+    /// YCSB F: 50% reads and 50% read-modify-writes.
     F,
 }
 
 impl YcsbWorkload {
-    /// All of them.
+    /// All YCSB workloads, from A to F.
     pub const ALL: [Self; 6] = [Self::A, Self::B, Self::C, Self::D, Self::E, Self::F];
 
-    /// As the command line has it.
+    /// Returns the workload's name on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -53,7 +53,7 @@ impl YcsbWorkload {
         }
     }
 
-    /// Which operations it has, and how often each.
+    /// Returns the relative weights of the workload's operations.
     #[must_use]
     pub fn mix(self) -> OpMix {
         let mix = OpMix::default();
@@ -67,7 +67,7 @@ impl YcsbWorkload {
         }
     }
 
-    /// How many items a key has.
+    /// Returns the number of items (sort keys) per key in the workload.
     #[must_use]
     pub const fn items_per_key(self) -> u16 {
         match self {
@@ -76,7 +76,7 @@ impl YcsbWorkload {
         }
     }
 
-    /// Its choice of keys.
+    /// Returns the distribution from which the workload picks keys.
     #[must_use]
     pub const fn keys(self) -> KeyDistribution {
         match self {

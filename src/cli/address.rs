@@ -1,4 +1,4 @@
-//! The arguments that name an item.
+//! Command-line arguments that identify an item.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE, URL_SAFE_NO_PAD};
@@ -8,10 +8,10 @@ use quorate_protocol::types::{Address, TableName};
 
 use super::exit_code::UsageError;
 
-/// The table when none is named.
+/// The table that is used when `--table` is not given.
 pub(super) const DEFAULT_TABLE: &str = "default";
 
-/// Which item.
+/// The arguments that identify an item: key, table and sort key.
 #[derive(Debug, Args)]
 pub(super) struct AddressArgs {
     /// Key of the item, 1 to 1024 bytes.
@@ -20,16 +20,16 @@ pub(super) struct AddressArgs {
     /// Table of the item.
     #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE")]
     table: String,
-    /// Sort key: orders the items of one key; at most 1024 bytes.
+    /// Sort key, which orders the items of one key; at most 1024 bytes.
     #[arg(long, default_value = "", value_name = "KEY", allow_hyphen_values = true)]
     sort: String,
-    /// KEY and --sort are base64 (standard or URL-safe), for keys that are not text.
+    /// Decode KEY and --sort from base64 (standard or URL-safe), for binary keys.
     #[arg(long)]
     base64: bool,
 }
 
 impl AddressArgs {
-    /// The address, within all limits.
+    /// Decodes the arguments into an item address and checks the length limits.
     pub(super) fn validate(&self) -> Result<Address, UsageError> {
         let bytes = |argument: &str, text: &str| {
             if self.base64 {
@@ -48,13 +48,13 @@ fn invalid_base64(argument: &str, text: &str) -> UsageError {
     UsageError(format!("{argument}: {text:?} is not base64, which --base64 says it is"))
 }
 
-/// Bytes in any of the four usual alphabets.
+/// Decodes standard or URL-safe base64, with or without padding.
 pub(super) fn from_base64(text: &str) -> Option<Bytes> {
     let engines = [&STANDARD, &STANDARD_NO_PAD, &URL_SAFE, &URL_SAFE_NO_PAD];
     engines.iter().find_map(|engine| engine.decode(text).ok()).map(Bytes::from)
 }
 
-/// For clap: a table's name.
+/// Parses a table name for clap.
 pub(super) fn parse_table_name(text: &str) -> Result<TableName, String> {
     TableName::new(Bytes::copy_from_slice(text.as_bytes())).map_err(|error| error.to_string())
 }

@@ -1,4 +1,4 @@
-//! `quorate cert`: makes, renews, shows and revokes the certificates of a cluster.
+//! `quorate cert`: issues, renews, shows and revokes the TLS certificates of a cluster.
 
 mod files;
 mod lifetime;
@@ -19,10 +19,10 @@ use quorate_pki::authority::{
 use quorate_pki::{CertTime, Role};
 use quorate_protocol::types::{ClusterId, NodeId};
 
-/// Make the cluster's authority, and certificates for nodes, clients and administrators.
+/// Manage the cluster's CA and TLS certificates.
 #[derive(Debug, Args)]
 pub(crate) struct CertArgs {
-    /// Directory of the authority and of what it issues; created when missing.
+    /// Directory for the CA and the issued certificates; created if missing.
     #[arg(long, global = true, default_value = "./certs", value_name = "DIR")]
     dir: PathBuf,
 
@@ -32,9 +32,9 @@ pub(crate) struct CertArgs {
 
 #[derive(Debug, Subcommand)]
 enum CertCommand {
-    /// Make an authority: ca.crt for everyone, ca.key for nobody but you.
+    /// Create a certificate authority (CA): the public ca.crt and the secret ca.key.
     Ca {
-        /// Id of the cluster, 32 hexadecimal digits; random when not given. Give it when replacing an authority.
+        /// Cluster ID, 32 hexadecimal digits. Pass the existing ID when replacing a CA. Default: random.
         #[arg(long, value_name = "ID")]
         cluster: Option<ClusterId>,
         #[command(flatten)]
@@ -42,53 +42,53 @@ enum CertCommand {
     },
     /// Issue a certificate for a node.
     Node {
-        /// Label of the files, such as n1.
+        /// Base name of the certificate and key files, such as n1.
         name: String,
-        /// Id of the node, 32 hexadecimal digits; random when not given, with --force that of the certificate there.
+        /// Node ID, 32 hexadecimal digits. Default: random or, with --force, the ID in the existing certificate.
         #[arg(long, value_name = "HEX")]
         id: Option<NodeId>,
-        /// A DNS name or IP address under which programs reach the node's HTTP door over TLS; may be repeated. The
-        /// cluster itself does not look at it.
+        /// DNS name or IP address at which HTTPS clients reach the node; may be repeated. Connections within the
+        /// cluster do not check it.
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]
         options: IssueArgs,
     },
-    /// Issue a certificate for a program that reads and writes items.
+    /// Issue a certificate for an application that reads and writes items.
     Client {
-        /// Name of the client, and of the files.
+        /// Client name, also used for the certificate and key files.
         name: String,
         #[command(flatten)]
         options: IssueArgs,
     },
-    /// Issue a certificate for a person who changes the cluster.
+    /// Issue a certificate for a cluster administrator.
     Admin {
-        /// Name of the administrator, and of the files.
+        /// Administrator name, also used for the certificate and key files.
         name: String,
         #[command(flatten)]
         options: IssueArgs,
     },
-    /// Issue a certificate of the same identity again, with a new key, in place of the one that is there.
+    /// Replace a certificate with one that has the same identity and a new key.
     Renew {
-        /// Name of the files.
+        /// Base name of the certificate and key files.
         name: String,
-        /// The certificate to take identity and hosts from; NAME.crt in the directory when not given.
+        /// Certificate from which to copy the identity and hosts. Default: NAME.crt in --dir.
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
         #[command(flatten)]
         lifetime: ValidityArgs,
     },
-    /// Show who certificates are of, who issued them and how long they last.
+    /// Show the identity, issuer and expiry of certificates.
     Show {
-        /// Certificates or revocation lists; all in the directory when not given.
+        /// Certificates or revocation lists. Default: all in --dir.
         files: Vec<PathBuf>,
-        /// Fail when one of them ends within this time, as in 30d.
+        /// Fail if any of the files expires within this time, such as 30d.
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         within: Option<Duration>,
     },
-    /// Take a certificate back: put it on the authority's list, ca.crl.
+    /// Revoke a certificate by adding it to the revocation list, ca.crl.
     Revoke {
-        /// The certificate.
+        /// Certificate file to revoke.
         file: PathBuf,
     },
 }
@@ -97,25 +97,25 @@ enum CertCommand {
 struct IssueArgs {
     #[command(flatten)]
     lifetime: ValidityArgs,
-    /// Replace files that are there.
+    /// Overwrite existing files.
     #[arg(long)]
     force: bool,
 }
 
-/// Runs the subcommand and prints what it made.
+/// Runs `quorate cert` and prints its report.
 ///
 /// # Errors
-/// Whatever the authority refuses; no file was changed then.
+/// Fails without changing any file if the CA rejects the operation.
 pub(crate) fn run(args: CertArgs) -> anyhow::Result<()> {
     let report = execute(args, CertTime::now())?;
     match io::stdout().lock().write_all(report.as_bytes()) {
-        // `quorate cert .. | head -1`: the reader has seen enough, and the files are made.
+        // The files are written, so a closed pipe (`quorate cert ... | head -1`) is not a failure.
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written.context("the files are made, but the report cannot be printed"),
     }
 }
 
-/// Makes the files; the report is for people.
+/// Executes a `cert` subcommand and returns a human-readable report.
 fn execute(args: CertArgs, now: CertTime) -> anyhow::Result<String> {
     let dir = args.dir;
     match args.command {
@@ -179,7 +179,7 @@ fn profile_instructions(name: &str) -> String {
     format!("name {name}.crt, {name}.key and {CERTIFICATE_FILE} in a client.toml, and pass it as --profile")
 }
 
-/// The option that repeats a directory other than the default.
+/// Returns the `--dir` option for a suggested command, or an empty string for the default directory.
 fn dir_option(dir: &Path) -> String {
     if dir == Path::new("./certs") { String::new() } else { format!(" --dir {}", dir.display()) }
 }

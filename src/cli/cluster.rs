@@ -1,8 +1,8 @@
-//! `quorate cluster create`: makes a cluster of nodes that wait. What changes one has files of its own.
+//! `quorate cluster` and its `create` subcommand, which bootstraps a cluster from uninitialized nodes.
 //!
-//! Every node is asked for its state before anything is changed. If one of them has a creation already, from an attempt
-//! that did not reach all of them, that record is what the others are given, so the same command again completes the
-//! work. If that record is not what the command asks for, nothing is changed.
+//! `create` reads the state of every node before it changes anything. If a node already has a cluster spec from an
+//! incomplete attempt, the other nodes receive that spec, so repeating the command completes the bootstrap. If the
+//! existing spec does not match the arguments, nothing is changed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -46,7 +46,9 @@ mod plan;
 mod progress;
 mod tokens;
 
-/// Make and change the cluster. Needs the certificate of an administrator.
+/// Create a cluster, change its members and follow rebalancing.
+///
+/// Changes require an administrator certificate.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
@@ -64,44 +66,46 @@ enum ClusterCommand {
     RotateTokens(RotateArgs),
 }
 
-/// Partitions of the smallest clusters, unless fewer are asked for: enough for twelve nodes with three copies.
+/// The lower bound of the default partition count. It is enough for twelve nodes with three replicas.
 const DEFAULT_PARTITIONS_MIN: u32 = 64;
 
-/// Make a cluster of nodes that wait for one.
+/// Create a cluster from running, uninitialized nodes.
 ///
-/// Safe to repeat: nodes that have this cluster already keep it, and the others get it.
+/// The command is safe to repeat: existing members are unchanged, and the remaining nodes join.
 #[derive(Debug, Args)]
 struct CreateArgs {
-    /// The members: a label and the control address of each, such as n1=10.0.0.1:7400.
+    /// Name and control address of each member, such as n1=10.0.0.1:7400.
     #[arg(required = true, value_name = "NAME=ADDR")]
     nodes: Vec<NameValue<SocketAddr>>,
-    /// Copies of everything (N), 1 to 7. While there are fewer nodes, each of them has one.
+    /// Replication factor (N), 1 to 7. With fewer than N nodes, every node stores one replica.
     #[arg(long, default_value = "3", value_name = "N", value_parser = replica_count_parser())]
     replicas: u8,
-    /// Slices of the hash space, a power of two; fixed for the life of the cluster. Without it as many as --grow-to
-    /// needs, and 64 at least.
+    /// Number of partitions, a power of two. It cannot be changed later. Default: enough for --grow-to, and at least
+    /// 64.
     #[arg(long, value_name = "Q", value_parser = parse_partitions)]
     partitions: Option<u32>,
-    /// Nodes that the cluster may have one day [default: twice as many as now].
+    /// Expected maximum number of nodes, used to choose the partition count. Default: twice the initial number.
     #[arg(long, value_name = "N", conflicts_with = "partitions")]
     grow_to: Option<u16>,
-    /// Failure zone of a node (rack, site): copies go to distinct zones as far as they go. May be repeated.
+    /// Failure zone of a node, such as a rack or site. Replicas are placed in distinct zones where possible. May be
+    /// repeated.
     #[arg(long = "zone", value_name = "NAME=ZONE")]
     zones: Vec<NameValue<String>>,
-    /// Share of a node relative to the others, 1 when not given. May be repeated.
+    /// Relative share of the data that a node stores. May be repeated. Default: 1.
     #[arg(long = "weight", value_name = "NAME=N")]
     weights: Vec<NameValue<u32>>,
-    /// What a table does with concurrent versions: lww keeps the last one, siblings (the default) all. May be repeated.
+    /// Conflict policy of a table: siblings (the default) keeps all concurrent versions, lww only the latest. May be
+    /// repeated.
     #[arg(long = "table", value_name = "TABLE=lww|siblings")]
     tables: Vec<NameValue<ConflictPolicyArg>>,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Time for each node, such as 5s.
+    /// Timeout for each node, such as 5s.
     #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
 }
 
-/// A conflict policy by its short name.
+/// A conflict policy as written on the command line: `lww` or `siblings`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ConflictPolicyArg(pub(super) ConflictPolicy);
 
@@ -125,12 +129,12 @@ fn parse_partitions(text: &str) -> Result<u32, String> {
     }
 }
 
-/// What is to be made; only the ids of the nodes are missing.
+/// The validated arguments of `cluster create`. The node IDs are fetched from the nodes later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct CreatePlan {
     members: Vec<PlannedMember>,
     partitions: u32,
-    /// Their number was asked for: a cluster that is there has to have it.
+    /// Whether `--partitions` was given, in which case an existing cluster must have that partition count.
     partitions_explicit: bool,
     replicas: u8,
     tables: Vec<TableRecord>,
@@ -179,7 +183,7 @@ impl CreateArgs {
 }
 
 impl CreatePlan {
-    /// The roster, with the ids that the nodes have shown, in the plan's order.
+    /// Builds the roster with the node IDs in `states`, which must be in the same order as the planned members.
     fn roster(&self, states: &[NodeState]) -> anyhow::Result<Roster> {
         let member = |(planned, state): (&PlannedMember, &NodeState)| Member {
             id: state.node,
@@ -191,7 +195,7 @@ impl CreatePlan {
         Ok(Roster::new(self.members.iter().zip(states).map(member).collect())?)
     }
 
-    /// The record that all nodes are given: the one that some of them have already, or a new one.
+    /// Returns the cluster spec to send to all nodes: the existing one if any node has one, otherwise a new one.
     fn cluster_spec(&self, cluster: ClusterId, states: &[NodeState]) -> anyhow::Result<ClusterSpec> {
         let roster = self.roster(states)?;
         let mut existing = states
@@ -200,7 +204,7 @@ impl CreatePlan {
             .filter_map(|(state, planned)| state.spec.as_ref().map(|spec| (spec, planned.name.as_str())));
         let Some((first, holder)) = existing.next() else { return self.new_spec(cluster, roster) };
         for (other, name) in existing {
-            // Token keys may differ while they are rotated; the next rotation brings them into line.
+            // Token keys may differ during a rotation. The next rotation makes them equal again.
             ensure!(
                 *first == ClusterSpec { token_keys: first.token_keys, ..other.clone() },
                 "the nodes belong to two clusters: {holder} to cluster {} with layout {}, {name} to cluster {} with \
@@ -243,7 +247,7 @@ impl CreatePlan {
         if actual.replicas != wanted.replicas {
             out.push(format!("replicas ({} there)", actual.replicas));
         }
-        // A cluster that has changed since has other members, weights and zones than on its first day.
+        // After a layout change, the members, weights and zones may differ from the initial ones.
         let same = match existing.layout.number() {
             1 => existing.roster == *roster,
             _ => roster
@@ -276,10 +280,10 @@ fn layout_id(roster: &Roster, parameters: RingParameters) -> anyhow::Result<Layo
     Ok(Layout::initial(roster, parameters).context("no layout can be made of these nodes")?.id())
 }
 
-/// Runs the subcommand.
+/// Runs `quorate cluster`.
 ///
 /// # Errors
-/// A node that does not answer, or belongs to another cluster: nothing was changed then.
+/// `create` fails without changing anything if a node does not respond or belongs to another cluster.
 pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let args = match args.command {
         ClusterCommand::Create(args) => args,
@@ -298,7 +302,7 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
 async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration) -> anyhow::Result<CommandOutcome> {
     let (controls, states) = connect_all(plan, credentials, timeout).await?;
     let spec = plan.cluster_spec(credentials.cluster(), &states)?;
-    // Whoever comes later gets the cluster as it is now, and its part from those who have it.
+    // A node that joins late receives the current metadata and copies its partitions from the existing members.
     let member = controls.iter().zip(&states).find(|(_, state)| state.spec.is_some());
     let metadata = match member {
         Some((control, _)) => Some(control.metadata().await?),
@@ -342,7 +346,7 @@ async fn bootstrap_node(
     }
 }
 
-/// A session with every node, and its state, in the plan's order. Changes nothing.
+/// Connects to every planned member and reads its state. The results are in the order of the plan.
 async fn connect_all(
     plan: &CreatePlan,
     credentials: &Credentials,
@@ -376,7 +380,7 @@ async fn connect_all(
     Ok((controls, states))
 }
 
-/// A client profile to copy.
+/// Returns the instructions that are printed after `cluster create`, including a sample client profile.
 fn next_steps(plan: &CreatePlan) -> String {
     let nodes: Vec<String> = plan.members.iter().map(|planned| format!("\"{}\"", planned.address)).collect();
     let copies = plan.members.len();

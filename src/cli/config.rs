@@ -1,4 +1,4 @@
-//! `quorate config`: what can be configured, and whether a file is right.
+//! `quorate config`: prints the configuration reference and validates configuration files.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use quorate_pki::{CertTime, Credentials, Role};
 
 use super::output;
 
-/// Show what can be configured, and check a configuration.
+/// Check a node configuration or print the reference.
 #[derive(Debug, Args)]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
@@ -20,29 +20,29 @@ pub(crate) struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Print a configuration with every field, its meaning, limits and default.
+    /// Print a configuration with the description, limits and default of every field.
     Reference,
-    /// Check a node's configuration without starting it.
+    /// Check a configuration file without starting the node.
     ///
-    /// The environment counts as it does for the server: `QUORATE_SHARDS` overrides `shards`. An error names file,
-    /// line, field, limit and the nearest valid name, and the exit code is 1.
+    /// Environment variables apply as they do for the server: `QUORATE_SHARDS` overrides `shards`. An error shows the
+    /// file, line, field, limit and closest valid name, and the exit code is 1.
     Check {
-        /// The configuration, TOML.
+        /// Configuration file, in TOML.
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Also read the certificate, its key and the authority, as the server does at its start.
+        /// Also load the certificate, key and CA, as the server does at startup.
         #[arg(long)]
         tls: bool,
-        /// Also print every field that is in effect.
+        /// Also print the effective value of every field.
         #[arg(long)]
         show: bool,
     },
 }
 
-/// Runs the subcommand.
+/// Runs `quorate config`.
 ///
 /// # Errors
-/// The first mistake in the configuration.
+/// Returns the first error in the configuration.
 pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
     match args.command {
         ConfigCommand::Reference => output::print(ServerConfig::reference().as_bytes()),
@@ -81,7 +81,7 @@ fn summary(loaded: &LoadedConfig, identity: Option<&str>) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Whose the certificate is, once all three files are right.
+/// Validates the configured certificate, key and CA, and describes the node that they identify.
 fn describe_identity(config: &ServerConfig) -> anyhow::Result<String> {
     let credentials = Credentials::load_at(&config.tls, CertTime::now()).context("[tls]")?;
     let role = &credentials.identity().role;

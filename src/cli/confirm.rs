@@ -1,13 +1,13 @@
-//! Asking before something is done that cannot be undone.
+//! Confirmation prompts for irreversible actions.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
 use anyhow::bail;
 
-/// Asks for consent at the terminal. `yes` is the consent that was given before; a script has to give it.
+/// Prompts for confirmation on the terminal. Returns `true` without a prompt if `yes` (the `--yes` flag) is set.
 ///
 /// # Errors
-/// There is nobody to ask.
+/// Fails if a prompt is needed and standard input or standard error is not a terminal.
 pub(super) fn confirm(prompt: &str, yes: bool) -> anyhow::Result<bool> {
     if yes {
         return Ok(true);
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_yes_is_one() {
+    fn only_y_and_yes_confirm() {
         assert!(["y\n", "Yes\r\n", " YES "].into_iter().all(is_yes));
         assert!(!["", "\n", "n\n", "yep\n", "yy\n"].into_iter().any(is_yes));
     }

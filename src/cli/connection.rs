@@ -1,4 +1,4 @@
-//! From a profile to a client, and the runtime that both live on.
+//! Creates a client from a profile, and the async runtime on which commands run.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,10 +10,10 @@ use quorate_config::Profile;
 use quorate_pki::{CertTime, Credentials};
 use tracing_subscriber::EnvFilter;
 
-/// The environment variable that makes the transport talk: `QUORATE_LOG=debug`.
+/// The environment variable that sets the log filter of client commands, as in `QUORATE_LOG=debug`.
 const LOG_VARIABLE: &str = "QUORATE_LOG";
 
-/// Where the profile is, as far as the command line says.
+/// Connects to the cluster using the `--profile` argument or the default client profile.
 #[derive(Debug)]
 pub(crate) struct Connector {
     profile: Option<PathBuf>,
@@ -24,13 +24,13 @@ impl Connector {
         Self { profile }
     }
 
-    /// The arguments that make another process of this program find the same profile.
+    /// Returns the arguments that make a child `quorate` process use the same profile.
     pub(super) fn arguments(&self) -> Vec<OsString> {
         let named = self.profile.iter().flat_map(|profile| ["--profile".into(), profile.clone().into_os_string()]);
         named.collect()
     }
 
-    /// Profile and certificate, read and checked.
+    /// Loads the profile and its certificate, and returns the client options. `timeout` overrides the profile's.
     pub(super) fn options(&self, timeout: Option<Duration>) -> anyhow::Result<ClientOptions> {
         let profile = Profile::discover(self.profile.as_deref())?;
         let credentials =
@@ -42,7 +42,7 @@ impl Connector {
         Ok(options)
     }
 
-    /// Connects, does the work, and takes leave of the nodes.
+    /// Connects a client, runs `work` with it, and closes the connections.
     pub(super) fn with_client<T>(
         &self,
         timeout: Option<Duration>,
@@ -58,11 +58,11 @@ impl Connector {
     }
 }
 
-/// Runs a command's future on this thread; a command has no use for more.
+/// Initializes logging and runs a command's future on a single-threaded runtime.
 pub(super) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let filter = EnvFilter::builder().with_env_var(LOG_VARIABLE).with_default_directive(tracing::Level::ERROR.into());
     let log = tracing_subscriber::fmt().with_env_filter(filter.from_env_lossy()).with_writer(std::io::stderr);
-    // One that is set already stays.
+    // Keep the existing subscriber if one is already installed.
     log.try_init().unwrap_or_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("cannot start the runtime")?.block_on(work)

@@ -14,18 +14,18 @@ use super::output;
 use super::put::WriteArgs;
 use super::request::RequestArgs;
 
-/// Delete an item, or a key with all its sort keys.
+/// Delete an item, or all items of a key.
 ///
-/// Without --context it deletes what a quorum holds now. With the context of a get it deletes what that get showed, and
-/// what was written since stays.
+/// Without --context, deletes the versions that a quorum read returns. With the context from
+/// `quorate get --print-context`, deletes only the versions that the get returned and keeps later writes.
 ///
-/// A set, a row or a log consists of items with sort keys, and needs --all. If the key has only such items and neither
-/// --sort nor --all is given, nothing is deleted and the exit code is 4.
+/// A set, a row or a log consists of items with sort keys and requires --all. If the key has only such items and
+/// neither --sort nor --all is given, nothing is deleted and the exit code is 4.
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// Delete the items of all sort keys, one by one. Items that are written meanwhile may stay.
+    /// Delete the items of all sort keys, one by one. Items that are written concurrently may remain.
     #[arg(long, conflicts_with_all = ["sort", "context", "write_id"])]
     all: bool,
     #[command(flatten)]
@@ -34,10 +34,10 @@ pub(crate) struct DeleteArgs {
     request: RequestArgs,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate delete`.
 ///
 /// # Errors
-/// The client's; a refused quorum says what is stored all the same.
+/// Fails if a request fails. A quorum error reports which replicas stored the tombstone.
 pub(crate) fn run(args: &DeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
     connector.with_client(args.request.timeout, async |client| {
@@ -139,7 +139,7 @@ async fn delete_key(args: &DeleteArgs, client: &Client, key: &Address) -> anyhow
     Ok(CommandOutcome::Success)
 }
 
-/// Reads a page of the key's items from `first` on, without their values.
+/// Reads a page of the key's items, starting at `first`, without their values.
 async fn read_page(
     args: &DeleteArgs,
     client: &Client,

@@ -1,4 +1,4 @@
-//! `quorate dev`: a cluster in one process, to try things out.
+//! `quorate dev`: runs a development cluster in a single process.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -13,52 +13,52 @@ use quorate_server::node::dev::{DevCluster, DevOptions, NODES_MAX};
 use super::cluster::{self, DesiredChange};
 use super::connection::Connector;
 
-/// Runs a cluster of three nodes on this machine until Ctrl-C.
+/// Run a local development cluster until Ctrl-C.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct DevArgs {
     #[command(subcommand)]
     command: Option<DevCommand>,
-    /// Where certificates, data and the client's profile are kept between runs.
+    /// Directory that keeps the certificates, data and client profile between runs.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
-    /// Nodes of a new cluster; one that was kept has those that it had.
+    /// Number of nodes in a new cluster. An existing cluster keeps its nodes.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = node_count_parser())]
     nodes: u16,
-    /// Keep nothing: a fresh cluster in a temporary directory, removed at the end.
+    /// Use a temporary directory that is removed on exit.
     #[arg(long, conflicts_with = "dir")]
     ephemeral: bool,
-    /// The first node's control port (UDP). The others follow in steps of 10; HTTP is at 80 above it.
+    /// Control port (UDP) of the first node. Each further node adds 10, and HTTP ports start 80 higher.
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     base_port: u16,
-    /// Shards, one thread each, of every node.
+    /// Number of shards per node. Each shard runs on its own thread.
     #[arg(long, value_name = "N", default_value_t = 1)]
     shards: u16,
-    /// When a write counts as safe: sync, interval or os.
+    /// Durability mode. sync acknowledges a write after its fsync; interval and os do not wait for the fsync.
     #[arg(long, value_name = "WHEN", default_value = "sync", value_parser = ["sync", "interval", "os"])]
     durability: String,
-    /// The minimum time for which tombstones are kept, 1s to 30days.
+    /// Minimum time to keep tombstones, 1s to 30days.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_purge_after)]
     purge_after: Duration,
-    /// How much to log on standard error: error, warn, info or debug.
+    /// Level of the log on standard error.
     #[arg(long, value_name = "LEVEL", default_value = "error", value_parser = ["error", "warn", "info", "debug"])]
     log: String,
 }
 
-/// What to do with a cluster that runs in another terminal.
+/// Subcommands that change a running development cluster.
 #[derive(Debug, Subcommand)]
 enum DevCommand {
-    /// Start one more node, and give it its share.
+    /// Add a node to the running development cluster and rebalance.
     Add {
-        /// The directory of the cluster.
+        /// Directory of the development cluster.
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
-    /// Have a node give away what it holds, and end.
+    /// Drain a node of the running development cluster and stop it.
     Remove {
-        /// Which one, such as n4.
+        /// Name of the node, such as n4.
         name: String,
-        /// The directory of the cluster.
+        /// Directory of the development cluster.
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
@@ -72,12 +72,12 @@ fn node_count_parser() -> clap::builder::RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(1..=i64::from(NODES_MAX))
 }
 
-/// Where a cluster is kept when nothing else is said.
+/// The default directory of a development cluster.
 const DEFAULT_DIR: &str = ".quorate";
-/// A node that was added starts within so long.
+/// The time that `dev add` waits for the new node to start.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Carries the command out.
+/// Runs `quorate dev`.
 pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     match args.command {
         Some(DevCommand::Add { dir }) => return add(&dir),
@@ -100,7 +100,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The administrator of a cluster that runs here.
+/// Returns a connector that uses the administrator profile of the development cluster in `dir`.
 fn admin_connector(dir: &Path) -> anyhow::Result<Connector> {
     let profile = dir.join("admin.toml");
     anyhow::ensure!(
@@ -111,10 +111,10 @@ fn admin_connector(dir: &Path) -> anyhow::Result<Connector> {
     Ok(Connector::new(Some(profile)))
 }
 
-/// Has the process that runs the cluster start one more node, and gives that its share.
+/// Makes the running `quorate dev` process start another node, and then adds that node to the layout.
 fn add(dir: &Path) -> anyhow::Result<()> {
     let connector = admin_connector(dir)?;
-    // Nobody would start it.
+    // Only a running `quorate dev` process can start the node.
     cluster::ensure_reachable(&connector)?;
     let before = connector.options(None)?.nodes;
     let name = dev::add_node(dir)?;
@@ -134,7 +134,7 @@ fn add(dir: &Path) -> anyhow::Result<()> {
     cluster::change_unconfirmed(&DesiredChange::add_node(name, address), &connector)
 }
 
-/// A directory that goes when the command ends.
+/// A temporary directory that is removed on drop.
 struct EphemeralDir(PathBuf);
 
 impl EphemeralDir {
@@ -177,7 +177,7 @@ fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
         let keys = format!("AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret} AWS_DEFAULT_REGION=us-east-1");
         line(format!("       {keys} aws --endpoint-url http://{s3} s3 mb s3://photos"));
     }
-    // The profile in ./.quorate is found without being named.
+    // Commands find the profile in ./.quorate without `--profile`.
     let profile = match dir == Path::new(".quorate") {
         true => String::new(),
         false => format!(" --profile {}", cluster.profile.display()),
@@ -198,7 +198,7 @@ fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
     text
 }
 
-/// Nobody reading the terminal is no error.
+/// Writes to standard output. A write error is only logged, so that it does not stop the cluster.
 fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     if write!(out, "{text}").and_then(|()| out.flush()).is_err() {

@@ -1,17 +1,16 @@
-//! Values on a terminal: text as it is, and what would move the cursor, retitle the window or type for the user
-//! escaped.
+//! Escapes control characters in values that are printed to a terminal.
 //!
-//! A value is whatever somebody stored. Printed as it is, it could rewrite the lines above it, or have the terminal
-//! answer with keystrokes that the shell takes.
+//! Stored values are untrusted. Unescaped, a value could move the cursor, overwrite earlier lines, set the window
+//! title, or make the terminal send input to the shell.
 
 use std::fmt::Write as _;
 
-/// Whether a value is shown as it is.
+/// Returns whether a value can be printed to a terminal without escaping.
 pub(super) fn is_plain(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|text| text.chars().all(is_printable))
 }
 
-/// The text of a value, with whatever is no text as `\x1b` or `\u{202e}`.
+/// Converts a value to text, escaping control characters and invalid UTF-8 in the form `\x1b` or `\u{202e}`.
 pub(super) fn escape_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -31,8 +30,8 @@ fn push_hex_escape(out: &mut String, byte: u32) {
     write!(out, "\\x{byte:02x}").expect("a string takes all that is written");
 }
 
-/// Whether a terminal shows it and does nothing else. The controls of writing direction make a text read as another
-/// one.
+/// Returns whether a terminal displays `c` without side effects. Bidirectional controls are excluded because they can
+/// disguise text by reordering it.
 fn is_printable(c: char) -> bool {
     let is_bidi_control = matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     matches!(c, '\n' | '\t') || !(c.is_control() || is_bidi_control)
@@ -43,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn orders_to_the_terminal_are_shown_and_text_is_left_alone() {
+    fn control_characters_are_escaped_and_text_is_unchanged() {
         for plain in ["bread\n", "\ta \\ b", "gr\u{fc}n \u{1f35e}", ""] {
             assert!(is_plain(plain.as_bytes()));
             assert_eq!(escape_bytes(plain.as_bytes()), plain);

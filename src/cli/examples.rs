@@ -1,16 +1,16 @@
-//! Examples for `--help` and the man pages, one table for all subcommands.
+//! Examples for `--help` and the man pages.
 //!
-//! They are apart from the definitions of the arguments so that a test can walk both: every subcommand has an example,
-//! and every example is a command line that parses.
+//! The examples are separate from the argument definitions so that tests can check that every subcommand has one and
+//! that every example parses.
 
 use std::fmt::Write as _;
 
 use clap::Command;
 
-/// A command line, and what it is good for.
+/// An example command line and its description.
 type Example = (&'static str, &'static str);
 
-/// By subcommand, as it is typed after `quorate`.
+/// The examples of each subcommand, keyed by the words that follow `quorate`.
 pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     (
         "dev",
@@ -418,7 +418,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     ("openapi", &[("quorate openapi > quorate.json", "for a generator of clients, or a tester such as schemathesis")]),
 ];
 
-/// Gives every subcommand its examples.
+/// Adds the examples to the long help of every subcommand.
 pub(super) fn attach(command: Command) -> Command {
     EXAMPLES.iter().fold(command, |command, (path, examples)| {
         let names: Vec<&str> = path.split(' ').collect();
@@ -428,7 +428,7 @@ pub(super) fn attach(command: Command) -> Command {
 
 fn attach_to(command: Command, names: &[&str], text: &str) -> Command {
     let Some((name, rest)) = names.split_first() else { return command.after_long_help(text.to_owned()) };
-    // A row for a subcommand that is gone is found by a test; a user must not meet it.
+    // `mut_subcommand` panics on an unknown name. A stale example should fail a test, not crash the program.
     if command.find_subcommand(name).is_none() {
         return command;
     }

@@ -1,4 +1,4 @@
-//! How a command ended, and the exit code that says so.
+//! Command outcomes and their process exit codes.
 
 use std::io;
 use std::process::ExitCode;
@@ -7,25 +7,25 @@ use quorate_client::ClientError;
 use quorate_model::objects::ObjectError;
 use quorate_server::node::NodeError;
 
-/// The exit code of a usage error, as clap has it.
+/// The exit code of a usage error, matching clap's.
 pub(super) const EXIT_USAGE: u8 = 2;
 
-/// The exit code of a request that too few replicas answered.
+/// The exit code of a request that did not reach its quorum.
 const EXIT_QUORUM_NOT_MET: u8 = 5;
 
 /// The exit code of a node whose data directory is stale. The systemd units do not restart the node after it.
 const EXIT_STALE_DIRECTORY: u8 = 6;
 
-/// How a command ended that has said everything it had to say.
+/// The outcome of a command that has printed all of its output. It determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CommandOutcome {
-    /// All of it was done.
+    /// The command succeeded.
     Success,
-    /// Some of it was not, and that was reported.
+    /// The command failed at least partly and has already printed the reason.
     Failed,
-    /// There are several versions.
+    /// A read returned several concurrent versions.
     Siblings,
-    /// There is nothing.
+    /// The requested data does not exist.
     NotFound,
 }
 
@@ -40,19 +40,19 @@ impl From<CommandOutcome> for ExitCode {
     }
 }
 
-/// Arguments that clap cannot judge alone. Nothing was contacted. Whose fault: the caller's.
+/// An invalid command-line argument that clap cannot detect. The process exits with code 2.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct UsageError(pub(super) String);
 
 impl UsageError {
-    /// What was wrong with which argument.
+    /// Creates a usage error that names the invalid argument and the reason.
     pub(super) fn for_argument(argument: &str, reason: &impl ToString) -> Self {
         Self(format!("{argument}: {}", reason.to_string()))
     }
 }
 
-/// The exit code of an error.
+/// Returns the process exit code for an error.
 pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if error.chain().any(<dyn std::error::Error>::is::<UsageError>) {
         return EXIT_USAGE;
@@ -70,7 +70,7 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if error.chain().any(client) { EXIT_QUORUM_NOT_MET } else { 1 }
 }
 
-/// Whether the reader of our output has gone: it has seen enough.
+/// Returns whether the error was caused by a closed pipe, as in `quorate keys | head`.
 pub(super) fn is_broken_pipe(error: &anyhow::Error) -> bool {
     let broken = |e: &io::Error| e.kind() == io::ErrorKind::BrokenPipe;
     error.chain().any(|e| e.downcast_ref::<io::Error>().is_some_and(broken))

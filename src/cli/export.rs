@@ -1,15 +1,15 @@
-//! `quorate export`: writes all items as JSON lines, in the shape that `quorate import` reads.
+//! `quorate export`: writes all items as JSON lines, in the format that `quorate import` reads.
 //!
-//! Addresses come from a scan, in the order of the keys' hashes: the same order in every export of one cluster. Values
-//! are read by ordinary quorum reads, many at a time, while the scan goes on, and written in that order. Neighbours of
-//! one key are read together, as a range, which costs about as much as two of them alone:
+//! A scan lists the addresses in key hash order, which is the same in every export of a cluster. While the scan
+//! continues, concurrent quorum reads fetch the values, which are written in scan order. Consecutive items of one key
+//! are fetched by a range read, which costs about as much as two gets:
 //!
 //! ```text
 //!   scan    ann    bob 01  bob 02  bob 03 ..  bob 99    eve
-//!   reads   get    range of bob from 01 on              get
+//!   reads   get    range of bob, starting at 01         get
 //! ```
 //!
-//! An item that is deleted meanwhile is left out.
+//! An item that is deleted between the scan and the read is omitted.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -36,37 +36,39 @@ use super::output;
 use super::progress_bar::ProgressReporter;
 use super::request::parse_timeout;
 
-/// Write all items as JSON lines, in the shape that import reads.
+/// Export items as JSON lines.
 ///
-/// Lines have "table", "key", "sort" (unless it is empty) and "value"; what is not UTF-8 stands in `key_base64`,
-/// `sort_base64` and `value_base64`. `expires_at` is when a value is over, null for one that never is: an import keeps
-/// both. An item with siblings is one line for each, with the same "context". The order is the same in every export of
-/// one cluster. It is no snapshot: what is written meanwhile may be in it or not, and so may what stand-ins keep for an
-/// owner that is away: a warning says when there is any.
+/// Each line has "table", "key", "sort" (unless empty) and "value". Data that is not UTF-8 uses `key_base64`,
+/// `sort_base64` or `value_base64` instead. `written_at` and `write_counter` hold the write time, and `expires_at`
+/// holds the expiry time, or null for none. `quorate import` preserves these times. An item with siblings has one line
+/// per sibling, all with the same "context".
 ///
-/// Each line has its write time in `written_at` and `write_counter`. The first line holds the table settings, and the
-/// last line a count and a checksum, which an import verifies.
+/// The first line holds the table settings. The last line holds a count and a checksum, which an import verifies. The
+/// order of items is the same in every export of a cluster.
+///
+/// An export is not a snapshot. It may miss concurrent writes, and writes that fallback nodes still hold as hints. A
+/// warning is printed if there are hints.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// Only this table.
+    /// Export only this table.
     #[arg(long, value_name = "TABLE", value_parser = parse_table_name)]
     table: Option<TableName>,
-    /// File to write with mode 0600, replaced when complete; standard output when not given.
+    /// Output file, created with mode 0600 and replaced only when the export is complete. Default: standard output.
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Reads at once.
+    /// Maximum number of concurrent reads.
     #[arg(long, default_value = "64", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
     in_flight: u16,
-    /// Time for each read with its retries.
+    /// Timeout for each read, including retries.
     #[arg(long, default_value = "10s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate export`.
 ///
 /// # Errors
-/// A partition that too few owners list, an item that cannot be read, a file that cannot be written. What was written
-/// so far is then no export.
+/// Fails if too few owners list a partition, an item cannot be read, or the output cannot be written. The partial
+/// output is not a valid export.
 pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let in_flight = usize::from(args.in_flight);
     connector.with_client(Some(args.timeout), async |client| {
@@ -94,10 +96,10 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
     })
 }
 
-/// A member that has not told of its hints by then is away, which no export waits for.
+/// The time to wait for a member's hint count, so that an unreachable member does not delay the export.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Hints of the members that answer: a scan asks owners only.
+/// Returns the number of hints on the members that respond. A scan reads only owners, so it misses hinted writes.
 async fn count_hints(client: Client) -> u64 {
     let view = client.view();
     let members = view.roster.members().iter();
@@ -113,7 +115,7 @@ fn create_private(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Where the file is while it is not complete.
+/// Returns the temporary path that an export is written to until it is complete.
 fn partial_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".part");
@@ -126,19 +128,19 @@ struct ExportStats {
     with_siblings: u64,
 }
 
-/// Neighbours that one request reads at most: what is read ahead is in memory, a page of it at a time.
+/// The maximum number of items per range read. It bounds the memory used by pages that are read ahead.
 const RANGE_READ_ITEMS_MAX: u16 = 250;
 
-/// What one request reads.
+/// A read request that fetches one or more items for an export.
 #[derive(Debug)]
 enum ExportRead {
-    /// An item without neighbours.
+    /// A get of a single item.
     Single(Address),
-    /// The items of a key from the first one on, up to a sort key or to its end, behind an earlier page or all.
+    /// A range read from `first` up to the sort key `until` (empty for no bound), optionally resuming after a cursor.
     Range { first: Address, until: Bytes, limit: u16, after: Option<Cursor> },
 }
 
-/// What it has shown, and what is still to be read of it.
+/// The items that an export read returned, and the follow-up read if its range has more.
 type ExportPage = (Vec<(Address, Versions)>, Option<ExportRead>);
 type ReadTask = JoinHandle<anyhow::Result<ExportPage>>;
 
@@ -160,13 +162,13 @@ impl ExportRead {
         Ok((items, page.next.map(|next| Self::Range { first, until, limit, after: Some(next) })))
     }
 
-    /// Begins to read it.
+    /// Starts the read in a new task.
     fn spawn(self, client: &Client) -> ReadTask {
         tokio::spawn(self.read(client.clone()))
     }
 }
 
-/// Neighbours as the scan tells of them, one after the other.
+/// Groups consecutive scanned addresses of the same key into range reads.
 #[derive(Debug, Default)]
 struct ReadBatcher {
     first: Option<Address>,
@@ -174,7 +176,8 @@ struct ReadBatcher {
 }
 
 impl ReadBatcher {
-    /// Takes the next address, or the end. Returns what is to be read before it, as soon as that is known.
+    /// Adds the next scanned address, or `None` at the end. Returns the read for the previous group once it is
+    /// complete.
     fn push(&mut self, next: Option<Address>) -> Option<ExportRead> {
         let same_key = |first: &Address, next: &Address| first.key() == next.key() && first.table() == next.table();
         let until = match (&self.first, &next) {
@@ -196,10 +199,10 @@ impl ReadBatcher {
     }
 }
 
-/// Stretches that are listed and not being read yet: two pages of a scan, so that the next one is there in time.
+/// The maximum number of queued reads. It covers two scan pages, so the next page arrives before the queue is empty.
 const READ_QUEUE_CAPACITY: usize = 2_048;
 
-/// Tells what is to be read, each with the number of partitions that are left, until nobody listens.
+/// Sends each planned read, with the number of partitions left, until the scan ends or the channel closes.
 async fn scan_addresses(mut scan: Scan, tx: mpsc::Sender<(ExportRead, usize)>) -> anyhow::Result<()> {
     let mut batcher = ReadBatcher::default();
     loop {
@@ -259,7 +262,7 @@ async fn export(
 mod tests {
     use super::*;
 
-    /// What is read for a scan of these keys and sort keys, as text.
+    /// Describes the reads that are planned for a scan of the given keys and sort keys.
     fn planned_reads(scanned: impl Iterator<Item = (&'static str, String)>) -> Vec<String> {
         let mut batcher = ReadBatcher::default();
         let addresses = scanned.map(|(key, sort)| Address::new("t".into(), key.into(), sort.into()).unwrap());
@@ -276,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_read_together_and_long_keys_in_parts() {
+    fn consecutive_items_are_batched_into_bounded_range_reads() {
         let items = |key: &'static str, count: u32| (0..count).map(move |number| (key, format!("{number:03}")));
         assert_eq!(planned_reads(items("a", 0)), [""; 0]);
         assert_eq!(planned_reads(items("a", 1).chain(items("b", 1))), ["a", "b"]);

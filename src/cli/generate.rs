@@ -1,5 +1,4 @@
-//! `quorate man`, `quorate completions` and `quorate openapi`: what packages install beside the program, and other
-//! programs read, from the program's own definitions.
+//! `quorate man`, `quorate completions` and `quorate openapi`: generate files from the CLI and HTTP API definitions.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,33 +10,33 @@ use quorate_http::openapi;
 
 use super::output;
 
-/// Write the man pages of this program and of all its subcommands.
+/// Generate man pages.
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Directory for them; created when missing. Pages of the same names are replaced.
+    /// Output directory; created if missing. Existing pages are overwritten.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
 
-/// Print the completions of a shell.
+/// Generate a shell completion script.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// Which shell.
+    /// Shell to generate completions for.
     #[arg(value_name = "SHELL")]
     shell: Shell,
 }
 
-/// Describe the HTTP API, for programs.
+/// Print the specification of the HTTP API.
 ///
-/// It is JSON in the form of `OpenAPI` 3.1, of which generators make clients, and testers requests. A running node
-/// answers the same at /v1/openapi.json.
+/// The output is an `OpenAPI` 3.1 document in JSON, for client generators and API testers. A running node serves the
+/// same document at /v1/openapi.json.
 #[derive(Debug, Args)]
 pub(crate) struct OpenapiArgs {}
 
-/// Writes the man pages.
+/// Writes the man pages of all commands.
 ///
 /// # Errors
-/// The directory cannot be written.
+/// Fails if the output directory cannot be written.
 pub(crate) fn write_man(args: &ManArgs, command: Command) -> anyhow::Result<()> {
     let dir = &args.dir;
     let write_error = || format!("cannot write man pages to {}", dir.display());
@@ -46,20 +45,20 @@ pub(crate) fn write_man(args: &ManArgs, command: Command) -> anyhow::Result<()> 
     output::print(format!("wrote quorate.1 and the pages of its subcommands to {}\n", dir.display()).as_bytes())
 }
 
-/// Prints the completions.
+/// Prints the completion script for a shell.
 ///
 /// # Errors
-/// Nobody reads them.
+/// Fails if standard output cannot be written.
 pub(crate) fn print_completions(args: &CompletionsArgs, mut command: Command) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "quorate", &mut script);
     output::print(&script)
 }
 
-/// Prints the description of the HTTP API.
+/// Prints the `OpenAPI` document of the HTTP API.
 ///
 /// # Errors
-/// Nobody reads it.
+/// Fails if standard output cannot be written.
 pub(crate) fn print_openapi(_: &OpenapiArgs) -> anyhow::Result<()> {
     output::print(openapi::document().as_bytes())
 }

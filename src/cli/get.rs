@@ -14,26 +14,30 @@ use super::{escape, output};
 
 /// Read an item.
 ///
-/// One version is printed as it is; several, concurrent ones are printed one after the other, each under a line with
-/// its dot and time, and the exit code is 3. The exit code of an absent item is 4. The context goes to standard error:
-/// a put with it replaces what was shown and nothing else, not even what somebody writes where there was nothing. So
-/// does the time at which a value is over that was put with --ttl.
-/// On a terminal control characters are shown escaped; a file or a pipe gets every byte as it is.
+/// Prints the value and nothing else. On a terminal, control characters are escaped; a file or pipe receives the exact
+/// bytes. The exit code is 4 if the item does not exist.
+///
+/// If the item has siblings (concurrent versions), each is printed under a header with its dot and write time, the
+/// context is printed to standard error, and the exit code is 3.
+///
+/// For a read-modify-write, use --print-context and pass the context to `quorate put --context`. The put then replaces
+/// only the versions that were read and keeps concurrent writes, even if the item did not exist. --json shows the
+/// context, the write times and the expiry times.
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// Replicas that must answer, 1 to 7. Default: the profile's, else the cluster's.
+    /// Read quorum (R), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate get`.
 ///
 /// # Errors
-/// The client's.
+/// Fails if the address is invalid or the read fails.
 pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
     let label = format!("{address:?}");
@@ -84,8 +88,8 @@ fn print_notes(read: &Versions, address: &str) {
     }
 }
 
-/// The only version as it is; several under a line each. Nothing is added to a value that a program reads, and nothing
-/// in one that a person reads reaches the terminal as an order.
+/// Formats a single value alone, or each sibling under a header. A single value is passed to a file or pipe unchanged.
+/// For a terminal, control characters are escaped.
 fn format_values(values: &[Value], is_terminal: bool) -> Vec<u8> {
     let mut out = Vec::new();
     let count = values.len();

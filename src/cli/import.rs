@@ -1,17 +1,16 @@
-//! `quorate import`: stores the items of a file of JSON lines.
+//! `quorate import`: stores the items in a file of JSON lines.
 //!
 //! ```text
-//!   pass 1: digest and line count; an export's checksum is verified, and its table settings are restored
-//!   pass 2: lines -> units (a line, or the siblings of one item) -> at most --in-flight tasks -> counts, progress file
+//!   pass 1: compute the digest and line count; verify an export's checksum and restore its table settings
+//!   pass 2: lines -> items (one line, or a group of siblings) -> at most --in-flight tasks -> counts, progress file
 //! ```
 //!
-//! The write ID of a line is the ID of the run plus the line number. So when an import
-//! goes on, whether it was killed or the cluster failed, writes that did happen are known again by their names and
-//! nothing is doubled. An import that was finished and is begun again is another run: it stores what is missing.
+//! The write ID of a line is the ID of the run plus the line number. An interrupted import resumes with the same run
+//! ID, so completed writes are recognized and not duplicated. Repeating a finished import starts a new run, which
+//! stores the items that are missing.
 //!
-//! *Caveats.* Two units with one address never run at the same time, so their order in the file is their order in the
-//! cluster. Whether an item exists already is read before it is written; a writer that comes between the two is not
-//! lost, but makes a sibling.
+//! Two entries with the same address are never written concurrently, so they are applied in file order. The check for
+//! an existing item is not atomic with the write: a concurrent write by another client becomes a sibling.
 
 mod progress;
 mod settings;
@@ -43,60 +42,62 @@ use super::output;
 use super::progress_bar::ProgressReporter;
 use super::request::parse_timeout;
 
-/// Bytes of values in flight: with 64 tasks, 1 MiB each.
+/// The maximum total size of the values in flight: 1 MiB for each of the default 64 tasks.
 const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
-/// Between two writes of the progress file.
+/// The interval at which an import saves its progress file.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Store the items of a file of JSON lines.
+/// Import items from JSON lines.
 ///
-/// A line is {"key": .., "value": ..}, with "table" and "sort" when they are not the default; each of key, sort and
-/// value may stand as `key_base64`, `sort_base64`, `value_base64` instead. `expires_at` is when the value is over, such
-/// as "2026-11-25T09:00:00Z"; null for never, and without it the value lives as its table says. Repeat the same command
-/// after a failure: it goes on where it was, and doubles nothing; after an import that was complete it begins another
-/// one. Exit code 1 when any line failed.
+/// Each line is {"key": ..., "value": ...}, with optional "table" and "sort". For binary data, use `key_base64`,
+/// `sort_base64` or `value_base64`. `expires_at` is an expiry time such as "2026-11-25T09:00:00Z", or null for none. If
+/// it is omitted, the table's TTL applies.
+///
+/// After a failure, repeat the command to resume without creating duplicates. After a complete import, the same command
+/// starts a new one. The exit code is 1 if any line failed.
 ///
 /// An export is verified against its count and checksum before anything is stored. Its write times (`written_at`) are
-/// preserved. Its table settings are restored, which needs an administrator's profile unless the tables have them.
+/// preserved. Its table settings are restored, which requires an administrator profile unless the tables already have
+/// those settings.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// File of JSON lines, or - for standard input. A pipe is first copied to a temporary file in TMPDIR.
     #[arg(value_name = "FILE.jsonl")]
     file: PathBuf,
-    /// Table of the lines that name none.
+    /// Table for lines without a "table" field.
     #[arg(long, default_value = super::address::DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
-    /// What to do with an item that is there already: skip the line, replace the item, or add the line as a sibling.
+    /// Action to take when an item already exists.
     #[arg(long, value_enum, default_value_t = ExistingPolicy::Skip, value_name = "WHAT")]
     existing: ExistingPolicy,
-    /// Also write to the tables behind buckets (quorate.*). Only for an export as it was: one wrong line there can cost
-    /// an object.
+    /// Also write to the internal tables of the object store (quorate.*). Use only with an unmodified export: one wrong
+    /// line can destroy an object.
     #[arg(long)]
     objects: bool,
-    /// Import only the items of an export, and leave the table settings as they are.
+    /// Import only the items of an export, not its table settings.
     #[arg(long)]
     skip_settings: bool,
     /// File that records the progress. Default: next to the input, or in the current directory for a pipe.
     #[arg(long, value_name = "FILE")]
     progress: Option<PathBuf>,
-    /// Items at once.
+    /// Maximum number of items to write concurrently.
     #[arg(long, default_value = "64", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
     in_flight: u16,
-    /// Stop after so many lines have failed.
+    /// Stop after this many lines have failed.
     #[arg(long, default_value = "1000", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_errors: u64,
-    /// Time for each request with its retries.
+    /// Timeout for each request, including retries.
     #[arg(long, default_value = "10s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
 }
 
-/// Lines by what became of them.
+/// The number of imported lines by outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct ImportStats {
     stored: WriteCounts,
-    /// Lines that are no items.
+    /// The number of lines that could not be parsed as items.
     invalid: u64,
-    /// Lines that the cluster did not take.
+    /// The number of lines whose write failed.
     failed: u64,
 }
 
@@ -105,7 +106,7 @@ impl ImportStats {
         self.invalid.saturating_add(self.failed)
     }
 
-    /// `12 stored, 3 skipped (existing), 0 already there, 1 errors`
+    /// Formats the counts, as in `12 stored, 3 skipped (existing), 0 stored by an earlier run, 1 error`.
     fn summary(&self) -> String {
         let WriteCounts { written, skipped, already_stored, expired } = self.stored;
         let expired = if expired > 0 { format!(", {expired} over by now") } else { String::new() };
@@ -117,10 +118,10 @@ impl ImportStats {
     }
 }
 
-/// Runs the subcommand.
+/// Runs `quorate import`.
 ///
 /// # Errors
-/// A file that cannot be read, no cluster; lines that fail are reported one by one instead.
+/// Fails if the input cannot be read or the cluster is unreachable. Errors in individual lines are printed instead.
 pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let path = &args.file;
     let role = connector.options(None)?.credentials.identity().role.clone();
@@ -163,7 +164,7 @@ fn resume_or_start(path: &Path, digest: u128) -> anyhow::Result<(ImportCheckpoin
     Ok((checkpoint, Attempt::First))
 }
 
-/// An import under way.
+/// The state of a running import: write tasks, counts and checkpoint.
 struct Importer<'a> {
     args: &'a ImportArgs,
     client: &'a Client,
@@ -175,12 +176,12 @@ struct Importer<'a> {
     stats: ImportStats,
     lines_seen: u64,
     tasks: JoinSet<TaskResult>,
-    /// Items that are being written.
+    /// The addresses of the items that are being written.
     in_flight: HashSet<Address>,
     bytes_in_flight: usize,
 }
 
-/// A unit whose task is over.
+/// The result of the task that imported one item.
 struct TaskResult {
     address: Address,
     lines: std::ops::RangeInclusive<u64>,
@@ -203,7 +204,7 @@ impl<'a> Importer<'a> {
             client,
             options: WriteOptions { existing: args.existing, objects: args.objects, attempt },
             checkpoint_path,
-            // What an earlier run has reported is still wrong.
+            // Invalid lines that an earlier run reported still count as errors.
             stats: ImportStats { invalid: checkpoint.invalid, ..ImportStats::default() },
             tracker: LineTracker::new(checkpoint),
             last_checkpoint: Instant::now(),
@@ -244,7 +245,7 @@ impl<'a> Importer<'a> {
         self.finish(is_complete)
     }
 
-    /// Waits until the unit may run: not too many, not too large, and none of the same item.
+    /// Waits until `item` fits within the task and byte limits and no write to its address is in flight.
     async fn wait_for_capacity(&mut self, item: &ImportItem) -> anyhow::Result<()> {
         let max = usize::from(self.args.in_flight);
         while !self.tasks.is_empty()
@@ -278,7 +279,7 @@ impl<'a> Importer<'a> {
                 self.stats.stored.add(stored);
                 self.tracker.finish(lines);
             }
-            // Not finished: a repeated import comes back to these lines.
+            // Leave the lines unfinished so that a resumed import retries them.
             Err(error) => {
                 self.stats.failed += lines.clone().count() as u64;
                 self.progress.println(&format!("line {}: {address:?}: {error}", lines.start()));

@@ -1,4 +1,4 @@
-//! One line of an import or export: a version of an item as JSON.
+//! The line format of imports and exports: one JSON object per version of an item.
 //!
 //! ```json
 //! {"table":"default","key":"alice","value":"bread"}
@@ -7,12 +7,14 @@
 //! {"table":"sessions","key":"root","value":"carol","expires_at":null}
 //! ```
 //!
-//! `table` and `sort` may be left out, and each of `key`, `sort` and `value` has a twin in base64 for what is not
-//! UTF-8. An item with siblings is one line for each, next to each other, with the same `context`; that is how an
-//! import knows to put them back side by side. `dot` is only informative. An import preserves the write time, which
-//! consists of `written_at` and `write_counter`. The counter orders the writes of one millisecond, and defaults to 0.
-//! `expires_at` is when the value is over; with null it never is, whatever the table says to which it is imported. Only
-//! a line that leaves it out, as people write them, has that table's time.
+//! - `table` and `sort` are optional. `key`, `sort` and `value` each have a `_base64` variant for data that is not
+//!   UTF-8.
+//! - Siblings are consecutive lines with the same `context`, and an import restores them as siblings. `dot` is only
+//!   informative.
+//! - An import preserves the write time, which consists of `written_at` and `write_counter`. The counter orders the
+//!   writes of one millisecond and defaults to 0.
+//! - `expires_at` is the expiry time. Null means that the value never expires. The TTL of the destination table applies
+//!   only if the field is omitted.
 
 pub(super) mod envelope;
 
@@ -30,7 +32,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::address::from_base64;
 use super::output;
 
-/// The fields as they stand in a file.
+/// The unvalidated JSON fields of one line of an import or export.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawLine<'a> {
@@ -60,15 +62,15 @@ struct RawLine<'a> {
     expires_at: RawExpiry,
 }
 
-/// When a value is over, as it stands in a file.
+/// The unparsed `expires_at` field of a line, which distinguishes a missing field from null.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 enum RawExpiry {
-    /// Nothing stands there.
+    /// The field is missing.
     #[default]
     #[serde(skip)]
     Unspecified,
-    /// Null.
+    /// The field is null: the value never expires.
     Never,
     At(String),
 }
@@ -83,34 +85,34 @@ fn deserialize_expiry<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RawE
     Ok(Option::deserialize(deserializer)?.map_or(RawExpiry::Never, RawExpiry::At))
 }
 
-/// When a value is over that is imported.
+/// The expiry to give an imported value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImportExpiry {
-    /// As its table says.
+    /// The default TTL of the table applies.
     TableDefault,
     Never,
     At(WallTime),
 }
 
-/// A field, if it is there. What is written is not copied for it.
+/// An optional JSON string field that an export can borrow instead of copying.
 type TextField<'a> = Option<Cow<'a, str>>;
 
-/// A line, within all limits.
+/// A parsed and validated line of an import file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ItemLine {
     pub(super) address: Address,
     pub(super) value: Bytes,
-    /// What siblings have in common.
+    /// The context token that marks consecutive lines as siblings.
     pub(super) context: Option<String>,
     pub(super) expiry: ImportExpiry,
     pub(super) write_time: Option<Hlc>,
 }
 
 impl ItemLine {
-    /// Reads a line; `table` is for lines that name none. The error is a reason for people.
+    /// Parses a line, using `table` if the line has no table. The error is a human-readable reason.
     pub(super) fn parse(text: &[u8], table: &TableName) -> Result<Self, String> {
         let raw: RawLine = serde_json::from_slice(text).map_err(|error| {
-            // It is one line of its own to the parser.
+            // Each line is parsed separately, so the parser's line number is always 1.
             error.to_string().replace("line 1 column", "column")
         })?;
         let key = decode_field("key", raw.key, raw.key_base64)?.ok_or("there is no \"key\" or \"key_base64\"")?;
@@ -135,7 +137,7 @@ impl ItemLine {
         Ok(Self { address, value, context: raw.context.map(Cow::into_owned), expiry, write_time })
     }
 
-    /// Whether the two are siblings of one item.
+    /// Returns whether both lines are siblings of the same item.
     pub(super) fn is_sibling_of(&self, other: &Self) -> bool {
         self.context.is_some() && self.context == other.context && self.address == other.address
     }
@@ -148,7 +150,7 @@ fn parse_write_time(text: &str, counter: u16) -> Result<Hlc, String> {
     }
 }
 
-/// A time as `export` writes it.
+/// Parses the RFC 3339 timestamp in the field `name`.
 fn parse_time(name: &str, text: &str) -> Result<WallTime, String> {
     let parse_error = || format!("\"{name}\" is no time: {text:?}; write it as 2026-11-25T09:00:00Z");
     let at = humantime::parse_rfc3339(text).map_err(|_| parse_error())?;
@@ -156,7 +158,7 @@ fn parse_time(name: &str, text: &str) -> Result<WallTime, String> {
     u64::try_from(since.as_millis()).map(WallTime::from_millis).map_err(|_| parse_error())
 }
 
-/// A field or its twin in base64.
+/// Returns the bytes of a text field or of its `_base64` variant. Fails if both are present.
 fn decode_field(name: &str, text: TextField<'_>, base64: TextField<'_>) -> Result<Option<Bytes>, String> {
     match (text, base64) {
         (Some(_), Some(_)) => Err(format!("there are both \"{name}\" and \"{name}_base64\"; keep one")),
@@ -166,7 +168,7 @@ fn decode_field(name: &str, text: TextField<'_>, base64: TextField<'_>) -> Resul
     }
 }
 
-/// The lines of an item, one for each version, each with its newline.
+/// Encodes an item as one newline-terminated JSON line per version.
 pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String, serde_json::Error> {
     let mut out = String::new();
     let has_siblings = read.values.len() > 1;
@@ -196,7 +198,7 @@ pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String,
     Ok(out)
 }
 
-/// Text, or base64 of what is none.
+/// Returns a text field and its `_base64` variant. The first is set for valid UTF-8, otherwise the second.
 fn encode_field(bytes: &[u8]) -> (TextField<'_>, TextField<'_>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),

@@ -1,4 +1,4 @@
-//! `quorate key`: a key under the magnifying glass.
+//! `quorate key`: shows each replica's copy of an item.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::request::parse_timeout;
 
 mod report;
 
-/// Look at a key on all nodes.
+/// Inspect the replicas of an item.
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
     #[command(subcommand)]
@@ -28,27 +28,27 @@ enum KeyCommand {
     Inspect(InspectArgs),
 }
 
-/// Show where an item lives and what each node holds of it.
+/// Show an item's placement and the copy on each node.
 ///
-/// Asks every node of the item's preference list for its own copy: versions, tombstones, sizes, times and what they
-/// replaced, no values. Nothing is merged and nothing repaired. A copy that lacks what another one has is behind. Exit
-/// code 1 when no node answers.
+/// Queries every node in the item's preference list for its versions, tombstones, sizes, timestamps and version vector.
+/// Values are not shown, and nothing is merged or repaired. A copy is "behind" if it is missing a write that another
+/// copy has. The exit code is 1 if no node responds.
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// Ask only this node, by its name or id.
+    /// Query only the node with this name or ID.
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Time for all nodes together, such as 500ms or 2s. Default: the profile's.
+    /// Total timeout for all nodes, such as 500ms or 2s. Default: from the profile.
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
 }
 
-/// Carries the command out.
+/// Runs `quorate key`.
 pub(crate) fn run(args: &KeyArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
         KeyCommand::Inspect(args) => inspect(args, connector),

@@ -1,4 +1,4 @@
-//! `quorate keys`: which keys a table has.
+//! `quorate keys`: lists the keys of a table.
 
 use clap::Args;
 use quorate_client::KeysCursor;
@@ -9,33 +9,33 @@ use super::connection::Connector;
 use super::exit_code::CommandOutcome;
 use super::output;
 
-/// List the keys of a table, each on a line.
+/// List the keys of a table.
 ///
-/// They come in the order of their hashes: the same each time, and no other. Exit code 4 when there is none. Keys that
-/// are written meanwhile may be listed or not.
+/// Prints one key per line in hash order, which is stable but not alphabetical. Keys that are written concurrently may
+/// be missing. The exit code is 4 if there are no keys.
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {
-    /// Which table.
+    /// Table to list.
     #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
-    /// Only keys that begin with this. All of the table's are listed for it.
+    /// List only keys with this prefix. The entire table is still scanned.
     #[arg(long, default_value = "", value_name = "KEY", hide_default_value = true, allow_hyphen_values = true)]
     prefix: String,
-    /// At most so many.
+    /// Maximum number of keys.
     #[arg(long, default_value = "1000", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// Go on behind an earlier list.
+    /// Continue from the cursor of an earlier listing.
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
     after: Option<KeysCursor>,
-    /// Print each as JSON, in base64: for keys that are not text.
+    /// Print each key as base64 in a JSON line, for binary keys.
     #[arg(long)]
     json: bool,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate keys`.
 ///
 /// # Errors
-/// The client's.
+/// Fails if the cluster is unreachable or the scan fails.
 pub(crate) fn run(args: &KeysArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
     let page = connector.with_client(None, async |client| {

@@ -1,4 +1,4 @@
-//! The log on standard error: one line an event, as a terminal, a program or systemd's journal wants it.
+//! Logging to standard error, with one line per event in one of three formats.
 //!
 //! ```text
 //!   text      2026-11-28T15:04:05.123Z  WARN n1 slow request kind=put outcome=ok took_ms=612.3
@@ -6,11 +6,11 @@
 //!   journal   <4>n1 slow request kind=put outcome=ok took_ms=612.3
 //! ```
 //!
-//! The journal has the time itself, and takes the priority from the front of the line (sd-daemon(3)), so it needs no
-//! library and no socket. Every line names its node, for lines of several nodes meet in one place sooner or later.
-//! Whatever an event says stays on its line: control characters are escaped.
+//! The systemd journal adds its own timestamp and reads the priority from the line prefix (sd-daemon(3)), so that
+//! format needs no library or socket. Every line includes the node name, because logs are usually aggregated. Control
+//! characters are escaped so that an event never spans lines.
 //!
-//! `RUST_LOG` wins over the configured level, as `RUST_LOG=quorate=debug,quinn=info`.
+//! `RUST_LOG` overrides the configured level, as in `RUST_LOG=quorate=debug,quinn=info`.
 
 use std::fmt::{self, Write as _};
 use std::io::IsTerminal as _;
@@ -25,19 +25,19 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The variable that wins over the configuration.
+/// The environment variable that overrides the configured log level.
 const FILTER_VARIABLE: &str = "RUST_LOG";
-/// Where systemd says which file standard error is, if it is the journal.
+/// The environment variable in which systemd passes the device and inode of the journal stream.
 const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
 
-/// Changes the level of the log that [`init`] has started.
+/// A handle for changing the log level after [`init`].
 pub(super) struct LogHandle(Option<SetFilter>);
 
-/// Puts another filter in place of the one that is there.
+/// A callback that replaces the active log filter.
 type SetFilter = Box<dyn Fn(EnvFilter) -> Result<(), String>>;
 
 impl LogHandle {
-    /// Takes another level, unless the environment decides it.
+    /// Sets the log level. Fails if `RUST_LOG` overrides it.
     pub(super) fn set_level(&self, level: &str) -> Result<(), String> {
         match &self.0 {
             None => Err(format!("{FILTER_VARIABLE} decides it")),
@@ -46,14 +46,16 @@ impl LogHandle {
     }
 }
 
-/// Of the libraries, warnings; of `quinn_proto` errors only: it warns of packets that make no sense, and those anybody
-/// can send, as many as he likes. Nothing of `s3s` (see [`silence_s3s`]).
+/// Returns a filter that logs Quorate at `level` and libraries at `warn`.
+///
+/// `quinn_proto` is limited to errors because it warns about malformed packets, with which an attacker could flood the
+/// log. `s3s` is disabled (see [`silence_s3s`]).
 fn default_filter(level: &str) -> EnvFilter {
     silence_s3s(EnvFilter::new(format!("quorate={level},quinn_proto=error,warn")))
 }
 
-/// `s3s` calls every object that somebody did not find an error, and writes signatures that are right beside those that
-/// are wrong: whoever reads the log could use them.
+/// Disables logging by `s3s`. It logs every missing object as an error. It also logs the expected signature of a
+/// rejected request, which a reader of the log could use.
 fn silence_s3s(filter: EnvFilter) -> EnvFilter {
     match "s3s=off".parse() {
         Ok(directive) => filter.add_directive(directive),
@@ -61,7 +63,7 @@ fn silence_s3s(filter: EnvFilter) -> EnvFilter {
     }
 }
 
-/// Sends the log to standard error. A process of several nodes names none.
+/// Starts logging to standard error. `node` is `None` in a process that runs several nodes.
 pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHandle {
     let directives = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
     let env_filter = directives.as_ref().map(EnvFilter::try_new);
@@ -88,7 +90,7 @@ pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHan
     )
 }
 
-/// How lines look.
+/// The format of log lines, after the `auto` setting has been resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LineFormat {
     Text { colors: bool },
@@ -110,15 +112,15 @@ impl LineFormat {
     }
 }
 
-/// Whether standard error is the journal: the variable names the file, because it is inherited by those whose standard
-/// error goes elsewhere (systemd.exec(5)).
+/// Returns whether standard error is connected to the systemd journal. The device and inode must match, because a
+/// process with redirected output still inherits `JOURNAL_STREAM` (systemd.exec(5)).
 fn is_journal() -> bool {
     let named = std::env::var(JOURNAL_VARIABLE).ok();
     let found = rustix::fs::fstat(std::io::stderr()).map(|file| format!("{}:{}", file.st_dev, file.st_ino)).ok();
     named.is_some() && named == found
 }
 
-/// Makes a line of an event.
+/// Formats a tracing event as one log line.
 #[derive(Debug)]
 struct EventFormatter {
     node: Option<String>,
@@ -144,7 +146,7 @@ impl EventFormatter {
         }
     }
 
-    /// Node, message and fields.
+    /// Formats the node name, the message and the `name=value` fields of an event.
     fn format_text(&self, event: &EventFields) -> String {
         let mut line = self.node.clone().unwrap_or_default();
         if !line.is_empty() {
@@ -161,7 +163,7 @@ impl EventFormatter {
         line
     }
 
-    /// An object with its parts in the order in which they are read.
+    /// Formats an event as a JSON object, with the timestamp, level, node and message first.
     fn format_json(&self, at: SystemTime, level: Level, event: &EventFields) -> String {
         let standard_fields = [
             ("timestamp", Some(Json::from(humantime::format_rfc3339_millis(at).to_string()))),
@@ -192,7 +194,7 @@ where
     }
 }
 
-/// What an event says.
+/// The message and structured fields of a tracing event.
 #[derive(Debug, Default)]
 struct EventFields {
     message: String,
@@ -234,7 +236,7 @@ impl Visit for EventFields {
     }
 }
 
-/// Whether a value needs no quotes to be told from what follows.
+/// Returns whether a field value can be logged unambiguously without quotes.
 fn is_plain(text: &str) -> bool {
     let needs_quotes = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=');
     !text.is_empty() && !text.chars().any(needs_quotes)
@@ -245,7 +247,7 @@ fn escape_control(text: &str) -> String {
     text.chars().map(control).collect()
 }
 
-/// The priorities of sd-daemon(3).
+/// Returns the sd-daemon(3) priority of a log level.
 fn priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
@@ -284,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_for_people_and_stays_on_its_line() {
+    fn text_and_journal_formats_keep_an_event_on_one_line() {
         let expected = "slow\\nrequest kind=put took_ms=612.3 peers=\"n2 asked at 0.2, n3 \\\"silent\\\"\" node=n9";
         let text = line(LineFormat::Text { colors: false }, Some("n1"));
         assert_eq!(text, format!("2023-11-14T22:13:20.123Z  WARN n1 {expected}"));
@@ -294,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_a_place_for_everything_and_no_name_twice() {
+    fn json_format_renames_fields_that_collide_with_standard_ones() {
         let json: Json = serde_json::from_str(&line(LineFormat::Json, Some("n1"))).unwrap();
         assert_eq!(json["timestamp"], "2023-11-14T22:13:20.123Z");
         assert_eq!((json["level"].as_str(), json["node"].as_str()), (Some("WARN"), Some("n1")));

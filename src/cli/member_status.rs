@@ -1,4 +1,4 @@
-//! A member as an operator sees it: by its own account, and by what the others believe of it.
+//! The status of a member for `status` and `top`, combining its own report with its peers' failure detectors.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,23 +10,23 @@ use super::output::TextStyle;
 use super::text_table::TableCell;
 use super::units;
 
-/// An owner is compared with each other about every ten seconds: from here on something holds that up.
+/// The repair age that is shown as a warning. Owners normally run an exchange about every ten seconds.
 const SYNC_AGE_WARNING: Duration = Duration::from_secs(2 * 60);
-/// From here on an alert goes off (`grafana/alerts.yml`).
+/// The repair age at which an alert fires (`grafana/alerts.yml`).
 const SYNC_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
 
-/// A member, or a node that waits to become one.
+/// The identity and reported status of a cluster member, or of a node that has not joined yet.
 #[derive(Debug)]
 pub(super) struct MemberStatus {
     pub(super) name: Option<String>,
     pub(super) node: Option<NodeId>,
     pub(super) address: SocketAddr,
     pub(super) zone: String,
-    /// Its own account, or why there is none.
+    /// The node's status report, or the error from requesting it.
     pub(super) status: Result<NodeStatus, String>,
 }
 
-/// How a member stands with the others, from bad to good.
+/// A failure detector's verdict on a member, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MemberLiveness {
     Unreachable,
@@ -58,19 +58,19 @@ impl MemberStatus {
         self.name.clone().unwrap_or_else(|| "?".to_owned())
     }
 
-    /// The worst that any other member believes of it; none while nobody says anything.
+    /// Returns the worst liveness that any peer reports for this member, or `None` if no peer reports one.
     pub(super) fn liveness<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Option<MemberLiveness> {
         let node = self.node?;
         let peers = all.into_iter().filter_map(|other| other.status.as_ref().ok()).flat_map(|status| &status.peers);
         peers.filter(|peer| peer.node == node).filter_map(|peer| MemberLiveness::parse(&peer.liveness)).min()
     }
 
-    /// In what state it is, in a few words.
+    /// Returns the member's cell in the STATE column, such as `alive, disk full`.
     pub(super) fn state<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> TableCell {
         let peer_view = self.liveness(all);
         let Ok(status) = &self.status else {
             return match peer_view {
-                // The others reach it and we do not: what is wrong lies between it and here.
+                // Its peers still reach the member, which suggests a fault between it and this client.
                 Some(liveness @ (MemberLiveness::Alive | MemberLiveness::Suspect)) => {
                     TableCell::styled(format!("{}, no answer", liveness.as_str()), TextStyle::Bad)
                 }
@@ -101,13 +101,13 @@ impl MemberStatus {
         TableCell::styled(text, style)
     }
 
-    /// Something of its own account.
+    /// Builds a table cell from the member's status report, or a placeholder if the member did not respond.
     pub(super) fn status_cell(&self, cell: impl FnOnce(&NodeStatus) -> TableCell) -> TableCell {
         self.status.as_ref().map_or_else(|_| TableCell::none(), cell)
     }
 }
 
-/// How long ago all partitions agreed with their other owners' copies.
+/// Returns the REPAIR AGE cell: the time since all of a node's partitions last matched the other owners' copies.
 pub(super) fn sync_age_cell(status: &NodeStatus) -> TableCell {
     let Some(age) = status.in_sync_ms.map(Duration::from_millis) else {
         return match status.never_in_sync {
@@ -123,7 +123,7 @@ pub(super) fn sync_age_cell(status: &NodeStatus) -> TableCell {
     TableCell::styled(format!("{} ago", units::age(age)), style)
 }
 
-/// What is kept for others.
+/// Returns the HINTS cell: the number and size of the hints that a node stores.
 pub(super) fn hints_cell(status: &NodeStatus) -> TableCell {
     match status.hints {
         0 => TableCell::new("0"),
@@ -134,7 +134,7 @@ pub(super) fn hints_cell(status: &NodeStatus) -> TableCell {
     }
 }
 
-/// Members that it is connected with.
+/// Returns the PEERS cell: the number of connected peers and of all peers.
 pub(super) fn peers_cell(status: &NodeStatus) -> TableCell {
     let connected = status.peers.iter().filter(|peer| peer.connected).count();
     let text = format!("{connected}/{}", status.peers.len());
@@ -152,7 +152,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A healthy node's account of itself.
+    /// Returns the status report of a healthy node.
     pub(in crate::cli) fn status() -> NodeStatus {
         NodeStatus {
             node: NodeId::new(1),
@@ -199,7 +199,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn state_is_its_own_account_and_what_the_others_believe() {
+    fn state_combines_own_report_with_liveness_from_peers() {
         let plain = status();
         let of = |peer_view: &[&str], own: Result<NodeStatus, String>| {
             let observers = peer_view.iter().map(|name| {
@@ -225,7 +225,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn ages_and_hints_are_coloured_by_what_they_mean() {
+    fn repair_age_and_hints_are_colored_by_severity() {
         let of = |in_sync_ms, never_in_sync| {
             let cell = sync_age_cell(&NodeStatus { in_sync_ms, never_in_sync, ..status() });
             (cell.text, cell.style)

@@ -1,21 +1,21 @@
-//! The command line: one subcommand a file. The only place besides `main.rs` where errors become `anyhow`.
+//! The command-line interface, with one module per subcommand.
 //!
-//! Arguments are taken in two steps. `..Args` is what was typed, parsed by clap and nothing else; `validate` turns it
-//! into a plan whose addresses, contexts and limits are facts, before anything is contacted. What clap or `validate`
-//! refuse is a usage error.
+//! Arguments are processed in two steps. First, clap parses them into an `...Args` struct. Then a `validate` method
+//! checks addresses, contexts and limits before any node is contacted. A failure in either step is a usage error.
+//! Library errors are converted to `anyhow` errors only here and in `main.rs`.
 //!
-//! | exit code | meaning |
+//! | Exit code | Meaning |
 //! |---|---|
-//! | 0 | done; also when the reader of our output has gone |
-//! | 1 | not done, and why is on standard error |
-//! | 2 | usage |
-//! | 3 | `get` found siblings, and printed each |
-//! | 4 | `get` found nothing |
-//! | 5 | fewer replicas answered than were asked for; a write may still surface |
-//! | 6 | `server` has a data directory that is too old to rejoin its cluster |
+//! | 0 | Success, or the reader of standard output closed the pipe |
+//! | 1 | Failure; the reason is on standard error |
+//! | 2 | Usage error |
+//! | 3 | The item has siblings, and all of them were printed |
+//! | 4 | Not found |
+//! | 5 | Quorum not met; a write may still take effect |
+//! | 6 | The data directory of `server` is too old to rejoin its cluster |
 //!
-//! What was asked for goes to standard output, everything else to standard error. Colours only on terminals, and not
-//! with `NO_COLOR`.
+//! Results go to standard output and diagnostics to standard error. Colors are used only on a terminal, and never if
+//! `NO_COLOR` is set.
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -66,13 +66,13 @@ mod units;
 use connection::Connector;
 use exit_code::CommandOutcome;
 
-/// A leaderless, encrypted, replicated key-value cluster.
+/// A leaderless, replicated key-value store with encrypted connections.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, arg_required_else_help = true, propagate_version = true)]
 #[command(after_help = "Exit codes: 0 done, 1 failed, 2 usage, 3 get found siblings, 4 get found nothing, \
                         5 quorum not met (a write may still surface), 6 stale data directory.")]
 struct Cli {
-    /// Client profile: where the cluster is and who you are there. Else `QUORATE_PROFILE`, else
+    /// Client profile with the node addresses and your certificate. Default: `QUORATE_PROFILE`, then
     /// `./.quorate/client.toml`.
     #[arg(long, global = true, value_name = "PATH")]
     profile: Option<PathBuf>,
@@ -111,14 +111,14 @@ enum Command {
     Openapi(generate::OpenapiArgs),
 }
 
-/// Runs the program's command line.
+/// Parses the process arguments, runs the selected command and returns its exit code.
 #[must_use]
 pub(crate) fn run() -> ExitCode {
     let parsed = command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = match parsed {
         Ok(cli) => cli,
         Err(error) => {
-            // Help goes to standard output and is success; a closed pipe is nobody's fault.
+            // clap reports `--help` as an error, but prints it to standard output. A closed pipe is ignored.
             error.print().unwrap_or_default();
             return if error.use_stderr() { exit_code::EXIT_USAGE.into() } else { ExitCode::SUCCESS };
         }
@@ -133,7 +133,7 @@ pub(crate) fn run() -> ExitCode {
     }
 }
 
-/// The definitions of all arguments, with examples.
+/// Returns the clap definition of all commands, including the examples and the grouped command list.
 fn command() -> clap::Command {
     examples::attach(Cli::command())
 }

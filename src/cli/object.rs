@@ -1,4 +1,4 @@
-//! `quorate object`: buckets of objects of any size.
+//! `quorate object`: uploads, downloads, lists and deletes objects.
 
 use std::io::{self, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -19,10 +19,10 @@ use super::exit_code::{CommandOutcome, UsageError};
 use super::progress_bar::ProgressReporter;
 use super::{escape, output};
 
-/// Keep objects of any size in buckets.
+/// Store and fetch large objects in buckets.
 ///
-/// An object is replaced as a whole: readers see the old one or the new one. Every S3 tool reaches the same objects
-/// through a node's S3 door.
+/// An object is replaced atomically: readers see either the old or the new version. The same objects are available
+/// through the S3 API.
 #[derive(Debug, Args)]
 pub(crate) struct ObjectArgs {
     #[command(subcommand)]
@@ -31,81 +31,83 @@ pub(crate) struct ObjectArgs {
 
 #[derive(Debug, Subcommand)]
 enum ObjectCommand {
-    /// Store a file, or standard input; the bucket is made when it is missing.
+    /// Upload a file or standard input, creating the bucket if needed.
     ///
-    /// A file above 64 MiB that was interrupted goes on where it was when the same command is run again.
+    /// To resume an interrupted upload of a file larger than 64 MiB, run the same command again.
     Put(ObjectPutArgs),
-    /// Fetch an object into a file, or to standard output.
+    /// Download an object to a file or standard output.
     ///
-    /// A file that was interrupted goes on where it was when the same command is run again.
+    /// To resume an interrupted download to a file, run the same command again.
     Get(ObjectGetArgs),
-    /// List buckets, or the objects of one.
+    /// List buckets, or the objects in a bucket.
     Ls(ObjectListArgs),
-    /// Delete an object, or a bucket that is empty.
+    /// Delete an object or an empty bucket.
     Rm(ObjectRemoveArgs),
-    /// Show what is known of an object beside its bytes; exit code 4 when there is none.
+    /// Show an object's metadata.
+    ///
+    /// The exit code is 4 if the object does not exist.
     Info(ObjectInfoArgs),
 }
 
 #[derive(Debug, Args)]
 struct ObjectPutArgs {
-    /// Where it goes.
+    /// Destination bucket and object name.
     #[arg(value_name = "BUCKET/NAME")]
     object: String,
-    /// What it is; - is standard input.
+    /// File to upload, or - for standard input.
     #[arg(value_name = "FILE", default_value = "-")]
     file: PathBuf,
-    /// Its media type, for who fetches it over HTTP.
+    /// Media type to return in HTTP downloads.
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Something to note with it; may be given several times.
+    /// User metadata to store with the object. May be repeated.
     #[arg(long = "meta", value_name = "NAME=VALUE", value_parser = parse_metadata_entry)]
     metadata: Vec<(String, String)>,
 }
 
 #[derive(Debug, Args)]
 struct ObjectGetArgs {
-    /// Which one.
+    /// Object to download.
     #[arg(value_name = "BUCKET/NAME")]
     object: String,
-    /// Where it goes; - is standard output.
+    /// Destination file, or - for standard output.
     #[arg(value_name = "FILE", default_value = "-")]
     file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 struct ObjectListArgs {
-    /// A bucket, and what the names begin with; all buckets when it is missing.
+    /// Bucket to list, with an optional name prefix. Default: list the buckets.
     #[arg(value_name = "BUCKET[/PREFIX]")]
     of: Option<String>,
-    /// Show every object, not what they have in common up to the next slash.
+    /// List every object instead of grouping names at the next slash.
     #[arg(long, short)]
     recursive: bool,
-    /// Print each as JSON.
+    /// Print one JSON line per entry.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, Args)]
 struct ObjectRemoveArgs {
-    /// An object, or an empty bucket.
+    /// Object or empty bucket to delete.
     #[arg(value_name = "BUCKET[/NAME]")]
     object: String,
 }
 
 #[derive(Debug, Args)]
 struct ObjectInfoArgs {
-    /// Which one.
+    /// Object to describe.
     #[arg(value_name = "BUCKET/NAME")]
     object: String,
-    /// Print it as JSON.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Names that a page of a listing has.
+/// The number of names requested per page of an object listing.
 const LIST_PAGE_SIZE: usize = 1000;
-/// Nothing else is written to a file that is fetched, so its name says whose it is.
+/// The file name suffix of an incomplete download. It includes the program name to avoid collisions with other files.
 const PARTIAL_SUFFIX: &str = "quorate-partial";
 
 fn parse_metadata_entry(text: &str) -> Result<(String, String), String> {
@@ -113,18 +115,18 @@ fn parse_metadata_entry(text: &str) -> Result<(String, String), String> {
     Ok((name.to_lowercase(), value.to_owned()))
 }
 
-/// Bucket and name.
+/// Splits `BUCKET/NAME` into the bucket and the object name.
 fn split_object_path(object: &str) -> Result<(&str, &str), UsageError> {
     let parts = object.split_once('/').filter(|(_, name)| !name.is_empty());
     parts.ok_or_else(|| UsageError(format!("{object:?} names no object; write BUCKET/NAME")))
 }
 
-/// Runs the subcommand.
+/// Runs `quorate object`.
 ///
 /// # Errors
-/// The client's; files that cannot be read or written.
+/// Fails if a request fails or a local file cannot be read or written.
 pub(crate) fn run(args: &ObjectArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    // A request of a model has its own time: there are many of them.
+    // An object operation consists of many requests, and each has its own timeout.
     connector.with_client(None::<Duration>, async |client| match &args.command {
         ObjectCommand::Put(args) => put(client, args).await,
         ObjectCommand::Get(args) => get(client, args).await,
@@ -173,7 +175,7 @@ async fn get(client: &Client, args: &ObjectGetArgs) -> anyhow::Result<CommandOut
         out.flush().await?;
         return Ok(CommandOutcome::Success);
     }
-    // The ETag is in the name: what was fetched of another object is of no use.
+    // The partial file's name includes the ETag, so that a download never resumes from another version.
     let size = object.info().size;
     let target = &args.file;
     let file_name = target.file_name().ok_or_else(|| UsageError(format!("{} is no file", target.display())))?;
@@ -238,7 +240,7 @@ async fn list(client: &Client, args: &ObjectListArgs) -> anyhow::Result<CommandO
     Ok(if found { CommandOutcome::Success } else { CommandOutcome::NotFound })
 }
 
-/// Objects and groups in the order of their names.
+/// Prints the objects and common prefixes of a listing, sorted by name.
 fn print_page(page: &ObjectListing, as_json: bool) -> anyhow::Result<()> {
     let objects = page.objects.iter().map(|info| (info.name.as_str(), Some(info)));
     let mut all: Vec<_> = objects.chain(page.common_prefixes.iter().map(|group| (group.as_str(), None))).collect();
@@ -312,7 +314,7 @@ fn report_absent(object: &str) -> CommandOutcome {
     CommandOutcome::NotFound
 }
 
-/// A meter that several hands turn.
+/// A progress reporter that can be shared between tasks.
 #[derive(Clone)]
 struct SharedProgress(Arc<Mutex<ProgressReporter>>);
 

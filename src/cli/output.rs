@@ -1,4 +1,4 @@
-//! What people and programs see: standard output in one piece, colours, times, JSON.
+//! Output helpers for all commands: standard streams, colors, timestamps and JSON.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -12,31 +12,31 @@ use serde_json::{Value as Json, json};
 
 use super::escape;
 
-/// How a word is set apart.
+/// The emphasis or color of text on a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TextStyle {
     Bold,
     Dim,
     Good,
-    /// Somebody should look.
+    /// Yellow, for a condition that an operator should check.
     Warn,
-    /// Somebody must act.
+    /// Red, for a condition that requires action.
     Bad,
 }
 
-/// Whether colours are wanted.
+/// A setting that enables or disables ANSI colors in the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Colors(bool);
 
 impl Colors {
-    /// Text without colours.
+    /// Colors are disabled.
     #[cfg(test)]
     pub(super) const NONE: Self = Self(false);
-    /// Text with colours.
+    /// Colors are enabled.
     #[cfg(test)]
     pub(super) const ALL: Self = Self(true);
 
-    /// On a terminal, unless `NO_COLOR` says no.
+    /// Enables colors if standard output is a terminal and `NO_COLOR` is unset or empty.
     pub(super) fn for_stdout() -> Self {
         let enabled = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         Self(enabled && io::stdout().is_terminal())
@@ -57,22 +57,23 @@ impl Colors {
     }
 }
 
-/// Colours a text, when standard output is a terminal that wants colours.
+/// Applies `style` to `text` if colors are enabled for standard output.
 pub(super) fn paint(style: TextStyle, text: &str) -> String {
     Colors::for_stdout().paint(style, text)
 }
 
-/// Columns of the terminal that standard output is; none when it is something else.
+/// Returns the terminal width in columns, or `None` if standard output is not a terminal.
 pub(super) fn terminal_width() -> Option<usize> {
     if !io::stdout().is_terminal() {
         return None;
     }
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok()?;
-    // A terminal that does not know its size says zero.
+    // A terminal of unknown size reports zero.
     Some(usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
-/// Prints each on a line: as JSON in base64 under a name, or escaped for people, or as they are for a program.
+/// Prints one value per line. With `json_name`, each line is a JSON object with the value as base64 in that field.
+/// Otherwise values are escaped on a terminal and unchanged in a file or pipe.
 pub(super) fn print_lines<'a>(all: impl Iterator<Item = &'a Bytes>, json_name: Option<&str>) -> anyhow::Result<()> {
     let is_terminal = io::stdout().is_terminal();
     let mut text = Vec::new();
@@ -87,21 +88,21 @@ pub(super) fn print_lines<'a>(all: impl Iterator<Item = &'a Bytes>, json_name: O
     print(&text)
 }
 
-/// Writes what was asked for.
+/// Writes to standard output and flushes it.
 pub(super) fn print(bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(bytes)?;
     Ok(out.flush()?)
 }
 
-/// Writes JSON and a newline.
+/// Writes one line of JSON to standard output.
 pub(super) fn print_json(json: &Json) -> anyhow::Result<()> {
     print(format!("{json}\n").as_bytes())
 }
 
-/// Says something beside the output.
+/// Writes a diagnostic line to standard error.
 pub(super) fn print_stderr(text: &str) {
-    // Nobody is there to be told that nobody is there.
+    // There is nowhere to report a failure of standard error.
     writeln!(io::stderr(), "{text}").unwrap_or_default();
 }
 
@@ -109,7 +110,7 @@ pub(super) fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// An item as the HTTP door shows it.
+/// Converts a read result to the JSON format of the HTTP API.
 pub(super) fn versions_json(read: &Versions) -> Json {
     let values = read.values.iter().map(|value| {
         let mut entry = json!({
@@ -126,7 +127,7 @@ pub(super) fn versions_json(read: &Versions) -> Json {
     json!({ "context": context, "versions": values.collect::<Vec<_>>() })
 }
 
-/// What became of a write, as the HTTP door shows it.
+/// Converts a write result to the JSON format of the HTTP API.
 pub(super) fn write_result_json(written: &WriteResult, roster: &Roster) -> Json {
     let stored = &written.stored;
     json!({
@@ -143,7 +144,7 @@ pub(super) fn write_result_json(written: &WriteResult, roster: &Roster) -> Json 
     })
 }
 
-/// What became of a write, for people.
+/// Formats a write result as a line such as `stored on n1, n2 (2 fsynced)`.
 pub(super) fn write_result_text(verb: &str, written: &WriteResult, roster: &Roster) -> String {
     let stored = &written.stored;
     let nodes: Vec<String> = stored.copies.iter().map(|copy| roster.name_of(copy.node)).collect();

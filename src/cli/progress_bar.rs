@@ -1,4 +1,4 @@
-//! How far a long command is: a bar on a terminal, plain lines every few seconds elsewhere. On standard error.
+//! Progress reporting on standard error: a bar on a terminal, otherwise a plain line every few seconds.
 
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
@@ -7,22 +7,22 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::output;
 
-/// Between two plain lines.
+/// The interval between progress lines when standard error is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The unit of a time.
+/// The unit label for progress that is measured in seconds.
 const SECONDS: &str = "s";
 
-/// Progress of a command over a known number of units.
+/// Displays the progress of a long-running command toward a known total.
 pub(super) struct ProgressReporter {
     verb: &'static str,
     unit: &'static str,
     total: u64,
-    /// Where this run began: what an earlier one did is no part of the rate.
+    /// The units completed by an earlier run, which are excluded from the rate.
     initial: u64,
     started: Instant,
     last_logged: Instant,
-    /// On a terminal.
+    /// The progress bar, if standard error is a terminal.
     bar: Option<ProgressBar>,
 }
 
@@ -32,7 +32,7 @@ impl ProgressReporter {
         Self::with_template(&template, verb, unit, total, initial)
     }
 
-    /// Of a known time, which has neither a rate nor an end that had to be guessed.
+    /// Creates a reporter for a task that lasts `total` seconds. It shows no rate or ETA.
     pub(super) fn for_seconds(verb: &'static str, total: u64) -> Self {
         let template = format!("{verb} {{wide_bar}} {{pos}}/{{len}} {SECONDS}  {{msg}}");
         Self::with_template(&template, verb, SECONDS, total, 0)
@@ -50,7 +50,7 @@ impl ProgressReporter {
         Self { verb, unit, total, initial, started: now, last_logged: now, bar }
     }
 
-    /// So far; `message` tells what else is counted.
+    /// Sets the number of completed units. `message` supplies additional text, such as error counts.
     pub(super) fn update(&mut self, done: u64, message: impl FnOnce() -> String) {
         if let Some(bar) = &self.bar {
             bar.set_position(done);
@@ -61,7 +61,7 @@ impl ProgressReporter {
         }
     }
 
-    /// Says something beside the bar.
+    /// Prints a line to standard error without garbling the progress bar.
     pub(super) fn println(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.suspend(|| output::print_stderr(text)),
@@ -69,14 +69,14 @@ impl ProgressReporter {
         }
     }
 
-    /// Takes the bar away.
+    /// Clears the progress bar from the terminal.
     pub(super) fn finish(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
     }
 
-    /// `importing: 1200 of 5000 lines (24 %), 240/s, 16s left; 3 skipped`
+    /// Formats a progress line such as `importing: 1200 of 5000 lines (24%), 240/s, 16s left; 3 skipped`.
     fn plain_line(&self, done: u64, elapsed: Duration, message: &str) -> String {
         let Self { verb, unit, total, .. } = self;
         let percent = done.saturating_mul(100).checked_div(*total).unwrap_or(100);
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_line_has_rate_and_time_left_of_this_run() {
+    fn plain_line_shows_rate_and_eta_of_the_current_run() {
         let mut progress = ProgressReporter::new("importing", "lines", 5000, 1000);
         progress.bar = None;
         let line = progress.plain_line(2000, Duration::from_secs(10), "3 errors");

@@ -19,20 +19,21 @@ use super::request::{RequestArgs, replica_count_parser};
 
 /// Write an item.
 ///
-/// The value replaces what is there: without --context what a quorum of the owners shows, with the context of a get
-/// exactly what that get showed. Two writes at the same moment are both kept, as siblings.
+/// Without --context, the value replaces the versions that a quorum read returns. With the context from
+/// `quorate get --print-context`, it replaces exactly the versions that the get returned. Concurrent writes are kept as
+/// siblings, unless the table uses last writer wins.
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// The value itself, - for standard input, or @FILE for a file's content.
+    /// Value to write, - to read standard input, or @FILE to read a file.
     #[arg(value_name = "VALUE|-|@FILE", allow_hyphen_values = true)]
     value: String,
-    /// The value is over after this time, such as 90s, 1h or 30d; at most ten years. Without it the value lives as its
-    /// table says, whatever the one before it had.
+    /// Time to live, such as 90s, 1h or 30d; at most ten years. The TTL of the previous value is not inherited.
+    /// Default: the table's TTL.
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Replace nothing: the value stands beside what is there, as a sibling.
+    /// Add the value as a sibling instead of replacing the existing values.
     #[arg(long, conflicts_with = "context")]
     beside: bool,
     #[command(flatten)]
@@ -41,22 +42,22 @@ pub(crate) struct PutArgs {
     request: RequestArgs,
 }
 
-/// What writes have beside an address.
+/// The arguments that item writes share: context, write quorum and write ID.
 #[derive(Debug, Args)]
 pub(super) struct WriteArgs {
-    /// Context of the get that the write replaces.
+    /// Causal context from an earlier request. Only the versions that it covers are replaced.
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
     context: Option<Context>,
-    /// Copies that must be stored, 1 to 7. Default: the profile's, else the cluster's.
+    /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
     w: Option<u8>,
-    /// Name of the write, 32 hexadecimal digits: repeat it to repeat a write that may have happened.
+    /// Write ID, 32 hexadecimal digits. Reuse it to safely retry a write whose outcome is unknown.
     #[arg(long, value_name = "ID")]
     write_id: Option<WriteId>,
 }
 
 impl WriteArgs {
-    /// The write as it was asked for.
+    /// Applies the context, write quorum, write ID and strictness to a write request.
     pub(super) fn apply<'a>(&self, mut put: Put<'a>, strict: bool) -> Put<'a> {
         if let Some(context) = &self.context {
             put = put.context(context);
@@ -71,10 +72,10 @@ impl WriteArgs {
     }
 }
 
-/// Runs the subcommand.
+/// Runs `quorate put`.
 ///
 /// # Errors
-/// The client's; a refused quorum says what is stored all the same.
+/// Fails if the value cannot be read or the write fails. A quorum error reports which replicas stored the value.
 pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
     let value = read_value(&args.value)?;
@@ -94,14 +95,14 @@ pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<Comma
     Ok(CommandOutcome::Success)
 }
 
-/// For clap: how long a value may live.
+/// Parses a TTL for clap and checks its range.
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl =
         humantime::parse_duration(text).map_err(|error| format!("{error}; write a time such as 90s, 1h or 30d"))?;
     Expiry::relative(ttl).map_err(|error| error.to_string()).map(|_| ttl)
 }
 
-/// The value that the argument stands for.
+/// Resolves a value argument: `-` reads standard input, `@FILE` reads a file, and anything else is the value itself.
 fn read_value(argument: &str) -> anyhow::Result<Bytes> {
     if argument == "-" {
         return read_bounded(io::stdin().lock(), "standard input");

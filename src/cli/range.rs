@@ -1,4 +1,4 @@
-//! `quorate range`: the items of one key, in the order of their sort keys.
+//! `quorate range`: reads the items of one key in sort-key order.
 
 use std::io::{self, IsTerminal as _};
 
@@ -13,40 +13,40 @@ use super::exit_code::{CommandOutcome, UsageError};
 use super::request::{RequestArgs, replica_count_parser};
 use super::{escape, jsonl, output};
 
-/// Read the items of one key, by their sort keys.
+/// Read the items of a key in sort-key order.
 ///
-/// Each is a line: its sort key, a tab, its value. An item with siblings has a line for each, and the exit code is 3;
-/// it is 4 when there is nothing. Where a page ends and there is more, the cursor for --after goes to standard error.
+/// Prints one line per value: the sort key, a tab and the value. The exit code is 3 if an item has siblings, and 4 if
+/// the range is empty. If there are more results, the cursor for --after is printed to standard error.
 #[derive(Debug, Args)]
 pub(crate) struct RangeArgs {
     /// Key of the items, 1 to 1024 bytes.
     #[arg(value_name = "KEY", allow_hyphen_values = true)]
     key: String,
-    /// Their table.
+    /// Table of the items.
     #[arg(long, default_value = super::address::DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
-    /// Only sort keys that begin with this.
+    /// Read only sort keys with this prefix.
     #[arg(long, value_name = "SORT", conflicts_with_all = ["from", "until"], allow_hyphen_values = true)]
     prefix: Option<String>,
-    /// Only sort keys from this one on.
+    /// Lower bound of the sort keys (inclusive).
     #[arg(long, value_name = "SORT", allow_hyphen_values = true)]
     from: Option<String>,
-    /// Only sort keys below this one.
+    /// Upper bound of the sort keys (exclusive).
     #[arg(long, value_name = "SORT", allow_hyphen_values = true)]
     until: Option<String>,
-    /// KEY, --prefix, --from and --until are base64, for keys that are not text.
+    /// Decode KEY, --prefix, --from and --until from base64, for binary keys.
     #[arg(long)]
     base64: bool,
-    /// From the last one down.
+    /// Read in descending order.
     #[arg(long)]
     reverse: bool,
-    /// At most so many items.
+    /// Maximum number of items.
     #[arg(long, default_value = "100", value_name = "N", value_parser = limit_parser())]
     limit: u16,
-    /// Go on behind an earlier page of the same range.
+    /// Continue from the cursor of an earlier page of the same range.
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
     after: Option<Cursor>,
-    /// Replicas that must agree, 1 to 7. Default: the profile's, else the cluster's.
+    /// Read quorum (R), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
     #[command(flatten)]
@@ -57,17 +57,17 @@ fn limit_parser() -> clap::builder::RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(1..=i64::from(RANGE_ITEMS_MAX))
 }
 
-/// Runs the subcommand.
+/// Runs `quorate range`.
 ///
 /// # Errors
-/// The client's.
+/// Fails if a key is invalid or a read fails.
 pub(crate) fn run(args: &RangeArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let first = args.address(args.prefix.as_ref().or(args.from.as_ref()))?;
     let until = args.until.as_ref().map(|until| args.address(Some(until))).transpose()?;
     let page = connector.with_client(args.request.timeout, async |client| {
         let mut after = args.after.clone();
         let mut found = Page { items: Vec::new(), next: None };
-        // A page may be empty, or short, and not the end.
+        // A short or empty page does not mean that the range has ended.
         loop {
             let remaining = usize::from(args.limit) - found.items.len();
             let range = client.range(first.clone()).limit(u16::try_from(remaining).unwrap_or(args.limit));
@@ -103,7 +103,7 @@ pub(crate) fn run(args: &RangeArgs, connector: &Connector) -> anyhow::Result<Com
 }
 
 impl RangeArgs {
-    /// The item of the key with this sort key.
+    /// Returns the address with the requested table and key and the given sort key.
     fn address(&self, sort: Option<&String>) -> Result<Address, UsageError> {
         let bytes = |text: &str| match self.base64 {
             true => from_base64(text).ok_or_else(|| UsageError(format!("{text:?} is not base64, which --base64 says"))),
@@ -113,7 +113,7 @@ impl RangeArgs {
         Address::new(self.table.as_bytes().clone(), key, sort).map_err(|error| UsageError(error.to_string()))
     }
 
-    /// An item as `export` writes it.
+    /// Encodes an item in the JSON lines format of `quorate export`.
     fn item_json(&self, item: &RangeItem) -> anyhow::Result<String> {
         let key = self.address(None)?;
         let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), item.sort.clone())?;
@@ -121,7 +121,7 @@ impl RangeArgs {
     }
 }
 
-/// A line for each value. What a program reads is left as it is.
+/// Formats one `SORT<tab>VALUE` line per value, escaping control characters only for a terminal.
 fn format_items(items: &[RangeItem], is_terminal: bool) -> Vec<u8> {
     let display = |bytes: &[u8]| match is_terminal {
         true => escape::escape_bytes(bytes).into_bytes(),

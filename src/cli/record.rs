@@ -1,4 +1,4 @@
-//! `quorate record`: items with named attributes.
+//! `quorate record`: reads and updates items that consist of named attributes.
 
 use std::time::Duration;
 
@@ -13,11 +13,10 @@ use super::output;
 use super::put::parse_ttl;
 use super::request::{RequestArgs, replica_count_parser};
 
-/// Keep named attributes in an item, each changed by itself.
+/// Read and update records of named attributes.
 ///
-/// Two who change different attributes at the same moment both succeed, even on nodes that cannot reach each other. Of
-/// two changes of one attribute the later stays.
-/// In a table where the last write wins only one of two such changes stays.
+/// Concurrent updates to different attributes are merged, even across a network partition. If two updates change the
+/// same attribute, the later one wins. In a last-writer-wins table, only one of two concurrent updates is kept.
 #[derive(Debug, Args)]
 pub(crate) struct RecordArgs {
     #[command(subcommand)]
@@ -26,15 +25,15 @@ pub(crate) struct RecordArgs {
 
 #[derive(Debug, Subcommand)]
 enum RecordCommand {
-    /// Print the attributes, NAME=VALUE on a line; exit code 4 when there is no such record.
+    /// Print a record as NAME=VALUE lines.
     ///
-    /// When the record is over that was given a time goes to standard error.
+    /// The exit code is 4 if the record does not exist. --json also shows the expiry time.
     Get(RecordGetArgs),
-    /// Write a record as a whole: what is not named is gone.
+    /// Replace a record, removing all attributes that are not given.
     Put(RecordSetArgs),
-    /// Give attributes a value, and leave the others as they are.
+    /// Set attributes and keep the others.
     Set(RecordSetArgs),
-    /// Take attributes away, and leave the others as they are.
+    /// Remove attributes and keep the others.
     Unset(RecordUnsetArgs),
 }
 
@@ -42,7 +41,7 @@ enum RecordCommand {
 struct RecordGetArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// Replicas that must answer, 1 to 7. Default: the profile's, else the cluster's.
+    /// Read quorum (R), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
     #[command(flatten)]
@@ -53,7 +52,7 @@ struct RecordGetArgs {
 struct RecordSetArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// Attributes with their values.
+    /// Attributes to write.
     #[arg(value_name = "NAME=VALUE", required = true)]
     attributes: Vec<String>,
     #[command(flatten)]
@@ -64,7 +63,7 @@ struct RecordSetArgs {
 struct RecordUnsetArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// Names of attributes.
+    /// Names of the attributes to remove.
     #[arg(value_name = "NAME", required = true)]
     names: Vec<String>,
     #[command(flatten)]
@@ -73,21 +72,20 @@ struct RecordUnsetArgs {
 
 #[derive(Debug, Args)]
 struct RecordWriteArgs {
-    /// The record is over after this time, such as 90s, 1h or 30d. Without it it lives as its table says,
-    /// whatever it had before.
+    /// Time to live of the record, such as 90s, 1h or 30d. The previous TTL is not inherited. Default: the table's TTL.
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Copies that must be stored, 1 to 7. Default: the profile's, else the cluster's.
+    /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
     w: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate record`.
 ///
 /// # Errors
-/// The client's; an attribute without a value.
+/// Fails if an attribute is not in the form `NAME=VALUE` or the request fails.
 pub(crate) fn run(args: &RecordArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
         RecordCommand::Get(args) => get(args, connector),
@@ -154,7 +152,7 @@ fn update(
         Ok((record.send().await?, client.view().roster))
     });
     let (written, roster) = written?;
-    // Whoever reads the record sees one, however many versions its item has.
+    // Reads merge the siblings of a record, so report a single version.
     let written = WriteResult { versions: 1, ..written };
     match args.request.json {
         true => output::print_json(&output::write_result_json(&written, &roster))?,

@@ -5,21 +5,21 @@ use std::time::Duration;
 use clap::Args;
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
 
-/// How a request is made and its answer shown.
+/// The arguments that data commands share: strictness, output format and timeout.
 #[derive(Debug, Args)]
 pub(super) struct RequestArgs {
-    /// Only owners count toward the quorum, no stand-ins; reads never go back in time.
+    /// Use a strict quorum: only owners count, not fallback nodes, and reads are monotonic.
     #[arg(long)]
     pub(super) strict: bool,
-    /// Print JSON, as the HTTP door does.
+    /// Print JSON.
     #[arg(long)]
     pub(super) json: bool,
-    /// Time for the request with its retries, such as 500ms or 2s; at most 60s. Default: the profile's.
+    /// Request timeout including retries, such as 500ms or 2s; at most 60s. Default: from the profile.
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     pub(super) timeout: Option<Duration>,
 }
 
-/// For clap: a time from 1 ms to what nodes grant.
+/// Parses a timeout for clap. It must be between 1 ms and the largest time budget that nodes accept.
 pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
     let max = Duration::from_millis(u64::from(BUDGET_MS_MAX));
     match humantime::parse_duration(text) {
@@ -29,7 +29,7 @@ pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// For clap: a number of replicas.
+/// Returns a clap parser for a replica count from 1 to `REPLICAS_MAX`.
 pub(super) fn replica_count_parser() -> impl clap::builder::IntoResettable<clap::builder::ValueParser> {
     use quorate_protocol::types::limits::REPLICAS_MAX;
     clap::value_parser!(u8).range(1..=i64::try_from(REPLICAS_MAX).unwrap_or(i64::MAX))

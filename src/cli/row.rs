@@ -1,4 +1,4 @@
-//! `quorate cells`: rows of columns in families.
+//! `quorate row`: reads and writes Bigtable-style rows of timestamped cells.
 
 use std::time::Duration;
 
@@ -19,13 +19,14 @@ use super::output;
 use super::put::parse_ttl;
 use super::request::{RequestArgs, replica_count_parser};
 
-/// Rows that are read at once.
+/// The number of rows that `row scan` reads concurrently.
 const SCAN_CONCURRENCY: usize = 16;
 
-/// Keep rows of columns in families, with their newest versions.
+/// Read and write wide-column rows.
 ///
-/// A row is a key, a column is written FAMILY:COLUMN, and a family is there as soon as it is written to. Cells are
-/// written one by one; for what has to change together there is `quorate record`.
+/// A row is identified by its key and a column by FAMILY:COLUMN. Each column keeps its newest versions. A family is
+/// created by the first write to it. Cells are written one at a time; use `quorate record` for fields that must change
+/// atomically.
 #[derive(Debug, Args)]
 pub(crate) struct CellsArgs {
     #[command(subcommand)]
@@ -36,12 +37,15 @@ pub(crate) struct CellsArgs {
 enum CellsCommand {
     /// Write cells of a row.
     Put(CellsPutArgs),
-    /// Print cells of a row, by family and column: column, time and value, with tabs between them; exit code 4 when
-    /// there is none.
-    Get(CellsGetArgs),
-    /// Print cells of all rows whose keys begin so: key, column, time and value.
+    /// Print cells of a row.
     ///
-    /// Rows come in the order of their keys' hashes, the same each time. All keys of the table are listed for it.
+    /// Each line has the column, timestamp and value, separated by tabs and sorted by family and column. The exit code
+    /// is 4 if no cell matches.
+    Get(CellsGetArgs),
+    /// Print cells of all rows with a key prefix.
+    ///
+    /// Each line has the key, column, timestamp and value. Rows are printed in hash order, which is stable. All keys of
+    /// the table are scanned.
     Scan(CellsScanArgs),
     /// Delete cells of a row with all their versions.
     Delete(CellsDeleteArgs),
@@ -52,7 +56,7 @@ struct RowArgs {
     /// Key of the row, 1 to 1024 bytes.
     #[arg(value_name = "ROW", allow_hyphen_values = true)]
     key: String,
-    /// Its table.
+    /// Table of the row.
     #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
 }
@@ -61,19 +65,19 @@ struct RowArgs {
 struct CellsPutArgs {
     #[command(flatten)]
     row: RowArgs,
-    /// Cells with their values.
+    /// Cells to write.
     #[arg(value_name = "FAMILY:COLUMN=VALUE", required = true)]
     cells: Vec<String>,
-    /// Keep the newest so many versions of each column, and delete older ones. Default: the table's, else 1.
+    /// Number of versions to keep per column; older ones are deleted. Default: the table's setting, or 1.
     #[arg(long, value_name = "N")]
     versions: Option<u16>,
-    /// The cells are over after this time, such as 90s, 1h or 30d. Without it they live as their table says.
+    /// Time to live of the cells, such as 90s, 1h or 30d. Default: the table's TTL.
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Time of the cells, such as 2026-11-25T10:00:04Z, or microseconds since 1970. Default: now.
+    /// Timestamp of the cells, such as 2026-11-25T10:00:04Z, or microseconds since 1970. Default: now.
     #[arg(long, value_name = "TIME")]
     time: Option<Timestamp>,
-    /// Copies that must be stored, 1 to 7. Default: the profile's, else the cluster's.
+    /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
     w: Option<u8>,
     #[command(flatten)]
@@ -82,19 +86,19 @@ struct CellsPutArgs {
 
 #[derive(Debug, Args)]
 struct CellSelectionArgs {
-    /// Only this family, or this column of it. Default: all.
+    /// Family or column to read. Default: all.
     #[arg(value_name = "FAMILY[:COLUMN]")]
     columns: Option<String>,
-    /// All columns whose names begin with COLUMN.
+    /// Treat COLUMN as a prefix of column names.
     #[arg(long, requires = "columns")]
     prefix: bool,
-    /// The newest so many versions of each column.
+    /// Number of versions to read per column, newest first.
     #[arg(long, default_value = "1", value_name = "N")]
     versions: u16,
-    /// Say when each cell is over, between its time and its value; "never" for one that is not. JSON always says it.
+    /// Print each cell's expiry time, or "never", before its value. JSON output does not need this flag.
     #[arg(long)]
     ends: bool,
-    /// Replicas that must agree, 1 to 7. Default: the profile's, else the cluster's.
+    /// Read quorum (R), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
     #[command(flatten)]
@@ -107,28 +111,28 @@ struct CellsGetArgs {
     row: RowArgs,
     #[command(flatten)]
     select: CellSelectionArgs,
-    /// At most so many columns.
+    /// Maximum number of columns.
     #[arg(long, default_value = "1000", value_name = "N")]
     limit: usize,
-    /// Go on behind an earlier page of the same cells.
+    /// Continue from the cursor of an earlier page of the same selection.
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
     after: Option<Cursor>,
 }
 
 #[derive(Debug, Args)]
 struct CellsScanArgs {
-    /// What the keys begin with; '' for all rows.
+    /// Prefix of the row keys, or '' for all rows.
     #[arg(value_name = "PREFIX", allow_hyphen_values = true)]
     key: String,
-    /// Their table.
+    /// Table to scan.
     #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
     #[command(flatten)]
     select: CellSelectionArgs,
-    /// At most so many rows, of which some may have no such cells.
+    /// Maximum number of rows, including rows without matching cells.
     #[arg(long, default_value = "1000", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// Go on behind an earlier scan.
+    /// Continue from the cursor of an earlier scan.
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
     after: Option<KeysCursor>,
 }
@@ -137,18 +141,18 @@ struct CellsScanArgs {
 struct CellsDeleteArgs {
     #[command(flatten)]
     row: RowArgs,
-    /// This family, or this column of it.
+    /// Family or column to delete.
     #[arg(value_name = "FAMILY[:COLUMN]", required_unless_present = "all")]
     columns: Option<String>,
-    /// The whole row.
+    /// Delete the entire row.
     #[arg(long, conflicts_with = "columns")]
     all: bool,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate row`.
 ///
 /// # Errors
-/// The client's; what cannot be a cell's.
+/// Fails if a row key or cell is invalid, or a request fails.
 pub(crate) fn run(args: &CellsArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
         CellsCommand::Put(args) => put(args, connector),
@@ -179,7 +183,7 @@ impl CellSelectionArgs {
     }
 }
 
-/// What `FAMILY` or `FAMILY:COLUMN` stands for.
+/// Parses `FAMILY` or `FAMILY:COLUMN` into a cell selection. `None` selects the entire row.
 fn parse_selection(columns: Option<&str>, is_prefix: bool) -> CellSelection {
     let column = |(family, name): (&str, &str)| Column { family: family.to_owned(), name: name.to_owned().into() };
     match (columns, columns.and_then(|text| text.split_once(':')).map(column)) {
@@ -197,7 +201,7 @@ fn put(args: &CellsPutArgs, connector: &Connector) -> anyhow::Result<CommandOutc
         let Some(((family, column), value)) = parts else {
             return Err(UsageError(format!("{text:?} is no cell; write FAMILY:COLUMN=VALUE")).into());
         };
-        // What is wrong with it is said before anything is asked.
+        // Validate the family before sending any request.
         ColumnFamily::new(family, args.versions.unwrap_or(1)).map_err(|error| UsageError(error.to_string()))?;
         cells.push((family.to_owned(), column.to_owned(), value.to_owned()));
     }
@@ -219,7 +223,7 @@ fn put(args: &CellsPutArgs, connector: &Connector) -> anyhow::Result<CommandOutc
     });
     let (written, roster) = written?;
     for written in written {
-        // Of siblings the latest is shown: to its reader a cell has one value.
+        // Reads return only the latest sibling of a cell, so report a single version.
         let written = WriteResult { versions: 1, ..written };
         match args.request.json {
             true => output::print_json(&output::write_result_json(&written, &roster))?,
@@ -291,7 +295,7 @@ fn delete(args: &CellsDeleteArgs, connector: &Connector) -> anyhow::Result<Comma
     Ok(CommandOutcome::Success)
 }
 
-/// A line for each: the row if several may be there, column, time, its end if that is asked for, value.
+/// Prints one tab-separated line per cell: row key (if given), column, timestamp, expiry (if requested) and value.
 fn print_cells<'a>(
     cells: impl Iterator<Item = (Option<&'a Bytes>, &'a Cell)>,
     with_expiry: bool,

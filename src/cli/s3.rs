@@ -1,4 +1,4 @@
-//! `quorate s3`: who may use the S3 doors of the cluster.
+//! `quorate s3`: manages the access keys of the S3 API.
 
 use clap::{Args, Subcommand};
 use quorate_client::Client;
@@ -11,10 +11,9 @@ use super::connection::Connector;
 use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
 
-/// Manage access to the S3 doors.
+/// Manage access keys for the S3 API.
 ///
-/// Nodes that have `[s3] listen` in their configuration serve buckets and objects to every tool that speaks Amazon's
-/// S3.
+/// Nodes that have `[s3] listen` in their configuration serve buckets and objects to S3-compatible clients.
 #[derive(Debug, Args)]
 pub(crate) struct S3Args {
     #[command(subcommand)]
@@ -23,7 +22,9 @@ pub(crate) struct S3Args {
 
 #[derive(Debug, Subcommand)]
 enum S3Command {
-    /// Make, list and revoke access keys, with an administrator's profile.
+    /// Create, list and revoke access keys.
+    ///
+    /// Requires an administrator profile.
     Key(S3KeyArgs),
 }
 
@@ -35,51 +36,51 @@ struct S3KeyArgs {
 
 #[derive(Debug, Subcommand)]
 enum S3KeyCommand {
-    /// Make a key. Its secret is shown now, and never again.
+    /// Create an access key and print its secret, which cannot be shown again.
     Add(S3KeyAddArgs),
-    /// List the keys, without their secrets.
+    /// List the access keys without their secrets.
     List(S3KeyListArgs),
-    /// Revoke a key, for ever.
+    /// Revoke an access key permanently.
     Revoke(S3KeyRevokeArgs),
 }
 
 #[derive(Debug, Args)]
 struct S3KeyAddArgs {
-    /// What you call it: whoever or whatever is to use it.
+    /// Name of the access key, such as its user or application.
     #[arg(value_name = "NAME")]
     name: String,
-    /// It opens this bucket only.
+    /// Restrict the key to this bucket.
     #[arg(long, value_name = "BUCKET")]
     bucket: Option<String>,
-    /// It reads, and changes nothing.
+    /// Allow only reads.
     #[arg(long)]
     read_only: bool,
-    /// Print it as JSON.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, Args)]
 struct S3KeyListArgs {
-    /// Print each as JSON.
+    /// Print one JSON line per access key.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, Args)]
 struct S3KeyRevokeArgs {
-    /// Its name, or its id.
+    /// Name or ID of the access key.
     #[arg(value_name = "NAME")]
     name: String,
 }
 
-/// Longest name of a key, bytes: it is in errors and logs.
+/// The maximum length of an access key name in bytes. It is limited because names appear in errors and logs.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Runs the subcommand.
+/// Runs `quorate s3`.
 ///
 /// # Errors
-/// The client's; a name that is taken.
+/// Fails if no member accepts the request, or if the name of a new key is invalid or already in use.
 pub(crate) fn run(args: &S3Args, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let S3Command::Key(args) = &args.command;
     connector.with_client(None, async |client| match &args.command {
@@ -143,7 +144,8 @@ async fn revoke(client: &Client, args: &S3KeyRevokeArgs) -> anyhow::Result<Comma
     Ok(CommandOutcome::Success)
 }
 
-/// Tells all members; whoever does not answer hears of it from the others. All keys that they know together.
+/// Sends access key updates to every member and returns the union of the members' keys. An unreachable member receives
+/// the updates from its peers later.
 async fn sync_keys(client: &Client, updates: &AccessKeys) -> anyhow::Result<AccessKeys> {
     let (mut keys, mut last_error, mut responses) = (AccessKeys::default(), None, 0);
     for member in client.view().roster.members() {

@@ -1,4 +1,4 @@
-//! `quorate server`: one node, as systemd runs it.
+//! `quorate server`: runs one node in the foreground, typically under systemd.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -13,20 +13,20 @@ use quorate_server::node::{Node, NodeOptions};
 
 use super::log::{self, LogHandle};
 
-/// Runs one node until SIGTERM or Ctrl-C.
+/// Run a node until SIGTERM or Ctrl-C.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// The node's configuration, TOML.
+    /// Configuration file of the node, in TOML.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Trust the data directory as it is, for this start only. Its answers count although it may have lost acknowledged
-    /// writes (after a power loss without `sync` durability, or on a new disk), and it is admitted however old it is,
-    /// which can undo deletes on all nodes.
+    /// Trust the data directory without verification, for this start only. The node counts toward read quorums even if
+    /// it has lost acknowledged writes (after a power loss without `sync` durability, or on a new disk). It is also
+    /// admitted regardless of the directory's age, which can undo deletes on all nodes.
     #[arg(long)]
     accept_loss: bool,
 }
 
-/// Carries the command out.
+/// Runs `quorate server`.
 pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     let LoadedConfig { config, overridden, ignored } = ServerConfig::load(&args.config, std::env::vars_os())?;
     let log = log::init(Some(&config.name), config.log.level.as_str(), config.log.format);
@@ -53,7 +53,7 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A line for whoever reads the terminal or the journal; nobody doing so is no error.
+/// Writes a line to standard output. A write error is only logged, so that it does not stop the node.
 fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
@@ -61,7 +61,7 @@ fn print_line(line: &str) {
     }
 }
 
-/// What SIGHUP takes: the level of the log.
+/// Returns a reloader that rereads the configuration on SIGHUP and applies a changed log level.
 fn config_reloader(path: PathBuf, config: ServerConfig, log: LogHandle) -> ConfigReloader {
     let mut level = config.log.level;
     let read = move || ServerConfig::load(&path, std::env::vars_os()).map(|loaded| loaded.config);

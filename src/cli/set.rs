@@ -1,4 +1,4 @@
-//! `quorate values`: a key with many values.
+//! `quorate set`: reads and updates a sorted set of values under one key.
 
 use clap::{Args, Subcommand};
 use quorate_client::{Cursor, Put, ValueSet};
@@ -11,9 +11,9 @@ use super::output;
 use super::put::WriteArgs;
 use super::request::RequestArgs;
 
-/// Keep many values under one key: a sorted set.
+/// Read and update sorted sets.
 ///
-/// Each value is there once, and they come in their order. Two that are added at the same moment are both there.
+/// A set holds distinct values under one key, in sorted order. Values that are added concurrently are all kept.
 #[derive(Debug, Args)]
 pub(crate) struct ValuesArgs {
     #[command(subcommand)]
@@ -22,20 +22,22 @@ pub(crate) struct ValuesArgs {
 
 #[derive(Debug, Subcommand)]
 enum ValuesCommand {
-    /// Add a value; one that is there stays as it is.
+    /// Add a value to a set, if it is not already present.
     Add(ValuesChangeArgs),
-    /// Remove a value, if it is there.
+    /// Remove a value from a set, if it is present.
     Remove(ValuesChangeArgs),
-    /// List the values, each on a line; exit code 4 when there is none.
+    /// List the values of a set, one per line.
+    ///
+    /// The exit code is 4 if the set is empty.
     List(ValuesListArgs),
 }
 
 #[derive(Debug, Args)]
 struct SetKeyArgs {
-    /// Key that has the values, 1 to 1024 bytes.
+    /// Key of the set, 1 to 1024 bytes.
     #[arg(value_name = "KEY", allow_hyphen_values = true)]
     key: String,
-    /// Its table.
+    /// Table of the set.
     #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
 }
@@ -44,7 +46,7 @@ struct SetKeyArgs {
 struct ValuesChangeArgs {
     #[command(flatten)]
     key: SetKeyArgs,
-    /// The value.
+    /// Value to add or remove.
     #[arg(value_name = "VALUE", allow_hyphen_values = true)]
     value: String,
     #[command(flatten)]
@@ -57,21 +59,21 @@ struct ValuesChangeArgs {
 struct ValuesListArgs {
     #[command(flatten)]
     key: SetKeyArgs,
-    /// At most so many.
+    /// Maximum number of values.
     #[arg(long, default_value = "1000", value_name = "N")]
     limit: usize,
-    /// Go on behind an earlier list.
+    /// Continue from the cursor of an earlier listing.
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
     after: Option<Cursor>,
-    /// Print each as JSON, in base64: for values that are not text.
+    /// Print each value as base64 in a JSON line, for binary values.
     #[arg(long)]
     json: bool,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate set`.
 ///
 /// # Errors
-/// The client's; a key that cannot be one.
+/// Fails if the key is invalid or a request fails.
 pub(crate) fn run(args: &ValuesArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
         ValuesCommand::Add(args) => change(args, connector, "added", ValueSet::add),

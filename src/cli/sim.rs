@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, bail};
 use clap::Args;
 
-/// Runs the deterministic cluster simulator.
+/// Run the deterministic cluster simulator.
 ///
 /// Executes the `quorate-sim` binary in the same directory as this one, with the same arguments. `make build` builds
 /// both. `quorate sim --help` lists the simulator's options.

@@ -1,4 +1,4 @@
-//! `quorate status`: how every node sees itself and the others.
+//! `quorate status`: shows each node's report on itself and its peers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,30 +19,33 @@ use super::request::parse_timeout;
 use super::text_table::{TableCell, TableColumn, TextTable};
 use super::{member_status, output, units};
 
-/// How long one node may take.
+/// The default timeout of the status request to each node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The multiple of `purge_after` from which the horizon is late. One restart ages it to about 2.3 times that setting.
+/// The purge horizon is shown as late when its age exceeds this multiple of `purge_after`. One restart ages it to about
+/// 2.3 times that setting.
 const HORIZON_LATE_FACTOR: u64 = 3;
 
-/// Show nodes, partitions and connections.
+/// Show the health of every node.
 ///
-/// Asks every member of the roster, and the nodes of the profile, each for itself and for what it believes of the
-/// others: alive, suspect or unreachable. A narrow terminal is shown less of each, --json has all. Exit code 1 when no
-/// node answers.
+/// Queries every member, and every node in the profile, for its own status and for the liveness of its peers: alive,
+/// suspect or unreachable. REPAIR AGE is the time since anti-entropy last confirmed all partitions of a node, or the
+/// number of partitions that it has not confirmed yet.
+///
+/// Some columns are hidden on a narrow terminal; --json includes everything. The exit code is 1 if no node responds.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Time for each node, such as 500ms or 2s.
+    /// Timeout for each node, such as 500ms. Default: 2s.
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate status`.
 ///
 /// # Errors
-/// No usable profile.
+/// Fails if the client profile cannot be loaded.
 pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let options = connector.options(None)?;
     let timeout = args.timeout.unwrap_or(NODE_TIMEOUT);
@@ -56,7 +59,7 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
     Ok(if answered { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
-/// Asks the profile's nodes, then the members of the roster that one of them told.
+/// Queries the nodes in the profile, and then the remaining members of the roster that one of them returned.
 async fn query_cluster(options: &ClientOptions, timeout: Duration) -> (Option<ViewReply>, Vec<MemberStatus>) {
     let mut rows = Vec::new();
     let mut view = None;
@@ -91,7 +94,7 @@ async fn query_nodes(
             let request = async {
                 let control = AdminClient::connect(&credentials, address, timeout).await?;
                 let status = control.status().await?;
-                // A node that waits has no view.
+                // A node that has not joined a cluster has no view.
                 let view = control.view().await.ok();
                 control.close().await;
                 Ok::<_, ClientError>((status, view))
@@ -109,7 +112,7 @@ async fn query_nodes(
     tasks.join_all().await
 }
 
-/// What is shown of each node. The numbers say what a narrow terminal does without first.
+/// The columns of the status table. A narrow terminal drops the columns with the highest numbers first.
 const COLUMNS: [TableColumn; 13] = [
     TableColumn::text("NODE", 0),
     TableColumn::text("ZONE", 4),
@@ -134,7 +137,6 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
     }
     let visible = members.iter().filter(|member| is_member(member, view));
     let table = TextTable::new(&COLUMNS, visible.map(|member| member_row(member, members)).collect());
-    // Where there are no zones, nobody need be told.
     let zones = members.iter().any(|member| !member.zone.is_empty());
     let table = if zones { table } else { table.without_column("ZONE") };
     let (table, omitted) = table.render(width, colors);
@@ -149,7 +151,7 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
     lines.join("\n") + "\n"
 }
 
-/// The cluster in a line, or in several where one would be too long.
+/// Returns the cluster summary above the status table, wrapped to `width`.
 fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>, colors: Colors) -> Vec<String> {
     let (partitions, replicas) = (view.parameters.partitions, view.parameters.replicas);
     let (r, w) = (view.read_quorum, view.write_quorum);
@@ -178,9 +180,9 @@ fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>
     lines
 }
 
-/// Whether somebody is to be expected at an address: the profile may name one of a member that has left.
+/// Returns whether a node is expected at the address. The profile may still list a member that was removed.
 fn is_member(member: &MemberStatus, view: Option<&ViewReply>) -> bool {
-    // The roster has told who should be there.
+    // For an unresponsive address, `node` is set only if the roster lists it.
     member.status.is_ok() || member.node.is_some() || view.is_none()
 }
 
@@ -223,7 +225,7 @@ fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     Some((style, format!("purge horizon: {horizon} (purge_after {}){cause}", age(purge.purge_after_ms))))
 }
 
-/// What a glance at the table does not tell: who does not reach whom, and what to do about it.
+/// Returns the warnings below the status table, such as broken connections and full disks.
 fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
     let mut messages = Vec::new();
     for member in members {
@@ -248,7 +250,7 @@ fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Ve
         let reason = peer.error.as_deref().unwrap_or("no reason is known yet");
         messages.push((TextStyle::Bad, format!("{name} does not reach {} ({}): {reason}", peer.name, peer.address)));
     }
-    // Connected, and yet the members agree that it does not answer, or doubt it.
+    // The failure detector can consider a peer suspect or unreachable while its connection is still open.
     for peer in status.peers.iter().filter(|peer| peer.connected && !matches!(&*peer.liveness, "" | "alive")) {
         let text = format!("{name} believes that {} ({}) is {}", peer.name, peer.address, peer.liveness);
         messages.push((TextStyle::Bad, text));
@@ -295,7 +297,7 @@ fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Ve
     }
 }
 
-/// Prose in lines that fit, broken between words; what continues a line is indented.
+/// Wraps text at word boundaries to `width` columns and indents the continuation lines.
 fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
     let limit = width.unwrap_or(usize::MAX);
     let mut lines: Vec<String> = Vec::new();
@@ -311,7 +313,7 @@ fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
     lines
 }
 
-/// Ids in hexadecimal, as everywhere.
+/// Builds the output of `status --json`. IDs are hexadecimal strings.
 fn to_json(view: Option<&ViewReply>, rows: &[MemberStatus]) -> Json {
     let nodes = rows.iter().map(|row| {
         let mut node = json!({
@@ -385,7 +387,7 @@ mod tests {
         ViewReply { cluster: ClusterId::new(7), roster, parameters, layout, read_quorum: 2, write_quorum: 2 }
     }
 
-    /// n1 and n2 answer and believe that n3 does not; n2 keeps hints for it.
+    /// Returns three members: n1 and n2 respond and report n3 as unreachable, and n2 stores hints.
     fn members() -> Vec<MemberStatus> {
         let own = |name: &str, hints| NodeStatus {
             name: name.to_owned(),
@@ -402,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn table_has_state_stock_and_age_of_every_node() {
+    fn table_shows_state_size_and_repair_age_of_every_node() {
         let text = to_text(Some(&view()), &members(), None, Colors::NONE);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[1], "2 of 3 nodes answer");
@@ -421,11 +423,11 @@ mod tests {
     }
 
     #[test]
-    fn no_line_is_wider_than_the_terminal_and_the_important_columns_stay() {
+    fn output_fits_the_terminal_and_keeps_essential_columns() {
         for width in [40, 60, 80, 100, 130] {
             let text = to_text(Some(&view()), &members(), Some(width), Colors::NONE);
             for line in text.lines() {
-                // Words that are longer than the terminal cannot be broken: ids.
+                // A single word, such as an ID, cannot be wrapped.
                 let has_spaces = line.trim().contains(' ');
                 assert!(!has_spaces || line.chars().count() <= width, "{width}: {line:?}\n{text}");
             }
@@ -435,9 +437,8 @@ mod tests {
         }
     }
 
-    /// One wrong clock must be found by whoever looks: its owner is the last to notice.
     #[test]
-    fn wrong_clock_is_named_with_its_node() {
+    fn clock_skew_warning_names_the_node() {
         let hours = |name: &str, hours: i64| NodeStatus {
             name: name.to_owned(),
             clock_error_ms: hours * 3_600_000,
@@ -468,14 +469,14 @@ mod tests {
     }
 
     #[test]
-    fn cluster_without_zones_has_no_column_for_them() {
+    fn zone_column_is_hidden_without_zones() {
         let one = [member(1, Ok(status()))];
         let text = to_text(None, &one, None, Colors::NONE);
         assert!(!text.contains("ZONE") && text.contains("NODE  STATE"), "{text}");
     }
 
     #[test]
-    fn json_has_the_same_for_scripts() {
+    fn json_includes_state_hints_and_repair_age() {
         let json = to_json(Some(&view()), &members());
         let nodes = json["nodes"].as_array().unwrap();
         assert_eq!((&nodes[0]["state"], &nodes[0]["reachable"]), (&json!("alive"), &json!(true)));

@@ -1,9 +1,9 @@
-//! `quorate table`: what tables do with what is written to them, while the cluster serves.
+//! `quorate table`: manages table settings on a running cluster.
 //!
 //! ```text
-//!   create, set   the record of the table, at one member, which tells the others
-//!   set .. lww    first: how many values would go?  -> record -> of each item with siblings the latest stays
-//!   drop          first: how many items would go?   -> each is deleted -> record
+//!   create, set   send the settings to one member, which propagates them
+//!   set .. lww    count the siblings -> confirm -> change the settings -> keep the latest sibling of each item
+//!   drop          count the items    -> confirm -> delete each item    -> remove the settings
 //! ```
 
 use std::collections::BTreeMap;
@@ -27,10 +27,10 @@ use super::output;
 use super::output::Colors;
 use super::text_table::{TableCell, TableColumn, TextTable};
 
-/// Make, change and drop tables.
+/// Create, configure, list and drop tables.
 ///
-/// A table needs no settings to be written to: it keeps siblings, and everything for ever. Changes need the certificate
-/// of an administrator.
+/// A table can be written to without being created: by default it keeps siblings and has no TTL. Changes require an
+/// administrator certificate.
 #[derive(Debug, Args)]
 pub(crate) struct TableArgs {
     #[command(subcommand)]
@@ -45,10 +45,10 @@ enum TableCommand {
     Drop(TableDropArgs),
 }
 
-/// Give a table settings that has none.
+/// Create the settings of a table.
 #[derive(Debug, Args)]
 struct TableCreateArgs {
-    /// Its name.
+    /// Name of the table.
     #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
     #[command(flatten)]
@@ -57,19 +57,21 @@ struct TableCreateArgs {
     member: MemberArgs,
 }
 
-/// Change the settings of a table; what is not named stays.
+/// Change the settings of a table.
 ///
-/// Of two changes at different members the later one holds everywhere. From siblings to lww it says how many values
-/// that would drop, and asks: of each item that has several the latest stays. It is written once more for that,
-/// and wins against a write or a delete of that very item in the same moment.
+/// Settings that are not given are unchanged. If two members accept concurrent changes, the later one wins.
+///
+/// Switching from siblings to lww keeps only the latest value of each item. The command shows how many values would be
+/// discarded and prompts for confirmation. It then rewrites each affected item, which can override a concurrent write
+/// or delete of that item.
 #[derive(Debug, Args)]
 struct TableSetArgs {
-    /// Its name.
+    /// Name of the table.
     #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
     #[command(flatten)]
     requested: TableSettingsArgs,
-    /// Do not ask.
+    /// Do not prompt for confirmation.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -86,38 +88,38 @@ struct TableListArgs {
     member: MemberArgs,
 }
 
-/// Delete all items of a table, and forget its settings.
+/// Delete all items and the settings of a table.
 ///
-/// It says how many items there are, and asks. Each is deleted like any other, so a node that is away brings none back.
-/// What is written meanwhile may stay: safe to repeat. The name can be used again.
+/// Shows the item count and prompts for confirmation. Items are deleted with ordinary tombstones, so a node that is
+/// down cannot bring them back. Items that are written concurrently may remain; the command is safe to repeat. The
+/// table name can be reused.
 #[derive(Debug, Args)]
 struct TableDropArgs {
-    /// Its name.
+    /// Name of the table.
     #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
-    /// Do not ask.
+    /// Do not prompt for confirmation.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
     member: MemberArgs,
 }
 
-/// Settings as they are typed.
+/// The table settings given on the command line.
 #[derive(Debug, Args)]
 struct TableSettingsArgs {
-    /// What it does with writes that did not know of each other: siblings keeps all of them, lww the last one.
+    /// Conflict policy: siblings keeps all concurrent versions, lww (last writer wins) only the latest.
     #[arg(long, value_name = "siblings|lww")]
     conflicts: Option<ConflictPolicyArg>,
-    /// How long a value lives whose write names no time, such as 12h or 30d; never for ever. For what is written
-    /// from now on.
+    /// Default time to live, such as 12h or 30d, or "never". Applies only to future writes.
     #[arg(long, value_name = "TIME|never")]
     ttl: Option<TtlArg>,
-    /// How many versions of a cell are kept in a column family that names no number.
+    /// Default number of versions to keep per column of a row.
     #[arg(long, value_name = "N")]
     versions: Option<u16>,
 }
 
-/// How long values live.
+/// A table's `--ttl` argument: a duration, or `None` for "never".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TtlArg(Option<Duration>);
 
@@ -134,7 +136,7 @@ impl FromStr for TtlArg {
 }
 
 impl TableSettingsArgs {
-    /// The settings, where these are there already.
+    /// Returns `current` with the settings from the command line applied.
     fn apply_to(&self, current: TableSettings) -> TableSettings {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         TableSettings {
@@ -149,7 +151,7 @@ impl TableSettingsArgs {
     }
 }
 
-/// What is to be done, apart from who does it where.
+/// A `quorate table` subcommand without its connection arguments.
 #[derive(Debug)]
 enum TableAction {
     Create(TableName, TableSettingsArgs),
@@ -171,10 +173,11 @@ impl TableCommand {
     }
 }
 
-/// Runs the subcommand.
+/// Runs `quorate table`.
 ///
 /// # Errors
-/// The client's, a table that is there or is not, or nobody to ask.
+/// Fails if a request fails, `create` finds different settings, `set` finds none, or a confirmation is needed without a
+/// terminal.
 pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (action, member) = args.command.split();
     if matches!(&action, TableAction::Set(_, requested, _) if requested.is_empty()) {
@@ -202,14 +205,14 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
     let current = all.entry(name.as_str());
     let settings = requested.apply_to(TableSettings::default());
     match current.and_then(|entry| entry.settings) {
-        // A command that is repeated after its answer was lost.
+        // The command may be a retry after a lost reply.
         Some(existing) if existing == settings => {}
         Some(existing) => bail!(
             "the table {} is there, with {}; nothing was changed: `quorate table set` changes it",
             name.as_str(),
             describe_settings(&existing)
         ),
-        // It may have been written to without any.
+        // A table without settings may already contain items.
         None if settings.conflicts == ConflictPolicy::LastWriterWins => {
             ensure_no_siblings(&tables, name).await?;
         }
@@ -336,7 +339,7 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     Ok(CommandOutcome::Success)
 }
 
-/// The tables by name, as scripts read them.
+/// Builds the output of `table list --json`, keyed by table name.
 fn tables_json(all: &Tables) -> serde_json::Value {
     let table = |(name, entry, settings): (&str, &TableEntry, &TableSettings)| {
         let fields = json!({
@@ -361,7 +364,7 @@ fn print_change(
     Ok(CommandOutcome::Success)
 }
 
-/// Who goes on as before for a while.
+/// Returns a line that lists the members that have not received a settings change, or an empty string.
 pub(super) fn unreached_note(changed: &TableChangeResult) -> String {
     match changed.lagging.as_slice() {
         [] => String::new(),
@@ -369,7 +372,7 @@ pub(super) fn unreached_note(changed: &TableChangeResult) -> String {
     }
 }
 
-/// Settings in words.
+/// Formats table settings, as in `conflicts lww, ttl 12h, versions 5`.
 pub(super) fn describe_settings(settings: &TableSettings) -> String {
     let mut text = match settings.conflicts {
         ConflictPolicy::Siblings => "it keeps siblings".to_owned(),
@@ -389,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_named_stays_as_it_is() {
+    fn omitted_settings_are_unchanged() {
         let existing = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3) };
         let requested = |ttl: Option<&str>, versions| TableSettingsArgs {
             conflicts: None,

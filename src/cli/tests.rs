@@ -1,4 +1,4 @@
-//! What is typed, and what comes of it with a cluster of fake nodes.
+//! Tests of argument parsing, and of commands against a cluster of fake nodes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,17 +13,17 @@ use tokio::runtime::Runtime;
 use super::*;
 
 #[test]
-fn definitions_of_arguments_contradict_nothing() {
+fn clap_definitions_are_consistent() {
     command().debug_assert();
 }
 
-/// The subcommands that do something, as they are typed, each with its definition.
+/// Returns the path and definition of every visible, runnable subcommand.
 fn leaf_commands(command: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
     let inner = |sub: &clap::Command| leaf_commands(sub, &format!("{path} {}", sub.get_name()));
     match command.has_subcommands() {
         true => {
             let is_visible = |sub: &&clap::Command| sub.get_name() != "help" && !sub.is_hide_set();
-            // `quorate dev` does something by itself too.
+            // `quorate dev` also runs without a subcommand.
             let itself = (!command.is_subcommand_required_set()).then(|| (path.trim().to_owned(), command.clone()));
             itself.into_iter().chain(command.get_subcommands().filter(is_visible).flat_map(inner)).collect()
         }
@@ -31,7 +31,7 @@ fn leaf_commands(command: &clap::Command, path: &str) -> Vec<(String, clap::Comm
     }
 }
 
-/// The words of a line, as a shell splits it, up to a pipe or a redirection.
+/// Splits a command line into words as a shell does, stopping at a pipe or redirection.
 fn shell_words(line: &str) -> Vec<String> {
     let quoted = line.split('\'').enumerate();
     let pieces = quoted.flat_map(|(at, piece)| match at % 2 {
@@ -42,7 +42,7 @@ fn shell_words(line: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_subcommand_has_examples_in_its_help_and_every_example_parses() {
+fn every_subcommand_has_examples_and_every_example_parses() {
     let commands = leaf_commands(&command(), "");
     assert!(commands.len() > 15, "{commands:?}");
     for (path, definition) in &commands {
@@ -59,13 +59,13 @@ fn every_subcommand_has_examples_in_its_help_and_every_example_parses() {
     }
 }
 
-/// Parses a line; an error as its text.
+/// Parses a command line, converting an error to its message.
 fn parse(line: &str) -> Result<Cli, String> {
     Cli::try_parse_from(["quorate"].into_iter().chain(line.split_whitespace())).map_err(|error| error.to_string())
 }
 
 #[test]
-fn command_lines_that_people_type_are_taken() {
+fn typical_command_lines_parse() {
     for line in [
         "put k v",
         "put k - --table carts --sort 2024 --strict -w 3 --json --timeout 500ms",
@@ -96,7 +96,7 @@ fn command_lines_that_people_type_are_taken() {
 }
 
 #[test]
-fn mistakes_name_the_argument_and_the_way_out() {
+fn invalid_arguments_are_rejected_with_a_remedy() {
     for (line, words) in [
         ("put k", "VALUE"),
         ("get k -r 0", "1..=7"),
@@ -138,7 +138,7 @@ fn mistakes_name_the_argument_and_the_way_out() {
 }
 
 #[test]
-fn errors_have_their_exit_codes() {
+fn errors_map_to_documented_exit_codes() {
     let rejected = |code| {
         let failure = quorate_protocol::wire::Failure::new(code, "no");
         anyhow::Error::from(quorate_client::ClientError::Rejected { node: "n1".to_owned(), failure }).context("outer")
@@ -152,7 +152,7 @@ fn errors_have_their_exit_codes() {
     assert!(exit_code::is_broken_pipe(&anyhow::Error::from(pipe).context("writing")));
 }
 
-/// A cluster of fake nodes on threads of its own, and a directory with a profile for it.
+/// A cluster of fake nodes on its own runtime, and a directory with a client profile.
 struct TestCluster {
     fake: Arc<FakeCluster>,
     dir: tempfile::TempDir,
@@ -188,7 +188,7 @@ impl TestCluster {
         self.path(name).display().to_string()
     }
 
-    /// Carries out a command line; an error as its exit code and text.
+    /// Runs a command line, converting an error to its exit code and message.
     fn try_quorate(&self, line: &str) -> Result<CommandOutcome, (u8, String)> {
         let line = format!("--profile {} {line}", self.path("client.toml").display());
         dispatch(parse(&line).unwrap()).map_err(|error| (exit_code::exit_code_for(&error), format!("{error:#}")))
@@ -198,7 +198,7 @@ impl TestCluster {
         self.try_quorate(line).unwrap_or_else(|error| panic!("{line}: {error:?}"))
     }
 
-    /// Everything that is stored, by an export.
+    /// Exports the cluster and returns the item lines.
     fn export(&self) -> Vec<String> {
         let path = self.path("export.jsonl");
         assert_eq!(self.quorate(&format!("export --output {}", path.display())), CommandOutcome::Success);
@@ -208,7 +208,7 @@ impl TestCluster {
 }
 
 #[test]
-fn put_get_and_delete_end_as_they_should() {
+fn put_get_and_delete_return_expected_outcomes() {
     let cluster = TestCluster::new();
     assert_eq!(cluster.quorate("get k"), CommandOutcome::NotFound);
     assert_eq!(cluster.quorate("put k first -w 2 --strict"), CommandOutcome::Success);
@@ -235,7 +235,7 @@ fn put_get_and_delete_end_as_they_should() {
 }
 
 #[test]
-fn import_of_an_export_restores_everything_siblings_included() {
+fn import_of_an_export_restores_all_items_and_siblings() {
     let cluster = TestCluster::new();
     for line in ["put a 1", "put a 2 --beside", "put b 3 --sort x", "put c 4 --table other", "put d 5", "delete d"] {
         cluster.quorate(line);
@@ -243,24 +243,24 @@ fn import_of_an_export_restores_everything_siblings_included() {
     let exported = cluster.export();
     assert_eq!(exported.len(), 4, "{exported:?}");
     let file = cluster.write("in.jsonl", &(exported.join("\n") + "\n"));
-    // Another cluster, with the same authority for the test's sake: what is gone comes back.
+    // Clear the nodes to simulate a new cluster with the same CA.
     for node in &cluster.fake.nodes {
         node.items.lock().unwrap().clear();
     }
     assert_eq!(cluster.quorate(&format!("import {file}")), CommandOutcome::Success);
     assert_eq!(values(&cluster.export()), values(&exported));
     assert!(!cluster.path("in.jsonl.quorate-progress").exists());
-    // Again, by other runs: what is there is left alone, or replaced by the same.
+    // Later runs skip the existing items or replace them with equal values.
     for existing in ["skip", "replace"] {
         assert_eq!(cluster.quorate(&format!("import {file} --existing {existing}")), CommandOutcome::Success);
         assert_eq!(values(&cluster.export()), values(&exported), "{existing}");
     }
-    // Whoever asks for siblings gets them, of each run.
+    // With `--existing add`, every run adds siblings.
     assert_eq!(cluster.quorate(&format!("import {file} --existing add")), CommandOutcome::Success);
     assert_eq!(cluster.export().len(), 2 * exported.len());
 }
 
-/// Key and value of each line, sorted: contexts and dots differ from import to import.
+/// Returns the sorted keys and values of the lines. Contexts and dots are omitted because they differ between imports.
 fn values(lines: &[String]) -> Vec<(String, String)> {
     let field = |line: &serde_json::Value, name: &str| line[name].as_str().unwrap_or_default().to_owned();
     let lines = lines.iter().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
@@ -271,7 +271,7 @@ fn values(lines: &[String]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn existing_items_are_skipped_replaced_or_joined_as_asked() {
+fn import_skips_replaces_or_adds_to_existing_items() {
     let cluster = TestCluster::new();
     cluster.quorate("put k old");
     let file = cluster.write("in.jsonl", "{\"key\":\"k\",\"value\":\"new\"}\n");
@@ -286,14 +286,14 @@ fn existing_items_are_skipped_replaced_or_joined_as_asked() {
 }
 
 #[test]
-fn bad_and_failed_lines_are_reported_and_the_rest_is_stored() {
+fn import_reports_bad_lines_and_stores_the_rest() {
     let cluster = TestCluster::new();
     let text =
         "{\"key\":\"a\",\"value\":\"1\"}\nnonsense\n{\"key\":\"b\",\"value\":\"2\"}\n{\"kye\":\"c\",\"value\":\"3\"}\n";
     let file = cluster.write("in.jsonl", text);
     assert_eq!(cluster.quorate(&format!("import {file}")), CommandOutcome::Failed);
     assert_eq!(cluster.export().len(), 2);
-    // Only the file is wrong: there is nothing to come back to.
+    // Retrying cannot fix invalid lines, so no progress file is kept.
     assert!(!cluster.path("in.jsonl.quorate-progress").exists());
     assert_eq!(cluster.quorate(&format!("import {file} --max-errors 1")), CommandOutcome::Failed);
     assert!(cluster.path("in.jsonl.quorate-progress").exists());
@@ -308,7 +308,7 @@ fn bad_and_failed_lines_are_reported_and_the_rest_is_stored() {
 }
 
 #[test]
-fn many_lines_are_imported_and_exported_in_one_order() {
+fn repeated_exports_list_items_in_the_same_order() {
     let cluster = TestCluster::new();
     let lines: Vec<String> = (0..500).map(|n| format!("{{\"key\":\"key {n}\",\"value\":\"{n}\"}}")).collect();
     let file = cluster.write("in.jsonl", &lines.join("\n"));
@@ -319,7 +319,7 @@ fn many_lines_are_imported_and_exported_in_one_order() {
 }
 
 #[test]
-fn status_is_one_only_when_no_node_answers() {
+fn status_fails_only_if_no_node_responds() {
     let cluster = TestCluster::new();
     assert_eq!(cluster.quorate("status"), CommandOutcome::Success);
     cluster.fake.nodes[0].stop();
@@ -330,7 +330,7 @@ fn status_is_one_only_when_no_node_answers() {
 }
 
 #[test]
-fn key_is_inspected_and_top_gives_a_frame_as_long_as_a_node_answers() {
+fn key_inspect_and_top_succeed_while_any_node_responds() {
     let cluster = TestCluster::new();
     assert_eq!(cluster.quorate("put k first"), CommandOutcome::Success);
     for line in
@@ -349,7 +349,7 @@ fn key_is_inspected_and_top_gives_a_frame_as_long_as_a_node_answers() {
 }
 
 #[test]
-fn create_reaches_all_nodes_completes_what_was_begun_and_refuses_another() {
+fn cluster_create_resumes_and_rejects_a_different_spec() {
     let cluster = TestCluster::new();
     let dir = Path::display(cluster.dir.path()).to_string();
     let nodes: Vec<String> =
@@ -359,7 +359,7 @@ fn create_reaches_all_nodes_completes_what_was_begun_and_refuses_another() {
     let record = |node: usize| cluster.fake.nodes[node].spec.lock().unwrap().clone();
     let created = record(0).unwrap();
     assert_eq!((record(1), record(2)), (Some(created.clone()), Some(created.clone())));
-    // One node has lost the race with the power cut: the same command gives it the same record.
+    // One node lost the spec in a power failure. Repeating the command sends it the same spec.
     *cluster.fake.nodes[2].spec.lock().unwrap() = None;
     assert_eq!(cluster.quorate(&create), CommandOutcome::Success);
     assert_eq!(record(2), Some(created.clone()));

@@ -1,42 +1,42 @@
-//! Tables for terminals: columns as wide as what is in them, colours by cell, and a width that is kept.
+//! Text tables with automatic column widths and per-cell colors that fit the terminal.
 //!
 //! ```text
-//!   wide    NODE  ZONE  STATE  PARTITIONS  STORED   HINTS  IN SYNC  UPTIME  VERSION
-//!   narrow  NODE  STATE  STORED   IN SYNC          the least important columns go first
-//!   very    NODE  STA..  STORED                    then what is left is shortened, the longest first
+//!   wide      NODE  ZONE  STATE  PARTITIONS  STORED  HINTS  REPAIR AGE  UPTIME  VERSION
+//!   narrow    NODE  STATE  STORED  REPAIR AGE    the least important columns are dropped first
+//!   narrower  NODE  STA..  STORED                then the widest remaining columns are truncated
 //! ```
 //!
-//! A line never wraps: a table that does is read by nobody.
+//! Lines are never wrapped, because a wrapped table is unreadable.
 
 use super::output::{Colors, TextStyle};
 
-/// Between two columns.
+/// The number of spaces between two columns.
 const COLUMN_GAP: usize = 2;
-/// No column is shortened below this.
+/// The minimum width to which a column is truncated.
 const COLUMN_WIDTH_MIN: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TableColumn {
     pub(super) header: &'static str,
-    /// How soon it may go when there is no room: 0 never, the greatest first.
+    /// The order in which columns are dropped on a narrow terminal: highest first, and never if 0.
     pub(super) drop_priority: u8,
-    /// Numbers stand at the right of their column.
+    /// Whether the cells are right-aligned, as numbers are.
     pub(super) right_aligned: bool,
 }
 
 impl TableColumn {
-    /// A column of words.
+    /// Creates a left-aligned column.
     pub(super) const fn text(header: &'static str, drop_priority: u8) -> Self {
         Self { header, drop_priority, right_aligned: false }
     }
 
-    /// A column of numbers.
+    /// Creates a right-aligned column.
     pub(super) const fn number(header: &'static str, drop_priority: u8) -> Self {
         Self { header, drop_priority, right_aligned: true }
     }
 }
 
-/// What stands in a place.
+/// The text and optional color of one cell in a text table.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TableCell {
     pub(super) text: String,
@@ -52,7 +52,7 @@ impl TableCell {
         Self { text: text.into(), style: Some(style) }
     }
 
-    /// Nothing is known, or there is nothing to know.
+    /// Returns the placeholder `-` for a value that is unknown or not applicable.
     pub(super) fn none() -> Self {
         Self::styled("-", TextStyle::Dim)
     }
@@ -65,12 +65,12 @@ pub(super) struct TextTable {
 }
 
 impl TextTable {
-    /// A row has a cell for each column.
+    /// Creates a table. Every row must have one cell per column.
     pub(super) fn new(columns: &[TableColumn], rows: Vec<Vec<TableCell>>) -> Self {
         Self { columns: columns.to_vec(), rows }
     }
 
-    /// The same without a column.
+    /// Removes the column with the given header, if there is one.
     pub(super) fn without_column(mut self, header: &str) -> Self {
         let Some(at) = self.columns.iter().position(|column| column.header == header) else { return self };
         self.columns.remove(at);
@@ -78,7 +78,8 @@ impl TextTable {
         self
     }
 
-    /// Its lines, the head first, and the heads of what was left out. Without a width nothing is.
+    /// Renders the table within `width` columns, if given. Returns the lines, starting with the header row, and the
+    /// headers of the dropped columns.
     pub(super) fn render(&self, width: Option<usize>, colors: Colors) -> (Vec<String>, Vec<&'static str>) {
         let mut visible: Vec<usize> = (0..self.columns.len()).collect();
         let mut widths: Vec<usize> = visible.iter().map(|at| self.column_width(*at)).collect();
@@ -142,7 +143,7 @@ impl TextTable {
     }
 }
 
-/// The text, or its beginning and two points.
+/// Truncates `text` to `width` characters, ending it with `..` if it was shortened.
 pub(super) fn truncate(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_as_wide_as_what_is_in_them() {
+    fn column_widths_match_their_contents() {
         let (lines, omitted) = render(None);
         assert_eq!(
             lines,
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn narrow_terminal_loses_the_least_important_columns_first() {
+    fn narrow_terminal_drops_the_least_important_columns_first() {
         for (width, gone) in
             [(47, vec!["VERSION"]), (35, vec!["ZONE", "VERSION"]), (24, vec!["STORED", "ZONE", "VERSION"])]
         {
@@ -200,17 +201,17 @@ mod tests {
     }
 
     #[test]
-    fn what_may_not_go_is_shortened_and_no_line_is_wider_than_the_terminal() {
+    fn essential_columns_are_truncated_to_fit_the_terminal() {
         for width in [10, 12, 17, 20] {
             let (lines, _) = render(Some(width));
             assert!(lines.iter().all(|line| line.chars().count() <= width), "{width}: {lines:?}");
         }
-        // Both columns give, the longer one first.
+        // Both columns are truncated, the wider one first.
         assert_eq!(render(Some(17)).0, ["NODE      STATE", "n1        alive", "a-long..  unrea.."]);
     }
 
     #[test]
-    fn colours_take_no_room() {
+    fn color_codes_do_not_count_toward_width() {
         let cells = vec![vec![TableCell::styled("alive", TextStyle::Good), TableCell::new("x")]];
         let columns = [TableColumn::text("STATE", 0), TableColumn::text("B", 0)];
         let (lines, _) = TextTable::new(&columns, cells).render(None, Colors::ALL);

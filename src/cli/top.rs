@@ -1,8 +1,8 @@
-//! `quorate top`: what every node is doing, live.
+//! `quorate top`: a live view of every node's load.
 //!
-//! Every node is asked over its control connection for what its shards have pinned up anyway
-//! (`server/shard/status.rs`), so that watching costs a request nothing. Two accounts, a moment apart, make rates and
-//! quantiles (`rates`); a minute of them makes the sparklines (`frame`).
+//! The command polls each node's control port for the stats that its shards already publish (`server/shard/status.rs`),
+//! so it adds no work to the request path. `rates` computes rates and quantiles from two consecutive snapshots, and
+//! `frame` draws them with sparklines of the recent samples.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -25,31 +25,31 @@ mod rates;
 mod terminal;
 mod watch;
 
-/// Between two frames at least: shards say something new four times a second.
+/// The minimum refresh interval. Shards publish new stats four times per second.
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// A frame is not kept waiting by a slow node for longer than this, nor for more of the interval than four fifths.
+/// The maximum time that a refresh waits for a slow node. A live view also waits at most 80% of its interval.
 const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
-/// Watch every node: requests, latencies, queues, hints.
+/// Show live request rates and latencies of every node.
 ///
-/// Requests are those that a node coordinates, from clients and from nodes that passed them on. Latencies are those of
-/// requests that succeeded, to within their histogram's bucket, a factor of two. q or Ctrl-C leaves. Exit code 1 when
-/// no node answers.
+/// Rates count the requests that a node coordinates, including forwarded ones. Latencies cover successful requests and
+/// are estimated from histogram buckets, so they are accurate to a factor of two. Queue depths and hints are also
+/// shown. Press q or Ctrl-C to quit. The exit code is 1 if no node responds.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// Print one frame as plain text after one interval, and end. So it is when standard output is no terminal.
+    /// Measure one interval, print it as plain text and exit. Implied if standard output is not a terminal.
     #[arg(long)]
     once: bool,
-    /// Print that frame as JSON.
+    /// Print JSON. Requires --once.
     #[arg(long, requires = "once")]
     json: bool,
-    /// Between two frames, 250ms to 60s.
+    /// Refresh interval, 250ms to 60s.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     interval: Duration,
 }
 
-/// For clap: a time between two frames.
+/// Parses the refresh interval for clap.
 fn parse_interval(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(time) if (INTERVAL_MIN..=INTERVAL_MAX).contains(&time) => Ok(time),
@@ -58,7 +58,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Runs the subcommand.
+/// Runs `quorate top`.
 pub(crate) fn run(args: &TopArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let live = !args.once && io::stdout().is_terminal();
     connector.with_client(None, async |client| match live {
@@ -67,7 +67,7 @@ pub(crate) fn run(args: &TopArgs, connector: &Connector) -> anyhow::Result<Comma
     })
 }
 
-/// One frame after one interval.
+/// Polls the nodes twice, one interval apart, and prints the resulting rates.
 async fn watch_once(client: &Client, args: &TopArgs) -> anyhow::Result<CommandOutcome> {
     let mut monitor = ClusterMonitor::new(client);
     monitor.poll(NODE_TIMEOUT_MAX).await;
@@ -83,11 +83,11 @@ async fn watch_once(client: &Client, args: &TopArgs) -> anyhow::Result<CommandOu
     Ok(if monitor.cluster.responding() > 0 { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
-/// A frame each interval until somebody leaves.
+/// Redraws the screen every interval until the user quits or a signal arrives.
 async fn watch_live(client: &Client, interval: Duration) -> anyhow::Result<CommandOutcome> {
     let mut monitor = ClusterMonitor::new(client);
     let mut signals = ShutdownSignals::listen()?;
-    // From here on the terminal is ours; it is given back however this function ends.
+    // Dropping `terminal` restores the screen on every exit path.
     let mut terminal = Terminal::enter()?;
     let (timeout, glyphs) = ((interval * 4 / 5).min(NODE_TIMEOUT_MAX), Glyphs::from_locale());
     let outcome = |monitor: &ClusterMonitor| {
@@ -123,7 +123,7 @@ async fn watch_live(client: &Client, interval: Duration) -> anyhow::Result<Comma
     }
 }
 
-/// The signals that end the program; Ctrl-C is a key while the terminal is ours.
+/// Listeners for the signals that end `top`. In raw mode, Ctrl-C arrives as a key press instead.
 struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,

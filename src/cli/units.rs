@@ -1,10 +1,10 @@
-//! Numbers as people read them: three digits, and a unit that fits.
+//! Human-readable formatting of sizes, durations and counts.
 
 use std::time::Duration;
 
 const KIB: f64 = 1024.0;
 
-/// `512 B`, `3.4 KiB`, `1.2 GiB`.
+/// Formats a byte count with a binary unit: `512 B`, `3.4 KiB`, `1.2 GiB`.
 pub(super) fn bytes(count: u64) -> String {
     let mut value = count as f64;
     if count < 1024 {
@@ -12,7 +12,7 @@ pub(super) fn bytes(count: u64) -> String {
     }
     for unit in ["KiB", "MiB", "GiB", "TiB", "PiB"] {
         value /= KIB;
-        // What would round up to 1024 is one of the next unit.
+        // A value that would round to 1024 uses the next unit.
         if value < 1023.5 {
             return format!("{} {unit}", digits(value));
         }
@@ -20,7 +20,7 @@ pub(super) fn bytes(count: u64) -> String {
     format!("{} EiB", digits(value / KIB))
 }
 
-/// `0s`, `45s`, `3m`, `2h`, `5d`: the largest whole unit.
+/// Formats a duration in its largest unit, rounding down: `0s`, `45s`, `3m`, `2h`, `5d`.
 pub(super) fn age(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
@@ -31,7 +31,7 @@ pub(super) fn age(time: Duration) -> String {
     }
 }
 
-/// `85 us`, `1.4 ms`, `2.5 s`.
+/// Formats a latency: `85 us`, `1.4 ms`, `2.5 s`.
 pub(super) fn latency(time: Duration) -> String {
     let micros = time.as_secs_f64() * 1e6;
     if micros < 999.5 {
@@ -43,7 +43,7 @@ pub(super) fn latency(time: Duration) -> String {
     }
 }
 
-/// A number of something a second, or of something: `0`, `0.3`, `12`, `4.3k`, `1.2M`.
+/// Formats a count or rate compactly: `0`, `0.3`, `12`, `4.3k`, `1.2M`.
 pub(super) fn count(value: f64) -> String {
     match value {
         value if value < 0.05 => "0".to_owned(),
@@ -54,7 +54,7 @@ pub(super) fn count(value: f64) -> String {
     }
 }
 
-/// Two digits below ten, all before the point above.
+/// Formats a number with one decimal place below ten, and with none otherwise.
 fn digits(value: f64) -> String {
     if value < 9.95 { format!("{value:.1}") } else { format!("{value:.0}") }
 }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_have_three_digits_and_a_binary_unit() {
+    fn bytes_are_rounded_and_use_binary_units() {
         for (count, text) in [
             (0, "0 B"),
             (1023, "1023 B"),
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn times_have_one_unit() {
+    fn durations_use_a_single_unit() {
         for (seconds, text) in [(0, "0s"), (59, "59s"), (60, "1m"), (3_599, "59m"), (7_200, "2h"), (500_000, "5d")] {
             assert_eq!(age(Duration::from_secs(seconds)), text);
         }
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_short() {
+    fn large_counts_are_abbreviated() {
         for (value, text) in [(0.0, "0"), (0.3, "0.3"), (7.0, "7"), (9.99, "10"), (412.0, "412"), (4_321.0, "4.3k")] {
             assert_eq!(count(value), text);
         }

@@ -1,7 +1,7 @@
-//! A session with one node's control endpoint, for administration and for the first contact.
+//! A session with one node's control port, used for administration and for the initial connection.
 //!
-//! Unlike a [`Client`](crate::Client) it needs no cluster: a node that waits to be created answers too. Everyone may
-//! ask for view, status and counts; `state` and `create` need the certificate of an administrator.
+//! Unlike [`Client`](crate::Client), it also works with a node that is not yet part of a cluster. Any client may
+//! request the view, status and stats. Requests that change the cluster or return secrets require an admin certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,18 +22,19 @@ use serde::de::DeserializeOwned;
 use crate::dialer::Dialer;
 use crate::error::ClientError;
 
-/// A session with one node's control endpoint. Ends when dropped.
+/// A client for administrative requests to one node's control port. Dropping it closes the session.
 pub struct AdminClient {
     rpc: RpcClient,
     address: SocketAddr,
     timeout: Duration,
-    /// Keeps the UDP port open.
+    /// Keeps the UDP socket open.
     dialer: Arc<Dialer>,
 }
 
 impl AdminClient {
-    /// Connects to whichever node of the credentials' cluster listens there. `timeout` is for the connection, and then
-    /// for each request.
+    /// Connects to the node at `address`, which can be any node of the cluster that the credentials belong to.
+    ///
+    /// `timeout` applies to the connection attempt and then to each request.
     pub async fn connect(
         credentials: &Credentials,
         address: SocketAddr,
@@ -54,35 +55,35 @@ impl AdminClient {
         Ok(Self { rpc, address, timeout, dialer })
     }
 
-    /// Where it is.
+    /// Returns the node's control address.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Its first frame.
+    /// Returns the `Hello` frame that the node sent in the handshake.
     #[must_use]
     pub fn hello(&self) -> &Hello {
         self.rpc.peer().hello()
     }
 
-    /// Which node it is, by certificate.
+    /// Returns the node ID in the node's certificate.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         self.rpc.peer().node()
     }
 
-    /// Whether it answers.
+    /// Sends a ping to the node and waits for the reply.
     pub async fn ping(&self) -> Result<(), ClientError> {
         self.call(Kind::Ping, Bytes::new(), Kind::Pong).await.map(drop)
     }
 
-    /// Roster, quorums, and the name of the layout.
+    /// Returns the node's view of the cluster: the roster, the quorum settings and the layout ID.
     pub async fn view(&self) -> Result<ViewReply, ClientError> {
         self.view_and_record().await.map(|(view, _)| view)
     }
 
-    /// The view, and the layout that it names.
+    /// Returns the node's view of the cluster and the partition layout that the view refers to.
     pub async fn ring(&self) -> Result<(ViewReply, Layout), ClientError> {
         let (view, record) = self.view_and_record().await?;
         let layout = Layout::resolve(view.layout, &record, &view.roster, view.parameters);
@@ -97,26 +98,28 @@ impl AdminClient {
         Ok((view, record))
     }
 
-    /// How the node sees itself and its peers.
+    /// Returns the node's status, including the state of its peers.
     pub async fn status(&self) -> Result<NodeStatus, ClientError> {
         self.call_decoded(Kind::Status, Bytes::new(), Kind::StatusReply, "status").await
     }
 
-    /// What the node's shards have counted since they were started.
+    /// Returns the counters that the node's shards have accumulated since they started.
     pub async fn stats(&self) -> Result<NodeStatsReply, ClientError> {
         self.call_decoded(Kind::Counts, Bytes::new(), Kind::CountsReply, "counts").await
     }
 
-    /// What created the node, secrets included. Administrators only.
+    /// Returns the node's bootstrap state, including cluster secrets. Requires an admin certificate.
     pub async fn state(&self) -> Result<NodeState, ClientError> {
         self.call_decoded(Kind::State, Bytes::new(), Kind::StateReply, "state").await
     }
 
-    /// Makes the node a member of a new cluster. The same creation again succeeds, another one is refused.
-    /// Administrators only.
+    /// Bootstraps the node as a member of a new cluster. Requires an admin certificate.
+    ///
+    /// Repeating the request with the same spec succeeds. A different spec is rejected.
     ///
     /// # Errors
-    /// Those of every request, and [`ClientError::Layout`] when the creation's layout is not the one that it names.
+    /// Returns [`ClientError::Layout`] if the layout ID in `spec` does not match its roster and parameters, and other
+    /// errors if the request fails.
     pub async fn create(&self, spec: &ClusterSpec) -> Result<NodeState, ClientError> {
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address, source })?;
@@ -124,20 +127,22 @@ impl AdminClient {
         self.call_decoded(Kind::Create, body, Kind::Created, "created").await
     }
 
-    /// Makes the node a member of a cluster that there is: it is given its part by those who have it. One that belongs
-    /// to it already keeps what it has. Administrators only.
+    /// Joins the node to an existing cluster. Requires an admin certificate.
+    ///
+    /// The node receives its partitions from their current owners. A node that is already a member keeps its data.
     pub async fn join(&self, spec: &ClusterSpec, metadata: &ClusterMetadata) -> Result<NodeState, ClientError> {
         let body = [encode_control(spec), metadata.to_record().into()].concat();
         self.call_decoded(Kind::Join, body.into(), Kind::Created, "created").await
     }
 
-    /// Who is a member, and who is to own what. Administrators only.
+    /// Returns the cluster metadata, which lists the members and the target layout. Requires an admin certificate.
     pub async fn metadata(&self) -> Result<ClusterMetadata, ClientError> {
         self.call_metadata(Kind::Metadata, Bytes::new()).await
     }
 
-    /// Wants another charter, in place of one with the layout that is expected. What the cluster has then. One that it
-    /// has already is success. Administrators only.
+    /// Replaces the cluster metadata if the current layout is `expected`, and returns the resulting metadata.
+    ///
+    /// Also succeeds if the change was already applied. Requires an admin certificate.
     pub async fn change_metadata(
         &self,
         expected: LayoutId,
@@ -152,18 +157,19 @@ impl AdminClient {
         ClusterMetadata::from_record(&body).map_err(|source| ClientError::Metadata { address: self.address, source })
     }
 
-    /// What the node has of the partitions, and what moves there.
+    /// Returns the state of the node's partitions and the progress of its partition moves.
     pub async fn moves(&self) -> Result<NodeMoves, ClientError> {
         self.call_decoded(Kind::Moves, Bytes::new(), Kind::MovesReply, "moves").await
     }
 
-    /// The settings of all tables that somebody gave some, as this node has heard of them.
+    /// Returns the settings of all explicitly configured tables, as known to the node.
     pub async fn tables(&self) -> Result<Tables, ClientError> {
         self.call_tables(Kind::Tables, Bytes::new()).await
     }
 
-    /// Gives a table other settings, or none, in place of those that are expected. Those of all tables then.
-    /// Administrators only.
+    /// Sets or clears a table's settings if the current ones match those that `change` expects.
+    ///
+    /// Returns the resulting settings of all tables. Requires an admin certificate.
     pub async fn change_table(&self, change: &TableChange) -> Result<Tables, ClientError> {
         self.call_tables(Kind::ChangeTable, encode_control(change)).await
     }
@@ -173,19 +179,21 @@ impl AdminClient {
         Tables::from_record(&body).map_err(|_| self.malformed(WireError::Control("tables")))
     }
 
-    /// Has a member go by other keys of context tokens. Administrators only.
+    /// Replaces the keys with which the node authenticates context tokens. Requires an admin certificate.
     pub async fn rekey(&self, rekey: &RekeyRequest) -> Result<NodeState, ClientError> {
         self.call_decoded(Kind::Rekey, encode_control(rekey), Kind::StateReply, "state").await
     }
 
-    /// The access keys of the S3 door, once the node has these as well. Administrators only.
+    /// Merges `updates` into the node's S3 access keys and returns all keys. Requires an admin certificate.
     pub async fn access_keys(&self, updates: AccessKeys) -> Result<AccessKeys, ClientError> {
-        // Nothing has this digest, so they are always told.
+        // A zero digest never matches, so the node always returns the keys.
         let body = encode_control(&AccessKeysRequest { digest: 0, updates });
         self.call_decoded(Kind::AccessKeys, body, Kind::AccessKeysReply, "access keys").await
     }
 
-    /// Ends the session and gives the news a moment to leave. Only for a session that has its port to itself.
+    /// Closes the UDP socket and briefly waits for the node to be notified.
+    ///
+    /// Do not call this on a session from [`Client::admin`](crate::Client::admin), which shares that client's socket.
     pub async fn close(self) {
         self.dialer.close().await;
     }
@@ -225,7 +233,7 @@ impl AdminClient {
     }
 }
 
-/// A request's name in errors.
+/// Returns the name of a request kind for use in error messages.
 pub(crate) const fn request_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Get => "the get",

@@ -1,12 +1,12 @@
-//! The attempts of one errand that are in flight: one, unless its node is silent and another was asked beside it.
+//! The in-flight attempts of one request. There is normally one; another starts if its node is unresponsive.
 //!
 //! ```text
-//!   sent --150 ms, no packet came back--> silent: somebody else is asked, and this one may still answer
-//!     |  --its time is over-------------> over
-//!     +----answered, lost---------------> over
+//!   sent --no packet within 150 ms--> unresponsive: another node is tried, but this one may still reply
+//!     |  --deadline passed----------> finished
+//!     +----reply or connection lost-> finished
 //! ```
 //!
-//! Asking two is safe for a write because it carries its write id: what both coordinate is one write.
+//! Concurrent attempts of a write are safe because they carry the same write ID and count as one write.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,11 +20,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::cluster_map::Candidate;
 use crate::connection::{LivenessStatus, PendingRequest};
 
-/// How long a node may send nothing at all before somebody else is asked as well: far above a round trip and the 25 ms
-/// of a late acknowledgement, far below a request's time.
+/// Time without any packet from a node after which the request is also sent to another node.
+///
+/// Well above a round trip plus QUIC's 25 ms acknowledgment delay, and well below the request timeout.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 
-/// The attempts in flight.
+/// The attempts of one request that are waiting for a reply.
 #[derive(Default)]
 pub(crate) struct Attempts(Vec<Attempt>);
 
@@ -36,7 +37,7 @@ struct Attempt {
     unresponsive: bool,
 }
 
-/// An attempt that is over.
+/// The result of one attempt of a request, with the node that it was sent to.
 pub(crate) struct FinishedAttempt {
     pub(crate) candidate: Candidate,
     pub(crate) result: Result<Frame, CallError>,
@@ -58,12 +59,14 @@ impl Attempts {
         self.0.is_empty()
     }
 
-    /// Whether one of them is with a node that is there: it has its time, and nobody else is asked meanwhile.
+    /// Returns whether any attempt is waiting for a responsive node, in which case no new attempt should start.
     pub(crate) fn any_responsive(&self) -> bool {
         self.0.iter().any(|attempt| !attempt.unresponsive)
     }
 
-    /// The next attempt that is over; none when a node turned out to be silent. Waits for ever when there is none.
+    /// Waits for the next attempt to finish. Returns `None` early if a node becomes unresponsive.
+    ///
+    /// Never completes if no attempts are in flight.
     pub(crate) async fn next(&mut self) -> Option<FinishedAttempt> {
         loop {
             let Some(wake) = self.0.iter().map(Attempt::wake_at).min() else { return std::future::pending().await };
@@ -80,7 +83,7 @@ impl Attempts {
         }
     }
 
-    /// The next answer, and whose.
+    /// Waits for the next reply and returns it with the index of its attempt.
     async fn next_reply(&mut self) -> (usize, Result<Frame, CallError>) {
         poll_fn(|cx| {
             for (index, attempt) in self.0.iter_mut().enumerate() {
@@ -101,7 +104,7 @@ impl Attempts {
         Some(FinishedAttempt { candidate, result: Err(CallError::TimedOut(pending.budget)) })
     }
 
-    /// Looks after those that are due. Whether one of them has turned silent.
+    /// Runs the liveness checks that are due. Returns whether any node became unresponsive.
     fn check_liveness(&mut self) -> bool {
         let now = Instant::now();
         let mut any_unresponsive = false;
@@ -113,8 +116,8 @@ impl Attempts {
                     attempt.unresponsive = true;
                     any_unresponsive = true;
                 }
-                // It may have been on its way when the node fell silent, so the node is asked for another: a living
-                // one acknowledges within milliseconds, however long its answer takes.
+                // The packet may have been in flight when the node failed, so probe again. A running node acknowledges
+                // within milliseconds, however long the request takes.
                 Some(LivenessStatus::Alive(packets)) => {
                     attempt.pending.packets_received = packets;
                     attempt.started_at = now;

@@ -1,4 +1,4 @@
-//! Many requests side by side, each with its own answer.
+//! Batches of concurrent requests, each with its own result.
 
 use futures_util::{StreamExt, stream};
 
@@ -6,24 +6,24 @@ use crate::error::ClientError;
 use crate::request::{Get, Put};
 use crate::versions::{Versions, WriteResult};
 
-/// Requests under way at once: what one client may reasonably ask of a cluster in one breath, and what a node's HTTP
-/// door takes in one body.
+/// Maximum number of requests of one batch in flight. Bounds the load that a batch causes, and matches the batch size
+/// limit of the HTTP API.
 const CONCURRENCY_MAX: usize = 100;
 
-/// Reads and writes that are not sent yet.
+/// A builder for a batch of reads and writes that run concurrently. A batch is not atomic.
 ///
 /// ```no_run
 /// # async fn example(client: &quorate_client::Client, cart: quorate_protocol::types::Address,
 /// #     order: quorate_protocol::types::Address) {
-/// let done = client.batch().with(client.get(cart).r(2)).with(client.put(order, "bread")).send().await;
-/// assert_eq!(done.len(), 2);
+/// let results = client.batch().with(client.get(cart).r(2)).with(client.put(order, "bread")).send().await;
+/// assert_eq!(results.len(), 2);
 /// # }
 /// ```
 #[must_use = "requests do nothing until they are sent"]
 #[derive(Default)]
 pub struct Batch<'a>(Vec<BatchRequest<'a>>);
 
-/// One of them.
+/// One request in a [`Batch`].
 #[must_use = "a request does nothing until it is sent"]
 pub enum BatchRequest<'a> {
     /// A read.
@@ -32,24 +32,26 @@ pub enum BatchRequest<'a> {
     Put(Put<'a>),
 }
 
-/// What one of them was answered.
+/// The response to one successful request in a [`Batch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BatchResponse {
-    /// What was read.
+    /// The result of a read.
     Read(Versions),
-    /// What became of a write or a delete.
+    /// The result of a write or a delete.
     Write(WriteResult),
 }
 
 impl<'a> Batch<'a> {
-    /// Adds a request with all that it says of itself: context, quorum, timeout.
+    /// Adds a request to the batch. The request keeps its own context, quorum and timeout.
     pub fn with(mut self, request: impl Into<BatchRequest<'a>>) -> Self {
         self.0.push(request.into());
         self
     }
 
-    /// Sends all of them to their owners, 100 at once, and returns their answers in the order of the requests. Each
-    /// succeeds or fails by itself: two of one item race as if two clients had sent them.
+    /// Sends the requests, up to 100 concurrently, and returns their results in request order.
+    ///
+    /// Each request succeeds or fails independently. Two requests for the same item race as if two clients had sent
+    /// them.
     pub async fn send(self) -> Vec<Result<BatchResponse, ClientError>> {
         stream::iter(self.0).map(BatchRequest::send).buffered(CONCURRENCY_MAX).collect().await
     }

@@ -1,4 +1,4 @@
-//! A bucket of objects.
+//! Object storage operations on one bucket.
 
 use std::io::{self, SeekFrom};
 use std::ops::Range;
@@ -17,7 +17,7 @@ use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
 use crate::object_body::{EtagHasher, read_all};
 
-/// A bucket of objects: opaque, of any size up to 5 TiB.
+/// A handle to a bucket, which stores opaque objects of up to 5 TiB each.
 ///
 /// ```no_run
 /// # async fn example(client: &quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -31,25 +31,26 @@ use crate::object_body::{EtagHasher, read_all};
 /// let cat = photos.open("2026/cat.jpg").await?;
 /// println!("{} bytes", cat.info().size);
 /// let mut bytes = Box::pin(cat.read(0..u64::MAX));
-/// while let Some(piece) = bytes.try_next().await? {
-///     println!("{} of them", piece.len());
+/// while let Some(chunk) = bytes.try_next().await? {
+///     println!("read {} bytes", chunk.len());
 /// }
 /// # Ok(())
 /// # }
 /// ```
 ///
-/// A put is done or not: readers see the old object or the new one, and who reads one that is replaced meanwhile reads
-/// it to its end.
+/// Puts are atomic: readers see either the old object or the new one. A read in progress continues to return the old
+/// object after it is replaced.
 #[derive(Clone)]
 pub struct Bucket {
     objects: ObjectStore<ClientItemStore>,
     name: String,
 }
 
-/// Files up to this size are sent as a whole, larger ones in parts of at least as much: what is sent again at most
-/// after an interruption.
+/// Minimum part size of a multipart file upload. Files up to this size are uploaded in a single put.
+///
+/// After an interruption, at most one part has to be sent again.
 const PART_BYTES: u64 = 64 << 20;
-/// Sizes of parts are multiples of this.
+/// One mebibyte. Part sizes are rounded up to a multiple of it.
 const MIB: u64 = 1 << 20;
 
 type ObjectResult<T> = Result<T, ObjectError<ClientError>>;
@@ -59,7 +60,7 @@ impl Bucket {
         Self { objects, name }
     }
 
-    /// Makes the bucket.
+    /// Creates the bucket.
     pub async fn create(&self) -> ObjectResult<()> {
         self.objects.create_bucket(&self.name()?).await
     }
@@ -69,13 +70,13 @@ impl Bucket {
         self.objects.delete_bucket(&self.name()?).await
     }
 
-    /// Stores an object, in the place of one that has the name. The content may have any length; 8 MiB of it are in
-    /// memory at once.
+    /// Stores an object, replacing any object with the same name. The content is streamed, with 8 MiB in memory at a
+    /// time.
     pub async fn put(&self, name: &str, content: impl ByteSource) -> ObjectResult<ObjectInfo> {
         self.put_with_labels(name, ObjectLabels::default(), content).await
     }
 
-    /// The same, with a content type and whatever else is to be known of it.
+    /// Stores an object like [`Bucket::put`], with a content type and other metadata.
     pub async fn put_with_labels(
         &self,
         name: &str,
@@ -86,8 +87,9 @@ impl Bucket {
         self.objects.put((&bucket, &name), labels, hasher.wrap(content), || Ok(hasher.etag(1))).await
     }
 
-    /// Stores a file. A large one is sent in parts, and goes on where it was interrupted; `progress` is told how many
-    /// bytes are there.
+    /// Stores a file as an object, and calls `progress` with the number of bytes uploaded so far.
+    ///
+    /// A file above 64 MiB is uploaded in parts, and calling this method again resumes an interrupted upload.
     pub async fn put_file(
         &self,
         name: &str,
@@ -112,7 +114,7 @@ impl Bucket {
             let number = u16::try_from(offset / part_bytes + 1).unwrap_or(u16::MAX);
             let range = offset..(offset + part_bytes).min(size);
             let etag = match uploaded.iter().find(|part| part.number == number) {
-                // The file may have changed since.
+                // Compare ETags because the file may have changed since the part was uploaded.
                 Some(part) if file_range_etag(file, range.clone()).await? == part.etag => part.etag.clone(),
                 _ => {
                     let (hasher, counter) = (EtagHasher::default(), ProgressCounter::new(offset, progress.clone()));
@@ -129,7 +131,7 @@ impl Bucket {
         self.objects.complete((&bucket, &name, upload), &completed, |parts| Ok(multipart_etag(parts))).await
     }
 
-    /// An upload of this file that was interrupted, with the parts that have arrived, or a new one.
+    /// Returns the ID and stored parts of a matching interrupted upload, or starts a new upload.
     async fn resume_or_start_upload(
         &self,
         bucket: &BucketName,
@@ -146,17 +148,17 @@ impl Bucket {
         }
     }
 
-    /// Finds an object. What is read of it belongs to this one, whatever takes its place.
+    /// Opens an object for reading. The handle keeps reading the same version even if the object is replaced.
     pub async fn open(&self, name: &str) -> ObjectResult<Object<ClientItemStore>> {
         self.objects.open(&self.name()?, &ObjectName::new(name)?).await
     }
 
-    /// Deletes an object. False when there was none.
+    /// Deletes an object. Returns `false` if it did not exist.
     pub async fn remove(&self, name: &str) -> ObjectResult<bool> {
         self.objects.delete(&self.name()?, &ObjectName::new(name)?).await
     }
 
-    /// A page of the objects, by name.
+    /// Returns one page of the bucket's objects, sorted by name.
     pub async fn list(&self, selection: &ListOptions) -> ObjectResult<ObjectListing> {
         self.objects.list(&self.name()?, selection).await
     }
@@ -166,7 +168,7 @@ impl Bucket {
     }
 }
 
-/// Bytes that have passed.
+/// A counter of uploaded bytes that reports each new total to a callback.
 struct ProgressCounter<F> {
     count: std::sync::atomic::AtomicU64,
     callback: F,
@@ -192,7 +194,7 @@ async fn read_file_range(
     Ok(read_all(file.take(range.end - range.start)))
 }
 
-/// What a part's ETag would be.
+/// Computes the ETag that a byte range of a file would have as an uploaded part.
 async fn file_range_etag(file: &Path, range: Range<u64>) -> ObjectResult<String> {
     let (hasher, mut content) = (EtagHasher::default(), read_file_range(file, range).await?);
     while let Some(bytes) = content.try_next().await.map_err(ObjectError::Source)? {
@@ -201,7 +203,7 @@ async fn file_range_etag(file: &Path, range: Range<u64>) -> ObjectResult<String>
     Ok(hasher.etag(1))
 }
 
-/// The ETag of an object by those of its parts.
+/// Computes the ETag of a multipart object from the ETags of its parts.
 fn multipart_etag(parts: &[ListedPart]) -> String {
     let hasher = EtagHasher::default();
     for part in parts {

@@ -1,4 +1,4 @@
-//! The client: where every kind of request begins.
+//! [`Client`], the entry point for all requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,99 +21,105 @@ use crate::scan::Scan;
 use crate::set::ValueSet;
 use crate::shared::ClientInner;
 
-/// A client of one cluster. Cheap to clone; clones share connections, which end when the last clone is dropped.
+/// A client for one cluster. Clones are cheap and share connections, which close when the last clone is dropped.
 #[derive(Clone)]
 pub struct Client(pub(crate) Arc<ClientInner>);
 
 impl Client {
-    /// Learns the view from the first of the given nodes that answers.
+    /// Connects to the cluster and fetches its view from the first of the given nodes that responds.
     ///
-    /// Must be called on a tokio runtime of any flavour, with time and IO; it drives the client's connections, so it
-    /// has to run as long as the client is used. Requests may be made on other runtimes.
+    /// Must be called on a tokio runtime with the time and I/O drivers enabled. That runtime drives the connections and
+    /// must keep running while the client is in use. Requests can be sent from other runtimes.
     pub async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
         Ok(Self(Arc::new(ClientInner::connect(options).await?)))
     }
 
-    /// Reads an item.
+    /// Returns a builder for a read of one item.
     pub fn get(&self, address: Address) -> Get<'_> {
         Get::new(&self.0, address)
     }
 
-    /// Writes an item. Without a context the value replaces what a quorum shows; with the context of a read it replaces
-    /// what that read saw; [`Put::sibling`] replaces nothing. Two writes that race are both kept, as siblings.
+    /// Returns a builder for a write of one item.
+    ///
+    /// Without a context, the value replaces the versions that a quorum has. With the context of a read, it replaces
+    /// the versions that the read returned. With [`Put::sibling`], it replaces nothing. Concurrent writes are kept as
+    /// siblings unless the table is last-writer-wins.
     pub fn put(&self, address: Address, value: impl Into<Bytes>) -> Put<'_> {
         Put::new(&self.0, address, WriteMode::Replace, value.into())
     }
 
-    /// Deletes what the context has seen; without a context, what a quorum holds when the delete arrives.
+    /// Returns a builder for a delete of one item.
+    ///
+    /// The delete removes the versions that its context covers or, without a context, those that a quorum has when the
+    /// delete arrives.
     pub fn delete(&self, address: Address) -> Put<'_> {
         Put::new(&self.0, address, WriteMode::DeleteCurrent, Bytes::new())
     }
 
-    /// Reads and writes many items side by side.
+    /// Returns a builder for a batch of concurrent reads and writes.
     pub fn batch(&self) -> Batch<'_> {
         Batch::default()
     }
 
-    /// Reads the items of one key in the order of their sort keys, from that of `first` on.
+    /// Returns a builder that reads the items of one key in sort-key order, starting at the sort key of `first`.
     ///
-    /// Each is as good as a get of it; together they are no snapshot. To have the latest first, let sort keys begin
-    /// with the time, and read in reverse.
+    /// Each item has the consistency of a get, but the range is not a snapshot. To read the newest items first, start
+    /// the sort keys with a timestamp and read in reverse.
     pub fn range(&self, first: Address) -> Range<'_> {
         Range::new(&self.0, first)
     }
 
-    /// The many values of one key: a sorted set.
+    /// Returns a handle to the sorted set of values stored under one key.
     ///
     /// # Errors
-    /// No table has this name, or no item this key.
+    /// Fails if the table name or the key is invalid.
     pub fn values(&self, table: Bytes, key: Bytes) -> Result<ValueSet, AddressError> {
         ValueSet::new(&self.0, table, key)
     }
 
-    /// An item with named attributes, each of which is changed by itself.
+    /// Returns a builder that reads or updates a record, an item whose named attributes can be updated independently.
     pub fn record(&self, address: Address) -> Record<'_> {
         Record::new(&self.0, address)
     }
 
-    /// A bucket of objects, which may have any size. Its name is checked when something is asked of it.
+    /// Returns a handle to a bucket of objects. The name is validated when the handle is used.
     #[must_use]
     pub fn bucket(&self, name: impl Into<String>) -> Bucket {
         Bucket::new(self.objects(), name.into())
     }
 
-    /// Buckets and objects as a whole: listing and making buckets, and objects that come in parts.
+    /// Returns the lower-level object API, which also lists buckets and manages multipart uploads.
     #[must_use]
     pub fn objects(&self) -> ObjectStore<ClientItemStore> {
         ObjectStore::new(ClientItemStore::for_objects(&self.0))
     }
 
-    /// Lists the addresses of a table, or of all.
+    /// Returns a cursor over the item addresses of `table`, or of all tables if it is `None`.
     #[must_use]
     pub fn scan(&self, table: Option<&TableName>) -> Scan {
         Scan::new(self.0.clone(), table)
     }
 
-    /// A new name for a write, to keep beside the write until it is known to be done: a later retry with it is the same
-    /// write.
+    /// Generates a unique write ID. Keep it until the write is acknowledged: a retry with the same ID counts as the
+    /// same write.
     #[must_use]
     pub fn next_write_id(&self) -> WriteId {
         self.0.next_write_id()
     }
 
-    /// The cluster as this client knows it: roster, layout, quorums.
+    /// Returns the client's cached view of the cluster: the roster, the layout ID and the quorum settings.
     #[must_use]
     pub fn view(&self) -> ViewReply {
         self.0.map().view.clone()
     }
 
-    /// What requests ask for that do not say.
+    /// Returns the default quorum settings for this client's requests.
     #[must_use]
     pub fn quorums(&self) -> Quorums {
         self.0.quorums
     }
 
-    /// How the node with this name or id sees itself and its peers.
+    /// Returns the status of the node with the given name or ID, including the state of its peers.
     pub async fn status(&self, node: &str) -> Result<NodeStatus, ClientError> {
         let view = self.view();
         let member = view.roster.members().iter().find(|member| member.name == node || member.id.to_string() == node);
@@ -121,18 +127,19 @@ impl Client {
         self.admin(member.address).await?.status().await
     }
 
-    /// A session with the control endpoint at an address, from this client's port.
+    /// Opens an admin session to the control port at `address`, sharing this client's UDP socket.
     pub async fn admin(&self, address: SocketAddr) -> Result<AdminClient, ClientError> {
         AdminClient::connect_with(self.0.dialer.clone(), address, self.0.timeouts.connect).await
     }
 
-    /// Learns the view anew. Done by itself when a node answers that the client is behind.
+    /// Fetches the cluster view again. This happens automatically when a node reports that the client's view is stale.
     pub async fn refresh(&self) -> Result<(), ClientError> {
         self.0.refresh().await
     }
 
-    /// Ends all connections of all clones and gives the news a moment to leave. Requests in flight fail. Not needed:
-    /// nodes notice by themselves after a while.
+    /// Closes the connections of this client and its clones, and briefly waits for the nodes to be notified.
+    ///
+    /// Requests in flight fail. Calling this is optional, because nodes eventually time out abandoned connections.
     pub async fn close(self) {
         self.0.dialer.close().await;
     }

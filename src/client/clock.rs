@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_protocol::types::WallTime;
 
-/// Now. A clock before 1970 says 1970.
+/// Returns the current wall-clock time, or the Unix epoch if the system clock is set before 1970.
 #[must_use]
 pub fn wall_clock_now() -> WallTime {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -1,8 +1,8 @@
-//! What a client knows of its cluster: the view, the layout that it names, and the nodes. A newer view makes a new map,
-//! which takes over the nodes that are still where they were, connections included.
+//! The client's routing table: the cluster view, its layout and the nodes. A newer view creates a new map, which reuses
+//! unchanged nodes and their connections.
 //!
-//! A layout says who is *to* own a partition. Who does not yet passes requests on, and its answers say so: it is then
-//! asked after the others for a while, which saves the way through it while partitions move.
+//! A layout names the *intended* owners of a partition. During a rebalance, a node that has not taken over yet forwards
+//! requests and flags its replies. The client then prefers the other owners for a while to avoid the extra hop.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,23 +18,24 @@ use crate::connection::NodeConnection;
 use crate::dialer::Dialer;
 use crate::node::{Reachability, RemoteNode};
 
-/// A client's map of its cluster.
+/// The client's routing table, which maps partitions to nodes.
 pub(crate) struct ClusterMap {
     pub(crate) view: ViewReply,
     layout: Layout,
-    /// As the roster has them: all members, by rising id.
+    /// All members in roster order (ascending ID).
     nodes: Vec<Arc<RemoteNode>>,
-    /// As [`Layout::nodes`] has them: those that may own partitions.
+    /// The members that can own partitions, in the order of [`Layout::nodes`].
     layout_nodes: Vec<Arc<RemoteNode>>,
-    /// Of each partition, which owners pass requests on, as [`OwnerSet`], below when that was learned, in seconds.
+    /// The owners that recently forwarded a request, per partition. The low byte is an [`OwnerSet`]; the other bits
+    /// hold the time of the last update in seconds since `created_at`.
     forwarding: Vec<AtomicU64>,
     created_at: Instant,
 }
 
-/// An owner that has passed a request on is asked after the others for so long: by then it may have taken over.
+/// Time for which an owner is tried last after it forwarded a request. By then it may have taken over the partition.
 const FORWARDING_PENALTY: Duration = Duration::from_secs(10);
 
-/// Some of a partition's owners, by their place in the layout's order.
+/// A bit set of a partition's owners, indexed by their position in the layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct OwnerSet(u8);
 
@@ -50,11 +51,11 @@ impl OwnerSet {
     }
 }
 
-/// Who was tried.
+/// The nodes that a request has tried in the current retry round.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TriedNodes {
     owners: OwnerSet,
-    /// Nodes that are no owners. Mostly none, so it allocates nothing.
+    /// Tried nodes that are not owners. Usually empty, so it does not allocate.
     others: Vec<NodeId>,
 }
 
@@ -82,38 +83,38 @@ impl TriedNodes {
     }
 }
 
-/// Who may be asked.
+/// The set of nodes that a request may be sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NodeScope {
-    /// Owners, and when none of them can be reached, any other node: it passes the request on, or stands in.
+    /// The owners or, if none is reachable, any other node, which forwards the request or acts as a fallback.
     AnyNode,
-    /// Owners only: one of them has answered already, and others could only ask it again.
+    /// Owners only. Used after an owner has replied, because other nodes would just forward the request to it again.
     Owners,
 }
 
-/// Whom to ask.
+/// The result of selecting a node for the next attempt of a request.
 pub(crate) enum NodeChoice {
-    /// Somebody who can be asked now.
+    /// A node is connected and can take the request now.
     Ready(Candidate),
-    /// Nobody yet, but one that is being connected.
+    /// No node is ready yet, but a connection is being established.
     Connecting,
-    /// All others are down, or were tried.
+    /// All eligible nodes are down or have been tried.
     Exhausted,
 }
 
-/// A node that can be asked.
+/// A connected node to which a request can be sent.
 pub(crate) struct Candidate {
-    /// Its place among the owners, if it is one.
+    /// The node's position among the partition's owners, or `None` if it is not an owner.
     pub(crate) slot: Option<usize>,
     pub(crate) node: Arc<RemoteNode>,
     pub(crate) connection: Arc<NodeConnection>,
 }
 
-/// Nodes beside the owners that are being connected at once on behalf of one request.
+/// Maximum number of non-owners that one request connects to concurrently.
 const CONNECTING_MAX: usize = 2;
 
 impl ClusterMap {
-    /// The map that a view and the layout it names draw. `old` lends its nodes.
+    /// Builds the map for a view and its layout, reusing the nodes of `old` whose name and address are unchanged.
     pub(crate) fn new(
         view: ViewReply,
         layout: Layout,
@@ -133,7 +134,7 @@ impl ClusterMap {
         Self { view, layout, nodes, layout_nodes, forwarding, created_at: Instant::now() }
     }
 
-    /// An owner's answer came from somebody else.
+    /// Records that an owner forwarded a request for `partition` instead of coordinating it.
     pub(crate) fn record_forwarded(&self, partition: PartitionId, slot: usize) {
         let Some(entry) = self.forwarding.get(partition.as_index()) else { return };
         let mut slots = self.forwarding_owners(partition);
@@ -141,10 +142,10 @@ impl ClusterMap {
         entry.store(self.created_at.elapsed().as_secs() << u8::BITS | u64::from(slots.0), Ordering::Relaxed);
     }
 
-    /// The owners of a partition that passed requests on a short time ago.
+    /// Returns the owners of `partition` that recently forwarded a request.
     fn forwarding_owners(&self, partition: PartitionId) -> OwnerSet {
         let entry = self.forwarding.get(partition.as_index()).map_or(0, |entry| entry.load(Ordering::Relaxed));
-        // Nearly always: nothing moves, and no clock is read.
+        // Fast path: without a rebalance, there is no need to read the clock.
         if entry == 0 {
             return OwnerSet::default();
         }
@@ -174,23 +175,23 @@ impl ClusterMap {
         partition_of(KeyHash::of(address, self.view.parameters.hash_seed), self.layout.partition_bits())
     }
 
-    /// A partition's owners in the layout's order, with their slots.
+    /// Returns a partition's owners in layout order, with their slots.
     pub(crate) fn owners(&self, partition: PartitionId) -> impl Iterator<Item = (usize, &Arc<RemoteNode>)> {
         let indices = self.layout.owner_indices(partition).iter().enumerate();
         indices.filter_map(|(slot, index)| Some((slot, self.layout_nodes.get(usize::from(*index))?)))
     }
 
-    /// Owners of each partition.
+    /// Returns the number of owners per partition.
     pub(crate) fn replicas(&self) -> usize {
         self.layout.replica_set_size()
     }
 
-    /// Whom to ask next for a partition, of those that were not tried.
+    /// Selects the next untried node for a request to `partition`.
     ///
-    /// The first owner that is up, in the layout's order. First owners are spread evenly over the nodes, so no other
-    /// spreading is needed; and as long as everyone asks the same owner for a key, that owner coordinates its writes,
-    /// which keeps the key's version vector short and its item in one cache. When no owner can be reached, the others
-    /// are asked in the order in which they would stand in. A suspect comes last, whatever it is.
+    /// Prefers the first connected owner in layout order. First owners are spread evenly over the nodes, so no other
+    /// load balancing is needed. When all clients use the same coordinator for a key, the key's version vector stays
+    /// short and its item stays in one cache. If no owner is reachable, the other nodes are tried in fallback order.
+    /// Suspect nodes come last, even if they are owners.
     pub(crate) fn pick(&self, partition: PartitionId, tried: &TriedNodes, scope: NodeScope) -> NodeChoice {
         let mut suspect = None;
         let forwarding = self.forwarding_owners(partition);
@@ -204,7 +205,7 @@ impl ClusterMap {
                     }
                     suspect.get_or_insert(candidate);
                 }
-                // Others are not even connected to while this one may still come.
+                // Avoid opening more connections while this one may still succeed.
                 Reachability::Connecting if suspect.is_none() => return NodeChoice::Connecting,
                 Reachability::Connecting | Reachability::Down => {}
             }
@@ -237,12 +238,12 @@ impl ClusterMap {
         }
     }
 
-    /// The nodes that are no owners of a partition, in the order in which they stand in for owners.
+    /// Returns the nodes that do not own `partition`, in fallback order.
     fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = &Arc<RemoteNode>> {
         PreferenceList::of(&self.layout, partition).fallbacks.into_iter().filter_map(|id| self.node(id))
     }
 
-    /// How many nodes may still be asked.
+    /// Returns the number of nodes in `scope` that have not been tried.
     pub(crate) fn untried(&self, tried: &TriedNodes, scope: NodeScope) -> usize {
         let all = match scope {
             NodeScope::AnyNode => self.nodes.len(),
@@ -251,7 +252,7 @@ impl ClusterMap {
         all.saturating_sub(tried.len())
     }
 
-    /// Whether an answer shows that there is a layout this map does not know.
+    /// Returns whether a reply header refers to an unknown layout that is at least as new as this map's.
     pub(crate) const fn is_stale(&self, header: &Header) -> bool {
         let known = self.layout.id();
         header.layout_number != 0 && header.layout_number >= known.number() && !header.has_layout(known)

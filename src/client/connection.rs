@@ -1,8 +1,8 @@
-//! A line: a link to one port of a node, and the calls over it.
+//! A connection to one port of a node, with its pending calls.
 //!
-//! The link comes back by itself, so a line lives as long as its node is in the map. A call on a line that is down
-//! fails at once and has not been sent; a call that was in flight when the line went down is lost, and nobody knows
-//! whether the node has carried it out: that is why every write has an id.
+//! The underlying link reconnects automatically, so a connection lives as long as its node is in the cluster map. While
+//! it is down, calls fail immediately without being sent. A call in flight when it goes down has an unknown outcome,
+//! which is why every write carries an ID.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,45 +27,46 @@ use crate::dialer::Dialer;
 use crate::error::ClientError;
 use crate::liveness::Liveness;
 
-/// How long a node is not the first choice after it left a call unanswered although it was heard.
+/// Time for which a node is tried last after a call to it timed out.
 const SUSPECT_DURATION: Duration = Duration::from_secs(2);
 
-/// A packet is missing after so many round trips: one, and the 25 ms by which acknowledgements may be late.
+/// Number of round-trip times to wait for a packet before a node counts as unresponsive. Allows for one round trip plus
+/// QUIC's acknowledgment delay of up to 25 ms.
 const LIVENESS_RTT_FACTOR: u32 = 3;
 
-/// How much longer this end waits than it tells the node.
+/// Maximum time that the client waits beyond the time budget that it sends to the node.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// What is called when a line comes up.
+/// A callback that receives the node's `Hello` whenever a connection is established.
 pub(crate) type OnUp = Box<dyn Fn(&Hello) + Send + Sync>;
 
-/// Where a line goes, and who is told when it is up.
+/// The target node and the callbacks of a `NodeConnection`.
 pub(crate) struct ConnectionOptions {
     pub(crate) node: NodeId,
     pub(crate) address: SocketAddr,
     pub(crate) purpose: ConnectionPurpose,
-    /// Told of every line that comes up.
+    /// Notified whenever the connection is established.
     pub(crate) changed: Arc<Notify>,
     pub(crate) on_up: OnUp,
 }
 
-/// What came back on a line since a request left.
+/// The result of checking whether a node has sent any packet since a request was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LivenessStatus {
-    /// Not one packet.
+    /// No packet has arrived.
     Unresponsive,
-    /// So many packets had come by then.
+    /// Packets have arrived. Contains the connection's current packet count.
     Alive(u32),
 }
 
-/// The correlation of no call.
+/// The correlation ID of liveness probes, which matches no pending call.
 const PROBE_CORRELATION: u64 = u64::MAX;
 
-/// What a request is, as far as its header says.
+/// The frame kind and header flags of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestKind {
     pub(crate) kind: Kind,
-    /// A data model writes, in tables of its own.
+    /// Whether the write comes from a data model and may modify that model's reserved tables.
     pub(crate) by_model: bool,
     pub(crate) attempt: Attempt,
 }
@@ -76,7 +77,7 @@ impl From<Kind> for RequestKind {
     }
 }
 
-/// A link to one port of a node, and the calls over it.
+/// An automatically reconnecting connection to one port of a node, with its pending calls.
 pub(crate) struct NodeConnection {
     link: Link,
     calls: Arc<PendingCalls>,
@@ -86,14 +87,14 @@ pub(crate) struct NodeConnection {
     liveness: Liveness,
 }
 
-/// A call on its way, and what is needed to tell whether the node is there at all.
+/// A request that awaits its reply, with the state needed to detect an unresponsive node.
 pub(crate) struct PendingRequest {
     pub(crate) call: PendingCall,
-    /// When it is given up.
+    /// The time at which the call times out.
     pub(crate) deadline: Instant,
-    /// How long that was when it was sent.
+    /// The time that remained until `deadline` when the request was sent.
     pub(crate) budget: Duration,
-    /// Packets that had come when it was sent.
+    /// The number of packets received on the connection when the request was sent.
     pub(crate) packets_received: u32,
 }
 
@@ -104,7 +105,7 @@ impl Drop for NodeConnection {
 }
 
 impl NodeConnection {
-    /// A line that connects by itself from now on.
+    /// Creates a connection and spawns the task that connects and reconnects it.
     pub(crate) fn open(dialer: &Dialer, options: ConnectionOptions) -> Result<Self, ClientError> {
         let calls = Arc::new(PendingCalls::default());
         let connect_options = ConnectOptions {
@@ -137,19 +138,20 @@ impl NodeConnection {
         self.link.is_up()
     }
 
-    /// Whether the line was opened so lately that it may still come up.
+    /// Returns whether the connection was created less than `window` ago.
     pub(crate) fn opened_within(&self, window: Duration) -> bool {
         self.opened_at.elapsed() < window
     }
 
-    /// Whether the node has left a call unanswered lately, or nothing was heard of it since it was found deaf.
+    /// Returns whether a call to the node recently timed out or the node is still unresponsive.
     pub(crate) fn is_suspect(&self) -> bool {
         let until = self.suspect_until.load(Ordering::Relaxed);
         (until > 0 && self.elapsed_ms() < until) || self.liveness.is_unresponsive(|| self.packets())
     }
 
-    /// Looks whether the node is there: a packet comes back for every packet, however long an answer takes. None while
-    /// it is too early to tell.
+    /// Checks whether any packet has arrived from the node since `since`. Returns `None` if it is too early to decide.
+    ///
+    /// A running node acknowledges packets promptly, however long the request takes.
     pub(crate) fn check_liveness(&self, packets_received: u32, since: Instant) -> Option<LivenessStatus> {
         let Some(stats) = self.stats() else { return Some(LivenessStatus::Unresponsive) };
         if since.elapsed() < stats.path.rtt * LIVENESS_RTT_FACTOR {
@@ -165,7 +167,7 @@ impl NodeConnection {
         }
     }
 
-    /// Sends something that has to be acknowledged. Whatever is answered is nobody's answer.
+    /// Sends a ping to elicit a QUIC acknowledgment. The reply is ignored.
     pub(crate) fn send_probe(&self) {
         let header = Header::new(Kind::Ping, PROBE_CORRELATION, 0, LayoutId::default());
         if let Err(error) = self.link.send(StreamClass::Normal, Frame::new(header, Bytes::new()).to_bytes()) {
@@ -173,7 +175,7 @@ impl NodeConnection {
         }
     }
 
-    /// The node did not answer in time.
+    /// Marks the node as suspect for `SUSPECT_DURATION` after a call timed out.
     pub(crate) fn mark_suspect(&self) {
         let until = self.elapsed_ms() + u64::try_from(SUSPECT_DURATION.as_millis()).unwrap_or(u64::MAX);
         self.suspect_until.store(until, Ordering::Relaxed);
@@ -187,17 +189,17 @@ impl NodeConnection {
         self.stats().as_ref().map(packet_count)
     }
 
-    /// Does not wait for the back-off.
+    /// Reconnects immediately instead of waiting for the backoff delay.
     pub(crate) fn retry_now(&self) {
         self.link.retry_now();
     }
 
-    /// Why the line is down.
+    /// Returns the reason that the connection is down.
     pub(crate) fn down_reason(&self) -> String {
         self.link.status().last_error.unwrap_or_else(|| "it is being connected".to_owned())
     }
 
-    /// Asks, to be answered until then.
+    /// Sends a request whose reply is due by `deadline`, without waiting for the reply.
     pub(crate) fn start_call(
         &self,
         request_kind: RequestKind,
@@ -208,7 +210,7 @@ impl NodeConnection {
         let call = self.calls.register()?;
         let packets_received = self.liveness.packets(self.elapsed_ms(), || self.packets());
         let budget = deadline.saturating_duration_since(Instant::now());
-        // The node's own account of what was missing comes a moment before this end stops waiting.
+        // Give the node slightly less time, so that its more informative error arrives before the client times out.
         let granted = budget.saturating_sub((budget / 10).min(GRACE));
         let header = Header::new(request_kind.kind, call.correlation(), budget_ms(granted), layout);
         let header = if request_kind.by_model { header.as_model_write() } else { header };
@@ -218,7 +220,7 @@ impl NodeConnection {
         Ok(PendingRequest { call, deadline, budget, packets_received })
     }
 
-    /// Asks, and waits for the answer until then.
+    /// Sends a request and waits for the reply until `deadline`.
     pub(crate) async fn call(
         &self,
         kind: Kind,
@@ -243,12 +245,12 @@ impl NodeConnection {
     }
 }
 
-/// Packets that have come on a connection. Only whether it changes is looked at, so it may wrap.
+/// Returns the number of packets received on a connection. The count may wrap, since callers only check for a change.
 fn packet_count(stats: &quinn::ConnectionStats) -> u32 {
     u32::try_from(stats.udp_rx.datagrams & u64::from(u32::MAX)).expect("a masked number")
 }
 
-/// What the link tells about itself.
+/// The link event handler of a `NodeConnection`, which completes or fails its pending calls.
 struct LinkHandler {
     connect_options: ConnectOptions,
     calls: Arc<PendingCalls>,
@@ -276,18 +278,18 @@ impl LinkOwner for LinkHandler {
 }
 
 impl Drop for LinkHandler {
-    /// The link's task may be dropped with its runtime; nobody may wait for it then.
+    /// Fails all pending calls, so that callers do not hang if the runtime drops the link's task.
     fn drop(&mut self) {
         self.calls.fail_all("the client's runtime has stopped");
     }
 }
 
-/// A budget as frames carry it: at least a millisecond, at most what nodes grant.
+/// Converts a time budget to milliseconds for a frame header, clamped to `1..=BUDGET_MS_MAX`.
 pub(crate) fn budget_ms(budget: Duration) -> u32 {
     u32::try_from(budget.as_millis()).unwrap_or(u32::MAX).clamp(1, BUDGET_MS_MAX)
 }
 
-/// A seed for jitter. Without entropy lines come back in step, which is no reason to fail.
+/// Returns a random seed for backoff jitter, or 0 if the OS has no entropy, which only makes reconnects coincide.
 pub(crate) fn random_seed() -> u64 {
     let mut bytes = [0; 8];
     match getrandom::fill(&mut bytes) {

@@ -1,4 +1,4 @@
-//! What every connection of a client is made with: its certificate, its UDP ports, its hello.
+//! The credentials, UDP sockets and `Hello` frame shared by all connections of a client.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,20 +15,19 @@ use tokio::runtime::Handle;
 
 use crate::error::ClientError;
 
-/// How long the ends of connections may take to leave when the client is closed. They are not waited for beyond it:
-/// nodes find out by themselves.
+/// Maximum time to wait for close notifications to be delivered. A node that misses one times the connection out.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Makes connections. Shared by all lines of one client.
+/// The credentials and UDP sockets with which a client opens all its connections.
 pub(crate) struct Dialer {
     credentials: Credentials,
-    /// The runtime that drives the ports and the lines, whatever thread asks.
+    /// The runtime that drives the sockets and connections, regardless of the calling thread.
     runtime: Handle,
     endpoints: Mutex<Endpoints>,
     pub(crate) stats: Arc<TransportStats>,
 }
 
-/// One UDP port for each kind of address, opened when it is first needed.
+/// One QUIC endpoint per IP address family, each bound on first use.
 #[derive(Default)]
 struct Endpoints {
     v4: Option<quinn::Endpoint>,
@@ -36,7 +35,7 @@ struct Endpoints {
 }
 
 impl Dialer {
-    /// Must be called on a tokio runtime.
+    /// Creates a dialer. Must be called on a tokio runtime.
     pub(crate) fn new(credentials: Credentials) -> Self {
         let (endpoints, stats) = (Mutex::default(), Arc::default());
         Self { credentials, runtime: Handle::current(), endpoints, stats }
@@ -46,7 +45,7 @@ impl Dialer {
         &self.runtime
     }
 
-    /// The port from which this kind of address is reached.
+    /// Returns the local endpoint for the address family of `address`, binding it if necessary.
     pub(crate) fn endpoint(&self, address: SocketAddr) -> Result<quinn::Endpoint, BindError> {
         let mut endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
         let (slot, any): (_, IpAddr) = match address {
@@ -69,7 +68,7 @@ impl Dialer {
         Ok(quorate_transport::client_config(crypto, purpose, SegmentationOffload::On))
     }
 
-    /// What a client says first.
+    /// Returns the `Hello` frame that the client sends in a handshake.
     pub(crate) fn hello(&self) -> Hello {
         Hello {
             version_min: PROTOCOL_VERSION,
@@ -84,7 +83,7 @@ impl Dialer {
         }
     }
 
-    /// A session with the control endpoint at an address, whichever node of the cluster it is.
+    /// Opens a session to the control port at `address`, accepting any node of the cluster.
     pub(crate) async fn dial(&self, address: SocketAddr, deadline: Duration) -> Result<Session, ClientError> {
         let endpoint = self.endpoint(address)?;
         let config = self.config(ExpectedNode::AnyNode, ConnectionPurpose::Control)?;
@@ -93,13 +92,13 @@ impl Dialer {
         connected.map_err(|source| ClientError::Session { address, source })
     }
 
-    /// Ends all connections and gives the news a moment to leave.
+    /// Closes all connections and briefly waits for the nodes to be notified.
     pub(crate) async fn close(&self) {
         let endpoints = std::mem::take(&mut *self.endpoints.lock().unwrap_or_else(PoisonError::into_inner));
         let open = [endpoints.v4, endpoints.v6].into_iter().flatten();
         for endpoint in open {
             endpoint.close(CloseCode::Done.as_var_int(), b"");
-            // Not idle within that time: a node does not acknowledge, and that is its own affair.
+            // A timeout only means that a node did not acknowledge the close, which is harmless.
             tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.unwrap_or_default();
         }
     }

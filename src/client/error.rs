@@ -1,4 +1,4 @@
-//! What a client is told when a request did not succeed.
+//! The error type of the client.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,36 +13,38 @@ use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{CursorError, Failure, FailureCode, WireError};
 use quorate_transport::{BindError, SessionError};
 
-/// Why a request did not succeed. The client has already retried what may be retried.
+/// An error from a client request. The client has already retried any retryable failure.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum ClientError {
-    /// No TLS can be made of the credentials. Nothing was sent. Whose fault: the caller's.
+    /// The credentials cannot be used for TLS. Nothing was sent.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No UDP port to send from. Nothing was sent. Whose fault: this machine's.
+    /// The client could not bind a local UDP socket. Nothing was sent.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// [`ClientOptions::nodes`](crate::ClientOptions::nodes) is empty. Nothing was sent. Whose fault: the caller's.
+    /// [`ClientOptions::nodes`](crate::ClientOptions::nodes) is empty. Nothing was sent.
     #[error("there is no node to connect to; name the control address of at least one")]
     NoNodes,
-    /// None of the given nodes told the view of its cluster. Nothing changed; retry when one of them runs.
+    /// None of the given nodes returned a cluster view. Nothing changed; retry when one of the nodes is running.
     #[error("no node answers: {}", format_attempts(.tried))]
     Unreachable { tried: Vec<(SocketAddr, String)> },
-    /// One node could not be reached, or not be believed. Nothing was sent.
+    /// A node could not be reached or authenticated. Nothing was sent.
     #[error("cannot reach {address}: {source}")]
     Session { address: SocketAddr, source: SessionError },
-    /// The view does not bear out the layout that it names. Whose fault: the node's; its program may be newer.
+    /// A node's layout does not match its cluster view. The node may be running a newer version.
     #[error("the node at {address} has a layout that this program cannot follow: {source}")]
     Layout { address: SocketAddr, source: LayoutError },
-    /// What the node says of the cluster cannot be followed. Whose fault: the node's; its program may be newer.
+    /// A node's cluster metadata cannot be decoded. The node may be running a newer version.
     #[error("the node at {address} has a charter that this program cannot follow: {source}")]
     Metadata { address: SocketAddr, source: MetadataError },
-    /// A node refused the request, or did not get as far as was asked. For a write, `failure.stored` says which copies
-    /// exist all the same; a retry with the same write id drives the same write on.
+    /// A node rejected the request or could not complete it.
+    ///
+    /// For a write, `failure.stored` lists the copies that were stored anyway. A retry with the same write ID continues
+    /// the same write.
     #[error("{node}: {failure}")]
     Rejected { node: String, failure: Failure },
-    /// No answer in time, whoever was asked. A write may have happened: retry with the same write id.
+    /// No node responded before the timeout. A write may have been applied; retry it with the same write ID.
     #[error(
         "no answer to {what} within {} ms, in {attempts} attempts: {last}{}",
         timeout.as_millis(),
@@ -51,42 +53,42 @@ pub enum ClientError {
     NoResponse {
         what: &'static str,
         timeout: Duration,
-        /// How often it was sent.
+        /// The number of times that the request was sent.
         attempts: u32,
         last: String,
         write_id: Option<WriteId>,
     },
-    /// What came is not what was once written: damaged on the way or on a disk. Every owner that could be asked was.
+    /// A value was corrupted in transit or on disk, and no reachable owner returned an intact copy.
     #[error("{node} answered a damaged version ({dot}): its checksum does not match; other owners gave none better")]
     Corrupt { node: String, dot: Dot },
-    /// The answer makes no sense. Whose fault: the node's; its program may be another version.
+    /// A node's response cannot be decoded. The node may be running a different version.
     #[error("{node} sent an answer that cannot be understood: {source}")]
     Malformed { node: String, source: WireError },
-    /// The cursor of another range. Nothing was sent. Whose fault: the caller's.
+    /// The pagination cursor belongs to a different range or table. Nothing was sent.
     #[error(transparent)]
     Cursor(#[from] CursorError),
-    /// A record cannot be read or updated.
+    /// An attribute record cannot be decoded or updated.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// Something cannot be a cell's. Nothing was sent. Whose fault: the caller's.
+    /// An argument of a cell operation is invalid. Nothing was sent.
     #[error(transparent)]
     Cell(#[from] CellError),
-    /// A value cannot live for so long, or so short. Nothing was sent. Whose fault: the caller's.
+    /// The TTL or expiry time is out of range. Nothing was sent.
     #[error(transparent)]
     Expiry(#[from] ExpiryError),
-    /// The request is larger than any node takes. Nothing was sent. Whose fault: the caller's.
+    /// The request exceeds the maximum frame size. Nothing was sent.
     #[error(
         "the request has {found} bytes of value and context; the limit is {limit}, and a value may have at most \
          {VALUE_BYTES_MAX}; split it over several sort keys"
     )]
     TooLarge { found: usize, limit: usize },
-    /// The roster has no such node. Nothing was sent. Whose fault: the caller's.
+    /// No cluster member has the given name or ID. Nothing was sent.
     #[error("{0} is no member of the cluster")]
     NoSuchNode(String),
 }
 
 impl ClientError {
-    /// The code of a node's refusal.
+    /// Returns the failure code if a node rejected the request.
     #[must_use]
     pub const fn code(&self) -> Option<FailureCode> {
         match self {
@@ -95,7 +97,7 @@ impl ClientError {
         }
     }
 
-    /// Whether fewer replicas answered than were asked for: the cluster could be reached, but not enough of it.
+    /// Returns whether a coordinator was reached but too few replicas responded in time to meet the quorum.
     #[must_use]
     pub const fn is_quorum_not_met(&self) -> bool {
         matches!(self.code(), Some(FailureCode::QuorumNotMet | FailureCode::TimedOut))

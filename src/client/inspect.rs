@@ -1,7 +1,7 @@
-//! Inspecting an item: what each node of its preference list holds of it, by its own account.
+//! Inspection of the local copy of an item on each node of its preference list.
 //!
-//! This is no read: nothing is merged for the caller, no quorum is asked for, and no node is asked in place of another.
-//! It is for people who want to know why a read shows what it shows.
+//! This is a diagnostic tool for explaining the result of a read. Unlike a read, it merges nothing, needs no quorum and
+//! does not substitute fallbacks for unreachable nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,70 +20,71 @@ use crate::connection::NodeConnection;
 use crate::error::ClientError;
 use crate::node::RemoteNode;
 
-/// Fallbacks that are asked, the first of the list: they are who stands in for owners.
+/// Maximum number of fallback nodes that an inspection queries. The first fallbacks in the preference list are the ones
+/// that receive hints.
 pub const FALLBACKS_QUERIED: usize = 8;
 
-/// An item, as the nodes of its preference list hold it.
+/// The copies of one item on the nodes of its preference list.
 #[derive(Debug)]
 pub struct Inspection {
-    /// Its place on the ring.
+    /// The hash of the item's key.
     pub hash: KeyHash,
-    /// The partition of that.
+    /// The partition that the item belongs to.
     pub partition: PartitionId,
-    /// The nodes that were asked, in the order of the preference list.
+    /// The queried nodes, in preference list order.
     pub replicas: Vec<InspectedReplica>,
-    /// Further fallbacks, which were not.
+    /// The names of the remaining fallback nodes, which were not queried.
     pub not_queried: Vec<String>,
 }
 
-/// A node of the preference list.
+/// One node's result in an inspection of an item.
 #[derive(Debug)]
 pub struct InspectedReplica {
-    /// Its id.
+    /// The node's ID.
     pub node: NodeId,
-    /// Its label on the roster.
+    /// The node's name.
     pub name: String,
-    /// It owns the partition; else it may keep hints for owners.
+    /// Whether the node owns the partition. Other nodes can only hold hints.
     pub primary: bool,
-    /// What it says, or why it says nothing.
+    /// The node's report, or the reason that the query failed.
     pub report: Result<ReplicaReport, String>,
 }
 
-/// What a node says of its copy.
+/// A node's description of its local copy of an item.
 #[derive(Debug)]
 pub struct ReplicaReport {
-    /// What it holds.
+    /// The contents of the node's copy.
     pub contents: ReplicaContents,
-    /// It may have lost acknowledged writes: its copy does not count toward R.
+    /// Whether the node may have lost acknowledged writes, so that its copy does not count toward R.
     pub unverified: bool,
-    /// These are hints that it keeps for owners, joined.
+    /// Whether the contents are the merged hints that the node stores for owners.
     pub hinted: bool,
 }
 
-/// What a node holds of an item.
+/// The state of one node's copy of an item: present, absent or unreadable.
 #[derive(Debug)]
 pub enum ReplicaContents {
-    /// Versions, their values left out, and the bytes of each value in the versions' order.
+    /// The item's versions without their values, and the length in bytes of each version's value.
     Item(Siblings, Vec<usize>),
-    /// It has no copy.
+    /// The node has no copy of the item.
     Absent,
-    /// It cannot read what it holds, and why.
+    /// The node cannot read its copy, for the given reason.
     Unreadable(String),
 }
 
-/// How a copy differs from all that is known of the item.
+/// The differences between one replica's copy of an item and the merge of all copies.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaLag {
-    /// Versions that it has not heard of.
+    /// Versions that the replica has not received.
     pub missing: Vec<Dot>,
-    /// Versions that it has, and that another node knows to be replaced.
+    /// Versions that the replica still holds although another node has replaced them.
     pub replaced: Vec<Dot>,
-    /// It knows of fewer replaced versions; what it shows is the same.
+    /// Whether the replica has the right versions but an outdated version vector.
     pub stale_vector: bool,
 }
 
 impl ReplicaLag {
-    /// Whether there is any difference.
+    /// Returns whether the replica's copy differs from the merged item.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         *self != Self::default()
@@ -91,13 +92,13 @@ impl ReplicaLag {
 }
 
 impl Inspection {
-    /// The join of all that was told.
+    /// Returns the merge of all reported copies.
     #[must_use]
     pub fn join(&self) -> Siblings {
         let mut join = Siblings::default();
         for item in self.replicas.iter().filter_map(InspectedReplica::item) {
-            // Whatever the table does with concurrent versions: a copy that is the join as the table makes it is this
-            // join too, for its vector covers what it dropped.
+            // This is also correct for LWW tables: the version vector of an up-to-date copy covers the versions that it
+            // dropped, so that copy equals this merge.
             join.join(item, ConflictPolicy::Siblings);
         }
         join
@@ -112,7 +113,9 @@ impl InspectedReplica {
         }
     }
 
-    /// How an owner's copy differs from the join; none when that cannot be said, or is not its business.
+    /// Compares this node's copy with the merged item `join`.
+    ///
+    /// Returns `None` if the node is not an owner, did not respond or cannot read its copy.
     #[must_use]
     pub fn lag(&self, join: &Siblings) -> Option<ReplicaLag> {
         let absent = Siblings::default();
@@ -131,8 +134,10 @@ impl InspectedReplica {
 }
 
 impl Client {
-    /// Asks the owners of an item, and the first [`FALLBACKS_QUERIED`] fallbacks, what they hold of it; or one node
-    /// only, by name or id. A node that does not answer within the request's timeout is told of, and no error.
+    /// Queries an item's owners and the first [`FALLBACKS_QUERIED`] fallbacks for their local copies.
+    ///
+    /// `only` restricts the query to the node with that name or ID. A node that does not respond within the request
+    /// timeout is reported in the result and does not fail the call.
     pub async fn inspect(&self, address: &Address, only: Option<&str>) -> Result<Inspection, ClientError> {
         let map = self.0.map();
         let partition = map.partition_of(address);
@@ -157,7 +162,7 @@ impl Client {
 
 type Candidates = (Vec<(Arc<RemoteNode>, bool)>, Vec<String>);
 
-/// Whom to ask, each with whether it is an owner, and the names of the fallbacks beyond.
+/// Returns the nodes to query, each with a flag for owners, and the names of the remaining fallbacks.
 fn candidates(map: &ClusterMap, partition: PartitionId, only: Option<&str>) -> Result<Candidates, ClientError> {
     let PreferenceList { primaries, fallbacks } = PreferenceList::of(map.ring(), partition);
     let all = primaries.iter().map(|id| (*id, true)).chain(fallbacks.iter().map(|id| (*id, false)));
@@ -173,7 +178,7 @@ fn candidates(map: &ClusterMap, partition: PartitionId, only: Option<&str>) -> R
     Ok((nodes, rest.iter().map(|(node, _)| node.name.clone()).collect()))
 }
 
-/// One node's account, or why there is none.
+/// Queries one node for its copy of an item. Returns a description of the failure on error.
 async fn query_replica(
     map: &ClusterMap,
     node: &Arc<RemoteNode>,
@@ -203,7 +208,7 @@ async fn query_replica(
     Ok(ReplicaReport { contents, unverified, hinted })
 }
 
-/// The line to the shard that has the partition, once it is up.
+/// Waits until the connection to the node's shard for `partition` is up, or until `deadline`.
 async fn wait_for_connection(
     node: &Arc<RemoteNode>,
     changed: &Notify,
@@ -212,7 +217,7 @@ async fn wait_for_connection(
 ) -> Result<Arc<NodeConnection>, String> {
     loop {
         let mut change = std::pin::pin!(changed.notified());
-        // From here on no change is missed, the one between the look and the wait included.
+        // Register first, so that a change between the check and the wait is not missed.
         change.as_mut().enable();
         if let Some(connection) = node.connection(partition).filter(|connection| connection.is_up()) {
             return Ok(connection);
@@ -264,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_compared_with_the_join_of_all() {
+    fn replica_lag_is_relative_to_the_merge_of_all_copies() {
         let mut old = Siblings::default();
         put(&mut old, 1, &CausalContext::default());
         let mut both = old.clone();

@@ -1,4 +1,4 @@
-//! The client as the items that data models stand on.
+//! The client's implementation of `ItemStore`, on which the data models are built.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,34 +15,35 @@ use crate::request::{verify_checksums, write};
 use crate::retry::{RequestSpec, RetryingRequest, retry_delay};
 use crate::shared::ClientInner;
 
-/// Time for each request for objects with its retries. An object has many, and one that fails costs all that came
-/// before it; so there is time for a node to restart.
+/// Timeout for each request of an object operation, including retries.
+///
+/// One failed request wastes all earlier work on the object, so the timeout is long enough for a node to restart.
 const OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The items of the cluster as a client reaches them.
+/// An `ItemStore` that reads and writes items through a client's connections.
 #[derive(Clone)]
 pub struct ClientItemStore {
     shared: Arc<ClientInner>,
-    /// As in [`Put::as_model`](crate::Put::as_model).
+    /// Whether writes may modify reserved tables; see [`Put::as_model`](crate::Put::as_model).
     by_model: bool,
-    /// Time for each request with its retries ..
+    /// Timeout for each request, including retries.
     request_timeout: Duration,
-    /// .. and for all of them.
+    /// Overall deadline for all requests.
     deadline: Option<Instant>,
 }
 
 impl ClientItemStore {
-    /// With so much time for each request.
+    /// Creates a store with a timeout per request.
     pub(crate) fn new(shared: &Arc<ClientInner>, request_timeout: Duration) -> Self {
         Self { shared: shared.clone(), by_model: false, request_timeout, deadline: None }
     }
 
-    /// With so much time for all requests together.
+    /// Creates a store whose requests must all finish within `timeout` from now.
     pub(crate) fn with_total_timeout(shared: &Arc<ClientInner>, timeout: Duration) -> Self {
         Self { deadline: Some(Instant::now() + timeout), ..Self::new(shared, timeout) }
     }
 
-    /// With the tables that belong to objects.
+    /// Creates a store that may write to the tables reserved for objects.
     pub(crate) fn for_objects(shared: &Arc<ClientInner>) -> Self {
         Self { by_model: true, ..Self::new(shared, OBJECTS_TIMEOUT) }
     }
@@ -106,8 +107,8 @@ impl TimedItemStore for ClientItemStore {
         Self { request_timeout: timeout.min(self.request_timeout), ..self.clone() }
     }
 
-    /// Writes an item, and writes it again until the time is over, as long as that may help: what a model has read and
-    /// put together for it would be lost.
+    /// Writes an item, retrying retryable rejections until the timeout. Failing earlier would waste the reads and other
+    /// work that the data model did for this write.
     async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, ClientError> {
         let deadline = Instant::now() + self.next_timeout();
         let mut rounds = 0;

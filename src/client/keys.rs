@@ -1,7 +1,7 @@
-//! The keys of a table, in pages: in the order of their hashes, which is the same for everybody and means nothing.
+//! Paginated listing of a table's keys. Keys are in hash order, which is arbitrary but the same for all clients.
 //!
-//! Owners list what they hold, deleted items included (`scan`). A key is shown when some item of it shows a value,
-//! which is asked as a get would ask; so a page costs a short range for each of its keys.
+//! A scan also returns deleted items, so each key is checked with a short quorum range read. A key is listed if at
+//! least one of its items has a live value.
 
 use std::collections::VecDeque;
 
@@ -14,24 +14,25 @@ use tokio::task::JoinHandle;
 use crate::client::Client;
 use crate::error::ClientError;
 
-/// Keys that are looked at at once.
+/// Maximum number of keys that are checked for live values concurrently.
 const CONCURRENCY_MAX: usize = 32;
 
-/// Some keys of a table.
+/// One page of a table's keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysPage {
-    /// The keys of the page, each once.
+    /// The keys in the page, without duplicates.
     pub keys: Vec<Bytes>,
-    /// Where the next page begins; none when there is nothing behind this one.
+    /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<KeysCursor>,
 }
 
 impl Client {
-    /// The next keys of a table, at most `limit`, behind an earlier page or from the beginning. Keys that are written
-    /// meanwhile may be among them or not.
+    /// Lists up to `limit` keys of a table, starting after the cursor `after` or at the beginning. Keys written during
+    /// the listing may or may not be included.
     ///
     /// # Errors
-    /// Too few owners of a partition answer; the same call may be tried again. A cursor of another table.
+    /// Fails if too few owners of a partition respond, in which case the call can be retried, or if the cursor belongs
+    /// to another table.
     pub async fn keys(
         &self,
         table: &TableName,
@@ -41,11 +42,12 @@ impl Client {
         self.keys_with_prefix(table, &[], after, limit).await
     }
 
-    /// The same of keys that begin so. They lie in the order of their hashes, so that all keys of the table are listed
-    /// for it, and only those that begin so are looked at.
+    /// Lists the keys of a table that start with `prefix`, with the pagination of [`Client::keys`].
+    ///
+    /// Keys are stored in hash order, so this scans the entire table. Only matching keys are checked for live values.
     ///
     /// # Errors
-    /// As [`Client::keys`].
+    /// See [`Client::keys`].
     pub async fn keys_with_prefix(
         &self,
         table: &TableName,
@@ -87,7 +89,7 @@ impl Client {
         Ok(KeysPage { keys, next })
     }
 
-    /// Whether some item of a key shows a value.
+    /// Returns whether any item of the key has a live value.
     async fn has_items(&self, first: Address) -> Result<bool, ClientError> {
         let mut after = None;
         loop {

@@ -1,30 +1,30 @@
-//! Whether a node is there, told by packets rather than by answers.
+//! Detection of unresponsive nodes, based on received packets instead of replies.
 //!
-//! A coordinator may take long because others are slow; a node that is stopped or cut off sends nothing at all, not
-//! even an acknowledgement. QUIC finds that out after its idle timeout of 12 s, and requests must not wait for it: a
-//! line on which no packet came since a request left is *deaf* until one comes.
+//! A coordinator can be slow because other replicas are, but a stopped or partitioned node sends nothing, not even
+//! acknowledgments. QUIC detects that only after its idle timeout of 12 s, which is too late for a request. A
+//! connection that has received no packet since a request was sent is therefore *unresponsive* until one arrives.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The count of packets is taken anew after this long: a packet that came in between hides one silence.
+/// Maximum age of the cached packet count. A packet that arrives after the sample delays detection by one check.
 const SAMPLE_INTERVAL_MS: u64 = 5;
 
-/// What is known of the packets of one line.
+/// The received-packet counts of one connection, used to detect an unresponsive node.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
-    /// `milliseconds u32 | packets u32`: looking at a connection takes its lock, which the hot path need not do each
-    /// time.
+    /// The cached packet count, packed as `milliseconds u32 | packets u32`. Avoids locking the QUIC connection for
+    /// every request.
     sample: AtomicU64,
-    /// Packets when it was found deaf, plus one; 0 for never.
+    /// One more than the packet count at which the node was marked unresponsive, or 0 if it is not marked.
     unresponsive_at: AtomicU64,
 }
 
 impl Liveness {
-    /// How many packets had come at a moment shortly before now. `now_ms` is any clock that goes on.
+    /// Returns a recent sample of the received-packet count. `now_ms` can come from any monotonic clock.
     pub(crate) fn packets(&self, now_ms: u64, packet_count: impl FnOnce() -> Option<u32>) -> u32 {
         let sample = self.sample.load(Ordering::Relaxed);
         let (at, packets) = (sample >> 32, u32::try_from(sample & LOW_32_BITS).expect("a masked number"));
-        // The clock's upper bits are lost, which may make an old sample look new once in 49 days; it is one request's.
+        // The truncated clock wraps every 49 days, so an old sample can appear fresh. That affects only one request.
         if sample != 0 && (now_ms & LOW_32_BITS).wrapping_sub(at) < SAMPLE_INTERVAL_MS {
             return packets;
         }
@@ -33,12 +33,12 @@ impl Liveness {
         packets
     }
 
-    /// Nothing came although something had to, and this many packets had come before.
+    /// Marks the node as unresponsive until the received-packet count differs from `packets`.
     pub(crate) fn mark_unresponsive(&self, packets: u32) {
         self.unresponsive_at.store(u64::from(packets) + 1, Ordering::Relaxed);
     }
 
-    /// Whether it was found deaf and nothing has come since.
+    /// Returns whether the node was marked unresponsive and no packet has arrived since.
     pub(crate) fn is_unresponsive(&self, packet_count: impl FnOnce() -> Option<u32>) -> bool {
         let unresponsive_at = self.unresponsive_at.load(Ordering::Relaxed);
         if unresponsive_at == 0 {
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn line_is_deaf_until_a_packet_comes() {
+    fn connection_is_unresponsive_until_a_packet_arrives() {
         let liveness = Liveness::default();
         assert!(!liveness.is_unresponsive(|| Some(7)));
         liveness.mark_unresponsive(7);
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn count_is_taken_at_most_every_few_milliseconds() {
+    fn packet_count_is_cached_for_the_sample_interval() {
         let liveness = Liveness::default();
         assert_eq!(liveness.packets(100, || Some(1)), 1);
         assert_eq!(liveness.packets(100 + SAMPLE_INTERVAL_MS - 1, || panic!("looked again")), 1);

@@ -1,8 +1,7 @@
-//! A node as a client sees it: where it is, which ports its shards have, and the lines to them.
+//! The client's state for one node: its address, its shard ports and the connections to them.
 //!
-//! The control line stays open for one reason: its hello tells the shards' ports, and a node that restarts may come
-//! back with others. Lines to shards are opened when a request first needs them, so a short-lived command connects to
-//! little.
+//! The control connection stays open only because its `Hello` lists the shard ports, which can change when the node
+//! restarts. Shard connections are opened on first use, so a short-lived command opens few of them.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -17,40 +16,40 @@ use tokio::time::Instant;
 use crate::connection::{ConnectionOptions, NodeConnection};
 use crate::dialer::Dialer;
 
-/// Most shards that a node may announce: more threads than any machine has.
+/// Maximum number of shard ports accepted from a node. Exceeds any realistic thread count.
 const SHARDS_MAX: usize = 1024;
 
-/// How long a node may take to be connected before another one is asked instead: a few handshakes on a slow day.
+/// Time to wait for a new connection before trying another node. Enough for a few slow handshakes.
 pub(crate) const CONNECT_GRACE: Duration = Duration::from_millis(50);
 
-/// A node of the map.
+/// A cluster member and the client's connections to it.
 pub(crate) struct RemoteNode {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     pub(crate) address: SocketAddr,
     dialer: Arc<Dialer>,
     changed: Arc<Notify>,
-    /// When the control line was asked for; the hot path looks no further.
+    /// The time at which the control connection was first opened. Can be checked without a lock.
     opened_at: OnceLock<Instant>,
     connections: Mutex<NodeConnections>,
 }
 
-/// Whether a node can be asked.
+/// The state of the client's connection to one shard of a node.
 pub(crate) enum Reachability {
-    /// Over this line.
+    /// The connection is established.
     Up(Arc<NodeConnection>),
-    /// It was asked for so lately that it may still come.
+    /// The connection attempt started less than `CONNECT_GRACE` ago.
     Connecting,
-    /// There is no connection to it.
+    /// The connection is down.
     Down,
 }
 
 #[derive(Default)]
 struct NodeConnections {
     control: Option<NodeConnection>,
-    /// One for each shard, with its port.
+    /// Each shard's port, and its connection if one has been opened.
     shards: Vec<(u16, Option<Arc<NodeConnection>>)>,
-    /// Why no line could even be begun.
+    /// The last local error that prevented a connection attempt.
     error: Option<String>,
 }
 
@@ -68,11 +67,11 @@ impl RemoteNode {
     }
 
     fn lock(&self) -> MutexGuard<'_, NodeConnections> {
-        // Every change is one assignment, so the lines are whole even if a holder panicked.
+        // Every update is a single assignment, so the state is consistent even if the lock is poisoned.
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens the control line, unless it is.
+    /// Opens the control connection if it is not already open.
     pub(crate) fn open(self: &Arc<Self>) {
         if self.opened_at.set(Instant::now()).is_err() {
             return;
@@ -93,12 +92,12 @@ impl RemoteNode {
         }
     }
 
-    /// Takes over the shards' ports. Lines to ports that are no more end.
+    /// Updates the node's shard ports. Drops the existing shard connections if the ports changed.
     pub(crate) fn set_shard_ports(&self, ports: &[u16]) {
         let ports = ports.get(..SHARDS_MAX).unwrap_or(ports);
         let mut connections = self.lock();
         if connections.shards.iter().map(|(port, _)| port).eq(ports) {
-            // The node was heard of: its shards need not wait for their back-off.
+            // The node is reachable again, so its shard connections can skip their backoff.
             connections
                 .shards
                 .iter()
@@ -113,7 +112,8 @@ impl RemoteNode {
         self.changed.notify_waiters();
     }
 
-    /// The line to the shard of a partition, as soon as its port is known. Opens what is not open.
+    /// Returns the connection to the shard for `partition`, opening it if necessary. Returns `None` if the shard's port
+    /// is not known yet or the connection cannot be created.
     pub(crate) fn connection(self: &Arc<Self>, partition: PartitionId) -> Option<Arc<NodeConnection>> {
         if self.opened_at.get().is_none() {
             self.open();
@@ -137,7 +137,7 @@ impl RemoteNode {
         }
     }
 
-    /// The line to the shard of a partition, if it is up, or may be in a moment. Opens what is not open.
+    /// Returns the state of the connection to the shard for `partition`, opening it if necessary.
     pub(crate) fn reachability(self: &Arc<Self>, partition: PartitionId) -> Reachability {
         match self.connection(partition) {
             Some(connection) if connection.is_up() => Reachability::Up(connection),
@@ -147,12 +147,12 @@ impl RemoteNode {
         }
     }
 
-    /// Whether the node is connected to.
+    /// Returns whether the control connection to the node is up.
     pub(crate) fn is_up(&self) -> bool {
         self.lock().control.as_ref().is_some_and(NodeConnection::is_up)
     }
 
-    /// Does not wait for the back-off of any line.
+    /// Makes all connections to the node skip their reconnect backoff.
     pub(crate) fn retry_now(&self) {
         let connections = self.lock();
         connections.control.iter().for_each(NodeConnection::retry_now);
@@ -163,7 +163,7 @@ impl RemoteNode {
             .for_each(|connection| connection.retry_now());
     }
 
-    /// Why the node cannot be asked.
+    /// Returns the node's name and the reason that its shard for `partition` is unreachable.
     pub(crate) fn down_reason(&self, partition: PartitionId) -> String {
         let connections = self.lock();
         let shard = partition.as_index().checked_rem(connections.shards.len());

@@ -1,4 +1,4 @@
-//! Where the bytes of objects come from.
+//! Byte streams and ETag computation for object uploads.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,10 +9,10 @@ use quorate_model::objects::ByteSource;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Bytes that are read at once: few enough for a slow line to show its progress.
+/// Size of each read from an upload source. Small enough to show progress on a slow network.
 const READ_BYTES: usize = 256 * 1024;
 
-/// All that a reader has, as an object's content.
+/// Converts an async reader into a byte stream that can be uploaded as an object.
 #[must_use]
 pub fn read_all(reader: impl AsyncRead + Send + Unpin + 'static) -> impl ByteSource {
     Box::pin(stream::try_unfold((reader, BytesMut::new()), async |(mut reader, mut buffer)| {
@@ -22,13 +22,14 @@ pub fn read_all(reader: impl AsyncRead + Send + Unpin + 'static) -> impl ByteSou
     }))
 }
 
-/// The fingerprint of what has come, XXH3-128: for ETags, which tell one content from another. It is no defence against
-/// a forger, whom mutual TLS keeps out.
+/// An XXH3-128 hasher that computes the ETag of an upload.
+///
+/// The hash is not cryptographic. It only has to distinguish contents, because mutual TLS keeps attackers out.
 #[derive(Clone, Default)]
 pub(crate) struct EtagHasher(Arc<Mutex<Box<Xxh3>>>);
 
 impl EtagHasher {
-    /// The same stream, whose bytes are noted as they pass.
+    /// Wraps `source` in a stream that hashes the bytes passing through it.
     pub(crate) fn wrap(&self, source: impl ByteSource) -> impl Stream<Item = io::Result<Bytes>> + Send + Unpin {
         let hasher = self.clone();
         source.inspect_ok(move |bytes| hasher.update(bytes))
@@ -38,7 +39,7 @@ impl EtagHasher {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).update(bytes);
     }
 
-    /// As an ETag. The hyphen says to S3's tools that it is no MD5.
+    /// Formats the hash as an ETag. The `-parts` suffix signals to S3 tools that it is not an MD5 digest.
     pub(crate) fn etag(&self, parts: usize) -> String {
         let digest = self.0.lock().unwrap_or_else(PoisonError::into_inner).digest128();
         format!("{digest:032x}-{parts}")

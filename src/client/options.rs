@@ -1,4 +1,4 @@
-//! How a client reaches its cluster, and what it asks for when a request does not say.
+//! Connection options and request defaults.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,38 +6,39 @@ use std::time::Duration;
 use quorate_pki::Credentials;
 use quorate_protocol::types::Strictness;
 
-/// Time for one request with its retries, unless it says otherwise.
+/// Default timeout for one request, including retries.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time to find the first node that answers.
+/// Default timeout for the initial connection to the cluster.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What [`Client::connect`](crate::Client::connect) needs.
+/// Options for [`Client::connect`](crate::Client::connect).
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
-    /// Control addresses of some nodes. One that answers is enough; the roster has the rest.
+    /// Control addresses of seed nodes. One reachable node is enough to discover the others.
     pub nodes: Vec<SocketAddr>,
-    /// Who this client is.
+    /// The client's certificate, private key and trusted CAs.
     pub credentials: Credentials,
-    /// How long things may take.
+    /// Connection and request timeouts.
     pub timeouts: Timeouts,
-    /// How many replicas are asked for.
+    /// Default quorum settings for requests.
     pub quorums: Quorums,
 }
 
 impl ClientOptions {
-    /// The usual timeouts, and the cluster's own quorums.
+    /// Creates options with the default timeouts and the cluster's default quorums.
     #[must_use]
     pub fn new(nodes: Vec<SocketAddr>, credentials: Credentials) -> Self {
         Self { nodes, credentials, timeouts: Timeouts::default(), quorums: Quorums::default() }
     }
 }
 
-/// How long things may take.
+/// The connection and request timeouts of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// One request with its retries. Default [`REQUEST_TIMEOUT`]; nodes cut it at one minute.
+    /// Timeout for one request, including retries. Defaults to [`REQUEST_TIMEOUT`]. Nodes cap each attempt at one
+    /// minute.
     pub request: Duration,
-    /// The first contact, and each connection of an administrative command. Default [`CONNECT_TIMEOUT`].
+    /// Timeout for the initial connection and for each admin session. Defaults to [`CONNECT_TIMEOUT`].
     pub connect: Duration,
 }
 
@@ -47,14 +48,14 @@ impl Default for Timeouts {
     }
 }
 
-/// What a request asks for when it does not say.
+/// A client's default quorum settings, which individual requests can override.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quorums {
-    /// Replicas that answer a read; the cluster's number when none.
+    /// The number of replicas that must respond to a read (R), or `None` for the cluster default.
     pub read: Option<u8>,
-    /// Copies that a write needs; the cluster's number when none.
+    /// The number of replicas that must acknowledge a write (W), or `None` for the cluster default.
     pub write: Option<u8>,
-    /// Whether stand-ins count. Default [`Strictness::Sloppy`].
+    /// Whether fallback nodes count toward quorums. Defaults to [`Strictness::Sloppy`].
     pub strictness: Strictness,
 }
 

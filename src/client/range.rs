@@ -1,4 +1,4 @@
-//! The items of one key, in the order of their sort keys.
+//! Range reads, which return the items of one key in sort-key order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::request::to_versions_unchecked;
 use crate::shared::ClientInner;
 use crate::versions::Versions;
 
-/// A range that is not read yet: by default the first 100 items, from the sort key that was named on.
+/// A builder for a range read of one key's items. By default it reads 100 items from the starting sort key.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Range<'a> {
     shared: &'a Arc<ClientInner>,
@@ -23,21 +23,23 @@ pub struct Range<'a> {
     timeout: Duration,
 }
 
-/// An item of a range.
+/// One item returned by a range read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeItem {
-    /// Its sort key.
+    /// The item's sort key.
     pub sort: Bytes,
-    /// What a get of it shows: at least one value.
+    /// The item's values and context, as a get would return them. Contains at least one value.
     pub versions: Versions,
 }
 
-/// A page of a range. An empty one is not the end: many deleted items may lie there. Only `next` tells.
+/// One page of a range read.
+///
+/// A page can be empty if it covers only deleted items. The range ends only when `next` is `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
-    /// In order, none twice.
+    /// The items in the requested sort-key order, without duplicates.
     pub items: Vec<RangeItem>,
-    /// Where the next page begins; none when there is nothing behind this one.
+    /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<Cursor>,
 }
 
@@ -48,61 +50,61 @@ impl<'a> Range<'a> {
         Self { shared, request, after: None, timeout: shared.timeouts.request }
     }
 
-    /// Only items whose sort key begins with the one that was named.
+    /// Restricts the range to sort keys that have the starting sort key as a prefix.
     pub fn prefix(mut self) -> Self {
         self.request = self.request.within_prefix();
         self
     }
 
-    /// Only items whose sort key is below this one.
+    /// Sets the exclusive upper bound for sort keys.
     pub fn until(mut self, sort: impl Into<Bytes>) -> Self {
         self.request.until = sort.into();
         self
     }
 
-    /// From the upper end down.
+    /// Reads the range in descending sort-key order.
     pub const fn reverse(mut self) -> Self {
         self.request.reverse = true;
         self
     }
 
-    /// Goes on where an earlier page of the same range ended.
+    /// Continues after the cursor of an earlier page of the same range.
     pub fn after(mut self, cursor: &Cursor) -> Self {
         self.after = Some(cursor.clone());
         self
     }
 
-    /// At most so many items a page, 1 to 1,000.
+    /// Sets the maximum number of items per page, from 1 to 1,000.
     pub const fn limit(mut self, items: u16) -> Self {
         self.request.limit = items;
         self
     }
 
-    /// Sort keys, dots, times and contexts; the values are empty.
+    /// Omits the values, so that only sort keys, dots, timestamps and contexts are returned.
     pub const fn without_values(mut self) -> Self {
         self.request.without_values = true;
         self
     }
 
-    /// How many replicas must agree, 1 to N.
+    /// Sets the number of replicas that must respond (R), from 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
         self.request.r = replicas;
         self
     }
 
-    /// Items that replicas differ in are read strictly.
+    /// Uses strict reads for items on which the replicas differ.
     pub const fn strict(mut self) -> Self {
         self.request.strictness = Strictness::Strict;
         self
     }
 
-    /// Time for each request with its retries.
+    /// Sets the timeout for each underlying request, including retries.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Reads a page. Items in which replicas differ are read one by one before it is handed out.
+    /// Reads one page. Items on which the replicas differ are resolved with individual gets before it is returned.
     pub async fn send(self) -> Result<Page, ClientError> {
         let Self { shared, request, after, timeout } = self;
         let request = match &after {

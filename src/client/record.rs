@@ -1,4 +1,4 @@
-//! A record: an item with named attributes, each of which is changed by itself.
+//! Records: items whose named attributes can be updated independently.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::item_store::ClientItemStore;
 use crate::shared::ClientInner;
 use crate::versions::WriteResult;
 
-/// A record, and what is to be done with it.
+/// A builder that reads or updates the attributes of a record.
 ///
 /// ```no_run
 /// # async fn example(client: &quorate_client::Client, cart: quorate_protocol::types::Address)
@@ -26,9 +26,8 @@ use crate::versions::WriteResult;
 /// # }
 /// ```
 ///
-/// Two who change different attributes at the same moment both succeed, even where they cannot reach each other. Of two
-/// changes of one attribute the later stays.
-/// In a table where the last write wins only one of two such changes stays.
+/// Concurrent updates to different attributes all take effect, even across a network partition. For the same attribute,
+/// the later update wins. In a last-writer-wins table, only one of two concurrent updates survives.
 #[must_use = "a record does nothing until it is read or sent"]
 pub struct Record<'a> {
     shared: &'a Arc<ClientInner>,
@@ -45,64 +44,68 @@ impl<'a> Record<'a> {
         Self { shared, address, changes: RecordUpdate::default(), options, ttl: None, timeout }
     }
 
-    /// Gives an attribute a value.
+    /// Sets an attribute.
     pub fn set(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.changes.set(name, value);
         self
     }
 
-    /// Takes an attribute away, if it is there.
+    /// Removes an attribute if it exists.
     pub fn remove(mut self, name: impl Into<String>) -> Self {
         self.changes.remove(name);
         self
     }
 
-    /// What is set is all that the record has from then on. Only a write like this is one that reads nothing.
+    /// Replaces the entire record with the attributes set on this builder. This is the only update for which the client
+    /// does not read the record first.
     pub const fn replace_all(mut self) -> Self {
         self.changes.replace = true;
         self
     }
 
-    /// How many replicas must answer when the record is read, 1 to N.
+    /// Sets the number of replicas that must respond when the record is read (R), from 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
         self.options.r = replicas;
         self
     }
 
-    /// How many copies must be stored, 1 to N.
+    /// Sets the number of replicas that must acknowledge the write (W), from 1 to N.
     pub const fn w(mut self, copies: u8) -> Self {
         self.options.w = copies;
         self
     }
 
-    /// The record is over after this time. Without it a record lives as its table says from its last change on,
-    /// whatever it had before.
+    /// Sets the record's time to live. An update without one resets the TTL to the table's default, counted from that
+    /// update.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Only owners count. An update whose record cannot be read fails, where it would otherwise stand beside it.
+    /// Counts only owners toward quorums. If the record cannot be read, the update fails instead of being written as a
+    /// sibling.
     pub const fn strict(mut self) -> Self {
         self.options.strictness = Strictness::Strict;
         self
     }
 
-    /// Time for reading and writing, with all retries.
+    /// Sets the total timeout for the read and the write, including retries.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Reads the record. None when there is none; one without attributes is one. [`Attributes::expires_at`] says until
-    /// when there is one.
+    /// Reads the record, or returns `None` if it does not exist.
+    ///
+    /// A record can exist without attributes. [`Attributes::expires_at`] returns its expiry time.
     pub async fn get(self) -> Result<Option<Attributes>, ClientError> {
         let read = ClientItemStore::new(self.shared, self.timeout).get(self.options.get(self.address)).await?;
         Ok(if read.versions.is_empty() { None } else { Some(Attributes::read(&read.versions)?) })
     }
 
-    /// Reads the record, changes it and writes it over what was read; and writes it again, until its time is over, as
-    /// long as that may help. A change that was not acknowledged may still surface; to send it anew does no harm.
+    /// Applies the changes with a read-modify-write, retrying retryable failures until the timeout.
+    ///
+    /// An update that fails may still be applied. It is safe to send it again.
     pub async fn send(self) -> Result<WriteResult, ClientError> {
         let Self { shared, address, changes, options, ttl, timeout } = self;
         let items = ClientItemStore::with_total_timeout(shared, timeout);

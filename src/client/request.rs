@@ -1,4 +1,4 @@
-//! Requests that are put together step by step and then sent.
+//! Builders for get, put and delete requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::retry::{RequestSpec, RetryableFailure, RetryingRequest};
 use crate::shared::ClientInner;
 use crate::versions::{Context, Value, Versions, WriteResult};
 
-/// A read that is not sent yet.
+/// A builder for a read of one item.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Get<'a> {
     shared: &'a Arc<ClientInner>,
@@ -32,26 +32,27 @@ impl<'a> Get<'a> {
         Self { shared, request, timeout: shared.timeouts.request }
     }
 
-    /// How many replicas must answer, 1 to N.
+    /// Sets the number of replicas that must respond (R), from 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
         self.request.r = replicas;
         self
     }
 
-    /// Only owners' answers count, and what they differ in is stored on a write quorum before the answer: reads never
-    /// go back in time.
+    /// Counts only owners toward the read quorum. If their copies differ, the merged result is stored on a write quorum
+    /// before the reply, so strict reads are monotonic.
     pub const fn strict(mut self) -> Self {
         self.request.strictness = Strictness::Strict;
         self
     }
 
-    /// Stand-ins' answers count: while owners are away, writes and deletes that only they have may be missed.
+    /// Lets fallback nodes count toward the read quorum. The read can miss writes and deletes that only unreachable
+    /// owners have.
     pub const fn sloppy(mut self) -> Self {
         self.request.strictness = Strictness::Sloppy;
         self
     }
 
-    /// Time for the request with its retries.
+    /// Sets the timeout for the request, including retries.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -70,7 +71,7 @@ impl<'a> Get<'a> {
     }
 }
 
-/// Takes versions that are checked, or have no values to be checked.
+/// Converts a reply to `Versions` without verifying checksums. The reply must already be verified or omit its values.
 pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
     let value = |version: Version| Value {
         dot: version.dot,
@@ -84,12 +85,12 @@ pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
     Versions { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }
 }
 
-/// Checks every version end to end.
+/// Verifies the end-to-end checksums of a reply and converts it to `Versions`.
 pub(crate) fn to_versions(reply: GetReply, address: &Address) -> Result<Versions, RetryableFailure> {
     verify_checksums(reply, address).map(to_versions_unchecked)
 }
 
-/// The reply, when every version is what was once written.
+/// Returns the reply if every version in it has a valid end-to-end checksum.
 pub(crate) fn verify_checksums(reply: GetReply, address: &Address) -> Result<GetReply, RetryableFailure> {
     match reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
         Some(corrupt) => Err(RetryableFailure::Corrupt(corrupt.dot)),
@@ -97,7 +98,7 @@ pub(crate) fn verify_checksums(reply: GetReply, address: &Address) -> Result<Get
     }
 }
 
-/// A write or a delete that is not sent yet.
+/// A builder for a write or a delete of one item.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Put<'a> {
     shared: &'a Arc<ClientInner>,
@@ -115,16 +116,16 @@ pub struct Put<'a> {
     timeout: Duration,
 }
 
-/// How long a value is to live.
+/// The time to live requested for a value.
 #[derive(Debug, Clone, Copy)]
 enum Ttl {
-    /// As its table says: for ever, unless that has a time of its own.
+    /// The table's default TTL, or no expiry if the table has none.
     TableDefault,
-    /// For this long after the request reaches its coordinator.
+    /// The value expires this long after the request reaches its coordinator.
     For(Duration),
-    /// The value ends at this moment.
+    /// The value expires at this wall-clock time.
     Until(WallTime),
-    /// For ever, also where its table has a time of its own.
+    /// The value never expires, even if the table has a default TTL.
     Forever,
 }
 
@@ -159,7 +160,8 @@ impl<'a> Put<'a> {
         }
     }
 
-    /// What was read before: the write replaces exactly that, and stands beside what came since.
+    /// Sets the causal context from an earlier read or write. The write replaces exactly the versions that the context
+    /// covers, and becomes a sibling of any others.
     pub fn context(mut self, context: &Context) -> Self {
         self.token = context.as_token().clone();
         if !context.is_none() {
@@ -168,8 +170,9 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Replaces nothing: the value stands beside what is there, as a sibling, for somebody who merges them. A delete
-    /// stays one.
+    /// Adds the value as a sibling of the existing versions instead of replacing them, for a reader to merge later.
+    ///
+    /// Clears the context. A delete remains a delete.
     pub fn sibling(mut self) -> Self {
         self.token = Bytes::new();
         if !self.want.is_delete() {
@@ -178,19 +181,19 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// How many copies must be stored, 1 to N.
+    /// Sets the number of replicas that must acknowledge the write (W), from 1 to N.
     pub const fn w(mut self, copies: u8) -> Self {
         self.w = copies;
         self
     }
 
-    /// Only copies on owners count.
+    /// Counts only owners toward the write quorum.
     pub const fn strict(mut self) -> Self {
         self.strictness = Strictness::Strict;
         self
     }
 
-    /// Copies on stand-ins count.
+    /// Lets hints on fallback nodes count toward the write quorum.
     pub const fn sloppy(mut self) -> Self {
         self.strictness = Strictness::Sloppy;
         self
@@ -215,21 +218,23 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Writes also to the tables of buckets and objects. For who restores what an export has of them, and nobody else:
-    /// a record that is changed by itself may cost an object.
+    /// Allows writing to the reserved tables that store buckets and objects.
+    ///
+    /// Use this only to restore an export. Changing individual items in those tables can destroy objects.
     pub const fn as_model(mut self) -> Self {
         self.by_model = true;
         self
     }
 
-    /// The value is over after this time, 1 ms to ten years, counted by the clock of the coordinator: no
-    /// read shows it from then on. Whoever replaces it says anew how long that lives.
+    /// Sets the value's time to live, from 1 ms to ten years, measured by the coordinator's clock.
+    ///
+    /// Reads do not return expired values. A write that replaces the value does not inherit its TTL.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Ttl::For(ttl);
         self
     }
 
-    /// The value is over at this moment: what a read has said of one that is written again ([`Value::expires_at`]).
+    /// Sets an absolute expiry time. Pass [`Value::expires_at`] to keep the expiry of a value that is rewritten.
     pub const fn expires_at(mut self, end: WallTime) -> Self {
         self.ttl = Ttl::Until(end);
         self
@@ -243,13 +248,13 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// The value lives until it is replaced or deleted, also where its table gives values a time.
+    /// Keeps the value until it is replaced or deleted, even if the table has a default TTL.
     pub const fn no_expiry(mut self) -> Self {
         self.ttl = Ttl::Forever;
         self
     }
 
-    /// Time for the request with its retries.
+    /// Sets the timeout for the request, including retries.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -279,7 +284,7 @@ impl<'a> Put<'a> {
     }
 }
 
-/// Carries a write out. `by_model` as in [`Put::as_model`].
+/// Sends a write, with retries. `by_model` allows writing to reserved tables; see [`Put::as_model`].
 pub(crate) async fn write(
     shared: &Arc<ClientInner>,
     request: &PutRequest,

@@ -1,18 +1,18 @@
-//! An errand: one request, carried to the owners of its key until one has done it or the time is over.
+//! The retry loop, which sends one request to the owners of its key until it succeeds or times out.
 //!
 //! ```text
-//!   pick an owner that is up and was not tried; when no owner can be reached, any other node
-//!     answered ............................. done
-//!     refused for good ..................... done, with the refusal
-//!     stale ................................ learn the new view, start over
-//!     quorum not met, damaged .............. the next owner; if all say so, that is the answer
-//!     lost, overloaded, stopping ........... the next; after all of them, wait and start over
-//!     sends nothing at all ................. the next as well, and whoever answers first (`attempts`)
+//!   pick a connected, untried owner, or any other node if no owner is reachable
+//!     success .............................. return the reply
+//!     non-retryable rejection .............. return the error
+//!     stale view ........................... refresh the view and start over
+//!     quorum not met, corrupt reply ........ try the next owner; return the error if all owners fail
+//!     connection lost, overloaded, stopping  try the next node; after the last, back off and start over
+//!     no packets at all .................... also try the next node; the first reply wins (`attempts`)
 //! ```
 //!
-//! Every attempt of a write carries the same write id, so that an attempt whose answer was lost and its repetition are
-//! one write. An attempt gets half of the time that is left while there is another node to try: a coordinator that is
-//! there and never answers costs half of the time, not all of it.
+//! All attempts of a write carry the same write ID, so a retry after a lost reply is not applied twice. While other
+//! nodes remain to be tried, an attempt gets half of the remaining time, so that a coordinator that is reachable but
+//! never replies cannot use up the timeout.
 //!
 //! Every attempt of a write but the first is marked as a repeat. From then on only a reply with the repeat flag is an
 //! acknowledgment, because only a receipt keeps the other attempts from being applied later.
@@ -39,14 +39,14 @@ use crate::error::ClientError;
 use crate::node::CONNECT_GRACE;
 use crate::shared::ClientInner;
 
-/// The wait after the first round in vain, before jitter.
+/// Delay after the first failed retry round, before jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// The longest wait between rounds.
+/// Maximum delay between retry rounds.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// A node's wish to be left alone for longer is a mistake.
+/// Cap on a node's retry-after delay. A longer delay is assumed to be a mistake.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 
-/// An answer that is of no use; another owner may have a better one.
+/// A malformed or corrupt reply, after which the request is retried at another owner.
 pub(crate) enum RetryableFailure {
     Malformed(WireError),
     Corrupt(Dot),
@@ -58,15 +58,15 @@ impl From<WireError> for RetryableFailure {
     }
 }
 
-/// A request's body and how to read its answer.
+/// A request body, with the expected kind of its reply and a decoder for the reply.
 pub(crate) struct RequestSpec<'a, B, R> {
     pub(crate) body: &'a B,
     pub(crate) reply_kind: Kind,
-    /// Reads the answer's body.
+    /// The function that decodes the reply body.
     pub(crate) decode: R,
 }
 
-/// One request on its way.
+/// The retry state of one client request.
 pub(crate) struct RetryingRequest<'a> {
     shared: &'a Arc<ClientInner>,
     partition: PartitionId,
@@ -79,13 +79,13 @@ pub(crate) struct RetryingRequest<'a> {
     in_flight: Attempts,
     attempts: u32,
     rounds: u32,
-    /// What came of the last attempt.
+    /// A description of the most recent failed attempt.
     last_failure: Option<String>,
-    /// A node's account that is worth more than "no answer".
+    /// An error from a node, returned in preference to the less informative `NoResponse`.
     best_error: Option<ClientError>,
-    /// The account is an owner's, and ends the errand once every owner was asked.
+    /// Whether an owner has returned an error that becomes final once all owners have been tried.
     owner_replied: bool,
-    /// The shortest time after which an owner that was overloaded wants to be asked again, in this round.
+    /// The shortest retry-after delay that an overloaded node returned in this round.
     retry_after: Option<Duration>,
 }
 
@@ -103,7 +103,7 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// One that is about a whole partition.
+    /// Creates the retry state for a request that addresses a partition instead of an item.
     pub(crate) fn for_partition(
         shared: &'a Arc<ClientInner>,
         partition: PartitionId,
@@ -128,7 +128,7 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// Runs the errand.
+    /// Sends and retries the request until it succeeds, fails permanently or times out.
     pub(crate) async fn run<T, B, R>(mut self, spec: RequestSpec<'_, B, R>) -> Result<T, ClientError>
     where
         B: Body,
@@ -185,7 +185,7 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// Sends the request to somebody.
+    /// Sends one attempt of the request to `candidate`.
     async fn start_attempt<T, B, R>(
         &mut self,
         map: &ClusterMap,
@@ -213,7 +213,8 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// Waits for what is in flight. While all of that is with silent nodes, somebody else may come up.
+    /// Waits for an attempt to finish. If all attempts are at unresponsive nodes, returns `None` early so that the
+    /// caller can check for a newly connected node.
     async fn next_finished(&mut self) -> Option<FinishedAttempt> {
         if self.in_flight.any_responsive() {
             return self.in_flight.next().await;
@@ -226,7 +227,7 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// An owner that has answered with its account is there: others could only ask it again.
+    /// Returns the nodes to try next: only owners once one has replied, since other nodes would forward to it again.
     const fn scope(&self) -> NodeScope {
         if self.owner_replied { NodeScope::Owners } else { NodeScope::AnyNode }
     }
@@ -240,7 +241,7 @@ impl<'a> RetryingRequest<'a> {
         });
     }
 
-    /// Takes an attempt's failure; the error is the end of the errand.
+    /// Handles a failed attempt. Returns an error if the request must not be retried.
     async fn handle_call_error(&mut self, candidate: &Candidate, error: CallError) -> Result<(), ClientError> {
         let node = || candidate.node.name.clone();
         self.last_failure = Some(format!("{}: {error}", candidate.node.name));
@@ -257,10 +258,11 @@ impl<'a> RetryingRequest<'a> {
                 self.best_error = Some(ClientError::Rejected { node: node(), failure });
                 let is_definitive =
                     matches!(code, FailureCode::QuorumNotMet | FailureCode::TimedOut | FailureCode::DiskFull);
-                // Hours of an export may hang on one page: that is asked for as long as there is time.
+                // Scans keep retrying until the timeout, because one failed page could abort an export that has run for
+                // hours.
                 self.owner_replied |= is_definitive && candidate.slot.is_some() && self.request_kind.kind != Kind::Scan;
                 if code == FailureCode::Stale && self.refresh_layout().await {
-                    // Other owners, or the same ones by another name.
+                    // The new layout may have different owners, or the same owners in different slots.
                     self.tried = TriedNodes::default();
                 }
             }
@@ -274,7 +276,7 @@ impl<'a> RetryingRequest<'a> {
         Ok(())
     }
 
-    /// Whether the cluster has a newer layout, which is known now.
+    /// Refreshes the cluster view and returns whether the layout changed.
     async fn refresh_layout(&mut self) -> bool {
         let before = self.shared.map().layout_id();
         match timeout_at(self.deadline, self.shared.refresh()).await {
@@ -287,17 +289,17 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// There is nobody to ask right now: waits for a line to come up, or until the next round.
+    /// Waits for a connection to come up, or for the next retry round, when no node can be tried right now.
     async fn wait_for_candidate(&mut self, map: &ClusterMap, partition: PartitionId) -> Result<(), ClientError> {
         let mut changed = pin!(self.shared.changed.notified());
         changed.as_mut().enable();
         let now = Instant::now();
-        // Looked at once more: a line may have come up just before the wait began.
+        // Check again, since a connection may have come up before the notification was registered.
         let until = match map.pick(partition, &self.tried, self.scope()) {
             NodeChoice::Ready(_) => return Ok(()),
             NodeChoice::Connecting => now + CONNECT_GRACE,
             NodeChoice::Exhausted if self.tried.is_empty() => {
-                // Whatever their back-off is, somebody wants them now.
+                // A request is waiting, so reconnect without waiting for the backoff.
                 map.nodes().iter().for_each(|node| node.retry_now());
                 now + BACKOFF_MAX
             }
@@ -312,7 +314,7 @@ impl<'a> RetryingRequest<'a> {
                 return self.check_deadline(map, partition);
             }
         };
-        // Elapsed or changed: the next look finds out.
+        // The caller checks the connections again whether or not this timed out.
         timeout_at(until.min(self.deadline), changed).await.unwrap_or_default();
         self.check_deadline(map, partition)
     }
@@ -339,9 +341,11 @@ impl<'a> RetryingRequest<'a> {
     }
 }
 
-/// The wait before a round: 10 ms, doubled each time up to 500 ms, of which a random half to whole is taken, so that
-/// clients of a node that was overloaded do not come back in step. Where the nodes said when to ask again, it is at
-/// least that, and up to half of it more.
+/// Returns the delay before the next retry round.
+///
+/// The backoff starts at 10 ms and doubles up to 500 ms. A random 50% to 100% of it is used, so that the clients of an
+/// overloaded node do not retry in lockstep. If a node requested a longer `retry_after`, the delay is 100% to 150% of
+/// that.
 pub(crate) fn retry_delay(rounds: u32, retry_after: Duration) -> Duration {
     let full_delay = backoff(BACKOFF_MIN, rounds.saturating_sub(1), BACKOFF_MAX);
     let retry_after = retry_after.min(RETRY_AFTER_MAX);

@@ -1,4 +1,4 @@
-//! A row: the cells of one key, in columns and families.
+//! Rows: the cells of one key, grouped into columns and families.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,10 +13,10 @@ use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
 use crate::versions::WriteResult;
 
-/// Columns of a page when nothing is said.
+/// Default maximum number of columns per page.
 const DEFAULT_COLUMNS: usize = 1_000;
 
-/// A row: a key whose items are cells.
+/// A handle to a Bigtable-style row: a key whose items are timestamped cells.
 ///
 /// ```no_run
 /// # async fn example(client: &quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -27,7 +27,7 @@ const DEFAULT_COLUMNS: usize = 1_000;
 /// sensor.put(&about, "place", "north side").send().await?;
 /// sensor.put(&heat, "celsius", "21.5").send().await?;
 ///
-/// // The last three of each column of the family.
+/// // Read the three newest versions of each column in the family.
 /// let page = sensor.cells(CellSelection::Family("heat".into())).versions(3).send().await?;
 /// for cell in page.cells {
 ///     println!("{:?} at {}: {:?}", cell.column.name, cell.time, cell.value);
@@ -36,44 +36,45 @@ const DEFAULT_COLUMNS: usize = 1_000;
 /// # }
 /// ```
 ///
-/// Each cell is written by itself; for what has to change together there is [`Client::record`].
+/// Each cell is written independently. Use [`Client::record`] for fields that must change together.
 #[derive(Clone)]
 pub struct Row {
     client: Client,
-    /// The key, with an empty sort key.
+    /// The row's address, with an empty sort key.
     first: Address,
 }
 
 impl Client {
-    /// A key as a row: columns in families, each with its newest versions.
+    /// Returns a handle to the row stored under one key. A row has versioned columns, grouped into families.
     ///
     /// # Errors
-    /// No table has this name, or no item this key.
+    /// Fails if the table name or the key is invalid.
     pub fn row(&self, table: Bytes, key: Bytes) -> Result<Row, AddressError> {
         Ok(Row { client: self.clone(), first: Address::new(table, key, Bytes::new())? })
     }
 }
 
 impl Row {
-    /// Writes a cell. The family says how many versions of the column are kept, and for how long.
+    /// Returns a builder that writes a cell. `family` determines how many versions of the column are kept, and their
+    /// TTL.
     pub fn put(&self, family: &ColumnFamily, column: impl Into<Bytes>, value: impl Into<Bytes>) -> CellPut<'_> {
         let (family, column, value) = (family.clone(), column.into(), value.into());
         let (options, timeout) = (self.client.0.quorum_options(), self.client.0.timeouts.request);
         CellPut { row: self, family, column, value, time: None, options, timeout }
     }
 
-    /// How many versions of a column the table has a family keep that names no number.
+    /// Returns the table's default for the number of versions kept per column.
     pub async fn default_versions(&self) -> Result<u16, ClientError> {
         Ok(self.client.tables().settings(self.first.table()).await?.versions.unwrap_or(1))
     }
 
-    /// Reads cells, by default the newest of each column.
+    /// Returns a builder that reads the selected cells, by default the newest of each column.
     pub fn cells(&self, selection: CellSelection) -> Cells<'_> {
         let (options, timeout) = (self.client.0.quorum_options(), self.client.0.timeouts.request);
         Cells { row: self, selection, versions: 1, columns: DEFAULT_COLUMNS, after: None, options, timeout }
     }
 
-    /// Deletes cells, with all their versions, and says how many there were. Those that are written meanwhile stay.
+    /// Deletes all versions of the selected cells and returns the number deleted. Cells written concurrently are kept.
     pub async fn delete(&self, selection: &CellSelection) -> Result<usize, ClientError> {
         self.store(self.client.0.quorum_options(), self.client.0.timeouts.request).delete(selection).await
     }
@@ -83,7 +84,7 @@ impl Row {
     }
 }
 
-/// A cell that is not written yet.
+/// A builder for a write of one cell of a row.
 #[must_use = "a request does nothing until it is sent"]
 pub struct CellPut<'a> {
     row: &'a Row,
@@ -96,33 +97,35 @@ pub struct CellPut<'a> {
 }
 
 impl CellPut<'_> {
-    /// The cell's time, in place of that of its writing: for families of more than one version. A cell of the same time
-    /// is replaced.
+    /// Sets the cell's timestamp, which defaults to the current time. Replaces any cell with the same timestamp.
+    ///
+    /// Only applies to families that keep more than one version.
     pub const fn time(mut self, time: Timestamp) -> Self {
         self.time = Some(time);
         self
     }
 
-    /// How many copies must be stored, 1 to N.
+    /// Sets the number of replicas that must acknowledge the write (W), from 1 to N.
     pub const fn w(mut self, copies: u8) -> Self {
         self.options.w = copies;
         self
     }
 
-    /// Only copies on owners count.
+    /// Counts only owners toward the write quorum.
     pub const fn strict(mut self) -> Self {
         self.options.strictness = Strictness::Strict;
         self
     }
 
-    /// Time for each request with its retries: a column of several versions is read before it is written.
+    /// Sets the timeout for each underlying request, including retries. A multi-version column needs a read before the
+    /// write.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Writes the cell. In a family of more than one version the column is read before, and what is beyond its newest
-    /// versions deleted behind.
+    /// Writes the cell. In a multi-version family, first reads the column and afterwards deletes the excess old
+    /// versions.
     pub async fn send(self) -> Result<WriteResult, ClientError> {
         let Self { row, family, column, value, time, options, timeout } = self;
         let (write_id, now) = (row.client.next_write_id(), SystemTime::now().into());
@@ -131,7 +134,7 @@ impl CellPut<'_> {
     }
 }
 
-/// Cells that are not read yet.
+/// A builder for a read of a row's cells.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Cells<'a> {
     row: &'a Row,
@@ -143,53 +146,53 @@ pub struct Cells<'a> {
     timeout: Duration,
 }
 
-/// Some cells of a row.
+/// One page of a row's cells.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CellsPage {
-    /// By family and column, the newest first.
+    /// The cells, sorted by family and column, with the newest version first.
     pub cells: Vec<Cell>,
-    /// Where the next column begins; none at the end.
+    /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<Cursor>,
 }
 
 impl Cells<'_> {
-    /// The newest so many of each column. 1 when nothing is said.
+    /// Sets the number of newest versions to return per column. Defaults to 1.
     pub const fn versions(mut self, newest: u16) -> Self {
         self.versions = newest;
         self
     }
 
-    /// At most so many columns; 1,000 when nothing is said. A page of more than 4 MiB ends earlier.
+    /// Sets the maximum number of columns per page. Defaults to 1,000. A page also ends once it exceeds 4 MiB.
     pub const fn limit(mut self, columns: usize) -> Self {
         self.columns = columns;
         self
     }
 
-    /// Goes on where an earlier page ended.
+    /// Continues after the cursor of an earlier page.
     pub fn after(mut self, cursor: &Cursor) -> Self {
         self.after = Some(cursor.clone());
         self
     }
 
-    /// How many replicas must agree, 1 to N.
+    /// Sets the number of replicas that must respond (R), from 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
         self.options.r = replicas;
         self
     }
 
-    /// Cells that replicas differ in are read strictly.
+    /// Uses strict reads for cells on which the replicas differ.
     pub const fn strict(mut self) -> Self {
         self.options.strictness = Strictness::Strict;
         self
     }
 
-    /// Time for each request with its retries; a wide row takes several.
+    /// Sets the timeout for each underlying request, including retries. A wide row needs several requests.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Reads the cells.
+    /// Reads one page of cells.
     pub async fn send(self) -> Result<CellsPage, ClientError> {
         let Self { row, selection, versions, columns, after, options, timeout } = self;
         let page = RowBuilder::new(versions, columns);

@@ -1,11 +1,13 @@
-//! Listing addresses: partition by partition, each by enough owners that no acknowledged item is missed.
+//! Scans, which list item addresses one partition at a time, from enough owners to include every acknowledged item.
 //!
-//! Keys come in the order of their hash, and within one key in sort-key order. The order is the same in every scan of
-//! one cluster, whoever answers.
+//! Keys are in hash order, and the items of a key in sort-key order. The order is the same in every scan of a cluster,
+//! regardless of which nodes respond.
 //!
-//! *Caveats.* A scan is no snapshot: what is written meanwhile may be seen or not. Deleted items are listed until they
-//! are purged; a get tells. Items that were written with a smaller W than the cluster's, or to fallbacks, are found as
-//! far as their owners have caught up.
+//! # Limitations
+//!
+//! A scan is not a snapshot and may or may not include concurrent writes. Deleted items are listed until they are
+//! purged; use a get to check. Items written with a W below the cluster's, or to fallbacks, may be missed until their
+//! owners have caught up.
 
 use std::sync::Arc;
 
@@ -18,7 +20,7 @@ use crate::error::ClientError;
 use crate::retry::{RequestSpec, RetryingRequest};
 use crate::shared::ClientInner;
 
-/// A scan in progress. Ask for [`next`](Scan::next) until it is `None`.
+/// A cursor over item addresses. Call [`next`](Scan::next) until it returns `None`.
 pub struct Scan {
     shared: Arc<ClientInner>,
     listing: Listing,
@@ -30,26 +32,25 @@ impl Scan {
         Self { shared, listing }
     }
 
-    /// Partitions that are not listed to their end, for a progress display.
+    /// Returns the number of partitions that have not been fully listed, for progress reporting.
     #[must_use]
     pub fn partitions_left(&self) -> usize {
         self.listing.partitions_left()
     }
 
-    /// Leaves out so many partitions, in the order in which they would be listed: what is behind a known place, or a
-    /// share of the work.
+    /// Skips the next `count` partitions, for example to resume a scan or to split it among workers.
     #[must_use]
     pub fn skip_partitions(mut self, count: usize) -> Self {
         (0..count.min(self.partitions_left())).for_each(|_| self.listing.skip_partition());
         self
     }
 
-    /// Goes on behind all items of a key.
+    /// Skips the remaining items that have the same key as `last`.
     pub(crate) fn skip_key(&mut self, last: &Address) {
         self.listing.skip_key(last);
     }
 
-    /// The next address, or `None` when all were listed. After an error the same call may be tried again.
+    /// Returns the next address, or `None` at the end of the scan. The call can be retried after an error.
     pub async fn next(&mut self) -> Result<Option<Address>, ClientError> {
         loop {
             let request = match self.listing.take_next() {

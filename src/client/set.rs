@@ -1,4 +1,4 @@
-//! A key with many values, and a cursor that goes through them.
+//! Sorted sets of values under one key, and a cursor for iterating over them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::item_store::ClientItemStore;
 use crate::request::Put;
 use crate::shared::ClientInner;
 
-/// Values that are read at once.
+/// Number of set values fetched per request.
 const PAGE_ITEMS: u16 = 256;
 
-/// The values of one key: a sorted set, in which each value is there once.
+/// A handle to a sorted set of distinct values stored under one key.
 ///
 /// ```no_run
 /// # async fn example(client: &quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -33,30 +33,31 @@ const PAGE_ITEMS: u16 = 256;
 #[derive(Clone)]
 pub struct ValueSet {
     shared: Arc<ClientInner>,
-    /// The key, with the sort key at which its values begin.
+    /// The set's key, with the lowest sort key that its values can have.
     first: Address,
 }
 
-/// A value, and the place behind it.
+/// One value of a set, with the position from which iteration continues.
 #[derive(Debug, Clone)]
 pub struct SetEntry {
     value: Bytes,
     cursor: Cursor,
-    /// What was read with it.
+    /// The remaining values of the same page.
     rest: VecDeque<(Bytes, Cursor)>,
-    /// Where more begins.
+    /// The cursor for the next page.
     next: Option<Cursor>,
 }
 
 impl SetEntry {
-    /// The value.
+    /// Returns the entry's value.
     #[must_use]
     pub const fn value(&self) -> &Bytes {
         &self.value
     }
 
-    /// The place behind the value, as text if need be: [`ValueSet::match_after`] goes on there, in another process or a
-    /// year later.
+    /// Returns the position after this value, for [`ValueSet::match_after`].
+    ///
+    /// The cursor can be converted to text, does not expire and is valid in other processes.
     #[must_use]
     pub const fn cursor(&self) -> &Cursor {
         &self.cursor
@@ -69,23 +70,23 @@ impl ValueSet {
         Ok(Self { shared: shared.clone(), first })
     }
 
-    /// Adds a value, which changes nothing when it is there.
+    /// Returns a request that adds a value to the set. Adding an existing value leaves the set unchanged.
     pub fn add(&self, value: impl Into<Bytes>) -> Put<'_> {
         let (address, content) = item(&self.first, value.into());
         Put::new(&self.shared, address, WriteMode::Replace, content)
     }
 
-    /// Removes a value, if it is there. One that somebody adds at the same moment stays.
+    /// Returns a request that removes a value from the set, if present. A concurrent add of the same value wins.
     pub fn remove(&self, value: impl Into<Bytes>) -> Put<'_> {
         Put::new(&self.shared, item(&self.first, value.into()).0, WriteMode::DeleteCurrent, Bytes::new())
     }
 
-    /// The first value.
+    /// Returns the first value of the set, or `None` if the set is empty.
     pub async fn first_match(&self) -> Result<Option<SetEntry>, ClientError> {
         self.read(None).await
     }
 
-    /// The value behind this one. 256 are read at once, so that one which was removed a moment ago may come yet.
+    /// Returns the value after `found`. Values are fetched 256 at a time, so a recently removed one can still appear.
     pub async fn next_match(&self, found: SetEntry) -> Result<Option<SetEntry>, ClientError> {
         let SetEntry { mut rest, next, .. } = found;
         match (rest.pop_front(), next) {
@@ -95,7 +96,7 @@ impl ValueSet {
         }
     }
 
-    /// The first value behind a cursor.
+    /// Returns the first value of the set after `cursor`.
     pub async fn match_after(&self, cursor: &Cursor) -> Result<Option<SetEntry>, ClientError> {
         self.read(Some(cursor.clone())).await
     }
@@ -109,7 +110,7 @@ impl ValueSet {
             if let Some((value, at)) = rest.pop_front() {
                 return Ok(Some(SetEntry { value, cursor: at, rest, next }));
             }
-            // Many that were removed may lie there.
+            // A page can be empty if it covers only removed values.
             let Some(next) = next else { return Ok(None) };
             after = Some(next);
         }

@@ -1,4 +1,4 @@
-//! What the clones of a client and their requests share: a map of the cluster, kept fresh.
+//! The state shared by a client's clones and requests, and the refresh of its cluster map.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,38 +20,38 @@ use crate::dialer::Dialer;
 use crate::error::ClientError;
 use crate::options::{ClientOptions, Quorums, Timeouts};
 
-/// How long a node may be silent before the next one is tried as well.
+/// Time to wait for a node's cluster view before also trying the next node.
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 
-/// Refreshes that answers ask for happen at most this often.
+/// Minimum interval between the background view refreshes that replies trigger.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// What the clones share.
+/// The state shared by all clones of a `Client`.
 pub(crate) struct ClientInner {
     pub(crate) dialer: Arc<Dialer>,
     seeds: Vec<SocketAddr>,
     pub(crate) timeouts: Timeouts,
     pub(crate) quorums: Quorums,
     map: RwLock<Arc<ClusterMap>>,
-    /// A line came up, or a node told its ports.
+    /// Notified when a connection comes up or a node's shard ports change.
     pub(crate) changed: Arc<Notify>,
-    /// One refresh at a time.
+    /// Serializes view refreshes.
     refresh_lock: tokio::sync::Mutex<()>,
-    /// A refresh that answers asked for is under way, or was a moment ago.
+    /// Whether a background refresh is running or finished less than `REFRESH_INTERVAL_MIN` ago.
     refresh_pending: AtomicBool,
     /// The unique part of the next write ID. Starts at a random number.
     write_counter: AtomicU64,
 }
 
 impl ClientInner {
-    /// Learns the view from the first of the given nodes that answers.
+    /// Fetches the cluster view from the first seed node that responds.
     pub(crate) async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
         let dialer = Arc::new(Dialer::new(options.credentials));
         let changed = Arc::new(Notify::new());
         let fetched = fetch_first_view(&dialer, &options.nodes, options.timeouts.connect).await?;
         let map = ClusterMap::new(fetched.view, fetched.layout, None, &dialer, &changed);
         if let Some(node) = fetched.admin.node().and_then(|id| map.node(id)) {
-            // One handshake less for a command that asks one question.
+            // Reusing these ports saves a handshake for a command that sends only one request.
             node.set_shard_ports(&fetched.admin.hello().shard_ports);
         }
         Ok(Self {
@@ -71,7 +71,7 @@ impl ClientInner {
         self.map.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What is asked for when a request does not say.
+    /// Returns the client's default quorum options. Zero selects the cluster's default.
     pub(crate) fn quorum_options(&self) -> QuorumOptions {
         let quorums = self.quorums;
         QuorumOptions { r: quorums.read.unwrap_or(0), w: quorums.write.unwrap_or(0), strictness: quorums.strictness }
@@ -81,7 +81,7 @@ impl ClientInner {
         WriteId::generate(wall_clock_now(), self.write_counter.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Learns the view anew; waits for a refresh that is under way instead of beginning another.
+    /// Fetches the cluster view again. If a refresh is already running, waits for its result instead.
     pub(crate) async fn refresh(&self) -> Result<(), ClientError> {
         let before = self.map();
         let _guard = self.refresh_lock.lock().await;
@@ -89,14 +89,14 @@ impl ClientInner {
         if !Arc::ptr_eq(&before, &map) {
             return Ok(());
         }
-        // Nodes that are connected to answer first; the given ones are the last resort.
+        // Try connected nodes first, and the seed nodes last.
         let (mut known, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
         known.extend(down);
         let mut addresses: Vec<SocketAddr> = known.iter().map(|node| node.address).collect();
         addresses.extend(self.seeds.iter().filter(|address| !known.iter().any(|n| n.address == **address)));
         let fetched = fetch_first_view(&self.dialer, &addresses, self.timeouts.connect).await?;
         if fetched.view.layout.number() < map.layout_id().number() {
-            // A node that is behind itself.
+            // The node's view is older than ours.
             return Ok(());
         }
         let fresh = ClusterMap::new(fetched.view, fetched.layout, Some(&map), &self.dialer, &self.changed);
@@ -105,7 +105,7 @@ impl ClientInner {
         Ok(())
     }
 
-    /// Refreshes soon, without anybody waiting for it.
+    /// Starts a view refresh in the background, unless one ran recently.
     pub(crate) fn spawn_refresh(self: &Arc<Self>) {
         if self.refresh_pending.swap(true, Ordering::Relaxed) {
             return;
@@ -125,14 +125,15 @@ impl ClientInner {
     }
 }
 
-/// A node that told its view.
+/// A cluster view and layout, with the session that they were fetched from.
 struct FetchedView {
     admin: AdminClient,
     view: ViewReply,
     layout: Layout,
 }
 
-/// Asks the nodes for their view, each a moment after the one before it, and the next at once when one fails.
+/// Returns the first cluster view that any of the nodes provides. Tries the next node after `CONNECT_STAGGER`, or
+/// immediately when one fails.
 async fn fetch_first_view(
     dialer: &Arc<Dialer>,
     addresses: &[SocketAddr],
@@ -157,7 +158,7 @@ async fn fetch_first_view(
         match tokio::time::timeout(CONNECT_STAGGER, tasks.join_next()).await {
             Ok(Some(Ok((_, Ok(fetched))))) => return Ok(fetched),
             Ok(Some(Ok((address, Err(error))))) => {
-                // The address is named beside the reason already.
+                // Omit the address from the reason, because `Unreachable` already prints it.
                 let reason = match error {
                     ClientError::Session { source, .. } => source.to_string(),
                     ClientError::Rejected { failure, .. } => failure.to_string(),

@@ -1,10 +1,9 @@
-//! What tables do, and all the items of one: for those who look after a cluster.
+//! Table administration: settings, and operations on all items of a table.
 //!
-//! ```text
-//!   settings   one record a table, which any member takes and tells the others
-//!   items      listed by their keys, looked at or written one by one: nothing drops them all at once, for a node
-//!              that is away would bring them back
-//! ```
+//! Each table has one settings entry. Any member accepts a change and propagates it to the others.
+//!
+//! Items are scanned by key and then read or written individually. There is no operation that drops all of them in one
+//! step, because a node that missed it would resurrect the items.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,36 +20,37 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::range::RangeItem;
 
-/// Keys that are worked at at once.
+/// Maximum number of keys that a table operation processes concurrently.
 const KEY_CONCURRENCY: usize = 16;
-/// Items of one key that are written at once.
+/// Maximum number of items of one key that are written concurrently.
 const ITEM_CONCURRENCY: usize = 16;
-/// How long a change waits for members to hear of it. They do within a moment, or are away.
+/// Time to wait for a settings change to reach all members. A member that takes longer is probably down.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two questions to a member that has not heard yet.
+/// Interval at which a member is polled until it has received a settings change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What tables do, and their items. Changes need the certificate of an administrator.
+/// A handle for managing table settings and for operations on entire tables. Changing settings requires an admin
+/// certificate.
 #[derive(Clone)]
 pub struct TableAdmin(Client);
 
-/// A change that is made.
+/// The result of a successful change to a table's settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableChangeResult {
-    /// The settings of all tables now.
+    /// The settings of all tables after the change.
     pub tables: Tables,
-    /// Members that have not heard of it: they hear of it when they can be reached.
+    /// The names of members that have not confirmed the change. They receive it when they become reachable.
     pub lagging: Vec<String>,
 }
 
-/// What a table has.
+/// The item and value counts of a table.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TableSize {
-    /// Items that show a value.
+    /// The number of items with at least one live value.
     pub items: u64,
-    /// Their values: more than the items where some have siblings.
+    /// The number of live values, which exceeds `items` if some items have siblings.
     pub values: u64,
-    /// Those that have.
+    /// The addresses of the items that have siblings.
     pub with_siblings: Vec<Address>,
 }
 
@@ -62,7 +62,7 @@ impl TableSize {
     }
 }
 
-/// What is done to each item.
+/// The operation to apply to each item of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ItemAction {
     Count,
@@ -70,7 +70,7 @@ enum ItemAction {
 }
 
 impl Client {
-    /// What tables do, and all the items of one.
+    /// Returns a handle for table administration.
     #[must_use]
     pub fn tables(&self) -> TableAdmin {
         TableAdmin(self.clone())
@@ -78,27 +78,28 @@ impl Client {
 }
 
 impl TableAdmin {
-    /// The entries of all tables that ever had settings, as the first member that answers knows them.
+    /// Returns the entries of all tables that have ever had settings, from the first member that responds.
     ///
     /// # Errors
-    /// No member answers.
+    /// Fails if no member responds.
     pub async fn all(&self) -> Result<Tables, ClientError> {
         self.any_member().await?.tables().await
     }
 
-    /// What a table does. One that nobody gave settings keeps siblings, and everything for ever.
+    /// Returns a table's settings. An unconfigured table keeps siblings and has no default TTL.
     ///
     /// # Errors
-    /// No member answers.
+    /// Fails if no member responds.
     pub async fn settings(&self, name: &TableName) -> Result<TableSettings, ClientError> {
         Ok(self.all().await?.settings(name.as_str()))
     }
 
-    /// Gives a table other settings, or none, in place of an entry that was looked at before. It is on the disk of one
-    /// member then, and told to all; waits a moment for those to hear it.
+    /// Sets or clears a table's settings, provided that its entry is still `current`.
+    ///
+    /// One member persists the change and propagates it. The call waits up to 3 s for the other members to receive it.
     ///
     /// # Errors
-    /// The table was changed since, or the settings cannot be: nothing was changed. No member answers.
+    /// Fails without effect if the entry has changed or the settings are invalid. Also fails if no member responds.
     pub async fn change(
         &self,
         name: &TableName,
@@ -113,22 +114,22 @@ impl TableAdmin {
         Ok(TableChangeResult { tables, lagging })
     }
 
-    /// How much a table has.
+    /// Counts the items and values of a table by scanning it.
     ///
     /// # Errors
-    /// Too few owners of a partition answer.
+    /// Fails if too few owners of a partition respond.
     pub async fn measure(&self, name: &TableName) -> Result<TableSize, ClientError> {
         let mut size = TableSize::default();
         self.for_each_item(name, ItemAction::Count, &mut size).await.map(|()| size)
     }
 
-    /// Writes the latest value of these items once more, in place of all that they have; it ends when it would have
-    /// ended. For a table that has become
-    /// one where the last write wins: it shows the latest value by itself, and would show the others again should it
-    /// change back.
+    /// Rewrites each item with only its latest value, keeping that value's expiry time.
+    ///
+    /// Use this after switching a table to last-writer-wins. Reads then hide the older siblings, but they would
+    /// reappear if the policy were switched back.
     ///
     /// # Errors
-    /// Too few owners of an item answer. Some items may be done.
+    /// Fails if too few owners of an item respond. Some items may already have been rewritten.
     pub async fn keep_latest(&self, items: Vec<Address>) -> Result<(), ClientError> {
         let mut remaining = items.into_iter().peekable();
         while remaining.peek().is_some() {
@@ -143,11 +144,12 @@ impl TableAdmin {
         Ok(())
     }
 
-    /// Deletes all items of a table, each as a delete of it alone would: nobody who was away brings one back. `deleted`
-    /// says how many, also when it fails on the way: it can be called again. What is written meanwhile may stay.
+    /// Deletes all items of a table with ordinary deletes, so that a node that was down cannot resurrect them.
+    ///
+    /// Adds the number of deleted items to `deleted`, even on failure. Items written concurrently may survive.
     ///
     /// # Errors
-    /// Too few owners of a partition answer.
+    /// Fails if too few owners of a partition respond. The call can be retried.
     pub async fn delete_all(&self, name: &TableName, deleted: &mut u64) -> Result<(), ClientError> {
         let mut done = TableSize::default();
         let result = self.for_each_item(name, ItemAction::Delete, &mut done).await;
@@ -155,7 +157,7 @@ impl TableAdmin {
         result
     }
 
-    /// A session with the first member that answers, of those with a connection first.
+    /// Opens an admin session to the first member that responds, trying connected members first.
     async fn any_member(&self) -> Result<AdminClient, ClientError> {
         let map = self.0.0.map();
         let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
@@ -169,7 +171,7 @@ impl TableAdmin {
         Err(last.unwrap_or(ClientError::NoNodes))
     }
 
-    /// Who has not heard of the newest entry of a table after a moment.
+    /// Returns the names of members that do not report the table's newest settings within `PROPAGATION_TIMEOUT`.
     async fn lagging_members(&self, name: &TableName, tables: &Tables) -> Vec<String> {
         let Some(entry) = tables.entry(name.as_str()) else { return Vec::new() };
         let until = Instant::now() + PROPAGATION_TIMEOUT;
@@ -235,7 +237,7 @@ impl TableAdmin {
     }
 }
 
-/// Does something to each item of a key. What was done before a failure counts.
+/// Applies `action` to each item of a key. Returns the counts of processed items even on failure.
 async fn for_each_item_of_key(
     client: Client,
     first: Address,
@@ -280,8 +282,7 @@ async fn for_each_item_of_key(
     }
 }
 
-/// Writes the latest value of an item once more, in place of all that a read shows. It lives as long as before,
-/// whatever the table says of new ones.
+/// Replaces all siblings of an item with its latest value, keeping that value's expiry regardless of the table's TTL.
 async fn keep_latest(client: &Client, address: Address) -> Result<(), ClientError> {
     let read = client.get(address.clone()).send().await?;
     let Some(latest) = read.values.iter().max_by_key(|value| (value.written_at, value.dot)) else { return Ok(()) };
@@ -290,7 +291,7 @@ async fn keep_latest(client: &Client, address: Address) -> Result<(), ClientErro
     put.send().await.map(drop)
 }
 
-/// What a task returned. One that panicked has met a defect, which is not to be hidden.
+/// Waits for a task and returns its output, propagating any panic.
 async fn join_task<T>(task: JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }

@@ -1,7 +1,7 @@
-//! A cluster of fake nodes: real QUIC on loopback, real certificates, and maps in memory for storage.
+//! A fake cluster for tests, with real QUIC on loopback, real certificates and in-memory storage.
 //!
-//! A put is applied at once by every node that runs, so any owner's answer is as good as another's. What goes wrong is
-//! written into a node's [`Behavior`]; everything that was asked is in the cluster's log.
+//! Every running node applies a put immediately, so all owners return the same data. Faults are injected through a
+//! node's [`Behavior`], and the cluster logs every data request.
 
 #![allow(
     missing_docs,
@@ -39,10 +39,10 @@ pub const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
 const SEED: u64 = 99;
 const PARTITIONS: u32 = 8;
-/// No test waits this long unless it fails.
+/// Time after which a waiting test fails.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Fails with this text when the future takes too long.
+/// Awaits `future`, and panics with the description `what` if it exceeds the test deadline.
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(DEADLINE, future).await;
     output.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
@@ -58,26 +58,26 @@ pub async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     .await;
 }
 
-/// How a node answers.
+/// The way in which a fake node handles data requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Behavior {
     #[default]
     Healthy,
-    /// Applies the next put, then loses the connection in place of an answer.
+    /// Applies the next put, then closes the connection instead of replying.
     DropsNextReply,
-    /// Refuses everything with this code.
+    /// Rejects every request with this code.
     Rejects(FailureCode),
-    /// Refuses the next request only.
+    /// Rejects only the next request.
     RejectsNext(FailureCode),
-    /// Takes requests and never answers.
+    /// Receives requests but never replies.
     Unresponsive,
-    /// Every value has a wrong bit.
+    /// Returns values with invalid checksums.
     CorruptsValues,
-    /// Has its answers from somebody else.
+    /// Flags its replies as forwarded.
     Forwards,
 }
 
-/// One request that a node was asked.
+/// A data request that a fake node received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedRequest {
     pub node: NodeId,
@@ -103,12 +103,12 @@ impl FakeNode {
         *self.behavior.lock().unwrap() = behavior;
     }
 
-    /// Its place among the nodes.
+    /// Returns the node's index in the cluster's node list.
     pub fn index(&self) -> usize {
         usize::try_from(self.id.as_u128() - 1).unwrap()
     }
 
-    /// Ends all connections and frees the ports.
+    /// Closes all connections and releases the node's ports.
     pub fn stop(&self) {
         for endpoint in self.endpoints.lock().unwrap().drain(..) {
             endpoint.close(CloseCode::Done.as_var_int(), b"stopped by the test");
@@ -120,8 +120,10 @@ impl FakeNode {
     }
 }
 
-/// Stops a node's only thread and lets it go on, as SIGSTOP and SIGCONT do to a process: meanwhile the kernel takes its
-/// packets and nothing acknowledges them. Ends the thread when dropped.
+/// A handle that pauses and resumes a fake node's thread, like SIGSTOP and SIGCONT.
+///
+/// While the node is paused, the kernel queues its packets and nothing acknowledges them. Dropping the handle ends the
+/// thread.
 #[derive(Default)]
 pub struct PauseHandle(Arc<PauseGate>);
 
@@ -149,7 +151,7 @@ impl PauseGate {
         assert!(!waited.1.timed_out(), "the node's thread is not at {state:?} but at {:?}", *waited.0);
     }
 
-    /// Stands still while it must. False at the end.
+    /// Blocks while the node is paused. Returns `false` if the thread should exit.
     fn wait_while_paused(&self) -> bool {
         let mut state = self.0.lock().unwrap();
         if *state == ThreadState::PauseRequested {
@@ -164,7 +166,7 @@ impl PauseGate {
 }
 
 impl PauseHandle {
-    /// From when this returns until [`PauseHandle::resume`] the node does nothing.
+    /// Pauses the node. It does nothing between the return of this call and [`PauseHandle::resume`].
     pub fn pause(&self) {
         self.0.set(ThreadState::PauseRequested);
         self.0.wait_for(ThreadState::Paused);
@@ -191,12 +193,12 @@ pub struct FakeCluster {
 }
 
 impl FakeCluster {
-    /// Three nodes of two shards each, N=3 R=2 W=2.
+    /// Starts three nodes with two shards each, and N=3, R=2, W=2.
     pub async fn start() -> Arc<Self> {
         Self::start_with_nodes(3).await
     }
 
-    /// So many nodes; each item has three owners.
+    /// Starts `count` nodes with N=3.
     pub async fn start_with_nodes(count: u128) -> Arc<Self> {
         let authority = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
         let nodes = (1..=count).map(|number| {
@@ -204,7 +206,7 @@ impl FakeCluster {
             Arc::new(FakeNode {
                 id: NodeId::new(number),
                 name: format!("n{number}"),
-                // The port is free again, and nobody else asks for this one.
+                // Dropping the socket frees the port for the node. Another process is unlikely to take it first.
                 address: Mutex::new(socket.local_addr().unwrap()),
                 behavior: Mutex::default(),
                 items: Mutex::default(),
@@ -223,7 +225,7 @@ impl FakeCluster {
         cluster
     }
 
-    /// Another layout of the same nodes: the zone of one has another name.
+    /// Changes the layout by renaming the zone of the first node.
     pub fn rezone(&self, zone: &str) {
         *self.view.lock().unwrap() = view_of(&self.nodes, zone);
     }
@@ -241,7 +243,7 @@ impl FakeCluster {
     pub fn options(&self) -> ClientOptions {
         let credentials = self.credentials(Role::client("app").unwrap());
         let mut options = ClientOptions::new(self.addresses(), credentials);
-        // Two cores run all of this beside the other tests.
+        // The nodes may share two cores with other tests.
         options.timeouts.request = Duration::from_secs(10);
         options
     }
@@ -254,26 +256,26 @@ impl FakeCluster {
         self.nodes.iter().map(|node| *node.address.lock().unwrap()).collect()
     }
 
-    /// The owners of an address, the first coordinator first.
+    /// Returns the owners of an address, starting with the preferred coordinator.
     pub fn owners(&self, address: &Address) -> Vec<Arc<FakeNode>> {
         let layout = self.layout();
         let owners = layout.owners(partition(address));
         owners.map(|id| self.nodes.iter().find(|node| node.id == id).unwrap().clone()).collect()
     }
 
-    /// The nodes that do not own an address.
+    /// Returns the nodes that do not own an address.
     pub fn non_owners(&self, address: &Address) -> Vec<Arc<FakeNode>> {
         let owners = self.owners(address);
         self.nodes.iter().filter(|node| owners.iter().all(|owner| owner.id != node.id)).cloned().collect()
     }
 
-    /// What was asked of this kind since the last look.
+    /// Clears the request log and returns its entries of the given kind.
     pub fn take_requests(&self, kind: Kind) -> Vec<LoggedRequest> {
         let mut log = self.log.lock().unwrap();
         std::mem::take(&mut *log).into_iter().filter(|request| request.kind == kind).collect()
     }
 
-    /// Starts a node's control endpoint at its address and this many shards at free ports.
+    /// Starts a node's control endpoint at its address, and `shards` shard endpoints on free ports.
     pub async fn run(self: &Arc<Self>, node: &Arc<FakeNode>, shards: usize) {
         let credentials = self.credentials(Role::Node(node.id));
         let endpoint = |address, purpose| {
@@ -311,7 +313,7 @@ impl FakeCluster {
         }
     }
 
-    /// Lets a node go on in a thread of its own, which can be halted.
+    /// Restarts a node on a dedicated thread that can be paused.
     pub async fn run_on_own_thread(self: &Arc<Self>, node: &Arc<FakeNode>) -> PauseHandle {
         node.stop();
         let (cluster, node, pause) = (self.clone(), node.clone(), PauseHandle::default());
@@ -326,7 +328,7 @@ impl FakeCluster {
                 }
             });
         });
-        // Not by blocking: the node's old endpoints are of this runtime, and free their ports only when it goes on.
+        // Do not block: the node's old endpoints need this runtime to release their ports.
         wait_until("the node runs apart", || *pause.0.0.lock().unwrap() == ThreadState::Running).await;
         pause
     }
@@ -451,7 +453,7 @@ impl FakeCluster {
                 answer(Kind::ScanReply, reply.to_body())
             }
         };
-        // A full lane loses the answer, as a node would.
+        // Like a real node, drop the reply if the stream's queue is full.
         sender.try_send(bytes).ok();
     }
 
@@ -553,7 +555,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
     }
 }
 
-/// The head of what a node has of an item.
+/// Returns the header of the node's copy of an item.
 fn inspect(node: &FakeNode, request: &InspectRequest) -> InspectReply {
     let record = node.items.lock().unwrap().get(&item_key(&request.address)).map(Siblings::to_record);
     let found =
@@ -574,7 +576,7 @@ fn range(node: &FakeNode, request: &RangeRequest) -> EncodedPage {
     page
 }
 
-/// Pages of at most three keys, so that they are many.
+/// Returns a scan page of at most three keys, so that tests exercise pagination.
 fn list(node: &FakeNode, request: &ScanRequest) -> ScanReply {
     let items = node.items.lock().unwrap();
     let matches_request = |key: &&Bytes| {

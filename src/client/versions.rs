@@ -1,4 +1,4 @@
-//! What is read and what a write became.
+//! The results of reads and writes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,39 +10,42 @@ use quorate_protocol::version;
 use quorate_protocol::version::{ContextError, Dot};
 use quorate_protocol::wire::{PutReply, StoredCopies};
 
-/// What a client has seen of one item: hand it back with the next write. Opaque, and bound to the item's address.
+/// An opaque causal context that identifies the versions of one item that a client has seen.
 ///
-/// As text it is base64url, and comes back with [`str::parse`].
+/// Pass it to the next write of that item; it is not valid for any other. It is displayed as base64url and can be
+/// restored with [`str::parse`].
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Context(Bytes);
 
 impl Context {
-    /// No context: of a client that does not say what it has seen.
+    /// Returns the empty context, which is equivalent to passing no context.
     #[must_use]
     pub const fn none() -> Self {
         Self(Bytes::new())
     }
 
-    /// A token as it came over the wire.
+    /// Creates a context from a token in wire format.
     #[must_use]
     pub const fn from_token(token: Bytes) -> Self {
         Self(token)
     }
 
-    /// The token as it goes over the wire.
+    /// Returns the token in wire format.
     #[must_use]
     pub const fn as_token(&self) -> &Bytes {
         &self.0
     }
 
-    /// Whether it is no context at all: a write with it is one without.
+    /// Returns whether this is [`Context::none`], which is equivalent to passing no context.
     #[must_use]
     pub fn is_none(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether it comes from a read that found no trace of the item: never written, or deleted long ago. A write with
-    /// it is a first write, beside whatever came meanwhile.
+    /// Returns whether the context covers no versions, because the item was never written or its tombstone was purged.
+    ///
+    /// A write with the context of such a read becomes a sibling of any concurrent writes. Also returns `true` for
+    /// [`Context::none`].
     #[must_use]
     pub fn has_seen_nothing(&self) -> bool {
         self.is_none() || version::CausalContext::is_empty_token(&self.0)
@@ -72,19 +75,19 @@ impl FromStr for Context {
 /// One of an item's concurrent versions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
-    /// What was written. A slice of the receive buffer: copy it if you keep a small one for long.
+    /// The value's bytes. This is a slice of the receive buffer, so copy small values that you keep for a long time.
     pub bytes: Bytes,
-    /// The write's name in the cluster.
+    /// The unique identifier that the cluster assigned to the write.
     pub dot: Dot,
-    /// The write's name with its writer.
+    /// The identifier that the writing client chose.
     pub write_id: WriteId,
     /// The write time, which an import preserves. Causality never depends on it.
     pub written_at: WallTime,
-    /// The same to the last bit, by which data models tell the later of two writes.
+    /// The write time at full precision, which the data models use to order writes.
     pub hlc: Hlc,
     /// Whether an import restored this value, with its original write time.
     pub is_imported: bool,
-    /// When it is over, and not shown any more, if ever.
+    /// The time at which the value expires, if it has a TTL.
     pub expires_at: Option<WallTime>,
 }
 
@@ -99,17 +102,19 @@ impl<'a> From<&'a Value> for StampedValue<'a> {
     }
 }
 
-/// An item as it was read. No value: it is absent, or deleted ([`Context::has_seen_nothing`] tells).
+/// The result of reading an item: its live values and its causal context.
+///
+/// An item without values is absent or deleted; [`Context::has_seen_nothing`] distinguishes the two.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versions {
-    /// Hand it back with a write that replaces exactly these values.
+    /// The context to pass to a write that should replace exactly these values.
     pub context: Context,
-    /// The concurrent versions, by rising dot; more than one are siblings.
+    /// The live values in ascending dot order. Multiple values are siblings.
     pub values: Vec<Value>,
 }
 
 impl Versions {
-    /// The value, when there is exactly one.
+    /// Returns the item's value if it has exactly one.
     #[must_use]
     pub fn single(&self) -> Option<&Value> {
         match self.values.as_slice() {
@@ -118,30 +123,30 @@ impl Versions {
         }
     }
 
-    /// Whether there is no value.
+    /// Returns whether the item has no live value.
     #[must_use]
     pub const fn is_absent(&self) -> bool {
         self.values.is_empty()
     }
 }
 
-/// What became of a write.
+/// The result of an acknowledged write or delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteResult {
-    /// Its name in the cluster.
+    /// The unique identifier that the cluster assigned to the write.
     pub dot: Dot,
-    /// Its name with its writer.
+    /// The identifier that the client chose for the write.
     pub write_id: WriteId,
-    /// Live versions of the item now, as its coordinator has it.
+    /// The number of live versions in the coordinator's copy of the item after the write.
     pub versions: u16,
-    /// What the writer has seen now: what it handed in, and its own write.
+    /// The context for a subsequent write. It covers the supplied context and this write.
     pub context: Context,
-    /// The nodes that hold it, as far as they had answered.
+    /// The nodes that had acknowledged the write when the coordinator replied.
     pub stored: StoredCopies,
 }
 
 impl WriteResult {
-    /// What a node said of it.
+    /// Converts a coordinator's reply.
     pub(crate) fn from_reply(reply: PutReply) -> Self {
         let PutReply { dot, write_id, versions, token, stored } = reply;
         Self { dot, write_id, versions, context: Context::from_token(token), stored }

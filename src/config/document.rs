@@ -1,8 +1,8 @@
-//! A TOML file, and errors that point into it.
+//! A TOML file, with source positions for errors.
 //!
-//! serde knows the place of a mistake as a range of bytes and says what it expected in Rust's words. `ConfigDocument`
-//! turns both into what a person sees in an editor: line, field (with its sections, `http.data.mode`), the text that
-//! stands there.
+//! serde reports an error as a byte range and describes the expected value in Rust terms. `ConfigDocument` converts
+//! this to what the user sees in an editor: the line number, the full field name (such as `http.data.mode`) and the
+//! offending text.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,16 +18,17 @@ use crate::suggest::nearest;
 
 pub use crate::error::ConfigError;
 
-/// 1 MiB: a configuration is a page; a wrong path may be a disk image.
+/// Maximum size of a configuration file. Real files are a few kilobytes, but a wrong path could name a disk image.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// At most this many characters of a value go into an error.
+/// Maximum number of characters of a value that an error message quotes.
 const FOUND_CHARACTERS_MAX: usize = 64;
 
-/// The text of a file with its name, and what the environment says over it.
+/// The path and text of a configuration file, together with its overrides from environment variables.
 ///
-/// A place is a range of bytes. Those after the file's end are in the environment's text, which is parsed behind as
-/// much white space as the file is long: so a value carries its origin with it, whichever of the two it came from.
+/// A span is a byte range. The overrides are parsed as a second TOML text that is padded with whitespace to the length
+/// of the file. Spans past the end of the file therefore belong to the environment, and each value's span identifies
+/// its source.
 #[derive(Debug, Clone)]
 pub(crate) struct ConfigDocument {
     path: PathBuf,
@@ -37,7 +38,7 @@ pub(crate) struct ConfigDocument {
 }
 
 impl ConfigDocument {
-    /// Reads a file.
+    /// Reads a UTF-8 file of at most [`FILE_BYTES_MAX`] bytes, without parsing it.
     pub(crate) fn read(path: &Path) -> Result<Self, ConfigError> {
         let unreadable = |source: io::Error| match source.kind() {
             io::ErrorKind::NotFound => ConfigError::Missing(path.to_owned()),
@@ -55,14 +56,14 @@ impl ConfigDocument {
         Ok(Self::new(path, text))
     }
 
-    /// A text that did not come from the disk, under this name.
+    /// Creates a document from `text`. `path` is used in errors and to resolve relative paths.
     pub(crate) fn new(path: &Path, text: String) -> Self {
         Self { path: path.to_owned(), text, env_text: String::new(), variables: Vec::new() }
     }
 
-    /// The same, with the environment over it.
+    /// Adds overrides from environment variables to the document.
     pub(crate) fn with_environment(mut self, environment: EnvOverrides) -> Self {
-        // One byte more than the file has: an error at the file's very end is the file's.
+        // Shift by one extra byte so that an error at the end of the file is attributed to the file.
         let shift = self.text.len() + 1;
         self.env_text = " ".repeat(shift) + &environment.text;
         let shift_span = |(span, variable): (Range<usize>, String)| (span.start + shift..span.end + shift, variable);
@@ -70,12 +71,12 @@ impl ConfigDocument {
         self
     }
 
-    /// The path as seen from the file's directory.
+    /// Resolves `path` relative to the directory of the configuration file.
     pub(crate) fn resolve(&self, path: &str) -> PathBuf {
         self.path.parent().unwrap_or(Path::new("")).join(path)
     }
 
-    /// Reads the document as a `T`.
+    /// Deserializes the file, without the environment overrides.
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         let table = DeTable::parse(&self.text).map_err(|e| ConfigError::Syntax {
             path: self.path.clone(),
@@ -85,7 +86,7 @@ impl ConfigDocument {
         toml::from_str(&self.text).map_err(|e| self.convert_serde_error(table.get_ref(), &e))
     }
 
-    /// Reads what the environment says as a `T`.
+    /// Deserializes the environment overrides.
     pub(crate) fn parse_environment<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         toml::from_str(&self.env_text).map_err(|error| {
             let span = error.span().unwrap_or(0..0);
@@ -93,7 +94,7 @@ impl ConfigDocument {
         })
     }
 
-    /// An error about the value at this place.
+    /// Returns an error for the value at `span`, naming either its line in the file or its environment variable.
     pub(crate) fn reject(&self, span: Range<usize>, reason: impl Into<String>) -> ConfigError {
         if let Some((_, variable)) = self.variables.iter().find(|(range, _)| range.contains(&span.start)) {
             let (variable, found) = (variable.clone(), self.snippet(&span));
@@ -109,7 +110,7 @@ impl ConfigDocument {
         }
     }
 
-    /// The value, or an error that says which line to add.
+    /// Returns the value of a required field, or an error that suggests adding the line `example`.
     pub(crate) fn require<T>(
         &self,
         value: Option<T>,
@@ -119,7 +120,7 @@ impl ConfigDocument {
         value.ok_or_else(|| ConfigError::MissingField { path: self.path.clone(), field, example })
     }
 
-    /// A number within its limits, or its default.
+    /// Returns the integer value of a field, or `default` if it is unset. Fails if the value is outside `limits`.
     pub(crate) fn int_in_range<T: TryFrom<i64> + PartialOrd + std::fmt::Display>(
         &self,
         value: Option<&Spanned<i64>>,
@@ -133,7 +134,7 @@ impl ConfigDocument {
         }
     }
 
-    /// Words serde's error.
+    /// Converts a deserialization error to a [`ConfigError`] that names the line and the field.
     fn convert_serde_error(&self, table: &DeTable<'_>, error: &toml::de::Error) -> ConfigError {
         let span = error.span().unwrap_or(0..0);
         let message = error.message();
@@ -158,12 +159,12 @@ impl ConfigDocument {
         }
     }
 
-    /// The line of a byte, from 1.
+    /// Returns the 1-based line number of a byte offset.
     fn line(&self, offset: usize) -> usize {
         self.text.bytes().take(offset).filter(|b| *b == b'\n').count() + 1
     }
 
-    /// The text of a place, as far as it fits on a line.
+    /// Returns the first line of the text at `span`, truncated for use in an error message.
     fn snippet(&self, span: &Range<usize>) -> String {
         let source = if span.start > self.text.len() { &self.env_text } else { &self.text };
         let text = source.get(span.clone()).unwrap_or_default();
@@ -175,11 +176,11 @@ impl ConfigDocument {
     }
 }
 
-/// The names that lead to a place, outermost first.
+/// Returns the TOML keys that lead to `span`, outermost first.
 fn key_path_at(table: &DeTable<'_>, span: &Range<usize>) -> Option<Vec<String>> {
     let covers = |outer: Range<usize>| outer.start <= span.start && span.end <= outer.end;
     for (key, value) in table {
-        // A section's own range is its header only, so its fields are looked for first.
+        // The span of a section covers only its header, so search its fields first.
         let inside = match value.get_ref() {
             DeValue::Table(inner) => key_path_at(inner, span),
             _ => None,
@@ -196,7 +197,7 @@ fn key_path_at(table: &DeTable<'_>, span: &Range<usize>) -> Option<Vec<String>> 
     None
 }
 
-/// The words in back-quotes: the found one, then the known ones.
+/// Extracts the backtick-quoted names from serde's "unknown field" message: the unknown field and the valid ones.
 fn parse_backticked(text: &str) -> (String, Vec<String>) {
     let mut words = text.split('`').skip(1).step_by(2).map(str::to_owned);
     (words.next().unwrap_or_default(), words.collect())
@@ -209,7 +210,7 @@ fn field_hint(field: &str, known: &[String]) -> String {
     }
 }
 
-/// Rust's names of types, as people call them.
+/// Replaces Rust type names in a serde error message with TOML terms.
 fn simplify_serde_message(message: &str) -> String {
     if let Some((found, _)) = message.split_once(", expected struct ") {
         return format!("{found}, expected a section with fields of its own");

@@ -1,11 +1,11 @@
-//! The environment over the file: `QUORATE_STORAGE_BLOCK_CACHE` says what `block_cache` under `[storage]` is.
+//! Overrides from environment variables. For example, `QUORATE_STORAGE_BLOCK_CACHE` sets `storage.block_cache`.
 //!
-//! A variable's value is written as TOML and parsed by the same code as the file, so that it has the same types, limits
-//! and errors. A text needs no quotes; a list is its texts with commas between them.
+//! Values are converted to TOML and parsed by the same code as the file, so they have the same types, limits and
+//! errors. Strings need no quotes, and lists are comma-separated.
 //!
-//! A mistyped variable must not leave a field at its default in silence, so one that is near to a known name is
-//! refused. One that is near to nothing is reported and ignored: Kubernetes, for one, makes `QUORATE_PORT` for a
-//! service that is called quorate.
+//! A typo must not silently leave a field at its default, so an unknown variable that resembles a known one is an
+//! error. Other unknown variables are reported and ignored: Kubernetes, for example, sets `QUORATE_PORT` for a service
+//! named quorate.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -15,24 +15,24 @@ use crate::error::ConfigError;
 use crate::field::{FieldKind, FieldSpec, SectionSpec, VARIABLE_PREFIX};
 use crate::suggest::nearest;
 
-/// The environment variable that names a profile.
+/// The environment variable that holds the path of the client profile.
 pub const PROFILE_VARIABLE: &str = "QUORATE_PROFILE";
 
-/// Variables with our prefix that are no field: the client's profile, and the places that the Makefile uses.
+/// `QUORATE_*` variables that are not server settings: the client profile and the Makefile's cache paths.
 const NON_FIELD_VARIABLES: [&str; 3] = [PROFILE_VARIABLE, "QUORATE_CACHE", "QUORATE_CACHE_USED"];
 
-/// What the environment says, as a TOML text.
+/// Configuration overrides from environment variables, rendered as TOML.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EnvOverrides {
     pub(crate) text: String,
-    /// Which variable made which bytes of it.
+    /// The byte range of each override in `text`, with the name of its variable.
     pub(crate) spans: Vec<(Range<usize>, String)>,
-    /// Variables that look like ours and are not.
+    /// Names of `QUORATE_*` variables that match no configuration field.
     pub(crate) ignored: Vec<String>,
 }
 
 impl EnvOverrides {
-    /// Takes what these sections know out of the environment.
+    /// Collects the environment variables that override a field of `sections`.
     pub(crate) fn from_variables(
         sections: &[SectionSpec],
         variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -53,7 +53,7 @@ impl EnvOverrides {
             })?;
             found.push((at, value));
         }
-        // In the order of the reference, so that each section is opened once.
+        // Sort into declaration order so that each section header is written only once.
         found.sort();
         environment.ignored.sort();
         let mut current_section = "";
@@ -89,7 +89,8 @@ impl EnvOverrides {
     }
 }
 
-/// The value as TOML. What does not fit its kind becomes a text, which the field then refuses in its own words.
+/// Formats an environment variable's value as a TOML literal. A value that does not parse as `kind` becomes a string,
+/// so that the field's own parser reports the error.
 fn toml_literal(kind: FieldKind, value: &str) -> String {
     let text = |value: &str| toml::Value::String(value.to_owned()).to_string();
     match kind {

@@ -1,45 +1,46 @@
-//! What is wrong with a file, or with the environment over it.
+//! Errors in a configuration file or its environment overrides.
 
 use std::io;
 use std::path::PathBuf;
 
-/// What is wrong with a file. Nothing was started or changed; whose fault: whoever wrote it.
+/// An error in reading, validating or writing a configuration. Nothing was started, and the user must fix the cause
+/// before retrying.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum ConfigError {
-    /// There is no such file.
+    /// The configuration file does not exist.
     #[error("there is no file {}; check the path, or write the file", .0.display())]
     Missing(PathBuf),
-    /// It is there, and cannot be read.
+    /// The configuration file exists but cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
-    /// It cannot be written.
+    /// The configuration file cannot be written.
     #[error("cannot write {}: {source}", path.display())]
     Unwritable { path: PathBuf, source: io::Error },
-    /// Not TOML, or not text.
+    /// The configuration file is too large, or is not valid UTF-8 or TOML.
     #[error("{}:{line}: {reason}", path.display())]
     Syntax { path: PathBuf, line: usize, reason: String },
-    /// A field that does not exist, as a rule a slip.
+    /// The configuration file has an unknown field, usually because of a typo.
     #[error("{}:{line}: unknown field \"{field}\"{}; {hint}", path.display(), in_section(section))]
     UnknownField {
         path: PathBuf,
         line: usize,
-        /// Where it stands, such as `http.data`; empty at the top.
+        /// The section that contains the field, such as `http.data`. Empty at the top level.
         section: String,
         field: String,
-        /// The near name, or all names.
+        /// The most similar field name, or the list of valid names.
         hint: String,
     },
-    /// A field that has no default.
+    /// A required field is missing.
     #[error("{}: the field \"{field}\" is missing; add the line {example}{}", path.display(), section_hint(field))]
     MissingField { path: PathBuf, field: &'static str, example: &'static str },
-    /// A value of the wrong type or outside its limits, or one that contradicts another.
+    /// A value in the file has the wrong type, is out of range or conflicts with another setting.
     #[error("{}:{line}: {field} = {found}: {reason}", path.display())]
     Value { path: PathBuf, line: usize, field: String, found: String, reason: String },
-    /// The same of a value that an environment variable gave.
+    /// An environment variable has the wrong type, is out of range or conflicts with another setting.
     #[error("environment: {variable} = {found}: {reason}")]
     Variable { variable: String, found: String, reason: String },
-    /// An environment variable that is named nearly like one of ours.
+    /// The name of an environment variable appears to be a misspelling of a known one.
     #[error("environment: unknown variable {variable}; did you mean {near}?")]
     UnknownVariable { variable: String, near: String },
 }

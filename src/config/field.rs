@@ -1,59 +1,59 @@
-//! What is known of a field of a file beside its value: for the reference, the environment and errors.
+//! Metadata of configuration fields, used for the reference configuration, environment overrides and errors.
 
 use std::fmt::Write as _;
 
-/// How a field's value is written.
+/// The value type of a configuration field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FieldKind {
-    /// A text in quotes.
+    /// A quoted string.
     Text,
-    /// A whole number.
+    /// An integer.
     Number,
-    /// Bytes: a whole number, or a text with a unit.
+    /// A size: an integer number of bytes, or a string with a unit.
     Bytes,
-    /// A time: a text with its unit.
+    /// A duration: a string with a unit.
     Time,
-    /// A list of texts.
+    /// A list of strings.
     List,
 }
 
-/// What the reference shows of a field.
+/// The way in which a field appears in the output of `quorate config reference`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReferenceStyle {
-    /// A value that everybody has to choose: the line stands.
+    /// A required field, shown with an example value and not commented out.
     Required,
-    /// The default: the line is commented out, and means nothing else when it is not.
+    /// An optional field, commented out and shown with its default, so uncommenting it changes nothing.
     Default,
-    /// There is no default, or it depends: the commented line is an example.
+    /// An optional field without a fixed default, commented out and shown with an example value.
     Example,
 }
 
-/// A field of a configuration file.
+/// The name, type and help text of a configuration field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FieldSpec {
-    /// The section it stands in, such as `http.data`; empty at the top.
+    /// The section that contains the field, such as `http.data`. Empty at the top level.
     pub(crate) section: &'static str,
-    /// Its name there.
+    /// The name of the field within its section.
     pub(crate) name: &'static str,
     pub(crate) kind: FieldKind,
-    /// What it means, what more and less of it cost; line by line, as rustdoc hands it over.
+    /// The help text of the field, one element per doc comment line.
     pub(crate) help: &'static [&'static str],
     pub(crate) style: ReferenceStyle,
-    /// The value shown, as TOML.
+    /// The default or example value, as TOML.
     pub(crate) value: &'static str,
 }
 
-/// One section with its fields.
+/// The name, help text and fields of a configuration file section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SectionSpec {
-    /// As in its header; empty at the top.
+    /// The name in the section header, such as `http.data`. Empty for the top level.
     pub(crate) path: &'static str,
     pub(crate) help: &'static [&'static str],
     pub(crate) fields: &'static [FieldSpec],
 }
 
 impl FieldSpec {
-    /// Its name with its sections: `http.data.mode`.
+    /// Returns the full name of the field, such as `http.data.mode`.
     pub(crate) fn path(&self) -> String {
         match self.section {
             "" => self.name.to_owned(),
@@ -61,16 +61,16 @@ impl FieldSpec {
         }
     }
 
-    /// The environment variable that overrides it: `QUORATE_HTTP_DATA_MODE`.
+    /// Returns the environment variable that overrides the field, such as `QUORATE_HTTP_DATA_MODE`.
     pub(crate) fn variable(&self) -> String {
         format!("{VARIABLE_PREFIX}{}", self.path().replace('.', "_").to_uppercase())
     }
 }
 
-/// What the names of our environment variables begin with.
+/// The prefix of all environment variables that override configuration fields.
 pub(crate) const VARIABLE_PREFIX: &str = "QUORATE_";
 
-/// The sections as a file with comments that one can start from.
+/// Renders `sections` as a commented example configuration file.
 pub(crate) fn reference(sections: &[SectionSpec]) -> String {
     let mut text = String::new();
     for section in sections {
@@ -82,7 +82,7 @@ pub(crate) fn reference(sections: &[SectionSpec]) -> String {
             write_line(&mut text, &format!("[{}]", section.path));
         }
         for (at, field) in section.fields.iter().enumerate() {
-            // A header stands close to its first field.
+            // No blank line separates a section header from its first field.
             if at > 0 || section.path.is_empty() {
                 text.push('\n');
             }

@@ -1,4 +1,4 @@
-//! The client's file: how the CLI and the Rust client find a cluster and who they are there.
+//! The client profile: the cluster addresses and credentials that the CLI and the Rust client use.
 //!
 //! ```toml
 //! nodes = ["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420"]
@@ -7,9 +7,9 @@
 //! ca = "ca.crt"
 //! ```
 //!
-//! It is looked for in three places, the first one wins: `--profile PATH`, the variable `QUORATE_PROFILE`, and
-//! `./.quorate/client.toml`, which `quorate dev` writes. A place that is named and empty is an error, never a reason to
-//! look further: a command meant for one cluster must not reach another.
+//! In order of precedence, the path comes from `--profile PATH`, the variable `QUORATE_PROFILE`, or the default
+//! `./.quorate/client.toml`, which `quorate dev` writes. If an explicitly named file is missing, discovery fails
+//! instead of trying the next source, because a command meant for one cluster must not reach another.
 
 use std::ffi::OsString;
 use std::fs;
@@ -30,53 +30,53 @@ use crate::units::ConfigDuration;
 
 pub use crate::environment::PROFILE_VARIABLE;
 
-/// Where `quorate dev` writes its profile, seen from the current directory.
+/// The default path of the client profile, relative to the current directory. `quorate dev` writes this file.
 pub const PROFILE_PATH: &str = ".quorate/client.toml";
-/// Most first contacts: a few are enough, the roster has the rest.
+/// Maximum number of seed addresses in a profile. A few suffice, because the client fetches the full member list.
 pub const NODES_MAX: usize = 64;
 
-/// How to reach a cluster, checked.
+/// A validated client profile: the addresses, credentials and request defaults for one cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Profile {
-    /// `nodes`: control addresses of some nodes, 1 to 64. No default. One that answers is enough; more survive more
-    /// failures at the start.
+    /// `nodes`: the control addresses of 1 to 64 seed nodes. Required. At least one must be reachable when the client
+    /// connects.
     pub nodes: Vec<SocketAddr>,
-    /// `certificate`, `key`, `ca`: who this client is. No defaults.
+    /// `certificate`, `key`, `ca`: the client's TLS credentials. Required.
     pub tls: CredentialFiles,
-    /// `read_quorum`: replicas that answer a read, 1 to 7. Default: what the node has.
+    /// `read_quorum`: the number of replicas that must reply to a read, 1 to 7. Defaults to the node's setting.
     pub read_quorum: Option<u8>,
-    /// `write_quorum`: copies that a write needs, 1 to 7. Default: what the node has.
+    /// `write_quorum`: the number of replicas that must acknowledge a write, 1 to 7. Defaults to the node's setting.
     pub write_quorum: Option<u8>,
-    /// `timeout`: time for one request with its retries, `"1ms"` to `"60s"`. Default `"2s"`.
+    /// `timeout`: the time limit of a request including retries, `"1ms"` to `"60s"`. Default `"2s"`.
     pub timeout: Duration,
-    /// `http`: base URLs of HTTP doors, for the commands that only look (`quorate status`). Default none.
+    /// `http`: base URLs of the nodes' HTTP APIs, for read-only commands such as `quorate status`. Empty by default.
     pub http: Vec<String>,
 }
 
-/// Why there is no profile. Nothing was contacted; whose fault: the caller's.
+/// An error in finding or loading the client profile. No node was contacted.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum ProfileError {
-    /// None of the three places has one.
+    /// No profile was specified, and none exists at the default path.
     #[error(
         "no client profile: pass --profile PATH, set {PROFILE_VARIABLE}=PATH, or run where {PROFILE_PATH} is \
          (`quorate dev` writes it); looked for {}", .0.display()
     )]
     None(PathBuf),
-    /// The place that was named has none.
+    /// The explicitly specified profile does not exist.
     #[error("{place} names {}, but there is no such file", path.display())]
     Named {
-        /// `--profile` or the variable.
+        /// The source of the path: `--profile` or `QUORATE_PROFILE`.
         place: &'static str,
         path: PathBuf,
     },
-    /// The one of the current directory is not this user's word alone.
+    /// The profile at the default path could have been written by another user.
     #[error(
         "{} is not used: {reason}, and a profile says where your data goes; if you mean it, pass --profile {}",
         path.display(), path.display()
     )]
     Untrusted { path: PathBuf, reason: String },
-    /// There is one, and it is wrong.
+    /// The profile exists but is unreadable or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
 }
@@ -95,17 +95,18 @@ struct RawProfile {
 }
 
 impl Profile {
-    /// Finds and reads the profile: `explicit` is what `--profile` said.
+    /// Loads the profile from `explicit` (the value of `--profile`), `QUORATE_PROFILE` or the default path.
     ///
     /// # Errors
-    /// [`ProfileError::None`] names all three ways to have one.
+    ///
+    /// Fails if the profile is missing or invalid, or if it is at the default path and other users can modify it.
     pub fn discover(explicit: Option<&Path>) -> Result<Self, ProfileError> {
         Self::discover_in(explicit, std::env::var_os(PROFILE_VARIABLE), Path::new(""))
     }
 
-    /// As [`Profile::discover`], with the variable's value and the current directory given.
+    /// Implements [`Profile::discover`] for a given value of `QUORATE_PROFILE` and working directory.
     fn discover_in(explicit: Option<&Path>, variable: Option<OsString>, cwd: &Path) -> Result<Self, ProfileError> {
-        // A variable that is set to nothing is how people unset one for a single command.
+        // An empty value is the usual way to unset a variable for a single command.
         let variable = variable.filter(|value| !value.is_empty()).map(PathBuf::from);
         let (place, path) = match (explicit, variable) {
             (Some(path), _) => (Some("--profile"), path.to_owned()),
@@ -124,10 +125,11 @@ impl Profile {
         }
     }
 
-    /// Reads and checks a file.
+    /// Reads and validates a profile file.
     ///
     /// # Errors
-    /// The first mistake: file, line, field, what stands there, the limit and the way out.
+    ///
+    /// Returns the first error in the file, with its line, field and value.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let document = ConfigDocument::read(path)?;
         let file: RawProfile = document.parse()?;
@@ -154,11 +156,12 @@ impl Profile {
         })
     }
 
-    /// Writes the profile, replacing an older one as a whole. Paths below the file's directory are written relative to
-    /// it, so that the directory can be moved.
+    /// Writes the profile, atomically replacing any existing file. Paths inside the profile's directory are stored as
+    /// relative paths, so that the directory can be moved.
     ///
     /// # Errors
-    /// [`ConfigError::Unwritable`].
+    ///
+    /// Returns [`ConfigError::Unwritable`] if the profile cannot be serialized or written.
     pub fn write(&self, path: &Path) -> Result<(), ConfigError> {
         let unwritable = |source| ConfigError::Unwritable { path: path.to_owned(), source };
         let directory = path.parent().unwrap_or(Path::new(""));
@@ -166,9 +169,9 @@ impl Profile {
         if !directory.as_os_str().is_empty() {
             fs::create_dir_all(directory).map_err(unwritable)?;
         }
-        // A reader sees the old file or the new one, never a half.
+        // Write a temporary file and rename it, so that readers never see a partial profile.
         let temp_path = path.with_extension("toml.new");
-        // Whatever the umask is: one that others can write is not trusted.
+        // Do not rely on the umask: discovery rejects a profile that other users can write.
         let created = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&temp_path);
         let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
         written.and_then(|()| fs::rename(&temp_path, path)).map_err(unwritable)
@@ -193,12 +196,12 @@ impl Profile {
     }
 }
 
-/// Refuses a profile that lies about in a directory, if somebody else could have put it there: whoever runs a command
-/// in /tmp would send his data to whom a stranger likes. One that is named is his who names it.
+/// Rejects a profile at the default path if another user could have written it. Otherwise, a command run in `/tmp`
+/// could send data to an attacker's cluster. Explicitly specified profiles are not checked.
 fn check_trusted(path: &Path) -> Result<(), ProfileError> {
     let uid = rustix::process::geteuid().as_raw();
     for path in [path.parent().unwrap_or(path), path] {
-        // A link is as much of a claim as what it leads to.
+        // Check both a symlink and its target, since the owner of either controls the contents.
         for metadata in [fs::symlink_metadata(path), fs::metadata(path)].into_iter().flatten() {
             let mode = if metadata.is_symlink() { 0 } else { metadata.mode() };
             if let Some(reason) = untrusted_reason(metadata.uid(), mode, uid) {
@@ -210,9 +213,9 @@ fn check_trusted(path: &Path) -> Result<(), ProfileError> {
     Ok(())
 }
 
-/// Why a file of this owner and mode is not the word of the user `uid` alone.
+/// Returns the reason that user `uid` cannot trust a file with this owner and mode, or `None` if it is safe.
 fn untrusted_reason(owner: u32, mode: u32, uid: u32) -> Option<String> {
-    /// The system's administrator could do anything in any case.
+    /// The user ID of root, which is trusted because it can modify any file anyway.
     const ROOT: u32 = 0;
     if owner != uid && owner != ROOT {
         return Some(format!("belongs to user {owner}, and you are user {uid}"));

@@ -1,4 +1,4 @@
-//! The server's file, `quorate server --config server.toml`.
+//! The server configuration, read by `quorate server --config server.toml`. This is a minimal example:
 //!
 //! ```toml
 //! name = "n1"
@@ -11,8 +11,8 @@
 //! ca = "ca.crt"
 //! ```
 //!
-//! is a whole configuration: everything else has a default. Relative paths are relative to the file. What a cluster
-//! must agree on (partitions, replicas, tables) is not here: it is in the layout, changed by an administrator.
+//! All other fields have defaults. Relative paths are resolved against the directory of the file. Cluster-wide settings
+//! (partitions, replicas, tables) are part of the cluster metadata, which administrators manage with the CLI.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -39,22 +39,23 @@ mod raw;
 pub use check::validate_purge_after;
 pub(super) use check::{replicas_max, request_timeout};
 
-/// A configuration from a file and the environment.
+/// A server configuration, with the environment variables that were applied or ignored while loading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadedConfig {
-    /// What both of them say.
+    /// The configuration after applying the environment overrides.
     pub config: ServerConfig,
     /// The environment variables that overrode a field of the file.
     pub overridden: Vec<String>,
-    /// Environment variables that begin like ours and are not: somebody should be told.
+    /// Unknown `QUORATE_*` environment variables, which the caller should report to the user.
     pub ignored: Vec<String>,
 }
 
 impl ServerConfig {
-    /// Reads and checks a file, with the variables of the environment (`QUORATE_LISTEN` ..) over it.
+    /// Reads and validates a configuration file, applying overrides such as `QUORATE_LISTEN` from `variables`.
     ///
     /// # Errors
-    /// The first mistake: file, line, field, what stands there, the limit and the way out.
+    ///
+    /// Returns the first error, with the offending value and its line or environment variable.
     pub fn load(
         path: &Path,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -67,27 +68,28 @@ impl ServerConfig {
         Ok(LoadedConfig { config, overridden, ignored })
     }
 
-    /// A whole file with every field, its meaning and its default, that one can start from.
+    /// Returns an example configuration file that documents every field and its default.
     #[must_use]
     pub fn reference() -> String {
         field::reference(&raw::SECTIONS)
     }
 
-    /// Checks a text as if it stood in the file `path`.
+    /// Parses and validates `text` as the contents of the file `path`, without environment overrides.
     ///
     /// # Errors
-    /// As [`ServerConfig::load`].
+    ///
+    /// Returns the first error, with its line, field and value.
     pub fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
         check::check(&ConfigDocument::new(path, text.to_owned()))
     }
 
-    /// Where shard `shard` listens; `None` for a shard that this node does not have.
+    /// Returns the listen address of a shard, or `None` if this node has no such shard.
     #[must_use]
     pub fn shard_address(&self, shard: u16) -> Option<SocketAddr> {
         (shard < self.shards).then(|| shard_port(self.listen, shard)).flatten()
     }
 
-    /// Where peers reach shard `shard`; `None` for a shard that this node does not have.
+    /// Returns the advertised address of a shard, or `None` if this node has no such shard.
     #[must_use]
     pub fn shard_advertise(&self, shard: u16) -> Option<SocketAddr> {
         (shard < self.shards).then(|| shard_port(self.advertise, shard)).flatten()

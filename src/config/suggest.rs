@@ -1,14 +1,14 @@
-//! The nearest of a few known words to a mistyped one.
+//! "Did you mean" suggestions for mistyped names.
 
-/// From here on (Jaro-Winkler, 0 to 1) two words are near.
+/// Minimum Jaro-Winkler similarity (0 to 1) for a word to be suggested.
 const SIMILARITY_MIN: f64 = 0.8;
 
-/// Shorter words differ in one letter too easily: `os` is not a mistyped `off`.
+/// Minimum input length for a single edit to count as a typo. Shorter words resemble each other by chance.
 const TYPO_LEN_MIN: usize = 3;
 
-/// The known word that was probably meant.
+/// Returns the candidate most similar to `input`, or `None` if no candidate is similar enough.
 pub(crate) fn nearest<'a>(input: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    // Jaro-Winkler scores two swapped letters of a short word low: one slip is always near.
+    // Jaro-Winkler gives a low score to swapped letters in a short word, so also accept any single edit.
     let is_typo = |word: &str| input.len() >= TYPO_LEN_MIN && strsim::osa_distance(input, word) == 1;
     candidates
         .into_iter()
@@ -18,7 +18,7 @@ pub(crate) fn nearest<'a>(input: &str, candidates: impl IntoIterator<Item = &'a 
         .map(|(_, word)| word)
 }
 
-/// What to say about a word that is none of the known ones.
+/// Returns an error message that lists the valid values and, if possible, suggests the one closest to `input`.
 pub(crate) fn unknown_value_message(input: &str, candidates: &[&str]) -> String {
     let quoted: Vec<String> = candidates.iter().map(|word| format!("\"{word}\"")).collect();
     match nearest(input, candidates.iter().copied()) {
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nearest_finds_the_slip_and_not_a_stranger() {
+    fn nearest_matches_typos_but_not_unrelated_words() {
         let candidates = ["durability", "data_dir", "listen"];
         assert_eq!(nearest("durabilty", candidates), Some("durability"));
         assert_eq!(nearest("datadir", candidates), Some("data_dir"));

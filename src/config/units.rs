@@ -1,4 +1,4 @@
-//! Quantities as people write them: `"4 MiB"`, `"500ms"`.
+//! Human-readable sizes and durations, such as `"4 MiB"` and `"500ms"`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,39 +6,39 @@ use std::time::Duration;
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
-/// The binary units, largest first. Decimal ones (`MB`) are refused: half of the readers take them for binary.
+/// The binary size units, largest first. Decimal units such as `MB` are rejected because they are ambiguous.
 const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
-/// A number of bytes: an integer, or a text such as `"4 MiB"`.
+/// A size in bytes, configured as an integer or as a string such as `"4 MiB"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteSize(u64);
 
-/// A text that is not a number of bytes.
+/// An error in parsing a size such as `"4 MiB"`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ByteSizeError {
-    /// No number, or an unknown unit.
+    /// The size has no integer part or has an unknown unit.
     #[error("write whole bytes, or a whole number with B, KiB, MiB or GiB, such as \"4 MiB\"")]
     InvalidFormat,
-    /// More than 64 bits of bytes, or less than none.
+    /// The size is negative or does not fit in 64 bits.
     #[error("it is no possible number of bytes; use 0 to 17179869183 GiB")]
     OutOfRange,
 }
 
 impl ByteSize {
-    /// This many bytes.
+    /// Creates a size from a number of bytes.
     #[must_use]
     pub const fn new(bytes: u64) -> Self {
         Self(bytes)
     }
 
-    /// The number of bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub const fn as_bytes(self) -> u64 {
         self.0
     }
 }
 
-/// In the largest unit that divides it: `4 MiB`, `1500 B`.
+/// Formats the size in the largest unit that divides it evenly, such as `4 MiB` or `1500 B`.
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fits = |(_, size): &&(&str, u64)| self.0 != 0 && self.0.is_multiple_of(*size);
@@ -98,7 +98,7 @@ impl<'de> Deserialize<'de> for ByteSize {
     }
 }
 
-/// A length of time in a file: a text such as `"500ms"` or `"1m 30s"`.
+/// A duration that is configured as a string such as `"500ms"` or `"1m 30s"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ConfigDuration(pub(crate) Duration);
 
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_sizes_refuse_decimal_units_fractions_signs_and_overflow() {
+    fn byte_sizes_reject_decimal_units_fractions_signs_and_overflow() {
         for text in ["4 MB", "1.5 MiB", "-1", "", "MiB", "4 mib"] {
             assert_eq!(text.parse::<ByteSize>(), Err(ByteSizeError::InvalidFormat), "{text}");
         }

@@ -113,14 +113,14 @@ pub struct AckedWrite {
 /// A read result that the history does not allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Anomaly {
-    /// The read shows a value that had been replaced (rule 1).
+    /// The read shows a value that had already been replaced.
     Resurrected {
         /// The put that the read shows.
         write: AckedWrite,
         /// The first write that had to replace it.
         replaced_by: AckedWrite,
     },
-    /// The read lacks a value that nothing can have replaced (rule 2).
+    /// The read lacks an acknowledged value that no write can have replaced.
     Lost(AckedWrite),
     /// The read shows a value that no client wrote to the item.
     Phantom(u64),

@@ -1,15 +1,15 @@
-//! Who may come in: judged by a request's headers alone, before a byte of its body is read.
+//! Access checks. They use only the headers of a request and run before any of its body is read.
 //!
-//! Three doors could be left open by trusting loopback, and each has its lock:
+//! Listening on loopback does not protect against three attacks, so each has its own defense:
 //!
-//! | attack | lock |
+//! | Attack | Defense |
 //! |---|---|
-//! | a page rebinds its own host name to 127.0.0.1 and reads as its own site | the Host must be a configured name |
-//! | a page sends a form, an image or a script request here | a foreign Origin, or a Sec-Fetch-Site of another site |
-//! | another user of the machine connects | the bearer token, the unix socket's mode, or a client certificate |
+//! | A web page rebinds its host name to 127.0.0.1 (DNS rebinding) | `Host` must be a configured name |
+//! | A web page sends a form, image or script request | A cross-site `Origin` or `Sec-Fetch-Site` is rejected |
+//! | Another user of the machine connects | The bearer token, the Unix socket's mode, or a client certificate |
 //!
-//! Programs such as curl send neither Origin nor Sec-Fetch-Site and pass. CORS is never granted: OPTIONS is refused
-//! like every other method that a place does not have.
+//! Programs such as curl send neither `Origin` nor `Sec-Fetch-Site` and pass that check. CORS is never granted: OPTIONS
+//! is rejected like any other unsupported method.
 
 use std::net::IpAddr;
 
@@ -25,21 +25,21 @@ use crate::parameter_names::truncate;
 use crate::parameters::single_header;
 use crate::token::BearerToken;
 
-/// The header by which browsers say whose page caused a request.
+/// The header in which browsers report whether a page of another site caused the request.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
-/// Whether a listener serves data.
+/// The access policy for the data routes of one listener.
 #[derive(Debug, Clone)]
 pub(crate) enum AccessMode {
-    /// Not here; where or how instead.
+    /// The listener does not serve data. Holds the error message, which explains where or how to access data instead.
     Closed(String),
-    /// To whoever could connect.
+    /// Every client that can connect may access data.
     Open,
-    /// To whoever shows the token.
+    /// Clients must present this bearer token.
     Token(BearerToken),
 }
 
-/// The locks of one listener.
+/// The access checks of one listener: allowed host names, same-origin policy and data access.
 #[derive(Debug, Clone)]
 pub(crate) struct Authorizer {
     hosts: Vec<String>,
@@ -48,8 +48,8 @@ pub(crate) struct Authorizer {
 }
 
 impl Authorizer {
-    /// The guard of a listener at `ip` (none for a unix socket). An address that the operator wrote down is a name too:
-    /// no foreign page can have it.
+    /// Creates the authorizer for a listener bound to `ip` (`None` for a Unix socket). A specific IP address is also
+    /// accepted as a `Host`, because no foreign web page can have that address as its host name.
     pub(crate) fn new(hosts: &[String], ip: Option<IpAddr>, scheme: &'static str, access: AccessMode) -> Self {
         let own = ip.filter(|ip| !ip.is_unspecified()).map(|ip| match ip {
             IpAddr::V4(ip) => ip.to_string(),
@@ -59,7 +59,7 @@ impl Authorizer {
         Self { hosts: always.chain(own).chain(hosts.iter().cloned()).collect(), scheme, access }
     }
 
-    /// Checks where a request says that it goes and comes from.
+    /// Validates the `Host`, `Origin` and `Sec-Fetch-Site` headers of a request.
     pub(crate) fn check_origin(&self, request: &Parts) -> Result<(), ApiError> {
         let host = single_header(&request.headers, HOST.as_str())?;
         if host.is_none() && request.version > Version::HTTP_10 {
@@ -104,13 +104,13 @@ impl Authorizer {
         Err(not_allowed(text))
     }
 
-    /// Whether a page's origin is this very door.
+    /// Returns whether `origin` matches this listener's scheme and the request's `Host` header.
     fn is_same_origin(&self, origin: &str, host: Option<&str>) -> bool {
         let own = origin.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case(self.scheme));
         matches!((own, host), (Some((_, origin)), Some(host)) if origin.eq_ignore_ascii_case(host))
     }
 
-    /// Checks that a request may touch data here.
+    /// Checks that a request may use the data routes of this listener.
     pub(crate) fn check_data(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         match &self.access {
             AccessMode::Open => Ok(()),
@@ -120,7 +120,7 @@ impl Authorizer {
     }
 }
 
-/// The host of `host` or `host:port`.
+/// Returns the host part of `host` or `host:port`, or `None` if the text is malformed.
 fn host_name(authority: &str) -> Option<&str> {
     let end = match authority.strip_prefix('[') {
         Some(rest) => rest.find(']')? + 2,
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_is_what_stands_before_the_port() {
+    fn host_name_strips_port_and_rejects_malformed_input() {
         for (authority, name) in [
             ("localhost", Some("localhost")),
             ("localhost:7480", Some("localhost")),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn own_address_is_a_name_and_any_address_is_not() {
+    fn listen_address_is_allowed_as_host_unless_unspecified() {
         let auth = |ip: &str| Authorizer::new(&[], Some(ip.parse().unwrap()), "https", AccessMode::Open);
         assert!(auth("10.0.0.1").check_host("10.0.0.1:7443").is_ok());
         assert!(auth("fd00::1").check_host("[fd00::1]:7443").is_ok());

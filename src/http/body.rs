@@ -1,4 +1,4 @@
-//! Reading a value: whole, bounded in bytes, and in time ([`crate::listener::body_budget`]).
+//! Buffers a request body completely, within a size limit and the time limits of [`crate::listener::body_budget`].
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -11,18 +11,20 @@ use crate::error::ApiError;
 use crate::identity::ClientIdentity;
 use crate::listener::body_budget::{BodyBudget, Reservation};
 
-/// Memory taken before anything has arrived, at most: more is taken as it fills.
+/// The most memory that is preallocated from a declared `Content-Length`. The buffer grows as more data arrives.
 const RESERVED_BYTES_MAX: usize = 64 * 1024;
 
-/// A value and its share of the memory.
+/// A complete request body, with its reservation in the memory budget.
 #[derive(Debug)]
 pub(crate) struct BufferedBody {
     pub(crate) value: Bytes,
     _reservation: Reservation,
 }
 
-/// Reads a body that may have `limit` bytes. An announced length over it is refused before a byte is read; without
-/// one (chunked), as soon as the limit is passed; it is charged for as many bytes until it is complete.
+/// Reads a request body of at most `limit` bytes.
+///
+/// A larger `Content-Length` is rejected before anything is read. A chunked body is rejected as soon as it exceeds the
+/// limit, and reserves `limit` bytes until it is complete.
 pub(crate) async fn read(
     mut body: Body,
     limit: usize,
@@ -40,7 +42,7 @@ pub(crate) async fn read(
     let mut rest: Option<BytesMut> = None;
     while let Some(frame) = upload.run(poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))).await? {
         let frame = frame.map_err(|error| body_error(&error))?;
-        // Trailers are no part of a value.
+        // Trailers are not part of the value.
         let Ok(chunk) = frame.into_data() else { continue };
         let received = rest.as_ref().map_or(first.len(), BytesMut::len);
         if received + chunk.len() > limit {
@@ -49,7 +51,7 @@ pub(crate) async fn read(
         upload.on_received(chunk.len());
         match &mut rest {
             Some(rest) => rest.extend_from_slice(&chunk),
-            // A value that came in one piece is used where it lies.
+            // Avoid a copy if the value arrives in a single chunk.
             None if first.is_empty() => first = chunk,
             None => {
                 let reserved = content_length.unwrap_or(0).min(RESERVED_BYTES_MAX);
@@ -65,7 +67,7 @@ pub(crate) async fn read(
     Ok(BufferedBody { value, _reservation: reservation })
 }
 
-/// What a value is told that is larger than the node takes.
+/// Returns the error for a value that exceeds the node's size limit. `found` describes the value's size.
 pub(crate) fn too_large(found: &str, limit: usize) -> ApiError {
     let text =
         format!("the value has {found}; the limit here is {limit} (value_bytes_max); split it over several sort keys");
@@ -88,7 +90,7 @@ mod tests {
     use crate::listener::memory_budget::HttpMemoryBudget;
 
     #[tokio::test]
-    async fn value_takes_its_share_of_the_memory_until_it_is_dropped() {
+    async fn body_holds_its_reservation_until_dropped() {
         let (body_budget, client) = (
             BodyBudget::new(HttpMemoryBudget::new(10, Arc::default()), Duration::from_secs(60)),
             ClientIdentity::UnixUser(1),
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn value_that_does_not_say_its_length_keeps_no_more_than_it_has() {
+    async fn chunked_body_shrinks_its_reservation_to_its_length() {
         let (body_budget, client) = (
             BodyBudget::new(HttpMemoryBudget::new(10, Arc::default()), Duration::from_secs(60)),
             ClientIdentity::UnixUser(1),
@@ -117,7 +119,7 @@ mod tests {
         assert_eq!((buffered.value.as_ref(), body_budget.free()), (&b"six"[..], 7));
     }
 
-    /// A body as it comes in chunks.
+    /// A body that hides its length, like one sent with chunked encoding.
     struct ChunkedBody(Body);
 
     impl HttpBody for ChunkedBody {

@@ -1,4 +1,4 @@
-//! What the door is told once: where it listens, who may come in, and how long a client may take.
+//! Startup configuration of the HTTP listeners: addresses, data access and client timeouts.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,39 +11,41 @@ use tokio::sync::watch;
 
 use crate::limits::{CONNECTIONS_MAX, LISTENERS_MAX};
 
-/// The newest TLS configuration: sending another one renews the certificate for the connections that follow.
+/// A channel with the current TLS configuration. Sending a new one renews the certificate for later connections.
 pub type TlsSource = watch::Receiver<Arc<rustls::ServerConfig>>;
 
-/// TLS for the door from a node's credentials: HTTP/1.1, and no client without a certificate of the cluster.
+/// Builds the HTTP API's TLS configuration from a node's credentials. It offers HTTP/1.1 and requires a client
+/// certificate issued by the cluster CA.
 ///
 /// # Errors
-/// [`TlsError::Role`] when the credentials are not a node's.
+/// Returns [`TlsError::Role`] if the credentials do not belong to a node.
 pub fn tls_config(credentials: &Credentials) -> Result<Arc<rustls::ServerConfig>, TlsError> {
     quorate_pki::tls::server_config(credentials, quorate_pki::tls::ALPN_HTTP).map(Arc::new)
 }
 
-/// What the door is told once.
+/// The startup configuration of a node's HTTP and S3 listeners.
 #[derive(Debug, Clone)]
 pub struct ListenerConfig {
-    /// TCP address of health, status and metrics, and of the data in the two loopback modes. Must be loopback unless
-    /// the data is behind TLS: it asks nobody who they are.
+    /// The TCP address that serves health, status and metrics, and also data in the two loopback modes. It does not
+    /// identify clients, so it must be a loopback address unless data is served over TLS.
     pub listen: SocketAddr,
-    /// Names beyond the loopback ones that a request's Host may have: lower case, without port.
+    /// The names accepted in the `Host` header in addition to the loopback names, in lower case and without a port.
     pub hosts: Vec<String>,
-    /// Who may read and write items.
+    /// The access mode for reading and writing items.
     pub data: DataAccess,
-    /// Time for a request that names none.
+    /// The timeout of a request that does not specify `timeout_ms`.
     pub request_timeout: Duration,
-    /// How long a client may take.
+    /// The timeouts for slow or idle clients.
     pub timeouts: HttpTimeouts,
-    /// Where the S3 door listens, and its TLS; none on loopback.
+    /// The address of the S3 API, if it is enabled, and its TLS configuration (`None` on loopback).
     pub s3: Option<(SocketAddr, Option<TlsSource>)>,
-    /// Connections at once, over all listeners; none has more than [`CONNECTIONS_MAX`]. Each is an open file.
+    /// The maximum number of open connections across all listeners; each uses a file descriptor. A single listener is
+    /// also limited to [`CONNECTIONS_MAX`].
     pub connections_max: usize,
 }
 
 impl ListenerConfig {
-    /// The door of a `quorate server` configuration.
+    /// Builds the listener configuration from the `[http]` section of a `quorate server` configuration.
     #[must_use]
     pub fn from_config(http: &HttpConfig, request_timeout: Duration, tls: &TlsSource) -> Self {
         let data = match &http.data {
@@ -64,7 +66,7 @@ impl ListenerConfig {
         }
     }
 
-    /// The door of `quorate dev`: everything open on loopback, without a token.
+    /// Returns the configuration of `quorate dev`, which serves every route on loopback without a token.
     #[must_use]
     pub fn open_loopback(listen: SocketAddr, request_timeout: Duration) -> Self {
         let (hosts, data, timeouts) = (Vec::new(), DataAccess::OpenLoopback, HttpTimeouts::default());
@@ -73,59 +75,59 @@ impl ListenerConfig {
     }
 }
 
-/// Who may read and write items over HTTP.
+/// The access mode that decides which clients may read and write items over HTTP.
 #[derive(Debug, Clone)]
 pub enum DataAccess {
-    /// Nobody may.
+    /// The data routes are disabled.
     Off,
-    /// Whoever is on this machine. For `quorate dev` only.
+    /// Any process on this machine may access data. Only for `quorate dev`.
     OpenLoopback,
-    /// Whoever is on this machine and has the bearer token.
+    /// Processes on this machine may access data if they present the bearer token.
     Loopback {
-        /// A file with the token on its one line, mode 0600.
+        /// The file that contains the token on a single line. Its mode must be 0600.
         token_file: PathBuf,
     },
-    /// Whoever may open the socket: owner and group.
+    /// Data is served on a Unix socket, which its owner and group may open.
     Unix {
-        /// Where it is made.
+        /// The path at which the socket is created.
         socket: PathBuf,
     },
-    /// Whoever has a certificate of the cluster: client, administrator or node.
+    /// Data is served over mutual TLS to holders of a client, administrator or node certificate of the cluster.
     Tls {
-        /// TCP address, other than [`ListenerConfig::listen`].
+        /// The TCP address of the TLS listener. It must differ from [`ListenerConfig::listen`].
         listen: SocketAddr,
-        /// Certificate and key, and whom to believe.
+        /// The node's certificate and key, and the trusted CA.
         tls: TlsSource,
     },
 }
 
-/// How long a client may take for each of its parts before its connection is closed.
+/// The time limits for each phase of an HTTP connection. A client that exceeds one is disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HttpTimeouts {
-    /// From the beginning of a connection to the end of its first request's headers; as much for a TLS handshake
-    /// before.
+    /// The time from the start of a connection to the end of its first request's headers. A preceding TLS handshake has
+    /// a separate limit of the same length.
     pub first_request: Duration,
-    /// From the moment that a request is awaited to the end of its headers. Also ends idle connections.
+    /// The time from when the server starts waiting for a request to the end of its headers. Also the idle timeout.
     pub header: Duration,
-    /// How long a body may take, beyond what the slowest that is taken needs for its length.
+    /// The time that a request body may take in addition to its transfer time at the minimum accepted rate.
     pub body: Duration,
-    /// Between two bytes of an answer that the client reads.
+    /// The longest time that a client may go without reading any of a pending response.
     pub write_stall: Duration,
-    /// From the order to stop to the end of the last request under way.
+    /// The time that requests in progress have to finish after shutdown begins.
     pub shutdown: Duration,
 }
 
 impl Default for HttpTimeouts {
     fn default() -> Self {
         Self {
-            // Who connects has something to ask: a second or two from the other side of the world.
+            // A client connects in order to send a request, which takes a second or two even across the world.
             first_request: Duration::from_secs(10),
-            // Clients that keep connections for longer open a new one; a slow loris holds a place no longer.
+            // Clients that idle for longer reconnect. This also bounds how long a Slowloris attack holds a permit.
             header: Duration::from_secs(30),
-            // Beyond that a line is broken or its user does not care; 1 MiB may take 26 s in all.
+            // A slower connection is broken or abandoned. With this value, 1 MiB may take 26 s in total.
             body: Duration::from_secs(10),
             write_stall: Duration::from_secs(30),
-            // Under the 15 s that most supervisors wait before they kill.
+            // Less than the 15 s that most supervisors wait before they kill a process.
             shutdown: Duration::from_secs(10),
         }
     }

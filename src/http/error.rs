@@ -1,13 +1,14 @@
-//! A request that was not carried out, in HTTP's words.
+//! Error responses of the HTTP API.
 //!
 //! ```json
-//! {"error": {"code": "quorum_not_met", "message": "write quorum not met: 1 of 2 copies in ..",
+//! {"error": {"code": "quorum_not_met", "message": "write quorum not met: ..",
 //!            "retryable": true, "stored": {"nodes": ["n1"], "primaries": 1, "fallbacks": 0, "fsynced": 1},
 //!            "write_id": "00f1.."}}
 //! ```
 //!
-//! `retryable` says whether the same request may succeed later or elsewhere; a write is then retried with the same
-//! write id, which every answer to a write carries. `stored` is there when copies of a failed write exist all the same.
+//! `retryable` indicates whether the same request may succeed later or on another node. A write must be retried with
+//! the same write ID, which every response to a write includes. `stored` is present if some nodes stored a write even
+//! though it failed.
 
 use axum::http::header::{ALLOW, CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
@@ -23,31 +24,31 @@ use serde::Serialize;
 use crate::response::{StoredJson, WRITE_ID, encode_json, header_value, json, set_context_header};
 use crate::routes::Route;
 
-/// What kind of refusal: the shards' kinds, and the door's own.
+/// The machine-readable code of an API error: a shard's `FailureCode`, or a code specific to HTTP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ErrorCode {
-    /// As a node or its shard said, or would have.
+    /// A failure that the node reported, or an equivalent one that the HTTP layer detected first.
     Failed(FailureCode),
-    /// There is no such item.
+    /// The item does not exist.
     NotFound,
-    /// There is no such place at this door.
+    /// No route matches the path.
     NoSuchPath,
-    /// The place is there, but this cannot be done with it; with what can.
+    /// The route does not support the method. Holds the value of the `Allow` header.
     NoSuchMethod(&'static str),
-    /// The bearer token is missing or wrong; with the challenge.
+    /// The bearer token is missing or wrong. Holds the `WWW-Authenticate` challenge.
     NotAuthenticated(&'static str),
-    /// The headers are over their bound.
+    /// The request headers exceed their size limit.
     HeadersTooLarge,
     /// The body did not arrive in time.
     BodyTimedOut,
-    /// The node should not be sent requests now.
+    /// The node is not ready to serve requests.
     NotReady,
-    /// The node's own answer makes no sense.
+    /// The node's reply to the HTTP layer was malformed.
     Internal,
 }
 
 impl ErrorCode {
-    /// The door's own kinds.
+    /// The error codes that only the HTTP layer produces.
     const HTTP_ONLY: [Self; 8] = [
         Self::NotFound,
         Self::NoSuchPath,
@@ -59,7 +60,7 @@ impl ErrorCode {
         Self::Internal,
     ];
 
-    /// What all of them are called.
+    /// Returns the names of all error codes.
     fn names() -> Vec<&'static str> {
         FailureCode::ALL.into_iter().map(Self::Failed).chain(Self::HTTP_ONLY).map(Self::as_str).collect()
     }
@@ -117,20 +118,20 @@ impl ErrorCode {
     }
 }
 
-/// Seconds after which a client that is told to slow down may ask again, at least: queues here drain in milliseconds.
+/// The minimum `Retry-After` of a 429 response, in seconds. One is enough because queues drain in milliseconds.
 const RETRY_AFTER_SECONDS_MIN: u32 = 1;
 
-/// A request that was not carried out.
+/// The error of a failed API request, which converts into an HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct ApiError {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
-    /// Boxed: it is empty in most refusals, and a result is as large as its error.
+    /// Boxed to keep `Result` small, since most errors have no details.
     details: Box<ApiErrorDetails>,
 }
 
-/// What a refusal is about, as far as there is such a thing.
+/// The optional parts of an `ApiError`: stored copies, write ID, context token and retry delay.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ApiErrorDetails {
     stored: Vec<StoredCopy>,
@@ -144,17 +145,17 @@ impl ApiError {
         Self { code, message: message.into(), details: Box::default() }
     }
 
-    /// A refusal of a kind that the shards know too.
+    /// Creates an error with one of the failure codes that shards also use.
     pub(crate) fn failed(code: FailureCode, message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Failed(code), message)
     }
 
-    /// Something that a route does not do. `resource` is what it calls itself.
+    /// Returns the error for a method that `route` does not support. `resource` names the route in the message.
     pub(crate) fn no_such_method(route: Route, resource: &str) -> Self {
         Self::new(ErrorCode::NoSuchMethod(route.methods()), format!("{resource} knows {}", route.methods()))
     }
 
-    /// An item that is not there. Its token says whether it was once.
+    /// Returns the error for a missing item. A non-empty context in `token` means that the item once existed.
     pub(crate) fn not_found(token: Bytes) -> Self {
         let message = if token.is_empty() || CausalContext::is_empty_token(&token) {
             "there is no such item"
@@ -166,13 +167,13 @@ impl ApiError {
         error
     }
 
-    /// The same refusal, naming the write that it is about.
+    /// Attaches the ID of the failed write to the error.
     pub(crate) fn with_write_id(mut self, write_id: WriteId) -> Self {
         self.details.write_id = Some(write_id);
         self
     }
 
-    /// What is the same whatever it is about.
+    /// Returns the JSON form of the error without its optional details.
     fn to_basic_json(&self) -> ErrorJson {
         ErrorJson {
             code: self.code.as_str(),
@@ -184,12 +185,12 @@ impl ApiError {
         }
     }
 
-    /// The body of an answer that is written by hand.
+    /// Encodes the error as a JSON body, for a response that is written directly to the socket.
     pub(crate) fn to_body(&self) -> Bytes {
         encode_json(&ErrorBody { error: self.to_basic_json() })
     }
 
-    /// The refusal as it is told. The view names the nodes that hold copies.
+    /// Returns the JSON form of the error. `view` supplies the names of the nodes that stored copies.
     pub(crate) fn to_json(&self, view: Option<&View>) -> ErrorJson {
         let ApiErrorDetails { stored, write_id, retry_after_ms, .. } = &*self.details;
         ErrorJson {
@@ -200,7 +201,7 @@ impl ApiError {
         }
     }
 
-    /// The answer.
+    /// Converts the error into an HTTP response with the headers that its code requires.
     pub(crate) fn into_response(self, view: Option<&View>) -> Response {
         let error = self.to_json(view);
         let write_id = error.write_id.clone();
@@ -261,21 +262,21 @@ pub(crate) struct ErrorBody {
     error: ErrorJson,
 }
 
-/// What is said of a refusal.
+/// The code, message and retry information of a failed request.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "ErrorDetail")]
 pub(crate) struct ErrorJson {
     #[schemars(extend("enum" = ErrorCode::names()))]
     code: &'static str,
     message: String,
-    /// Whether the same request may succeed later or elsewhere; a write with the same write id.
+    /// Whether the same request may succeed later or on another node. Retry a write with the same write ID.
     retryable: bool,
-    /// Copies of a failed write that exist all the same.
+    /// The copies that were stored even though the write failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     stored: Option<StoredJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     write_id: Option<String>,
-    /// When to ask again, for whoever is faster than a second.
+    /// The time to wait before retrying, in milliseconds. More precise than the `Retry-After` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u32>,
 }

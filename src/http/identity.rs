@@ -1,28 +1,29 @@
-//! Whoever stands at the door, as far as that is known.
+//! Identifies HTTP clients for the purpose of quotas.
 //!
-//! Connections are free, so what all share is divided among visitors, not among connections
-//! ([`accounts`](quorate_transport::client_quota)).
+//! A client can open many connections, so shared resources are divided among client identities rather than among
+//! connections (see [`quorate_transport::client_quota`]).
 //!
-//! *Caveats.* Programs behind one address, or one proxy, are one visitor.
+//! Programs behind the same address or proxy share one identity.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use quorate_pki::Role;
 
-/// Whose connection it is.
+/// The identity of the client behind an HTTP connection, to which quotas apply.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientIdentity {
-    /// The name in a certificate, wherever it comes from.
+    /// The name in the client certificate, regardless of the source address.
     Certificate(Role),
-    /// An address, where nobody is asked for a certificate.
+    /// The source IP address, on a listener that does not require certificates.
     Address(IpAddr),
-    /// A user of this machine, at the unix socket.
+    /// The user ID of a process that connected to the Unix socket.
     UnixUser(u32),
 }
 
 impl ClientIdentity {
-    /// By address. One of IPv6 stands for its network: every machine has 2^64 of them.
+    /// Returns the identity for a source address. An IPv6 address is reduced to its /64 prefix, because a single
+    /// machine can use 2^64 addresses.
     pub(crate) fn from_ip(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(address) if !address.is_loopback() => {
@@ -33,7 +34,7 @@ impl ClientIdentity {
         })
     }
 
-    /// Whether it is on this machine, where no line is slow.
+    /// Returns whether the client is known to be on this machine, and thus not behind a slow network.
     pub(crate) fn is_local(&self) -> bool {
         match self {
             Self::Certificate(_) => false,
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machine_is_one_visitor_however_many_addresses_it_has() {
+    fn addresses_of_one_machine_share_an_identity() {
         let at = |address: &str| ClientIdentity::from_ip(address.parse().unwrap());
         assert_eq!(at("2001:db8::1"), at("2001:db8::ffff:1"));
         assert_ne!(at("2001:db8::1"), at("2001:db8:0:1::1"));

@@ -1,4 +1,4 @@
-//! The HTTP door as the items that data models stand on.
+//! The `ItemStore` through which HTTP handlers use the data models.
 
 use std::mem::take;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,16 +19,17 @@ use crate::state::AppState;
 use crate::system::{random, wall_clock};
 use crate::{Backend, ClientIdentity, body};
 
-/// The items of the cluster as a visitor reaches them.
+/// An `ItemStore` that sends requests to the node's `Backend` on behalf of one HTTP client.
 #[derive(Debug)]
 pub(crate) struct HttpItemStore<D> {
     state: Arc<AppState<D>>,
     client: ClientIdentity,
-    /// Time for each request ..
+    /// The timeout of each backend request.
     request_timeout: Duration,
-    /// .. and for all of them.
+    /// The deadline for all backend requests together.
     deadline: Option<Instant>,
-    /// For what is read to be shown, while more is read. What is read to be changed is gone before long.
+    /// The memory charges for replies that accumulate into one response. `None` disables accounting, as for a
+    /// read-modify-write, which holds its replies only briefly.
     charges: Option<Arc<Mutex<Vec<MemoryCharge>>>>,
     /// The write ID that the client supplied. A write with this ID is a repeat.
     supplied_id: Option<WriteId>,
@@ -49,7 +50,7 @@ impl<D> Clone for HttpItemStore<D> {
 }
 
 impl<D> HttpItemStore<D> {
-    /// With so much time for each request.
+    /// Creates a store that allows `request_timeout` for each backend request.
     pub(crate) fn new(state: &Arc<AppState<D>>, client: &ClientIdentity, request_timeout: Duration) -> Self {
         Self {
             state: state.clone(),
@@ -66,12 +67,13 @@ impl<D> HttpItemStore<D> {
         Self { supplied_id, ..self }
     }
 
-    /// With so much time for all requests together.
+    /// Creates a store that allows `timeout` for all backend requests together.
     pub(crate) fn with_total_timeout(state: &Arc<AppState<D>>, client: &ClientIdentity, timeout: Duration) -> Self {
         Self { deadline: Some(Instant::now() + timeout), ..Self::new(state, client, timeout) }
     }
 
-    /// For an answer of several pages: each is charged to the visitor as it comes.
+    /// Creates a store for a response that is built from several pages. Each page is charged to the client's memory
+    /// quota as it arrives.
     pub(crate) fn with_memory_accounting(
         state: &Arc<AppState<D>>,
         client: &ClientIdentity,
@@ -80,7 +82,7 @@ impl<D> HttpItemStore<D> {
         Self { charges: Some(Arc::default()), ..Self::new(state, client, request_timeout) }
     }
 
-    /// The charge for all that was read so, for the answer that it is in.
+    /// Takes the combined memory charge of all replies so far, to be attached to the response that contains them.
     pub(crate) fn take_charge(&self) -> Result<MemoryCharge, ApiError> {
         let mut total = self.state.reply_memory.charge(&self.client, 0)?;
         if let Some(charges) = &self.charges {
@@ -91,7 +93,7 @@ impl<D> HttpItemStore<D> {
         Ok(total)
     }
 
-    /// As JSON it is there a second time.
+    /// Charges a reply to the client's memory quota, including the second copy that JSON encoding creates.
     fn charge_reply(&self, reply: &GetReply) -> Result<(), ApiError> {
         if let Some(charges) = &self.charges {
             let charge = self.state.reply_memory.charge(&self.client, response_bytes(reply, true))?;

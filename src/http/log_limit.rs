@@ -1,18 +1,18 @@
-//! A line of the log that strangers cause as often as they like: it is written now and then, with how often it was
-//! true.
+//! Rate limiting for log lines that unauthenticated clients can trigger at will. Each line that is written reports how
+//! many events it covers.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Between two such lines: 8,640 a day at most, of each kind.
+/// The minimum interval between two log lines of one kind, which allows at most 8,640 per day.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Counts what happened since it was last written.
+/// A rate limiter for one kind of log line, which counts the events since the line was last written.
 #[derive(Debug, Default)]
 pub(crate) struct RateLimitedLog(Mutex<(Option<Instant>, u64)>);
 
 impl RateLimitedLog {
-    /// It has happened again. If it is to be written now: how often it has happened since the last time.
+    /// Records an event. If a log line is due, returns the number of events since the previous line.
     pub(crate) fn record(&self) -> Option<u64> {
         self.record_at(Instant::now())
     }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thousand_events_are_one_line_and_none_is_forgotten() {
+    fn suppressed_events_are_counted_in_the_next_line() {
         let (log, now) = (RateLimitedLog::default(), Instant::now());
         assert_eq!(log.record_at(now), Some(1));
         assert!((0..1_000).all(|_| log.record_at(now).is_none()));

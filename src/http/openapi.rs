@@ -1,9 +1,8 @@
-//! The API's own description, in the words of `OpenAPI` 3.1: what `quorate openapi` prints and `GET /v1/openapi.json`
-//! answers.
+//! The `OpenAPI` 3.1 description of the HTTP API, which `quorate openapi` prints and `GET /v1/openapi.json` returns.
 //!
-//! It is made of what the door works with: its routes (`routes`), the names that requests may have (`params`), and the
-//! very types whose JSON it reads and writes. By hand stands here only what a request may be answered with; the door's
-//! tests hold every answer that they get against it (`http/tests/openapi.rs`).
+//! It is generated from the definitions that the handlers use: the route table (`routes`), the parameter tables
+//! (`parameter_names`) and the JSON types. The possible responses of each operation are listed by hand, so the tests
+//! validate every response that they receive against the description (`tests/openapi.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -32,7 +31,7 @@ use crate::routes::row::{CellsJson, DeletedJson};
 use crate::routes::set::ValuesJson;
 use crate::routes::status::StatusJson;
 
-/// What the API is, for who reads only this.
+/// The introduction of the `OpenAPI` document, written for readers who have no other documentation.
 const API_DESCRIPTION: &str = "\
 Items are addressed by a table, a key and, where a key has many items, a sort key. A read hands out a context; a write \
 that hands it in replaces what that read has shown. A write without one replaces what a quorum shows. Two writes that \
@@ -45,7 +44,7 @@ certificate of the cluster, or being on the same machine, is enough.
 Conditional requests are not supported. A request for data with If-Match, If-None-Match or another precondition is \
 rejected with status 400 and the code `unsupported`.";
 
-/// The whole description, as JSON for people.
+/// Returns the `OpenAPI` document as pretty-printed JSON.
 #[must_use]
 pub fn document() -> &'static str {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
@@ -56,7 +55,7 @@ pub fn document() -> &'static str {
     &DOCUMENT
 }
 
-/// The description, its parts in the order in which they are read.
+/// The root object of the `OpenAPI` document, with its fields in reading order.
 #[derive(Serialize)]
 struct OpenApiDocument {
     openapi: &'static str,
@@ -102,7 +101,7 @@ impl OpenApiDocument {
     }
 }
 
-/// The schemas of what the door reads, and of what it writes.
+/// The JSON Schema generators for request and response bodies.
 struct Schemas {
     request: SchemaGenerator,
     response: SchemaGenerator,
@@ -122,12 +121,12 @@ impl Schemas {
         }
     }
 
-    /// An answer in JSON.
+    /// Returns the media type and schema of a JSON response of type `T`.
     fn json_content<T: JsonSchema>(&mut self) -> Vec<(&'static str, Json)> {
         vec![(JSON, self.response.subschema_for::<T>().to_value())]
     }
 
-    /// All that was named, and what every refusal is.
+    /// Returns the definitions of all schemas referenced so far, plus that of the error body `E`.
     fn definitions<Refused: JsonSchema>(mut self) -> Json {
         self.response.subschema_for::<Refused>();
         let mut all = self.request.take_definitions(true);
@@ -136,7 +135,7 @@ impl Schemas {
     }
 }
 
-/// What a method does on a route.
+/// The `OpenAPI` description of one method on one route.
 #[derive(Default)]
 struct OperationSpec {
     summary: &'static str,
@@ -145,11 +144,11 @@ struct OperationSpec {
     body: Option<Json>,
     successes: Vec<ResponseSpec>,
     errors: Vec<ErrorCode>,
-    /// Whether it is closed to strangers.
+    /// Whether the operation accesses data and is therefore subject to authentication.
     is_data: bool,
 }
 
-/// How it may end well.
+/// The `OpenAPI` description of one successful response of an operation.
 struct ResponseSpec {
     status: StatusCode,
     description: &'static str,
@@ -163,7 +162,7 @@ impl ResponseSpec {
     }
 }
 
-/// What anybody may be told, wherever they go: the guard's words, and those of the memory for headers.
+/// The errors that any route can return. They come from the access checks and the header limits.
 const COMMON_ERRORS: [ErrorCode; 4] = [
     ErrorCode::Failed(FailureCode::BadInput),
     ErrorCode::Failed(FailureCode::NotAllowed),
@@ -171,7 +170,8 @@ const COMMON_ERRORS: [ErrorCode; 4] = [
     ErrorCode::HeadersTooLarge,
 ];
 
-/// What a request for data may be told besides: all that shards can say, but `excluded`.
+/// Returns the possible errors of a data operation: every shard failure except `excluded`, the errors of the HTTP
+/// layer, and `extra`.
 fn data_errors(excluded: &[FailureCode], extra: &[ErrorCode]) -> Vec<ErrorCode> {
     let shard_errors = FailureCode::ALL.into_iter().filter(|code| !excluded.contains(code)).map(ErrorCode::Failed);
     shard_errors
@@ -180,7 +180,7 @@ fn data_errors(excluded: &[FailureCode], extra: &[ErrorCode]) -> Vec<ErrorCode> 
         .collect()
 }
 
-/// Only a write needs room, or has an id that may be another one's.
+/// The failures that only writes can have: a reused write ID and a full disk.
 const WRITE_ONLY_FAILURES: &[FailureCode] = &[FailureCode::Conflict, FailureCode::DiskFull];
 
 impl OperationSpec {
@@ -220,7 +220,7 @@ impl OperationSpec {
                 ..Self::json_operation(
                     "Its attributes, merged from all that was written at once.",
                     schemas.json_content::<RecordJson>(),
-                    // A conflict is an item that is no record.
+                    // `conflict` means here that the item is not a record.
                     data_errors(&[FailureCode::DiskFull], &[ErrorCode::NotFound]),
                 )
             },
@@ -309,7 +309,7 @@ impl OperationSpec {
         }
     }
 
-    /// A request for data that has its answer in JSON.
+    /// Describes a data operation with a JSON response.
     fn json_operation(description: &'static str, content: Vec<(&'static str, Json)>, errors: Vec<ErrorCode>) -> Self {
         Self { successes: vec![ResponseSpec::ok(description, content, &[])], errors, is_data: true, ..Self::default() }
     }
@@ -376,7 +376,7 @@ impl OperationSpec {
             "responses": responses(&self.successes, &self.errors, method == "HEAD"),
         });
         if let Some(content) = self.body {
-            // No bytes are a value, too, and HTTP cannot tell them from no body.
+            // An empty value is valid, and HTTP cannot distinguish it from a missing body.
             json["requestBody"] = json!({"required": content.get(OCTET_STREAM).is_none(), "content": content});
         }
         if self.is_data {
@@ -386,10 +386,10 @@ impl OperationSpec {
     }
 }
 
-/// Base64 with its padding, and nothing in the bits that stand for none.
+/// The pattern of canonical base64: padded, with all unused trailing bits zero.
 const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 
-/// Attributes in a body.
+/// Returns the schema of a request body that contains record attributes.
 fn attributes_schema(may_be_null: bool) -> Json {
     let base64 = json!({
         "type": "object",
@@ -411,11 +411,11 @@ fn text_content() -> Vec<(&'static str, Json)> {
     vec![("text/plain", json!({"type": "string"}))]
 }
 
-/// All answers, by their status. A HEAD has them without their bodies.
+/// Returns the responses of an operation, keyed by status code. `omit_body` is set for HEAD.
 fn responses(successes: &[ResponseSpec], errors: &[ErrorCode], omit_body: bool) -> BTreeMap<String, Json> {
     let mut all = BTreeMap::new();
     for response in successes {
-        // Most values have no end.
+        // The expiry header is optional because most values have no TTL.
         let header =
             |name: &&'static str| (*name, json!({"required": *name != EXPIRES, "schema": header_schema(name)}));
         let headers = response.headers.iter().map(header);
@@ -453,7 +453,7 @@ fn parameter(name: &ParamSpec, location: &str) -> Json {
     json!({"name": name.name, "in": location, "description": name.description, "schema": param_schema(name.value_type)})
 }
 
-/// Microseconds, or the form of RFC 3339 that ends with Z.
+/// The pattern of a timestamp: microseconds since the Unix epoch, or RFC 3339 with the suffix `Z`.
 const TIME: &str = "^([0-9]{1,19}|[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\\.[0-9]{1,9})?Z)$";
 
 fn param_schema(values: ParamType) -> Json {
@@ -469,7 +469,7 @@ fn param_schema(values: ParamType) -> Json {
     }
 }
 
-/// The parts of a path that stand in braces.
+/// Returns the parameter descriptions for the `{placeholders}` in a path.
 fn path_parameters(path: &str) -> Vec<Json> {
     let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let json = names.map(|name| {

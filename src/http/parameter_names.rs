@@ -1,19 +1,18 @@
-//! The names that a request may have beside its path: those of its query, and the headers that are ours.
+//! The query parameters and custom headers that each kind of request accepts.
 //!
-//! | name | on | means |
+//! | Name | Applies to | Meaning |
 //! |---|---|---|
-//! | `r` | reads | replicas that must answer, 1 to N |
-//! | `w` | writes | copies that must be stored, 1 to N |
+//! | `r` | reads | Number of replicas that must reply, 1 to N |
+//! | `w` | writes | Number of copies that must be stored, 1 to N |
 //! | `quorum` | both | `sloppy` (default) or `strict` |
-//! | `beside` | PUT | `true`: a sibling of what is there, in place of nothing |
-//! | `ttl_ms` | PUT, PATCH | the value is over after this time, 1 ms to ten years |
-//! | `timeout_ms` | all | time for the request, 1 to 60,000 |
-//! | `Quorate-Context` | writes | what the client has read, and replaces; without it what a quorum shows |
-//! | `Quorate-Write-Id` | writes | the client's name for the write: 32 hexadecimal digits |
+//! | `sibling` | PUT | If `true`, add the value as a sibling and replace nothing |
+//! | `ttl_ms` | PUT, PATCH | Time to live, 1 ms to ten years |
+//! | `timeout_ms` | all | Request timeout, 1 to 60,000 |
+//! | `Quorate-Context` | writes | The versions to replace; by default, those that a quorum read finds |
+//! | `Quorate-Write-Id` | writes | The client's ID for the write: 32 hexadecimal digits |
 //!
-//! The parsers read queries through these tables and the API's description is made of them, so that a name that works
-//! is one that is described. A name that is not known is refused: somebody who writes `?timeout=50` believes that it
-//! does something.
+//! Both the query parsers and the `OpenAPI` document use these tables, so every accepted parameter is documented.
+//! Unknown parameters are rejected, because a user who writes `?timeout=50` expects it to have an effect.
 
 use percent_encoding::percent_decode_str;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, TTL_MAX};
@@ -23,10 +22,10 @@ use crate::error::ApiError;
 use crate::path::find_invalid_escape;
 use crate::response::{CONTEXT, WRITE_ID};
 
-/// Keys of a page. Each costs a short range.
+/// The maximum number of keys per page of a key listing. Each key costs one short range read.
 pub(crate) const KEYS_MAX: u16 = 1_000;
 
-/// A name, and what it is good for.
+/// The name, description and type of a query parameter or header.
 #[derive(Debug)]
 pub(crate) struct ParamSpec {
     pub(crate) name: &'static str,
@@ -34,31 +33,31 @@ pub(crate) struct ParamSpec {
     pub(crate) value_type: ParamType,
 }
 
-/// What a name can be set to.
+/// The type of the value of a query parameter or header.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ParamType {
-    /// A number between these two.
+    /// An integer between an inclusive minimum and maximum.
     Number(u32, u32),
-    /// Milliseconds, 1 to this.
+    /// A number of milliseconds, from 1 to the given maximum.
     Millis(u64),
-    /// One of these words.
+    /// One of the listed strings.
     Enum(&'static [&'static str]),
     /// `true` or `false`.
     Bool,
     /// Bytes of a sort key, percent-encoded.
     Bytes,
-    /// Microseconds since 1970, or a time as RFC 3339 writes it.
+    /// Microseconds since the Unix epoch, or an RFC 3339 timestamp.
     Time,
-    /// What an earlier answer has handed out, in base64url.
+    /// An opaque base64url token from an earlier response.
     Token,
     /// 32 hexadecimal digits.
     WriteId,
 }
 
-/// The names that the query of one kind of request knows.
+/// The query parameters that one kind of request accepts.
 #[derive(Debug)]
 pub(crate) struct QuerySpec {
-    /// Whose they are: `a read`.
+    /// The name of the request kind in error messages, such as `a read`.
     pub(crate) request_kind: &'static str,
     pub(crate) params: &'static [ParamSpec],
 }
@@ -168,7 +167,7 @@ pub(crate) const VALUE_WRITE: QuerySpec = QuerySpec {
     ],
 };
 
-/// Listing keys of a table.
+/// The query parameters for listing the keys of a table.
 pub(crate) const KEYS: QuerySpec = QuerySpec {
     request_kind: "a list of keys",
     params: &[
@@ -216,7 +215,7 @@ pub(crate) const FAMILY: QuerySpec = QuerySpec {
         TIMEOUT,
     ],
 };
-/// A row knows the same, but columns belong to a family.
+/// The query parameters for reading a row: those of `FAMILY` except `columns`, which requires a family.
 pub(crate) const ROW: QuerySpec = QuerySpec {
     request_kind: "a row",
     params: match FAMILY.params {
@@ -253,10 +252,10 @@ const WRITE_ID_PARAM: ParamSpec = ParamSpec {
     value_type: ParamType::WriteId,
 };
 
-/// The headers of a write that knows by itself what it replaces.
+/// The custom headers of a set, record or cell write. Such writes determine their own context.
 pub(crate) const MODEL_HEADERS: &[ParamSpec] = &[WRITE_ID_PARAM];
 
-/// The headers that a write knows.
+/// The custom headers of an item write.
 pub(crate) const WRITE_HEADERS: &[ParamSpec] = &[
     ParamSpec {
         name: CONTEXT,
@@ -268,7 +267,8 @@ pub(crate) const WRITE_HEADERS: &[ParamSpec] = &[
 ];
 
 impl QuerySpec {
-    /// The names that a query has, each with its value as it stands there.
+    /// Splits a query string into parameter names and their still percent-encoded values. Rejects unknown and duplicate
+    /// parameters.
     pub(crate) fn parse<'a>(&self, query: Option<&'a str>) -> Result<Vec<(&'static str, &'a str)>, ApiError> {
         let mut pairs: Vec<(&'static str, &'a str)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
@@ -288,7 +288,7 @@ impl QuerySpec {
         Ok(pairs)
     }
 
-    /// What somebody is told who uses a name that means nothing here.
+    /// Returns the error for an unknown query parameter, with a list of the accepted ones.
     pub(crate) fn unknown_param(&self, name: &str) -> ApiError {
         bad_input(format!("the query has the unknown name {:?}; {}", truncate(name), self.describe_params()))
     }
@@ -303,7 +303,7 @@ impl QuerySpec {
     }
 }
 
-/// The text that a part of a query spells.
+/// Percent-decodes a query parameter's name or value as UTF-8.
 pub(crate) fn decode(text: &str) -> Result<String, ApiError> {
     if let Some(found) = find_invalid_escape(text) {
         return Err(bad_input(format!("the query has invalid percent-encoding at {found:?}")));
@@ -312,7 +312,7 @@ pub(crate) fn decode(text: &str) -> Result<String, ApiError> {
     decoded.map(Into::into).map_err(|_| bad_input("the query is not UTF-8".to_owned()))
 }
 
-/// At most so much of a foreign text goes into an answer.
+/// The maximum number of characters of client input that an error message echoes.
 const ECHO_CHARS_MAX: usize = 64;
 
 pub(crate) fn truncate(text: &str) -> String {

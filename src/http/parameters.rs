@@ -1,5 +1,4 @@
-//! What a request asks for beside its path: the values of its query, and of the headers that are ours. Which names
-//! there are is said in [`crate::parameter_names`].
+//! Parses the values of query parameters and custom headers. [`crate::parameter_names`] lists the accepted names.
 
 use std::time::Duration;
 
@@ -18,16 +17,16 @@ use crate::parameter_names::{QuerySpec, decode, truncate};
 use crate::response::{CONTEXT, WRITE_ID};
 use crate::routes::Route;
 
-/// What a request does, hence which number of its quorum it may name.
+/// The kind of a single-item request, which determines the query parameters that it accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestKind {
-    /// It reads: `r`.
+    /// A read, with the quorum parameter `r`.
     Read,
-    /// It writes: `w`.
+    /// A put, with the quorum parameter `w`.
     Write,
-    /// It deletes: `w`.
+    /// A delete, with the quorum parameter `w`.
     Delete,
-    /// It changes a record: `w`.
+    /// A record update, with the quorum parameter `w`.
     Update,
 }
 
@@ -39,7 +38,7 @@ impl RequestKind {
         }
     }
 
-    /// The names that its query knows.
+    /// Returns the query parameters that this kind of request accepts.
     pub(crate) const fn query(self) -> &'static QuerySpec {
         match self {
             Self::Read => &parameter_names::READ,
@@ -50,23 +49,22 @@ impl RequestKind {
     }
 }
 
-/// A query, checked.
+/// The validated query parameters of a single-item request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueryParams {
-    /// `r` or `w`; 0 for the node's default, which a client cannot write.
+    /// The value of `r` or `w`, or 0 for the default. Clients cannot pass 0 explicitly.
     pub(crate) quorum: u8,
-    /// Whether fallbacks may help.
+    /// Whether fallbacks count toward the quorum.
     pub(crate) strictness: Strictness,
-    /// Time for the request.
     pub(crate) timeout: Duration,
-    /// A write replaces nothing.
+    /// Whether the write adds a sibling instead of replacing existing versions.
     pub(crate) sibling: bool,
-    /// How long a value is to live.
+    /// The time to live of the written value.
     pub(crate) ttl: Option<Duration>,
 }
 
 impl QueryParams {
-    /// Reads a query, the part of the target behind the question mark.
+    /// Parses a query string (the part of the URL after `?`). `timeout` is the default for `timeout_ms`.
     pub(crate) fn parse(query: Option<&str>, kind: RequestKind, timeout: Duration) -> Result<Self, ApiError> {
         let mut params = Self { quorum: 0, strictness: Strictness::Sloppy, timeout, sibling: false, ttl: None };
         for (name, value) in kind.query().parse(query)? {
@@ -92,7 +90,7 @@ pub(crate) fn parse_quorum(kind: RequestKind, value: &str) -> Result<u8, ApiErro
     };
     match value.parse::<u8>() {
         Ok(0) => Err(bad_input(format!("{name} = 0 is out of range; {minimum_text}"))),
-        // N itself is the cluster's: the node refuses what is between it and this.
+        // The node rejects values between the cluster's actual N and `REPLICAS_MAX`.
         Ok(number) if usize::from(number) <= REPLICAS_MAX => Ok(number),
         _ => Err(bad_input(format!(
             "{name} = {:?} is out of range; use 1 to N, the cluster's replicas, of which there are at most \
@@ -110,7 +108,7 @@ pub(crate) fn parse_strictness(value: &str) -> Result<Strictness, ApiError> {
     }
 }
 
-/// What a name says that is true or false.
+/// Parses the value of the boolean parameter `name`.
 pub(crate) fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
     match value {
         "true" => Ok(true),
@@ -119,7 +117,7 @@ pub(crate) fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// Things of a page.
+/// Parses the page size parameter `limit`, which must be from 1 to `max`.
 pub(crate) fn parse_limit(value: &str, max: u16) -> Result<u16, ApiError> {
     match value.parse::<u16>() {
         Ok(limit) if (1..=max).contains(&limit) => Ok(limit),
@@ -134,7 +132,7 @@ pub(crate) fn parse_timeout(value: &str) -> Result<Duration, ApiError> {
     }
 }
 
-/// How long a value is to live; what is too long is judged where it is written.
+/// Parses the `ttl_ms` parameter. Its range is validated later, when the expiry is computed.
 pub(crate) fn parse_ttl(value: &str) -> Result<Duration, ApiError> {
     let invalid =
         || bad_input(format!("ttl_ms = {:?} is no number of milliseconds; an hour is 3600000", truncate(value)));
@@ -151,7 +149,7 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
         if !(is_precondition || is_write && [CONTEXT, WRITE_ID].contains(&name)) {
             continue;
         }
-        // A method that the route does not have gets its own error.
+        // An unsupported method gets a 405 instead.
         let Some(route) = route().filter(|route| route.methods().contains(parts.method.as_str())) else { break };
         return Err(match (name, route) {
             (CONTEXT | WRITE_ID, Route::Items) => continue,
@@ -174,13 +172,14 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The context that a write hands in; empty for none. Only its text is judged here: its MAC is the shard's to check.
+/// Returns the token in the `Quorate-Context` header, or empty bytes if the header is absent. Only the encoding is
+/// validated here; the shard verifies the MAC.
 pub(crate) fn context_header(headers: &HeaderMap) -> Result<Bytes, ApiError> {
     single_header(headers, CONTEXT)?
         .map_or_else(|| Ok(Bytes::new()), |text| parse_token("the header Quorate-Context", text))
 }
 
-/// The context that a text spells.
+/// Decodes a context token from its text form. `source` names the header or field in error messages.
 pub(crate) fn parse_token(source: &str, text: &str) -> Result<Bytes, ApiError> {
     if text.is_empty() {
         return Err(bad_input(format!(
@@ -190,13 +189,13 @@ pub(crate) fn parse_token(source: &str, text: &str) -> Result<Bytes, ApiError> {
     CausalContext::token_from_text(text).map_err(|error| bad_input(error.to_string()))
 }
 
-/// The write id that a client brought.
+/// Parses the `Quorate-Write-Id` header, if present.
 pub(crate) fn write_id_header(headers: &HeaderMap) -> Result<Option<WriteId>, ApiError> {
     let Some(text) = single_header(headers, WRITE_ID)? else { return Ok(None) };
     text.parse().map(Some).map_err(|error| bad_input(format!("the header Quorate-Write-Id is wrong: {error}")))
 }
 
-/// Whether the client asks for the JSON form of a read.
+/// Returns whether the `Accept` header lists `application/json`.
 pub(crate) fn wants_json(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     accepted
@@ -205,7 +204,7 @@ pub(crate) fn wants_json(headers: &HeaderMap) -> bool {
         .any(|media| media.trim().eq_ignore_ascii_case("application/json"))
 }
 
-/// The one value of a header, when it is there.
+/// Returns the value of a header, if present. Rejects a header that is repeated or not visible ASCII.
 pub(crate) fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, ApiError> {
     let mut values = headers.get_all(name).iter();
     let (first, second) = (values.next(), values.next());

@@ -1,11 +1,11 @@
-//! An item's address in a path: `/v1/kv/{table}/{key}` or `/v1/kv/{table}/{key}/{sort}`.
+//! Parses item addresses from paths such as `/v1/kv/{table}/{key}` and `/v1/kv/{table}/{key}/{sort}`.
 //!
-//! Each part is bytes, percent-encoded: `%2F` is a slash within a key, `%00` a zero byte, and what they spell need not
-//! be UTF-8. A `+` is a plus. Every address has a path, and two paths name one item exactly when their parts decode to
-//! the same bytes; an empty sort key may be written as nothing or as a trailing slash.
+//! Each segment is percent-encoded bytes and need not be UTF-8: `%2F` is a slash within a key, and `%00` is a zero
+//! byte. A `+` is a literal plus. Every address has a path, and two paths name the same item exactly if their segments
+//! decode to the same bytes. An empty sort key can be omitted or written as a trailing slash.
 //!
-//! The crate decodes leniently: `%zz` stays as it is. Here it is refused, or a client with a broken encoder would store
-//! its values under names that no correct client can find.
+//! The `percent-encoding` crate leaves invalid escapes such as `%zz` unchanged. This module rejects them, because a
+//! client with a broken encoder would otherwise store values under keys that no correct client can find.
 
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -14,23 +14,22 @@ use quorate_protocol::wire::FailureCode;
 
 use crate::error::ApiError;
 
-/// Before every item's path.
+/// The path prefix of items.
 pub(crate) const ITEMS: &str = "/v1/kv";
-/// Before the tables whose keys are listed.
+/// The path prefix of key listings.
 const TABLES: &str = "/v1/keys";
-/// Before every cell's.
+/// The path prefix of cells.
 const CELLS: &str = "/v1/cell";
-/// Before every record's.
+/// The path prefix of records.
 pub(crate) const RECORDS: &str = "/v1/record";
 
-/// The address that a path names.
+/// Parses an item address from a path under `/v1/kv`.
 pub(crate) fn parse_address(path: &str) -> Result<Address, ApiError> {
     parse_address_under(ITEMS, path)
 }
 
-/// The same behind another beginning.
+/// Parses an item address from a path under the prefix `root`.
 pub(crate) fn parse_address_under(root: &str, path: &str) -> Result<Address, ApiError> {
-    // What a wrong path is answered with.
     let usage =
         || format!("write {root}/{{table}}/{{key}} or {root}/{{table}}/{{key}}/{{sort}}, a slash within a part as %2F");
     let rest = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
@@ -48,7 +47,7 @@ pub(crate) fn parse_address_under(root: &str, path: &str) -> Result<Address, Api
     address(table, key, sort)
 }
 
-/// The key that a path names behind this beginning, as the address of its first possible item.
+/// Parses `{root}/{table}/{key}` into an address with an empty sort key.
 pub(crate) fn parse_key(root: &str, path: &str) -> Result<Address, ApiError> {
     let rest = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
     match rest.split('/').collect::<Vec<_>>().as_slice() {
@@ -57,7 +56,7 @@ pub(crate) fn parse_key(root: &str, path: &str) -> Result<Address, ApiError> {
     }
 }
 
-/// The table whose keys a path names.
+/// Parses the table name from `/v1/keys/{table}`.
 pub(crate) fn parse_table(path: &str) -> Result<TableName, ApiError> {
     let rest = path.strip_prefix(TABLES).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
     if rest.contains('/') {
@@ -66,7 +65,7 @@ pub(crate) fn parse_table(path: &str) -> Result<TableName, ApiError> {
     TableName::new(decode(rest, "table")?).map_err(address_error)
 }
 
-/// The row that a path names, as the address of its first possible item, and a family or a column of it.
+/// Parses a row or cell path into the row's address (with an empty sort key) and the optional family and column.
 pub(crate) fn parse_row(path: &str) -> Result<(Address, Option<String>, Option<Bytes>), ApiError> {
     let is_cell = path.starts_with(CELLS);
     let parts: Vec<&str> = path.split('/').skip(3).collect();
@@ -87,7 +86,7 @@ pub(crate) fn parse_row(path: &str) -> Result<(Address, Option<String>, Option<B
     Ok((row, family, column.map(|column| decode(column, "column")).transpose()?))
 }
 
-/// An address of these parts, or what is wrong with them.
+/// Builds and validates an address from its decoded parts.
 pub(crate) fn address(table: Bytes, key: Bytes, sort: Bytes) -> Result<Address, ApiError> {
     Address::new(table, key, sort).map_err(address_error)
 }
@@ -104,7 +103,7 @@ fn address_error(error: AddressError) -> ApiError {
     }
 }
 
-/// The bytes that a part spells.
+/// Percent-decodes a path segment, rejecting invalid escapes.
 pub(crate) fn decode(part: &str, what: &str) -> Result<Bytes, ApiError> {
     match find_invalid_escape(part) {
         None => Ok(Bytes::from(percent_decode_str(part).collect::<Vec<u8>>())),
@@ -115,7 +114,7 @@ pub(crate) fn decode(part: &str, what: &str) -> Result<Bytes, ApiError> {
     }
 }
 
-/// The first percent sign without two hexadecimal digits behind it, with what stands there instead.
+/// Returns the first `%` that is not followed by two hexadecimal digits, with up to two following characters.
 pub(crate) fn find_invalid_escape(part: &str) -> Option<String> {
     part.match_indices('%')
         .map(|(at, _)| part.get(at..).unwrap_or_default())

@@ -1,8 +1,8 @@
-//! What a request that was carried out is answered with.
+//! Responses to successful requests.
 //!
-//! A single version is shown as it is: `curl` prints the value. Several are shown with status 300, "multiple choices",
-//! because a client that took the first one for the value would throw the others away with its next write. Whoever
-//! asks for `application/json` gets one form for both, with 200.
+//! A single version is returned as the raw body, so `curl` prints the value. Siblings are returned as JSON with status
+//! 300 (Multiple Choices), because a client that mistook the first one for the value would discard the others with its
+//! next write. A client that accepts `application/json` gets the JSON form and status 200 in both cases.
 
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
@@ -23,21 +23,21 @@ use crate::response::{
 
 pub(crate) const OCTET_STREAM: &str = "application/octet-stream";
 
-/// The header that says how many versions there are.
+/// The response header that holds the number of versions of the item.
 pub(crate) const VERSIONS: &str = "quorate-versions";
 
-/// The header that says when a value that is shown as it is will be over; there is none when it never is.
+/// The response header that holds the expiry time of an item's only version. It is absent if the value has no TTL.
 pub(crate) const EXPIRES: &str = "quorate-expires";
 
-/// What became of a write.
+/// The result of a successful write.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Written")]
 pub(crate) struct WriteResultJson {
-    /// What the item is now, for the next write.
+    /// The causal context to pass with the next write to this item.
     context: String,
     dot: String,
     write_id: String,
-    /// How many versions the item has now: more than one when others wrote at the same time.
+    /// The number of versions that the item now has. More than one means that there were concurrent writes.
     versions: u16,
     stored: StoredJson,
 }
@@ -54,7 +54,7 @@ impl WriteResultJson {
     }
 }
 
-/// The answer to a put or a delete.
+/// Builds the response to a successful put or delete.
 pub(crate) fn write_response(reply: &PutReply, view: Option<&View>) -> Response {
     let body = WriteResultJson::new(reply, view);
     let mut response = json(StatusCode::OK, &body);
@@ -66,9 +66,9 @@ pub(crate) fn write_response(reply: &PutReply, view: Option<&View>) -> Response 
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Versions")]
 pub(crate) struct VersionsJson {
-    /// What a write hands in to replace these versions, and nothing that came since.
+    /// The causal context. A write that passes it replaces these versions, but no later ones.
     context: String,
-    /// None when there is no such item; several when writes raced.
+    /// The item's versions: none if it does not exist, several after concurrent writes.
     versions: Vec<VersionJson>,
 }
 
@@ -81,9 +81,9 @@ impl VersionsJson {
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Version")]
 struct VersionJson {
-    /// In base64.
+    /// The value, in base64.
     value: String,
-    /// Which write it is: who coordinated it, and its number.
+    /// The unique identifier of the write: the coordinator's actor ID and a counter.
     dot: String,
     written_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -101,14 +101,16 @@ impl VersionJson {
     }
 }
 
-/// About how many bytes the answer to a read needs at once: the values, and their base64 in the JSON form.
+/// Estimates the peak memory of a read response in bytes: the values, plus their base64 encoding in the JSON form.
 pub(crate) fn response_bytes(reply: &GetReply, as_json: bool) -> usize {
     let values: usize = reply.versions.iter().map(|version| version.value.len()).sum();
     if as_json || reply.versions.len() > 1 { values + values.div_ceil(3) * 4 } else { values }
 }
 
-/// The answer to a read that found something. The caller has verified the versions, and took memory for
-/// [`response_bytes`] of them: it is given back when the socket has taken the answer.
+/// Builds the response to a read that found at least one version.
+///
+/// The caller must have verified the checksums. `charge` covers [`response_bytes`] and is released once the body has
+/// been written to the socket.
 pub(crate) fn read_response(reply: GetReply, as_json: bool, charge: MemoryCharge) -> Response {
     let GetReply { token, versions, .. } = reply;
     let count = versions.len();
@@ -132,7 +134,7 @@ fn encode_versions(token: &[u8], versions: &[Version]) -> Bytes {
     encode_json(&VersionsJson::new(token, versions))
 }
 
-/// A page of items, for whose values there is memory until the socket has taken them.
+/// Builds a JSON response that holds `charge` until the body has been written to the socket.
 pub(crate) fn page_response(body: &impl Serialize, charge: MemoryCharge) -> Response {
     with_content_type(StatusCode::OK, JSON, charge.attach(encode_json(body)))
 }

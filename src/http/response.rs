@@ -1,4 +1,4 @@
-//! What replies and refusals are both made of: bodies with their types, and the headers that are ours.
+//! Bodies, content types and custom headers shared by success and error responses.
 
 use axum::body::Body;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
@@ -11,15 +11,15 @@ use quorate_protocol::wire::StoredCopy;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The header that carries a context, in both directions.
+/// The header that carries a causal context in requests and responses.
 pub(crate) const CONTEXT: &str = "quorate-context";
 
-/// The header that carries a write id, in both directions.
+/// The header that carries a write ID in requests and responses.
 pub(crate) const WRITE_ID: &str = "quorate-write-id";
 
 pub(crate) const JSON: &str = "application/json";
 
-/// Where a write is.
+/// The nodes that stored a write, and how many of them are owners (primaries), are fallbacks, and have fsynced it.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Stored")]
 pub(crate) struct StoredJson {
@@ -30,7 +30,7 @@ pub(crate) struct StoredJson {
 }
 
 impl StoredJson {
-    /// The copies, with the roster's names of their nodes. A node that left meanwhile is shown by its id.
+    /// Summarizes stored copies, using node names from the roster. A node that has since left appears by its ID.
     pub(crate) fn new(copies: &[StoredCopy], view: Option<&View>) -> Self {
         let name = |copy: &StoredCopy| view.map_or_else(|| copy.node.to_string(), |v| v.roster.name_of(copy.node));
         let primaries = copies.iter().filter(|copy| copy.primary).count();
@@ -43,12 +43,12 @@ impl StoredJson {
     }
 }
 
-/// An answer in JSON.
+/// Builds a JSON response.
 pub(crate) fn json(status: StatusCode, body: &impl Serialize) -> Response {
     with_content_type(status, JSON, encode_json(body))
 }
 
-/// An answer in words, for `curl`.
+/// Builds a 200 response with a text body.
 pub(crate) fn text(content_type: &'static str, body: impl Into<Body>) -> Response {
     with_content_type(StatusCode::OK, content_type, body)
 }
@@ -60,27 +60,28 @@ pub(crate) fn with_content_type(status: StatusCode, content_type: &'static str, 
     response
 }
 
-/// JSON with the line end that a terminal likes.
+/// Serializes `body` as JSON with a trailing newline, for display in a terminal.
 pub(crate) fn encode_json(body: &impl Serialize) -> Bytes {
     let mut text = serde_json::to_vec(body).expect("our answers have text keys and no floats, which is all it refuses");
     text.push(b'\n');
     text.into()
 }
 
-/// What every answer says: do not keep it (its context ages at once), do not guess its type.
+/// Sets the headers that every response has. They disable caching, because contexts quickly become stale, and content
+/// type sniffing.
 pub(crate) fn set_common_headers(headers: &mut HeaderMap) {
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
 }
 
-/// Says the context, unless there is none.
+/// Sets the `Quorate-Context` header, unless `token` is empty.
 pub(crate) fn set_context_header(headers: &mut HeaderMap, token: &[u8]) {
     if !token.is_empty() {
         headers.insert(CONTEXT, header_value(CausalContext::token_to_text(token)));
     }
 }
 
-/// A header out of a text that is hexadecimal or base64url.
+/// Converts text that is known to be visible ASCII, such as hexadecimal or base64url, into a header value.
 pub(crate) fn header_value(text: String) -> HeaderValue {
     HeaderValue::try_from(text).expect("hexadecimal digits and base64url are visible ASCII")
 }

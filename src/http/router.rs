@@ -1,4 +1,4 @@
-//! From a path to what serves it, behind the guard.
+//! Dispatches requests to their handlers after the checks that apply to every route.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,7 +21,7 @@ use crate::routes::{Route, batch, keys, kv, range, record, row, set};
 use crate::state::AppState;
 use crate::{Backend, openapi, response};
 
-/// The routes of a listener.
+/// Builds the router of one listener.
 pub(crate) fn router<D: Backend>(state: Arc<AppState<D>>) -> Router {
     let mut router = Router::new();
     for route in Route::ALL {
@@ -47,7 +47,8 @@ pub(crate) fn router<D: Backend>(state: Arc<AppState<D>>) -> Router {
     router.fallback(not_found).layer(middleware::from_fn_with_state(state.clone(), admit::<D>)).with_state(state)
 }
 
-/// Stands before every route: bounds the headers, asks the guard, finishes every answer and counts it.
+/// Wraps every route: checks the size and origin of the request headers, adds the common response headers and records
+/// stats.
 async fn admit<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>, next: Next) -> Response {
     let (parts, body) = request.into_parts();
     let (path, started) = (parts.uri.path().to_owned(), Instant::now());
@@ -58,7 +59,7 @@ async fn admit<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Reque
         },
         Err(error) => {
             let mut response = error.into_response(None);
-            // Whoever is not let in has no business on this connection.
+            // Do not keep the connection of a rejected client open.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             response
         }
@@ -81,7 +82,7 @@ fn check_header_size(parts: &Parts) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorCode::HeadersTooLarge, text))
 }
 
-/// Most routes are only looked at.
+/// Rejects every method except GET and HEAD.
 fn require_get(route: Route, method: &Method) -> Result<(), ApiError> {
     match *method {
         Method::GET | Method::HEAD => Ok(()),
@@ -94,7 +95,7 @@ fn into_response(result: Result<Response, ApiError>) -> Response {
 }
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
-/// Prometheus' text format, by its version.
+/// The content type of the Prometheus text format.
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 async fn health(method: Method) -> Response {

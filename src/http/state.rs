@@ -1,4 +1,4 @@
-//! What every route is served from: the node behind the door, and what its listener has.
+//! The interface to the node, and the state that the handlers of a listener share.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,10 +15,12 @@ use crate::listener::body_budget::BodyBudget;
 use crate::listener::memory_budget::HttpMemoryBudget;
 use crate::stats::HttpCounters;
 
-/// What the door stands on: a node that answers messages and knows how it is.
+/// The interface through which HTTP handlers send requests to the node and read its status.
 pub trait Backend: Clone + Send + Sync + 'static {
-    /// Carries a visitor's request to the shard that it belongs to and brings its answer, within `timeout`. An answer
-    /// of kind [`Kind::Error`] is a [`Failure`] from the shard; an `Err` is one from the way there.
+    /// Sends a client's request to the responsible shard and returns the reply within `timeout`.
+    ///
+    /// A reply of kind [`Kind::Error`] carries a [`Failure`] from the shard. An `Err` is a failure on the way to the
+    /// shard.
     fn request(
         &self,
         client: &ClientIdentity,
@@ -27,29 +29,30 @@ pub trait Backend: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Result<Frame, Failure>> + Send;
 
-    /// How the node sees itself.
+    /// Returns the node's current status.
     fn status(&self) -> NodeStatus;
 
-    /// The cluster as the node knows it; `None` while it is uninitialised.
+    /// Returns the node's view of the cluster, or `None` if it does not belong to a cluster yet.
     fn view(&self) -> Option<Arc<View>>;
 
-    /// Whether the node should be sent requests.
+    /// Checks whether the node is ready to serve requests.
     ///
     /// # Errors
-    /// Why not, for a person.
+    /// Returns a human-readable reason if it is not.
     fn readiness(&self) -> Result<(), String>;
 
-    /// The node's numbers in Prometheus' text format. Whoever comes may ask for them, so asking costs nothing.
+    /// Returns the node's metrics in Prometheus text format. This must be cheap, because unauthenticated clients can
+    /// request them.
     fn metrics(&self) -> Bytes;
 
-    /// Where requests are counted.
+    /// Returns the counters in which HTTP requests are recorded.
     fn counters(&self) -> &HttpCounters;
 
-    /// The largest value that the node takes, bytes.
+    /// Returns the maximum value size that the node accepts, in bytes.
     fn value_bytes_max(&self) -> usize;
 }
 
-/// What stands behind every route of one listener.
+/// The state shared by all request handlers of one listener.
 #[derive(Debug)]
 pub(crate) struct AppState<D> {
     pub(crate) backend: D,

@@ -1,4 +1,4 @@
-//! Requests to the door, counted by route: what was asked, how it ended, how long it took.
+//! Response counts and latencies of HTTP requests, per route.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -10,7 +10,8 @@ use quorate_protocol::types::{Histogram, Seconds};
 
 use crate::routes::Route;
 
-/// Counts of one node's door, all listeners together. A lock of its own: HTTP is not the way of the many requests.
+/// The request counters of all HTTP listeners of a node. A mutex is sufficient because HTTP is not the high-throughput
+/// path.
 #[derive(Debug, Default)]
 pub struct HttpCounters {
     stats: Mutex<HttpStats>,
@@ -18,13 +19,13 @@ pub struct HttpCounters {
 }
 
 impl HttpCounters {
-    /// A request was answered.
+    /// Records a completed request under the route that matches `path`.
     pub(crate) fn record(&self, path: &str, status: StatusCode, elapsed: Duration) {
-        // Whatever else somebody asks for is one more route, or its path would be a label.
+        // Unknown paths share one route name, so that clients cannot create arbitrary metric labels.
         self.record_route(Route::from_path(path).map_or("(other)", Route::name), status, elapsed);
     }
 
-    /// The same for a door that has routes of its own.
+    /// Records a completed request under an explicit route name, for APIs with their own routes, such as S3.
     pub fn record_route(&self, route: &'static str, status: StatusCode, elapsed: Duration) {
         let mut routes = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         let RouteStats { responses, times: latency } = routes.0.entry(route).or_default();
@@ -35,28 +36,28 @@ impl HttpCounters {
         latency.record_time(elapsed);
     }
 
-    /// How many requests there was no memory for at the door.
+    /// Returns the counter of requests that were rejected because an HTTP memory budget was exhausted.
     #[must_use]
     pub const fn rejected(&self) -> &Arc<AtomicU64> {
         &self.rejected
     }
 
-    /// What it stands at.
+    /// Returns a snapshot of the per-route stats.
     #[must_use]
     pub fn stats(&self) -> HttpStats {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// Requests to the HTTP door, by route.
+/// A snapshot of HTTP request stats, keyed by route name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HttpStats(pub BTreeMap<&'static str, RouteStats>);
 
-/// Requests to one route.
+/// The response counts and latency histogram of one HTTP route.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
 pub struct RouteStats {
-    /// Answers by class of status: 1xx to 5xx.
+    /// The number of responses per status class, from 1xx to 5xx.
     pub responses: [u64; 5],
     pub times: Histogram<Seconds>,
 }
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_one_of_few_routes_whatever_it_is() {
+    fn arbitrary_paths_map_to_a_fixed_set_of_routes() {
         let counters = HttpCounters::default();
         for path in ["/v1/kv/t/k", "/v1/kv/t/k/s", "/v1/kv", "/v1/range/t/k", "/metrics", "/x", "/v1/kvx", ""] {
             counters.record(path, StatusCode::OK, Duration::from_millis(1));

@@ -1,7 +1,7 @@
-//! The bearer token: a secret in a file, shown by programs on this machine that may use the data.
+//! Bearer token authentication for local programs that access data.
 //!
-//! Loopback is no proof of anything: every user of the machine, and every page in a browser on it, can connect. So a
-//! program shows that it can read a file that only its user (and the node's) can read.
+//! A loopback connection proves nothing, because every user of the machine and every web page in a local browser can
+//! open one. The token proves that the program can read a file that is restricted to its own user (and the node's).
 
 use std::fmt;
 use std::fs::File;
@@ -15,32 +15,34 @@ use axum::http::header::AUTHORIZATION;
 
 use crate::error::{ApiError, ErrorCode};
 
-/// Fewest characters of a token: 128 bits in base64 are 22, in hexadecimal 32; below this it can be guessed.
+/// The minimum token length; shorter tokens could be guessed. For comparison, 128 bits take 22 characters in base64 and
+/// 32 in hexadecimal.
 const TOKEN_CHARACTERS_MIN: usize = 16;
-/// Most characters of a token: a longer file is surely another one.
+/// The maximum token length. A longer file is almost certainly not a token file.
 const TOKEN_CHARACTERS_MAX: usize = 512;
-/// The bits that let group or others touch a file.
+/// The file mode bits that grant access to the group or to other users.
 const GROUP_OTHER_BITS: u32 = 0o077;
 
-/// What a client without a token is told to do.
+/// The `WWW-Authenticate` challenge for a request without a token.
 const CHALLENGE: &str = "Bearer realm=\"quorate\"";
-/// What a client with a wrong token is told.
+/// The `WWW-Authenticate` challenge for a request with a wrong token.
 const CHALLENGE_INVALID_TOKEN: &str = "Bearer realm=\"quorate\", error=\"invalid_token\"";
 
-/// Why a token file is not taken. Nothing changed; whose fault: the operator's. The token itself is in no text.
+/// An error loading the bearer token file, which the operator must fix. No state changed, and no message contains the
+/// token.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum TokenError {
-    /// Missing, or not ours to read.
+    /// The token file is missing or cannot be read.
     #[error(
         "cannot read the token file {0}: {source}; make one with `(umask 077; openssl rand -hex 32 > {0})`",
         path.display()
     )]
     Unreadable { path: PathBuf, source: io::Error },
-    /// Others could read it, and the data with it.
+    /// Other users can access the token file, and therefore the data.
     #[error("the token file {0} has mode {mode:04o}, so others can use the data; run `chmod 600 {0}`", path.display())]
     Mode { path: PathBuf, mode: u32 },
-    /// Too short, too long, or not one word.
+    /// The token is too short, too long, or not entirely visible ASCII.
     #[error(
         "the token file {0} does not have one line of {TOKEN_CHARACTERS_MIN} to {TOKEN_CHARACTERS_MAX} visible ASCII \
          characters; make one with `(umask 077; openssl rand -hex 32 > {0})`",
@@ -49,7 +51,7 @@ pub enum TokenError {
     Malformed { path: PathBuf },
 }
 
-/// What a request has to bring as its bearer token.
+/// The secret that data requests must present in their `Authorization` header.
 #[derive(Clone)]
 pub(crate) struct BearerToken(Vec<u8>);
 
@@ -60,7 +62,7 @@ impl fmt::Debug for BearerToken {
 }
 
 impl BearerToken {
-    /// Reads a file that only its owner can read.
+    /// Loads the token from a file, which must be accessible only to its owner.
     pub(crate) fn read(path: &Path) -> Result<Self, TokenError> {
         let unreadable = |source| TokenError::Unreadable { path: path.to_owned(), source };
         let file = File::open(path).map_err(unreadable)?;
@@ -69,7 +71,7 @@ impl BearerToken {
             return Err(TokenError::Mode { path: path.to_owned(), mode });
         }
         let mut text = Vec::new();
-        // Room for a line end of two characters, and for one too many.
+        // Allow for a CRLF, plus one byte to detect a token that is too long.
         file.take(TOKEN_CHARACTERS_MAX as u64 + 3).read_to_end(&mut text).map_err(unreadable)?;
         let token = text.trim_ascii();
         let long_enough = (TOKEN_CHARACTERS_MIN..=TOKEN_CHARACTERS_MAX).contains(&token.len());
@@ -79,7 +81,7 @@ impl BearerToken {
         Ok(Self(token.to_vec()))
     }
 
-    /// Checks that a request shows the token.
+    /// Checks that a request has exactly one `Authorization` header and that it contains this token.
     pub(crate) fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let mut presented = headers.get_all(AUTHORIZATION).iter();
         let (Some(value), None) = (presented.next(), presented.next()) else {
@@ -96,7 +98,7 @@ impl BearerToken {
         Err(ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE_INVALID_TOKEN), text))
     }
 
-    /// Compares in a time that depends on the length alone, so that nobody can find the token byte by byte.
+    /// Compares `presented` with the token in time that depends only on the length, to prevent timing attacks.
     fn matches(&self, presented: &[u8]) -> bool {
         let differing = self.0.iter().zip(presented).fold(0, |seen, (a, b)| black_box(seen | (a ^ b)));
         self.0.len() == presented.len() && differing == 0
@@ -108,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_token_is_the_token() {
+    fn only_the_exact_token_matches() {
         let token = BearerToken(b"0123456789abcdef".to_vec());
         assert!(token.matches(b"0123456789abcdef"));
         for wrong in ["", "0", "0123456789abcdeF", "0123456789abcde", "0123456789abcdef0", "X123456789abcdef"] {

@@ -1,4 +1,4 @@
-//! What the models stand on: reads and writes of items, wherever they are carried out.
+//! The interface through which the data models read and write plain items.
 
 use std::future::Future;
 use std::time::Duration;
@@ -30,34 +30,37 @@ impl Attempt {
     }
 }
 
-/// Items of a cluster. The client is one, over its lanes; a node's own doors have another. Clones are the same.
+/// Read and write access to the items of a cluster, on which the data models are built.
+///
+/// The Rust client and a node's HTTP and S3 APIs implement this trait. Clones access the same cluster.
 ///
 /// An implementation may retry a write with the same write ID, as an [`Attempt::Repeat`]. It never returns a version
 /// whose checksum does not match.
 pub trait ItemStore: Clone + Send + Sync + 'static {
-    /// Why a request did not succeed.
+    /// The error of a failed request.
     type Error: std::error::Error + Send + Sync + 'static;
 
     /// Reads an item.
     fn get(&self, request: GetRequest) -> impl Future<Output = Result<GetReply, Self::Error>> + Send;
 
-    /// Writes or deletes an item. Whether also in the tables that belong to models is said where it is made.
+    /// Writes or deletes an item. Each implementation decides whether it may write the tables reserved for data models.
     fn put(&self, request: PutRequest) -> impl Future<Output = Result<PutReply, Self::Error>> + Send;
 
-    /// Reads a page of the items of one key. What replicas differ in is left to ask for.
+    /// Reads a page of the items of one key. Items on which the replicas disagree are returned as `None` and must be
+    /// read individually, as [`read_page`] does.
     fn range(&self, request: RangeRequest) -> impl Future<Output = Result<RangeReply, Self::Error>> + Send;
 
-    /// Whether an error says that an item takes no more versions: too many write it at once, and none replaces what the
-    /// others wrote. Whoever reads it again can.
+    /// Returns whether `error` means that the item has reached its sibling limit because of concurrent writes. A write
+    /// with the context of a new read can still succeed.
     fn is_too_many_siblings(error: &Self::Error) -> bool;
 
-    /// How many owners an item has.
+    /// Returns the replication factor N.
     fn replicas(&self) -> u8;
 
-    /// The time. Nothing safe depends on it.
+    /// Returns the current wall-clock time. Safety does not depend on its accuracy.
     fn now(&self) -> WallTime;
 
-    /// A random number: a name that nobody else draws.
+    /// Returns a random number for use as a unique ID.
     fn random_id(&self) -> u128;
 
     /// Generates a time-ordered write ID.
@@ -67,9 +70,9 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     }
 }
 
-/// Items whose requests can be given less time than they have.
+/// An [`ItemStore`] that lets the caller shorten timeouts and control retries.
 pub trait TimedItemStore: ItemStore {
-    /// The same items, with so much time at most for each request.
+    /// Returns a store whose requests each take at most `timeout`.
     #[must_use]
     fn with_timeout(&self, timeout: Duration) -> Self;
 
@@ -83,29 +86,29 @@ pub trait TimedItemStore: ItemStore {
     /// Returns the code with which a node rejected the request.
     fn failure_code(error: &Self::Error) -> Option<FailureCode>;
 
-    /// Whether an error says that nobody could tell what there is.
+    /// Returns whether `error` means that the replicas were unavailable, so the item's state is unknown.
     fn is_unavailable(error: &Self::Error) -> bool;
 }
 
-/// How many replicas count, and which. 0 is the cluster's own number.
+/// The quorum sizes and strictness of a data model operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuorumOptions {
-    /// Replicas that answer a read.
+    /// The number of replicas that must reply to a read, or 0 for the cluster's default.
     pub r: u8,
-    /// Copies that a write needs.
+    /// The number of copies that a write must store, or 0 for the cluster's default.
     pub w: u8,
-    /// Whether stand-ins count.
+    /// Whether fallbacks count toward the quorum.
     pub strictness: Strictness,
 }
 
 impl QuorumOptions {
-    /// A read.
+    /// Builds a read request with these options.
     #[must_use]
     pub const fn get(self, address: Address) -> GetRequest {
         GetRequest { address, r: self.r, strictness: self.strictness }
     }
 
-    /// A write or a delete. `token` is what was read before.
+    /// Builds a put or delete request with these options. `token` is the context of an earlier read, or empty.
     #[must_use]
     pub fn put(
         self,
@@ -131,7 +134,8 @@ impl QuorumOptions {
     }
 }
 
-/// Leaves out what does not match its checksums: it is read by itself then, for another owner may have it whole.
+/// Replaces the items of a range reply that fail their checksums with `None`. They are then read individually, because
+/// another owner may have an intact copy.
 pub fn drop_corrupt_items(request: &RangeRequest, reply: &mut RangeReply) {
     if request.without_values {
         return;
@@ -145,16 +149,17 @@ pub fn drop_corrupt_items(request: &RangeRequest, reply: &mut RangeReply) {
     }
 }
 
-/// Items of a key, and where there are more.
+/// One page of the items under a key, with the position at which to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemsPage {
-    /// Sort keys and what is there, in the order of the range.
+    /// The sort key and versions of each item, in the order of the range.
     pub items: Vec<(Bytes, GetReply)>,
-    /// The sort key that the page reaches to; none at the end of the range.
+    /// The last sort key that the page covers, or `None` at the end of the range.
     pub last_key: Option<Bytes>,
 }
 
-/// Reads a page of the items of one key, each as good as a read of it alone: those that replicas differ in are read so.
+/// Reads a page of the items of one key, with the same consistency as individual reads. Items on which the replicas
+/// disagree are read again one by one.
 pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result<ItemsPage, I::Error> {
     let RangeRequest { r, strictness, without_values, .. } = request;
     let (table, key) = (request.first.table().as_bytes().clone(), request.first.key().clone());
@@ -164,7 +169,7 @@ pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result
         let item = if let Some(item) = item {
             item
         } else {
-            // No node names a longer sort key than there can be.
+            // Nodes never return a sort key that is too long.
             let Ok(address) = Address::new(table.clone(), key.clone(), sort.clone()) else { continue };
             let mut item = items.get(GetRequest { address, r, strictness }).await?;
             if without_values {

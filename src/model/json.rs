@@ -1,4 +1,5 @@
-//! Bytes in JSON: text as it is, and what is none as `{"base64": "/wA="}`. Times as people read them.
+//! JSON representation of bytes and times. Valid UTF-8 becomes a string, other bytes become `{"base64": "/wA="}`, and
+//! times use RFC 3339.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,18 +9,18 @@ use bytes::Bytes;
 use quorate_protocol::types::WallTime;
 use serde_json::{Value, json};
 
-/// The last millisecond of the year 9999: what stands in four digits.
+/// The last millisecond of the year 9999, the latest time with a four-digit year.
 const MILLIS_MAX: u64 = 253_402_300_799_999;
 
-/// The name that says that the text beside it is base64.
+/// The JSON key that marks a value as base64-encoded.
 const BASE64: &str = "base64";
 
-/// What JSON does not stand for. Whose fault: the caller's. Nothing was done.
+/// The error for a JSON value that is neither a string nor a valid `{"base64": ".."}` object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is neither text nor {{\"base64\": \"..\"}}; write numbers and all else as text, such as \"7\"")]
 pub struct JsonBytesError(String);
 
-/// Bytes as JSON.
+/// Encodes bytes as a JSON string if they are valid UTF-8, and as `{"base64": ".."}` otherwise.
 #[must_use]
 pub fn to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
@@ -28,13 +29,13 @@ pub fn to_json(bytes: &[u8]) -> Value {
     }
 }
 
-/// A moment in UTC, such as `2026-11-25T10:00:04.000Z`.
+/// Formats a time as RFC 3339 in UTC, such as `2026-11-25T10:00:04.000Z`.
 #[must_use]
 pub fn format_time(at: WallTime) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at.as_millis().min(MILLIS_MAX))).to_string()
 }
 
-/// The bytes that a JSON value stands for.
+/// Decodes bytes from a JSON string or a `{"base64": ".."}` object. Fails for any other value.
 pub fn from_json(value: &Value) -> Result<Bytes, JsonBytesError> {
     let decoded = match value {
         Value::String(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_come_back_from_their_json_and_nothing_else_is_taken_for_them() {
+    fn bytes_round_trip_and_other_json_is_rejected() {
         for bytes in [&b""[..], b"text", "gr\u{fc}n".as_bytes(), b"\xff\x00"] {
             assert_eq!(from_json(&to_json(bytes)).unwrap(), bytes);
         }
@@ -63,9 +64,9 @@ mod tests {
         }
     }
 
-    /// A stamp is a peer's word, and may be anything.
+    /// Timestamps come from peers and can have any value.
     #[test]
-    fn times_beyond_the_calendar_are_shown_as_its_end() {
+    fn times_after_year_9999_are_clamped() {
         assert_eq!(format_time(WallTime::from_millis(1_753_000_000_123)), "2025-07-20T08:26:40.123Z");
         assert_eq!(format_time(WallTime::from_millis(MILLIS_MAX)), "9999-12-31T23:59:59.999Z");
         assert_eq!(format_time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");

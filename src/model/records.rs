@@ -1,22 +1,25 @@
-//! A record: named attributes, each of which is changed by itself.
+//! Records: maps of named attributes that can be updated independently.
 //!
-//! A record is one item. Whoever changes an attribute reads the item and writes the whole of it over what was read. Two
-//! who change different attributes at the same moment leave two siblings, each with one of the changes. They are merged
-//! by attribute when the record is shown, and before its next write; never in the join of replicas, which knows nothing
-//! of what is in a value.
+//! A record is one item. An update reads the item and writes the entire record back with the context of that read. Two
+//! concurrent updates of different attributes leave two siblings with one change each. Siblings are merged by attribute
+//! when the record is read and before its next write. Replicas never do this, because values are opaque to them.
 //!
 //! ```text
-//!   value       1 u8 | flags u8: 1 whole by this write, 2 by another | seen u64 | [stamp] | count u32 | attribute*
-//!               | count u32 | stamp*: the history, by rising actor
-//!   attribute   name len u8 | name | flags u8: 1 removed, 2 by another write | [stamp] | [value len u32 | value]
-//!   stamp       HLC u64 | actor u64 | counter u64                                    attributes by rising name
+//!   value       1 u8 | flags u8 | seen u64 | [stamp] | count u32 | attribute* | count u32 | stamp* (the history)
+//!               flags: 1 = replaced entirely by this write, 2 = by an earlier write, whose stamp follows `seen`
+//!   attribute   name len u8 | name | flags u8 | [stamp] | [value len u32 | value]
+//!               flags: 1 = removed, 2 = changed by an earlier write, whose stamp follows
+//!   stamp       HLC u64 | actor u64 | counter u64
 //! ```
 //!
-//! Of one attribute the change with the greater stamp stays, that is the later one. A stamp is that of the write that
-//! brought the change, and the write that carries it itself needs none: so no client's clock is ever in a record.
-//! `seen` is the latest stamp that the writer saw; its own counts as later, whatever the clocks said.
+//! Attributes are sorted by name, and the history by actor.
 //!
-//! A write of the record as a whole ends every attribute that is older.
+//! For each attribute, the change with the greatest stamp wins. A change has the stamp of the write that introduced it.
+//! That write does not encode its own stamp, which comes from the stored version, so a record never depends on a
+//! client's clock. `seen` is the latest timestamp that the writer read; its own write counts as later regardless of
+//! clocks.
+//!
+//! Replacing the entire record removes every older attribute.
 //!
 //! # Removals
 //!
@@ -30,9 +33,11 @@
 //! Without its marker, a removal no longer wins over a concurrent change that it has not seen. Markers and history
 //! entries are dropped once they are below the purge horizon, when all siblings of that age have been merged.
 //!
-//! *Caveats.* A removal is one of what its writer was shown: an attribute that somebody sets at the same moment, and
-//! that was not there before, stays. A record that is deleted while somebody changes it stays as that one wrote it. In
-//! a last-writer-wins table one of two changes at the same moment is lost, for that is what was asked for.
+//! # Limitations
+//!
+//! - A removal applies only to attributes that its writer read. An attribute that is created concurrently survives.
+//! - If a record is deleted during an update, it survives as the update wrote it.
+//! - In a last-writer-wins table, one of two concurrent updates is lost.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,10 +54,10 @@ use crate::timestamp::{StampedValue, WriteStamp};
 pub const ATTRIBUTES_MAX: usize = 1_024;
 /// The number of earlier removal markers that an update keeps: about 5 KiB with short names, and at most 35 KiB.
 pub const REMOVAL_MARKERS_MAX: usize = 128;
-/// Bytes of an attribute's name.
+/// The maximum length of an attribute name in bytes.
 pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
 
-/// When a version without an end is over.
+/// The expiry time that represents a version without a TTL.
 const NEVER: WallTime = WallTime::from_millis(u64::MAX);
 
 const FORMAT: u8 = 1;
@@ -64,7 +69,7 @@ const STAMPED: u8 = 2;
 /// An error in reading or updating a record. Nothing was written, unless the variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Whose fault: the caller's.
+    /// An attribute name is empty or too long. Holds its length in bytes.
     #[error("the name of an attribute has {0} bytes; use 1 to {NAME_BYTES_MAX}")]
     InvalidName(usize),
     /// The update adds too many attributes.
@@ -77,7 +82,7 @@ pub enum RecordError {
     /// applied, and it is safe to send it again.
     #[error("timed out after {0} ms behind other updates of the record; try again, or use a longer timeout")]
     Contended(u128),
-    /// Whose fault: of whoever wrote something else there.
+    /// The item has a version that was written as a plain value instead of a record.
     #[error(
         "the item is no record: its version {0} was written as a plain value; read it by an ordinary get, and write \
          records under other keys"
@@ -85,60 +90,60 @@ pub enum RecordError {
     NotARecord(Dot),
 }
 
-/// The attributes of a record as its versions have them together.
+/// The attributes of a record, merged from all of its sibling versions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Attributes {
-    /// The latest write of the record as a whole.
+    /// The stamp of the latest write that replaced the entire record.
     replaced_at: Option<WriteStamp>,
     by_name: BTreeMap<String, AttributeState>,
     /// The writes whose attributes were read. An entry's timestamp is that of the last update that found one of them.
     history: VersionVector,
-    /// When the last of the versions is over.
+    /// The latest expiry time among the merged versions.
     expiry: WallTime,
 }
 
-/// The latest change of an attribute. Ordered: the greater stays.
+/// The latest change to a record attribute. In a merge, the greater state wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct AttributeState {
     stamp: WriteStamp,
-    /// None: it was removed.
+    /// The attribute's value, or `None` for a removal marker.
     value: Option<Bytes>,
 }
 
-/// What is to be done with a record. The last word on an attribute counts.
+/// A set of changes to a record's attributes. If an attribute is changed twice, the last change applies.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordUpdate {
-    /// What is set here is all that the record has from then on.
+    /// Whether to replace the entire record, removing every attribute that this update does not set.
     pub replace: bool,
     by_name: BTreeMap<String, Option<Bytes>>,
 }
 
 impl RecordUpdate {
-    /// Gives an attribute a value.
+    /// Sets an attribute to `value`.
     pub fn set(&mut self, name: impl Into<String>, value: impl Into<Bytes>) {
         self.by_name.insert(name.into(), Some(value.into()));
     }
 
-    /// Takes an attribute away.
+    /// Removes an attribute.
     pub fn remove(&mut self, name: impl Into<String>) {
         self.by_name.insert(name.into(), None);
     }
 
-    /// The value that says all this in place of a record that was read. What it replaces are the versions that were
-    /// read, and no others.
+    /// Encodes the record that results from applying this update to `current`. The result must be written with the
+    /// context of the read that returned `current`, so that it replaces exactly those versions.
     ///
     /// # Errors
-    /// [`RecordError::InvalidName`] and [`RecordError::TooManyAttributes`].
+    /// Returns [`RecordError::InvalidName`] or [`RecordError::TooManyAttributes`] if the update exceeds a limit.
     pub fn apply_to(&self, current: &Attributes) -> Result<Bytes, RecordError> {
         let exists = |name: &String| current.get(name).is_some();
         let changed = self.by_name.iter().filter(|(name, value)| value.is_some() || exists(name));
         self.encode(changed.collect(), current)
     }
 
-    /// The value that says all this of a record that nobody could read: it belongs beside what is there.
+    /// Encodes this update for a record that could not be read. The result must be written as a sibling.
     ///
     /// # Errors
-    /// [`RecordError::InvalidName`] and [`RecordError::TooManyAttributes`].
+    /// Returns [`RecordError::InvalidName`] or [`RecordError::TooManyAttributes`] if the update exceeds a limit.
     pub fn encode_blind(&self) -> Result<Bytes, RecordError> {
         self.encode(self.by_name.iter().collect(), &Attributes::default())
     }
@@ -206,10 +211,10 @@ fn drop_oldest_markers(attributes: &mut BTreeMap<&String, &AttributeState>) {
 }
 
 impl Attributes {
-    /// The record that an item's versions are together.
+    /// Decodes the versions of an item and merges them into one record.
     ///
     /// # Errors
-    /// [`RecordError::NotARecord`].
+    /// Returns [`RecordError::NotARecord`] if any version is not an encoded record.
     pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Result<Self, RecordError> {
         let decode = |StampedValue { stamp, expires_at, value, is_imported }| {
             let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
@@ -244,7 +249,7 @@ impl Attributes {
         self.history.prune(horizon);
     }
 
-    /// What two versions of a record are together: commutative, associative, idempotent.
+    /// Merges two versions of a record. The operation is commutative, associative and idempotent.
     fn merge(mut self, other: &Self) -> Self {
         self.history.join(&other.history);
         self.replaced_at = self.replaced_at.max(other.replaced_at);
@@ -263,42 +268,43 @@ impl Attributes {
         self
     }
 
-    /// An attribute's value.
+    /// Returns the value of the attribute `name`, if it exists.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Bytes> {
         self.by_name.get(name)?.value.as_ref()
     }
 
-    /// All of them, by name.
+    /// Iterates over the attributes in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Bytes)> {
         self.by_name.iter().filter_map(|(name, state)| Some((name.as_str(), state.value.as_ref()?)))
     }
 
-    /// Whether there is no attribute.
+    /// Returns whether the record has no attributes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.iter().next().is_none()
     }
 
-    /// When the record is over, if ever. What somebody has written at the same moment as another may be over before.
+    /// Returns the time at which the record expires, if it has a TTL. If the record has siblings, the attributes of one
+    /// of them can expire earlier.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallTime> {
         Some(self.expiry).filter(|until| (WallTime::from_millis(1)..NEVER).contains(until))
     }
 
-    /// `{"colour": "red", "photo": {"base64": "/wA="}}`.
+    /// Returns the attributes as a JSON object, such as `{"color": "red", "photo": {"base64": "/wA="}}`.
     #[must_use]
     pub fn to_json(&self) -> Map<String, Value> {
         self.iter().map(|(name, value)| (name.to_owned(), json::to_json(value))).collect()
     }
 
-    /// The latest stamp in it.
+    /// Returns the timestamp of the record's latest change.
     fn latest_hlc(&self) -> Hlc {
         let stamps = self.by_name.values().map(|state| state.stamp).chain(self.replaced_at);
         stamps.map(|stamp| stamp.hlc).max().unwrap_or(Hlc::ZERO)
     }
 
-    /// Reads a version; none when it is no record's.
+    /// Decodes the value of one version, or returns `None` if it is not a valid record.
     fn decode(version_stamp: WriteStamp, mut value: Bytes) -> Option<Self> {
         let buf = &mut value;
         if buf.try_get_u8().ok()? != FORMAT {

@@ -1,25 +1,28 @@
-//! A row of cells: columns in families, each with its newest versions.
+//! Bigtable-style rows: columns in families, each with its newest versions.
 //!
-//! A row is a key, and each cell is an item of its own. They come by family, then by column, the newest first:
+//! A row is a key, and each cell is a separate item. Cells sort by family, then by column, newest first:
 //!
 //! ```text
-//!   sort key                                         cells of a column
-//!   family 00 | column 00 00                         the one of a family that keeps one version
-//!   family 00 | column 00 00 | !microseconds u64     each of a family that keeps more
-//!                              (a zero byte within a column's name is 00 FF)
+//!   sort key                                         used by
+//!   family 00 | column 00 00                         a family that keeps one version
+//!   family 00 | column 00 00 | !microseconds u64     a family that keeps several versions
+//!                              (a zero byte within a column name is escaped as 00 FF)
 //! ```
 //!
-//! The time of a cell that names none is that of its write.
+//! A cell without a timestamp in its sort key has the time of its write.
 //!
-//! How many versions a family keeps is said by who writes; who reads says how many it wants to see. So a family that
-//! kept one version may keep three from tomorrow on, and its old cells are still there.
+//! The writer specifies how many versions a family keeps, and the reader how many to return. A family can therefore
+//! change from one version to several without losing its old cells.
 //!
-//! A cell that is written to a family of more than one version is newer than all that its writer could read of the
-//! column, whatever the clocks say, unless the writer names the time. What is beyond the newest n is deleted then.
+//! In a family with several versions, a new cell is newer than every cell that its writer could read in the column,
+//! regardless of clocks, unless the writer supplies a timestamp. The write then deletes the excess versions.
 //!
-//! *Caveats.* Cells are written one by one, not a row at once: who needs that has a record. Two who write one column at
-//! the same moment may leave a version more than the family keeps, until the next write; readers do not see it. What is
-//! no cell under the same key is passed over.
+//! # Limitations
+//!
+//! - Writes are atomic per cell, not per row. Use a record to change several values atomically.
+//! - Concurrent writes to a column can leave an extra version until the next write. Readers do not see it unless they
+//!   request more versions than the family keeps.
+//! - Items under the same key that are not cells are skipped.
 
 use core::cmp::Reverse;
 use core::fmt;
@@ -35,39 +38,39 @@ use serde_json::{Value, json};
 use crate::json;
 use crate::timestamp::StampedValue;
 
-/// Bytes of a family's name.
+/// The maximum length of a column family name in bytes.
 pub const FAMILY_BYTES_MAX: usize = 64;
-/// Versions that a family keeps at most: a column is read whole.
+/// The maximum number of versions per column. It is limited because a column is always read completely.
 pub const VERSIONS_MAX: u16 = RANGE_ITEMS_MAX;
 
-/// Bytes of a page of cells from which on no other column is taken; the first always fits.
+/// The size in bytes at which a page of cells accepts no further columns. The first column always fits.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Why something cannot be a cell's. Nothing was done. Whose fault: the caller's.
+/// An invalid argument to a row or cell operation. Nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CellError {
-    /// Not the name of a family.
+    /// The column family name is empty, too long or contains invalid characters.
     #[error("{0:?} is no name of a family; use 1 to {FAMILY_BYTES_MAX} of a-z, 0-9, _ and -")]
     InvalidFamily(String),
-    /// Not a number of versions.
+    /// The number of versions to keep is out of range.
     #[error("a family keeps 1 to {VERSIONS_MAX} versions of a column, not {0}")]
     InvalidVersions(u16),
-    /// Family and column together are longer than a sort key.
+    /// The family and column names together do not fit in a sort key.
     #[error("family and column need {0} bytes in the sort key; the limit is {SORT_KEY_BYTES_MAX}: shorten the column")]
     KeyTooLong(usize),
-    /// A time for a cell that has none of its own.
+    /// A timestamp was supplied for a cell whose family keeps only one version.
     #[error("the family keeps one version, whose time is that of its write; leave the time out, or keep more versions")]
     TimestampNotAllowed,
-    /// Not a time.
+    /// The text cannot be parsed as a timestamp.
     #[error("{0:?} is no time; write microseconds since 1970, or a time such as 2026-11-25T10:00:04Z")]
     InvalidTimestamp(String),
 }
 
-/// Microseconds since 1970, as Bigtable has them.
+/// The timestamp of a cell in microseconds since the Unix epoch, as in Bigtable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 
-/// A family of columns, and how much of them it keeps.
+/// A named group of columns, with the number of versions to keep and an optional TTL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColumnFamily {
     name: String,
@@ -75,46 +78,47 @@ pub struct ColumnFamily {
     ttl: Option<Duration>,
 }
 
-/// A column of a row.
+/// A column of a row, identified by family and name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
-    /// The family's name.
+    /// The name of the column family.
     pub family: String,
-    /// Its own name: any bytes.
+    /// The name of the column within its family, as arbitrary bytes.
     pub name: Bytes,
 }
 
-/// Which cells of a row.
+/// The subset of a row's cells to read or delete.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum CellSelection {
-    /// All of them.
+    /// All cells of the row.
     #[default]
     Row,
-    /// Those of a family.
+    /// The cells of one column family.
     Family(String),
-    /// Those of one column.
+    /// The cells of one column.
     Column(Column),
-    /// Those of the family's columns whose names begin so.
+    /// The cells of all columns in a family whose names start with the given name.
     Columns(Column),
 }
 
-/// A version of a column.
+/// One timestamped version of a column's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cell {
-    /// The column that the cell is a version of.
+    /// The column to which the cell belongs.
     pub column: Column,
-    /// When it was written, or what its writer said.
+    /// The time at which the cell was written, or the timestamp that its writer supplied.
     pub time: Timestamp,
-    /// When it is over, if ever.
+    /// The time at which the cell expires, if it has a TTL.
     pub expires_at: Option<WallTime>,
-    /// What is in it.
+    /// The cell's value.
     pub value: Bytes,
-    /// The sort key of its item.
+    /// The sort key of the item that stores the cell.
     pub sort: Bytes,
 }
 
 impl CellSelection {
-    /// What the sort keys of these cells begin with, and no others.
+    /// Returns the sort key prefix that matches exactly the selected cells. Fails if the family name is invalid or the
+    /// prefix is too long.
     pub fn prefix(&self) -> Result<Bytes, CellError> {
         let (family, name, end) = match self {
             Self::Row => return Ok(Bytes::new()),
@@ -129,20 +133,20 @@ impl CellSelection {
 }
 
 impl Timestamp {
-    /// This many microseconds after 1970.
+    /// Creates a timestamp from microseconds since the Unix epoch.
     #[must_use]
     pub const fn from_micros(micros: u64) -> Self {
         Self(micros)
     }
 
-    /// Microseconds since 1970.
+    /// Returns the number of microseconds since the Unix epoch.
     #[must_use]
     pub const fn as_micros(self) -> u64 {
         self.0
     }
 }
 
-/// What a clock says. One before 1970 makes every cell as old as can be.
+/// Converts a system time. Times before 1970 become the oldest possible timestamp.
 impl From<SystemTime> for Timestamp {
     fn from(now: SystemTime) -> Self {
         let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -152,7 +156,7 @@ impl From<SystemTime> for Timestamp {
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The last microsecond of the year 9999: what stands in four digits.
+        // Clamp to the end of the year 9999, because RFC 3339 has four-digit years.
         let micros = self.0.min(253_402_300_799_999_999);
         let time = UNIX_EPOCH + Duration::from_micros(micros);
         humantime::format_rfc3339_micros(time).fmt(f)
@@ -173,7 +177,8 @@ impl FromStr for Timestamp {
 }
 
 impl ColumnFamily {
-    /// A family that keeps the newest so many versions of each column.
+    /// Creates a family that keeps the newest `versions` cells of each column. Fails if the name is invalid or
+    /// `versions` is not from 1 to [`VERSIONS_MAX`].
     pub fn new(name: &str, versions: u16) -> Result<Self, CellError> {
         let name = validate_family(name)?.to_owned();
         match versions {
@@ -182,33 +187,35 @@ impl ColumnFamily {
         }
     }
 
-    /// Its cells are over so long after they were written. Without it they live as their table says.
+    /// Sets the time to live of the family's cells. By default, the table's TTL applies.
     #[must_use]
     pub const fn with_ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
-    /// How long its cells live, where it says so.
+    /// Returns the time to live of the family's cells, if one is set.
     #[must_use]
     pub const fn ttl(&self) -> Option<Duration> {
         self.ttl
     }
 
-    /// Its name.
+    /// Returns the family's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// How many versions of a column it keeps.
+    /// Returns the number of versions that the family keeps per column.
     #[must_use]
     pub const fn versions(&self) -> u16 {
         self.versions
     }
 
-    /// The sort key that a new cell has. A family of one version has one place for each column. One of more is to be
-    /// given the cells that the column has, and what the clock says.
+    /// Returns the sort key for a new cell in `column`.
+    ///
+    /// A family with one version has a fixed sort key per column and rejects `time`. Otherwise the key contains `time`,
+    /// which defaults to `now` or to just after the newest of the column's `existing` cells, whichever is later.
     pub fn sort_key(
         &self,
         column: Bytes,
@@ -230,19 +237,19 @@ impl ColumnFamily {
         }
     }
 
-    /// Which cells of a column are beyond the newest n, once there is one at this place.
+    /// Returns the `existing` cells of a column that exceed the version limit once a cell is written at `sort_key`.
     #[must_use]
     pub fn excess_cells<'a>(&self, existing: &'a [Cell], sort_key: &Bytes) -> Vec<&'a Cell> {
         let Some((_, new)) = parse_sort_key(sort_key) else { return Vec::new() };
         let mut others: Vec<&Cell> = existing.iter().filter(|cell| cell.sort != *sort_key).collect();
         others.sort_by_key(|cell| Reverse(cell.time));
         let newer = others.iter().take_while(|cell| new.is_some_and(|new| cell.time > new)).count();
-        // The new one takes the place behind those that are newer, and may itself be too old to be kept.
+        // The new cell counts toward the limit, unless it is itself too old to be kept.
         let kept = usize::from(self.versions) - usize::from(newer < usize::from(self.versions));
         others.into_iter().skip(kept).collect()
     }
 
-    /// A column of the family.
+    /// Returns the column `name` of this family.
     #[must_use]
     pub fn column(&self, name: Bytes) -> Column {
         Column { family: self.name.clone(), name }
@@ -250,8 +257,7 @@ impl ColumnFamily {
 }
 
 impl Cell {
-    /// The cell that an item is, by its sort key and its versions, of which the latest counts. None when it is no
-    /// cell's.
+    /// Decodes a cell from an item's sort key and its latest version. Returns `None` if the item is not a cell.
     #[must_use]
     pub fn read<'a>(sort: &Bytes, versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Option<Self> {
         let (column, time) = parse_sort_key(sort)?;
@@ -261,8 +267,8 @@ impl Cell {
         Some(Self { column, time, expires_at, value: value.clone(), sort: sort.clone() })
     }
 
-    /// `{"family": "depends", "column": "libc6", "time_micros": 1764000000000000, "value": ">= 2.36"}`, and
-    /// `expires_at` for one that ever is over.
+    /// Returns the cell as JSON, with an additional `expires_at` if it has a TTL: `{"family": "depends", "column":
+    /// "libc6", "time_micros": 1764000000000000, "value": ">= 2.36"}`.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut json = json!({
@@ -278,27 +284,28 @@ impl Cell {
     }
 }
 
-/// A row that is put together from pages of its items.
+/// A builder that collects cells from range reads into one page of a row.
 #[derive(Debug)]
 pub struct RowBuilder {
     versions: usize,
     columns_max: usize,
     columns: usize,
     cells: Vec<Cell>,
-    /// Bytes of the complete columns.
+    /// The total size of the completed columns in bytes.
     bytes: usize,
-    /// Where the column begins that is not complete.
+    /// The index in `cells` at which the current, incomplete column starts.
     column_start: usize,
 }
 
 impl RowBuilder {
-    /// Takes the newest so many versions of each column, and at most so many columns; fewer when they are large.
+    /// Creates a builder that keeps the newest `versions` cells of up to `columns_max` columns. It accepts fewer
+    /// columns if they are large.
     #[must_use]
     pub const fn new(versions: u16, columns_max: usize) -> Self {
         Self { versions: versions as usize, columns_max, columns: 0, cells: Vec::new(), bytes: 0, column_start: 0 }
     }
 
-    /// Takes the next item's cell. False when the row has all that it may have, and this cell is of another column.
+    /// Adds the next cell in sort key order. Returns `false` if the page is full and the cell would start a new column.
     pub fn push(&mut self, cell: Cell) -> bool {
         if self.cells.get(self.column_start).is_some_and(|first| first.column != cell.column) {
             self.finish_column();
@@ -314,7 +321,7 @@ impl RowBuilder {
         true
     }
 
-    /// The cells, and if the row was cut the sort key behind which the next column begins.
+    /// Returns the collected cells and, if `is_truncated`, the sort key after which the next column starts.
     #[must_use]
     pub fn finish(mut self, is_truncated: bool) -> (Vec<Cell>, Option<Bytes>) {
         self.finish_column();
@@ -332,7 +339,8 @@ impl RowBuilder {
         }
     }
 
-    /// One from when the family kept one version comes first, and may be the oldest.
+    /// Trims the current column to its newest versions. It must be sorted first, because a cell from when the family
+    /// kept one version has the lowest sort key but can be the oldest.
     fn keep_newest(&mut self) {
         let column = self.cells.get_mut(self.column_start..).unwrap_or_default();
         column.sort_by_key(|cell| Reverse(cell.time));
@@ -341,7 +349,7 @@ impl RowBuilder {
 }
 
 impl Column {
-    /// Behind the sort keys of all its cells, and before those of any other column.
+    /// Returns a sort key above all cells of this column and below those of every later column.
     fn end(&self) -> Bytes {
         let mut key = column_prefix(&self.family, &self.name);
         key.put_slice(&[0, 1]);
@@ -349,7 +357,7 @@ impl Column {
     }
 }
 
-/// What the sort keys of all columns of a family begin with whose name begins so.
+/// Returns the sort key prefix of all columns in `family` whose names start with `prefix`.
 fn column_prefix(family: &str, prefix: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(family.len() + prefix.len() + 11);
     key.put_slice(family.as_bytes());
@@ -363,7 +371,7 @@ fn column_prefix(family: &str, prefix: &[u8]) -> Vec<u8> {
     key
 }
 
-/// Column and time of a sort key; none when it is no cell's.
+/// Parses the column and timestamp from a sort key, or returns `None` if it does not belong to a cell.
 fn parse_sort_key(sort: &[u8]) -> Option<(Column, Option<Timestamp>)> {
     let (family, mut rest) = sort.split_at_checked(sort.iter().position(|byte| *byte == 0)?)?;
     rest = rest.get(1..)?;

@@ -1,15 +1,15 @@
-//! A key with many values: a sorted set.
+//! Sorted sets of values under one key.
 //!
-//! Each value is an item of its own, whose sort key is the value. So the key's items come in the order of its values,
-//! adding one that is there changes nothing that can be seen, and two that are added at once are both there.
+//! Each value is a separate item whose sort key is the value. A range read therefore returns the values in order,
+//! adding an existing value has no visible effect, and concurrent additions are all kept.
 //!
 //! ```text
-//!   sort key          stored      value
-//!   v | value         nothing     up to 1,023 bytes, in their order
-//!   w | hash, 16 B    the value   longer ones, behind all others, in the order of their hashes
+//!   sort key          item value   used for
+//!   v | value         empty        values of up to 1,023 bytes, in byte order
+//!   w | hash, 16 B    the value    longer values, after all others and in hash order
 //! ```
 //!
-//! *Caveats.* A value that is removed while somebody adds it stays: what was added was not seen by who removed it.
+//! If a value is added and removed concurrently, the addition wins, because the removal has not seen it.
 
 use bytes::Bytes;
 use quorate_protocol::types::Address;
@@ -19,17 +19,17 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::item_store::{ItemStore, ItemsPage, QuorumOptions, read_page};
 
-/// Before a value in its sort key.
+/// The first byte of a sort key that contains the set value itself.
 const INLINE_TAG: u8 = b'v';
-/// Before the hash of a value that is too long for one.
+/// The first byte of a sort key that contains the hash of a long set value.
 const HASHED_TAG: u8 = b'w';
 
-/// Where the values of a key begin among its sort keys.
+/// The inclusive lower bound of the sort keys that hold set values.
 pub const RANGE_START: &[u8] = &[INLINE_TAG];
-/// And where they have ended.
+/// The exclusive upper bound of the sort keys that hold set values.
 pub const RANGE_END: &[u8] = &[HASHED_TAG + 1];
 
-/// The sort key and the content of the item that says that a key has this value.
+/// Returns the sort key and content of the item that represents `value` in a set.
 #[must_use]
 pub fn encode_value(value: Bytes) -> (Bytes, Bytes) {
     if value.len() < SORT_KEY_BYTES_MAX {
@@ -38,7 +38,7 @@ pub fn encode_value(value: Bytes) -> (Bytes, Bytes) {
     ([&[HASHED_TAG], xxh3_128(&value).to_be_bytes().as_slice()].concat().into(), value)
 }
 
-/// The value that an item stands for. None when it is no value's: something else may lie beside them under one key.
+/// Returns the set value that an item represents, or `None` for an unrelated item under the same key.
 #[must_use]
 pub fn decode_value(sort: &Bytes, content: &Bytes) -> Option<Bytes> {
     match sort.first() {
@@ -48,7 +48,7 @@ pub fn decode_value(sort: &Bytes, content: &Bytes) -> Option<Bytes> {
     }
 }
 
-/// The address and the content of the item that says that a key has this value.
+/// Returns the address and content of the item that represents `value` in the set at `key`.
 #[must_use]
 pub fn item(key: &Address, value: Bytes) -> (Address, Bytes) {
     let (sort, content) = encode_value(value);
@@ -56,8 +56,10 @@ pub fn item(key: &Address, value: Bytes) -> (Address, Bytes) {
     (address.expect("table and key are an address's, and no sort key of a value is too long"), content)
 }
 
-/// Up to `limit` values of a key, each with the place behind it, and where the next page begins. A page may be empty
-/// and not the end: many that were removed may lie there.
+/// Reads up to `limit` values of a set. Returns each value with the cursor that follows it, and the cursor of the next
+/// page.
+///
+/// A page that covers only removed values is empty even though more values may follow.
 pub async fn read<I: ItemStore<Error: From<CursorError>>>(
     items: &I,
     key: &Address,
@@ -91,7 +93,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a set of the values themselves.
+        /// Compares the encoded items with a `BTreeSet` of the values.
         #[test]
         fn items_are_a_sorted_set(values in prop::collection::vec(any_value(), 0..20)) {
             let items: BTreeSet<(Bytes, Bytes)> = values.iter().cloned().map(encode_value).collect();
@@ -110,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_value_is_not_taken_for_one() {
+    fn unrelated_items_do_not_decode_as_set_values() {
         let bytes = Bytes::from_static;
         for (sort, content) in [(b"".as_slice(), b"x".as_slice()), (b"vx", b"x"), (b"w", b"x"), (b"x", b"")] {
             assert_eq!(decode_value(&bytes(sort), &bytes(content)), None, "{sort:?}");

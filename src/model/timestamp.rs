@@ -1,17 +1,17 @@
-//! Which of two writes is the later one, where a model has to choose.
+//! A total order of writes, for data models that must choose the later of two.
 
 use bytes::Bytes;
 use quorate_protocol::types::{Hlc, WallTime};
 use quorate_protocol::version::{Dot, Version};
 
-/// What a write has left in an item, as a model reads it.
+/// The value of one version with its write stamp and expiry, as input to the data models.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StampedValue<'a> {
-    /// Of the write.
+    /// The stamp of the write that stored the value.
     pub stamp: WriteStamp,
-    /// When the value is over, if ever.
+    /// The time at which the value expires, if it has a TTL.
     pub expires_at: Option<WallTime>,
-    /// What was written.
+    /// The stored bytes.
     pub value: &'a Bytes,
     /// Whether an import restored the value.
     pub is_imported: bool,
@@ -28,7 +28,7 @@ impl<'a> From<&'a Version> for StampedValue<'a> {
     }
 }
 
-/// One that is never over.
+/// Creates a stamped value that never expires.
 impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
     fn from((stamp, value): (WriteStamp, &'a Bytes)) -> Self {
         Self { stamp, expires_at: None, value, is_imported: false }
@@ -40,19 +40,19 @@ impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
 pub struct WriteStamp {
     /// The coordinator's timestamp, or the original one if the write was imported.
     pub hlc: Hlc,
-    /// Its name in the cluster.
+    /// The write's unique identifier, which breaks ties between equal timestamps.
     pub dot: Dot,
 }
 
 impl WriteStamp {
-    /// Of the write that left this version.
+    /// Returns the stamp of the write that created `version`.
     #[must_use]
     pub fn from_version(version: &Version) -> Self {
         Self { hlc: version.write_time(), dot: version.dot }
     }
 
-    /// The stamp of a write that had seen others, the latest of which was `seen`. It is above that one, even where a
-    /// clock was wrong.
+    /// Returns this stamp with its timestamp raised above `seen`, the latest one that the writer had read. This
+    /// preserves causal order even if a clock was wrong.
     #[must_use]
     pub(crate) fn advance_past(self, seen: Hlc) -> Self {
         match seen {

@@ -1,11 +1,13 @@
-//! The cluster's certificate authority: ECDSA P-256, two files, no service.
+//! The cluster's certificate authority (CA), which consists of an ECDSA P-256 key and a certificate in two files.
 //!
-//! `ca.crt` goes to every node and client; `ca.key` makes identities and belongs on no node. The cluster id is in
-//! the authority's own certificate (`spiffe://<cluster>`), so there is no third file that could disagree.
+//! Every node and client needs `ca.crt`. `ca.key` can issue any identity and should not be stored on a node. The
+//! cluster ID is part of the CA certificate (`spiffe://<cluster>`), so it needs no separate file.
 //!
-//! Invariants: an existing file is replaced only where that is asked for, and then as a whole; a leaf never outlives
-//! its authority; a client or an administrator never gets `serverAuth`, so that a stolen client certificate cannot pose
-//! as a node.
+//! # Invariants
+//!
+//! - An existing file is replaced only on request, and then atomically.
+//! - A leaf certificate never outlives its CA.
+//! - Client and admin certificates never have `serverAuth`, so a stolen one cannot impersonate a node.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -26,74 +28,75 @@ use crate::pem::PemError;
 use crate::provider::{KeyMismatch, certified_key};
 use crate::time::{CertTime, Validity};
 
-/// File name of an authority's certificate.
+/// File name of the CA certificate.
 pub const CERTIFICATE_FILE: &str = "ca.crt";
-/// File name of an authority's key.
+/// File name of the CA's private key.
 pub const KEY_FILE: &str = "ca.key";
 
-/// Longest host name in DNS, bytes.
+/// Maximum length of a DNS host name in bytes.
 const HOST_BYTES_MAX: usize = 253;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// 10 years. Replacing an authority touches every file of a cluster.
+/// Default CA lifetime: 10 years, because rotating the CA means replacing every certificate in the cluster.
 pub const AUTHORITY_LIFETIME: Duration = DAY.saturating_mul(3650);
-/// 1 year: long enough to be done by hand, short enough that a forgotten certificate does not last.
+/// Default leaf certificate lifetime: 1 year. Long enough for manual renewal, and short enough that forgotten
+/// certificates expire.
 pub const LEAF_LIFETIME: Duration = DAY.saturating_mul(365);
 
-/// Why the authority was not made or loaded, or did not issue. No file was changed; whose fault: the operator's.
+/// An error from creating or loading a CA, or from issuing or revoking a certificate. No file was changed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum AuthorityError {
-    /// A file that is missing, damaged, too open, or in the way.
+    /// A PEM file is missing, corrupt, accessible to other users or already exists.
     #[error(transparent)]
     Pem(#[from] PemError),
-    /// No certificate in the file belongs to the key.
+    /// No certificate in the CA file matches the private key.
     #[error(
         "the key {} does not belong to any certificate in {}; use the pair that `quorate cert ca` made",
         key.display(), certificate.display()
     )]
     KeyMismatch { certificate: PathBuf, key: PathBuf },
-    /// A key of a kind that cannot sign here.
+    /// The CA's private key has an unsupported type or format.
     #[error("the key {} cannot be used: {reason}; make an authority with `quorate cert ca`", path.display())]
     Key { path: PathBuf, reason: String },
-    /// Someone else's authority, or a leaf.
+    /// The certificate is a leaf certificate or belongs to a CA that Quorate did not create.
     #[error("{} is not a Quorate authority: {source}", path.display())]
     Identity { path: PathBuf, source: IdentityError },
-    /// The certificate may not sign others.
+    /// The certificate is not allowed to sign other certificates.
     #[error(
         "{} is not an authority's certificate (its basic constraints do not say CA); make one with `quorate cert ca`",
         path.display()
     )]
     NotCa { path: PathBuf },
-    /// An authority past its last day issues nothing: the leaf would be invalid at once.
+    /// The CA has expired, so any certificate that it issued would be invalid.
     #[error(
         "the authority of cluster {cluster} expired at {not_after}; make a new one with \
          `quorate cert ca --cluster {cluster}` in another directory and reissue"
     )]
     Expired { cluster: ClusterId, not_after: CertTime },
-    /// Another authority's certificate cannot be revoked, or renewed, by this one.
+    /// The certificate to revoke or renew was issued by a different CA.
     #[error(
         "the certificate of {identity} was not issued by this authority; use the directory of the one that issued it"
     )]
     WrongIssuer { identity: Identity },
-    /// A list of revoked certificates that cannot be added to.
+    /// The existing revocation list cannot be extended.
     #[error("the revocation list {} cannot be used: {reason}; move it away to begin a new one", path.display())]
     InvalidCrl { path: PathBuf, reason: String },
-    /// An alternative host that is neither a name nor an address.
+    /// A host for the subject alternative name is neither a DNS name nor an IP address.
     #[error("{0:?} is no host; use a DNS name such as kv1.example.org or an IP address, without port")]
     Host(String),
-    /// The asked-for name cannot be an identity.
+    /// The requested name is not valid in a certificate identity.
     #[error(transparent)]
     Name(#[from] IdentityError),
-    /// The operating system gave no randomness.
+    /// The operating system's random number generator failed.
     #[error("the operating system gave no random bytes: {0}")]
     Entropy(String),
-    /// The certificate library failed. It should not: report it.
+    /// The certificate library failed unexpectedly. Please report this as a bug.
     #[error("cannot make the certificate: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
-/// A loaded authority. Its key never leaves it.
+/// A cluster's certificate authority (CA), with the private key that signs certificates.
 pub struct Authority {
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
@@ -103,18 +106,18 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes an authority in memory, valid from five minutes before `now`.
+    /// Generates a CA in memory, valid from five minutes before `now`.
     ///
     /// # Errors
-    /// [`AuthorityError::Generate`].
+    /// Returns [`AuthorityError::Generate`] if key generation or signing fails.
     pub fn generate(cluster: ClusterId, lifetime: Duration, now: CertTime) -> Result<Self, AuthorityError> {
         let validity = Validity::starting(now, lifetime);
         let key = KeyPair::generate()?;
-        // While one authority replaces the other both are trusted, and a revocation list finds its authority by name:
-        // so the name has to tell them apart.
+        // Revocation lists identify their CA by name, and two CAs are trusted during a rotation, so the name must be
+        // unique.
         let label = format!("Quorate authority {:.8} {:08x}", cluster.to_string(), key_fingerprint(&key));
         let mut params = base_params(&label, authority_uri(cluster), validity)?;
-        // It signs leaves only, never another authority.
+        // A path length of 0 forbids intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key)?;
@@ -127,10 +130,10 @@ impl Authority {
         })
     }
 
-    /// Makes an authority and writes it as `ca.crt` and `ca.key` into a directory, created when missing.
+    /// Generates a CA and writes it to `ca.crt` and `ca.key` in `directory`, which is created if necessary.
     ///
     /// # Errors
-    /// [`PemError::Exists`] when there is one already.
+    /// Returns [`PemError::Exists`] if either file already exists.
     pub fn create(
         directory: &Path,
         cluster: ClusterId,
@@ -142,30 +145,31 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Writes an authority that was made in memory as `ca.crt` and `ca.key`.
+    /// Writes the CA to `ca.crt` and `ca.key` in `directory`.
     ///
     /// # Errors
-    /// [`PemError::Exists`] when there is one already.
+    /// Returns [`PemError::Exists`] if either file already exists.
     pub fn write(&self, directory: &Path) -> Result<(), PemError> {
         let (certificate, key) = (directory.join(CERTIFICATE_FILE), directory.join(KEY_FILE));
         pem::write_pair((&certificate, &self.certificate_pem), (&key, &self.issuer.key().serialize_pem()))
     }
 
-    /// As [`Authority::write`], in place of an authority that may be there. Whatever the old one issued is believed
-    /// only by those who still trust it.
+    /// Writes the CA to `directory`, replacing any existing one. Certificates from the old CA remain valid only for
+    /// peers that still trust it.
     ///
     /// # Errors
-    /// [`PemError::Unwritable`].
+    /// Returns [`PemError::Unwritable`] if a file cannot be written.
     pub fn replace(&self, directory: &Path) -> Result<(), PemError> {
         let (certificate, key) = (directory.join(CERTIFICATE_FILE), directory.join(KEY_FILE));
         pem::replace_pair((&certificate, &self.certificate_pem), (&key, &self.issuer.key().serialize_pem()))
     }
 
-    /// Loads `ca.crt` and `ca.key` from a directory. The certificate may be a bundle, as while an authority is
-    /// replaced: the one that belongs to the key is used.
+    /// Loads the CA from `ca.crt` and `ca.key` in `directory`.
+    ///
+    /// If `ca.crt` is a bundle, as during a CA rotation, the certificate that matches the key is used.
     ///
     /// # Errors
-    /// Names the file and what is wrong with it.
+    /// Fails if a file is unreadable or invalid, or if no certificate matches the key.
     pub fn load(directory: &Path) -> Result<Self, AuthorityError> {
         let (path, key_path) = (directory.join(CERTIFICATE_FILE), directory.join(KEY_FILE));
         let bundle = pem::read_certificates(&path)?;
@@ -184,21 +188,22 @@ impl Authority {
         Ok(Self { cluster, certificate, certificate_pem, validity, issuer })
     }
 
-    /// Issues a leaf. `label` is for people (the common name); the identity is `role` in this cluster. A leaf ends with
-    /// its authority when `lifetime` would outlast it.
+    /// Issues a leaf certificate for `role` in this cluster.
+    ///
+    /// `label` becomes the common name, which is informational only. The lifetime is capped at the CA's expiry.
     ///
     /// # Errors
-    /// [`AuthorityError::Name`] for a name that is no identity, [`AuthorityError::Expired`] for an authority that is
-    /// over.
+    /// Returns [`AuthorityError::Name`] for an invalid name and [`AuthorityError::Expired`] if the CA has expired.
     pub fn issue(&self, label: &str, role: Role, lifetime: Duration, now: CertTime) -> Result<Leaf, AuthorityError> {
         self.issue_for_hosts(label, role, &[], lifetime, now)
     }
 
-    /// As [`Authority::issue`], with DNS names and IP addresses beside the identity. The cluster ignores them; programs
-    /// that reach a node's HTTP door over TLS (curl, a browser) compare them with the URL.
+    /// Issues a leaf certificate that also lists DNS names and IP addresses.
+    ///
+    /// The cluster ignores these hosts, but HTTPS clients such as curl and browsers compare them with the URL.
     ///
     /// # Errors
-    /// As [`Authority::issue`], and [`AuthorityError::Host`].
+    /// Returns [`AuthorityError::Host`] for an invalid host, or any error of [`Authority::issue`].
     pub fn issue_for_hosts(
         &self,
         label: &str,
@@ -237,25 +242,25 @@ impl Authority {
         })
     }
 
-    /// The cluster whose identities it makes.
+    /// Returns the ID of the cluster that this CA issues certificates for.
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Its own certificate, the root that peers trust.
+    /// Returns the CA certificate, which is the root that peers trust.
     #[must_use]
     pub const fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// Its own certificate as `ca.crt` has it.
+    /// Returns the CA certificate in PEM format.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// From when until when it holds.
+    /// Returns the validity period of the CA certificate.
     #[must_use]
     pub const fn validity(&self) -> Validity {
         self.validity
@@ -272,7 +277,7 @@ impl fmt::Debug for Authority {
     }
 }
 
-/// An issued certificate with its key, not yet on disk.
+/// A newly issued leaf certificate and its private key, held in memory.
 pub struct Leaf {
     identity: Identity,
     validity: Validity,
@@ -283,45 +288,45 @@ pub struct Leaf {
 }
 
 impl Leaf {
-    /// Writes `<name>.crt` and `<name>.key` into a directory, and returns both paths.
+    /// Writes `<name>.crt` and `<name>.key` to `directory` and returns both paths.
     ///
     /// # Errors
-    /// [`PemError::Exists`] when either is there already.
+    /// Returns [`PemError::Exists`] if either file already exists.
     pub fn write(&self, directory: &Path, name: &str) -> Result<LeafFiles, AuthorityError> {
         let files = LeafFiles::new(directory, name)?;
         pem::write_pair((&files.certificate, &self.certificate_pem), (&files.key, &self.key_pem))?;
         Ok(files)
     }
 
-    /// As [`Leaf::write`], in place of files that may be there.
+    /// Writes `<name>.crt` and `<name>.key` to `directory`, replacing any existing files.
     ///
     /// # Errors
-    /// [`PemError::Unwritable`].
+    /// Returns [`PemError::Unwritable`] if a file cannot be written.
     pub fn replace(&self, directory: &Path, name: &str) -> Result<LeafFiles, AuthorityError> {
         let files = LeafFiles::new(directory, name)?;
         pem::replace_pair((&files.certificate, &self.certificate_pem), (&files.key, &self.key_pem))?;
         Ok(files)
     }
 
-    /// Who it names.
+    /// Returns the identity in the certificate.
     #[must_use]
     pub const fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// From when until when it holds.
+    /// Returns the certificate's validity period.
     #[must_use]
     pub const fn validity(&self) -> Validity {
         self.validity
     }
 
-    /// The certificate, in DER.
+    /// Returns the DER-encoded certificate.
     #[must_use]
     pub const fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// A copy of the key.
+    /// Returns a copy of the private key.
     #[must_use]
     pub fn key(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.key.clone()).into()
@@ -334,38 +339,38 @@ impl fmt::Debug for Leaf {
     }
 }
 
-/// Where a leaf was written.
+/// The file paths of a leaf certificate and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeafFiles {
-    /// `<name>.crt`.
+    /// The path of the certificate, `<name>.crt`.
     pub certificate: PathBuf,
-    /// `<name>.key`, mode 0600.
+    /// The path of the private key, `<name>.key`, which has mode 0600.
     pub key: PathBuf,
 }
 
 impl LeafFiles {
-    /// Where a leaf of this name is in a directory.
+    /// Returns the paths for the certificate called `name` in `directory`.
     ///
     /// # Errors
-    /// [`IdentityError::Name`].
+    /// Returns [`IdentityError::Name`] if the name is invalid.
     pub fn new(directory: &Path, name: &str) -> Result<Self, IdentityError> {
         check_name(name)?;
         Ok(Self { certificate: directory.join(format!("{name}.crt")), key: directory.join(format!("{name}.key")) })
     }
 }
 
-/// A random cluster id.
+/// Generates a random cluster ID.
 ///
 /// # Errors
-/// [`AuthorityError::Entropy`].
+/// Returns [`AuthorityError::Entropy`] if the OS random number generator fails.
 pub fn random_cluster() -> Result<ClusterId, AuthorityError> {
     random().map(ClusterId::new)
 }
 
-/// A random node id.
+/// Generates a random node ID.
 ///
 /// # Errors
-/// [`AuthorityError::Entropy`].
+/// Returns [`AuthorityError::Entropy`] if the OS random number generator fails.
 pub fn random_node() -> Result<NodeId, AuthorityError> {
     random().map(NodeId::new)
 }
@@ -376,7 +381,7 @@ fn random() -> Result<u128, AuthorityError> {
     Ok(u128::from_be_bytes(bytes))
 }
 
-/// What every certificate of ours has: one organisation, one label, one URI, its dates.
+/// Returns the parameters common to all certificates: organization, common name, URI and validity period.
 fn base_params(label: &str, uri: String, validity: Validity) -> Result<CertificateParams, AuthorityError> {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
@@ -384,24 +389,23 @@ fn base_params(label: &str, uri: String, validity: Validity) -> Result<Certifica
     params.distinguished_name.push(DnType::OrganizationName, "Quorate");
     params.distinguished_name.push(DnType::CommonName, label);
     params.subject_alt_names = vec![SanType::URI(uri.try_into()?)];
-    // A moment is at most the year 9999's last, which is also this library's: the sum cannot overflow.
+    // `CertTime` and the library's time type both end with the year 9999, so the sums cannot overflow.
     params.not_before = epoch + Duration::from_secs(validity.not_before.as_unix());
     params.not_after = epoch + Duration::from_secs(validity.not_after.as_unix());
     Ok(params)
 }
 
-/// Four bytes that two keys share once in four thousand million times.
+/// Returns a 32-bit non-cryptographic hash of the public key, used to make CA names unique.
 fn key_fingerprint(key: &KeyPair) -> u32 {
     key.public_key_raw()
         .iter()
         .fold(0, |hash: u32, byte| hash.rotate_left(5).wrapping_mul(0x0100_0193) ^ u32::from(*byte))
 }
 
-/// The DNS names and IP addresses that a certificate carries beside its identity, as [`Authority::issue_for_hosts`]
-/// takes them.
+/// Returns the DNS names and IP addresses in a certificate, in the form that [`Authority::issue_for_hosts`] accepts.
 ///
 /// # Errors
-/// [`IdentityError::Certificate`].
+/// Returns [`IdentityError::Certificate`] if the certificate cannot be parsed.
 pub fn hosts_of(certificate: &CertificateDer<'_>) -> Result<Vec<String>, IdentityError> {
     use x509_parser::extensions::GeneralName;
     let parsed = parse_certificate(certificate)?;
@@ -418,7 +422,7 @@ pub fn hosts_of(certificate: &CertificateDer<'_>) -> Result<Vec<String>, Identit
     Ok(names.iter().filter_map(host).collect())
 }
 
-/// A host as a subject alternative name.
+/// Parses a DNS name or IP address as a subject alternative name.
 fn host_name(host: &str) -> Result<SanType, AuthorityError> {
     if let Ok(address) = host.parse() {
         return Ok(SanType::IpAddress(address));
@@ -440,7 +444,7 @@ fn purposes(role: &Role) -> Vec<ExtendedKeyUsagePurpose> {
     }
 }
 
-/// The certificate of a bundle that belongs to the key.
+/// Returns the certificate in `bundle` that matches the private key.
 fn find_certificate_for_key(
     bundle: Vec<CertificateDer<'static>>,
     key: &PrivateKeyDer<'static>,

@@ -1,4 +1,4 @@
-//! The chain from a leaf to a root: signatures, dates, purpose and revocation, as webpki checks them.
+//! Certificate chain verification with webpki: signatures, validity, key usage and revocation.
 
 use std::sync::Arc;
 
@@ -10,16 +10,16 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 
 use crate::provider::provider;
 
-/// What a certificate is used for in a handshake, hence the extended key usage that it needs.
+/// The side of a TLS handshake on which a certificate is used, which determines the required extended key usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CertUsage {
-    /// It opens the connection.
+    /// The certificate's holder initiates the connection.
     Client,
-    /// It accepts the connection.
+    /// The certificate's holder accepts the connection.
     Server,
 }
 
-/// The roots that a chain must lead to, and what is needed to follow it. Made once, used in every handshake.
+/// A certificate chain verifier with its trusted roots and revocation lists, shared by all handshakes.
 #[derive(Debug)]
 pub(crate) struct ChainVerifier {
     roots: Arc<RootCertStore>,
@@ -29,15 +29,15 @@ pub(crate) struct ChainVerifier {
 }
 
 impl ChainVerifier {
-    /// Chains to these roots, none of whose leaves is on one of these lists.
+    /// Creates a verifier that accepts chains leading to `roots` unless `crls` revokes the leaf.
     pub(crate) fn new(roots: RootCertStore, crls: Vec<CertificateRevocationListDer<'static>>) -> Result<Self, Error> {
         let (roots, provider) = (Arc::new(roots), provider());
         let algorithms = provider.signature_verification_algorithms;
         let mut client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider);
         let has_crls = !crls.is_empty();
         if has_crls {
-            // An authority that has no list has revoked nobody: while one replaces the other only one may have one. A
-            // list past its date still says who was revoked, and refusing everybody for it would end the cluster.
+            // A CA without a CRL has revoked nothing; during a rotation, only one of the CAs may have a CRL. An expired
+            // CRL is still used, because rejecting every peer would take the cluster down.
             client_verifier =
                 client_verifier.with_crls(crls).only_check_end_entity_revocation().allow_unknown_revocation_status();
         }
@@ -45,7 +45,7 @@ impl ChainVerifier {
         Ok(Self { roots, algorithms, client_verifier, has_crls })
     }
 
-    /// Checks the signatures up to a root, the dates and the purpose.
+    /// Verifies a chain's signatures, validity periods, key usage and revocation status.
     pub(crate) fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -62,19 +62,20 @@ impl ChainVerifier {
                 self.algorithms.all,
             )?;
         }
-        // That function takes no lists. Whoever may serve here may connect, too, so the other one does it.
+        // The server check above does not support CRLs. Every server certificate also has `clientAuth`, so the client
+        // verifier can check revocation for it.
         if purpose == CertUsage::Client || self.has_crls {
             self.client_verifier.verify_client_cert(leaf, intermediates, now)?;
         }
         Ok(())
     }
 
-    /// The authorities that are trusted.
+    /// Returns the trusted CA certificates.
     pub(crate) const fn roots(&self) -> &Arc<RootCertStore> {
         &self.roots
     }
 
-    /// How signatures of a handshake are verified.
+    /// Returns the algorithms for verifying handshake signatures.
     pub(crate) const fn algorithms(&self) -> &WebPkiSupportedAlgorithms {
         &self.algorithms
     }

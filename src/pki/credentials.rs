@@ -1,12 +1,11 @@
-//! What one process shows to its peers, and whom it believes: chain, key and roots, all checked when loaded.
+//! The TLS credentials of one process: its certificate chain, private key and trusted CAs.
 //!
-//! A process that starts (or reloads) with credentials that no peer would take is better stopped at once, with the file
-//! and the way out in the error, than found out by its peers. So everything that a peer will check is checked here: the
-//! key's mode and that it belongs to the certificate, the dates, the signature of the authority, the identity and its
-//! trust domain, the purposes that the role needs.
+//! Loading validates everything that a peer would, so that bad credentials fail at startup or reload with the file name
+//! and a remedy. The checks cover the key's file mode, the match of key and certificate, the validity period, the CA's
+//! signature, the identity and its trust domain, and the key usages that the role needs.
 //!
-//! A `ca` file may hold several authorities of one cluster: while an authority is replaced, trust the new one
-//! everywhere, then reissue the leaves, then drop the old one.
+//! The `ca` file may contain several CAs of one cluster. To rotate the CA, trust the new one everywhere, reissue the
+//! leaf certificates, and then remove the old one.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -28,21 +27,21 @@ use crate::{pem, revocation, verifier};
 
 pub use crate::credentials_error::CredentialsError;
 
-/// Where credentials come from: PEM files. The first three are needed, for there is no unencrypted mode.
+/// The paths of the PEM files that contain TLS credentials. Only the revocation list is optional.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CredentialFiles {
-    /// The certificate, and after it any intermediate ones.
+    /// The leaf certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
-    /// Its key, mode 0600.
+    /// The certificate's private key, with mode 0600.
     pub key: PathBuf,
-    /// The cluster's authority; two of them while one replaces the other.
+    /// The cluster's CA certificate, or both CA certificates during a rotation.
     pub ca: PathBuf,
-    /// Whom the authority has revoked, as `quorate cert revoke` made it; nobody without it.
+    /// The revocation list written by `quorate cert revoke`. Without one, no certificate is considered revoked.
     pub crl: Option<PathBuf>,
 }
 
 impl CredentialFiles {
-    /// Where `quorate cert` puts what it makes for this name, and its authority.
+    /// Returns the paths that `quorate cert` uses for the certificate `name` and its CA in `directory`.
     #[must_use]
     pub fn named(directory: &Path, name: &str) -> Self {
         Self {
@@ -54,7 +53,7 @@ impl CredentialFiles {
     }
 }
 
-/// Checked credentials. Cheap to clone; the key stays inside.
+/// A validated certificate chain, private key and set of trusted CAs. Cheap to clone.
 #[derive(Clone)]
 pub struct Credentials {
     key: Arc<CertifiedKey>,
@@ -65,20 +64,20 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Reads and checks three files against the wall clock.
+    /// Loads credentials from PEM files and validates them at the current time.
     ///
     /// # Errors
-    /// Names the file, what is wrong with it and the way out.
+    /// Fails if a file is unreadable or invalid, or if the files do not belong together.
     pub fn load(certificate: &Path, key: &Path, ca: &Path) -> Result<Self, CredentialsError> {
         let paths =
             CredentialFiles { certificate: certificate.to_owned(), key: key.to_owned(), ca: ca.to_owned(), crl: None };
         Self::load_at(&paths, CertTime::now())
     }
 
-    /// As [`Credentials::load`], at a given time.
+    /// Loads credentials from PEM files and validates them at the time `now`.
     ///
     /// # Errors
-    /// Names the file, what is wrong with it and the way out.
+    /// Fails if a file is unreadable or invalid, or if the files do not belong together.
     pub fn load_at(paths: &CredentialFiles, now: CertTime) -> Result<Self, CredentialsError> {
         let chain = pem::read_certificates(&paths.certificate)?;
         let key = pem::read_key(&paths.key)?;
@@ -87,10 +86,10 @@ impl Credentials {
         validate(chain, key, (&authorities, crls), paths, now)
     }
 
-    /// Credentials of a leaf that was never on disk: for `quorate dev` and tests.
+    /// Creates credentials from an in-memory leaf certificate, for `quorate dev` and tests.
     ///
     /// # Errors
-    /// The same checks as for files; the paths read `(in memory)`.
+    /// Applies the same checks as [`Credentials::load`]. Errors show the path as `(in memory)`.
     pub fn from_leaf(authority: &Authority, leaf: &Leaf, now: CertTime) -> Result<Self, CredentialsError> {
         let placeholder = || PathBuf::from("(in memory)");
         let paths = CredentialFiles { certificate: placeholder(), key: placeholder(), ca: placeholder(), crl: None };
@@ -98,65 +97,64 @@ impl Credentials {
         validate(vec![leaf.certificate().clone()], leaf.key(), trusted, &paths, now)
     }
 
-    /// Whether a chain that somebody showed when connecting to us would be believed by these credentials: for sessions
-    /// that began under older ones.
+    /// Verifies the certificate chain of an incoming connection. Used to recheck existing sessions after a reload.
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if these credentials do not trust the chain.
     pub fn verify_client(&self, chain: &[CertificateDer<'_>], now: CertTime) -> Result<Identity, PeerError> {
         verifier::verify_chain(&self.trust(), chain, CertUsage::Client, now)
     }
 
-    /// Whether a chain that a node showed when we connected to it would be believed by these credentials.
+    /// Verifies the certificate chain that a node presented on an outgoing connection.
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if these credentials do not trust the chain.
     pub fn verify_node(&self, chain: &[CertificateDer<'_>], now: CertTime) -> Result<Identity, PeerError> {
         verifier::verify_chain(&self.trust(), chain, CertUsage::Server, now)
     }
 
-    /// The leaf and any intermediate certificates, as peers see them.
+    /// Returns the leaf and intermediate certificates that are presented to peers.
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.key.cert
     }
 
-    /// The chain with its signing key.
+    /// Returns the certificate chain with its signing key.
     #[must_use]
     pub const fn key(&self) -> &Arc<CertifiedKey> {
         &self.key
     }
 
-    /// The authorities that peers must be signed by.
+    /// Returns the CAs that are trusted to sign peer certificates.
     #[must_use]
     pub fn roots(&self) -> &Arc<RootCertStore> {
         self.verifier.roots()
     }
 
-    /// What peers are judged by.
+    /// Returns the trust store for verifying peers.
     pub(crate) fn trust(&self) -> TrustStore {
         TrustStore { verifier: self.verifier.clone(), cluster: self.cluster() }
     }
 
-    /// Who these credentials say we are.
+    /// Returns the identity in the leaf certificate.
     #[must_use]
     pub const fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The trust domain: the leaf's, the authority's and every peer's.
+    /// Returns the cluster ID, which is the trust domain of the leaf certificate, the CA and all peers.
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {
         self.identity.cluster
     }
 
-    /// The last second of the leaf, for the expiry metric.
+    /// Returns the expiry time of the leaf certificate.
     #[must_use]
     pub const fn not_after(&self) -> CertTime {
         self.validity.not_after
     }
 
-    /// The last second of the authority; of several, of the one that ends first.
+    /// Returns the earliest expiry time among the trusted CAs.
     #[must_use]
     pub const fn authority_not_after(&self) -> CertTime {
         self.authority_not_after
@@ -172,7 +170,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// Every check, the plainest mistake first.
+/// Validates a set of credentials, checking for the simplest mistakes first.
 fn validate(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -218,7 +216,7 @@ fn validate(
     Ok(Credentials { key: Arc::new(key), verifier: Arc::new(verifier), identity, validity, authority_not_after })
 }
 
-/// Chains to the roots, the one cluster that they are of, and the end of the one that ends first.
+/// The trusted CAs in loaded form: a chain verifier, their cluster ID and their earliest expiry time.
 struct TrustAnchors {
     verifier: ChainVerifier,
     cluster: ClusterId,
@@ -268,7 +266,7 @@ fn check_dates(validity: Validity, path: &Path, now: CertTime) -> Result<(), Cre
     Ok(())
 }
 
-/// What a role does with its certificate.
+/// Returns the key usages that a role's certificate needs.
 const fn purposes(role: &Role) -> &'static [CertUsage] {
     match role {
         Role::Node(_) => &[CertUsage::Client, CertUsage::Server],

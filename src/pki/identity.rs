@@ -1,12 +1,12 @@
-//! A peer's name: the one URI in its certificate.
+//! Peer identities. An identity is the single SPIFFE URI in a certificate.
 //!
 //! ```text
 //! spiffe://0f3c..32 hex digits../node/12ab..32 hex digits..
 //!          trust domain: cluster      role  name
 //! ```
 //!
-//! The spelling is canonical: an identity that parses prints as the text that it came from, so logs can be searched and
-//! two spellings of one peer cannot exist.
+//! Only the canonical spelling is accepted, so a parsed identity prints exactly as it was written. Each peer therefore
+//! has one spelling that can be searched for in logs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,40 +16,40 @@ use rustls_pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::X509Certificate;
 
-/// Longest name of a client or an administrator, bytes: it fits a common name (RFC 5280, ub-common-name).
+/// Maximum length of a client or admin name in bytes. This is the limit for a common name (RFC 5280, ub-common-name).
 pub const NAME_BYTES_MAX: usize = 64;
 
 const SCHEME: &str = "spiffe://";
 
-/// What a peer is, and which one.
+/// The role in a certificate (node, client or admin), with the holder's ID or name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// A server of the cluster. Only a node may speak to nodes as one of them.
+    /// A server of the cluster. Only this role may send node-to-node requests.
     Node(NodeId),
-    /// Reads and writes items.
+    /// An application that may read and write items.
     Client(String),
-    /// Changes the roster and the layout, and does all that a client does.
+    /// An administrator, who may change the roster and the layout and has all client permissions.
     Admin(String),
 }
 
 impl Role {
-    /// A client with this name.
+    /// Creates a client role.
     ///
     /// # Errors
-    /// [`IdentityError::Name`].
+    /// Returns [`IdentityError::Name`] if the name is invalid.
     pub fn client(name: &str) -> Result<Self, IdentityError> {
         check_name(name).map(|()| Self::Client(name.to_owned()))
     }
 
-    /// An administrator with this name.
+    /// Creates an admin role.
     ///
     /// # Errors
-    /// [`IdentityError::Name`].
+    /// Returns [`IdentityError::Name`] if the name is invalid.
     pub fn admin(name: &str) -> Result<Self, IdentityError> {
         check_name(name).map(|()| Self::Admin(name.to_owned()))
     }
 
-    /// `node`, `client` or `admin`.
+    /// Returns the kind of role: `node`, `client` or `admin`.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -60,7 +60,7 @@ impl Role {
     }
 }
 
-/// `node 12ab..`, `client app`, `admin ops`.
+/// Formats the role as `node 12ab..`, `client app` or `admin ops`.
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -71,42 +71,42 @@ impl fmt::Display for Role {
     }
 }
 
-/// A role in a cluster. Displayed and parsed as its SPIFFE URI.
+/// The identity in a certificate: a cluster ID and a role. Displayed and parsed as a SPIFFE URI.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity {
-    /// The trust domain.
+    /// The cluster ID, which is the SPIFFE trust domain.
     pub cluster: ClusterId,
-    /// Who in it.
+    /// The holder's role and name in the cluster.
     pub role: Role,
 }
 
-/// Why a text or a certificate is not an identity. Nothing changed; whose fault: whoever made the certificate.
+/// An error from parsing a SPIFFE identity from a string or a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// Not an X.509 certificate.
+    /// The data is not a valid X.509 certificate.
     #[error("it is not an X.509 certificate: {0}")]
     Certificate(String),
-    /// A certificate of someone else's authority, as a rule.
+    /// The certificate has no URI, usually because an unrelated CA issued it.
     #[error("the certificate has no URI in its subject alternative name; make one with `quorate cert`")]
     NoUri,
-    /// A certificate with two identities could be taken for either.
+    /// The certificate has several URIs, so its identity is ambiguous.
     #[error("the certificate has {0} URIs in its subject alternative name; it needs exactly one, spiffe://CLUSTER/..")]
     MultipleUris(usize),
-    /// Another scheme, or no scheme.
+    /// The URI's scheme is missing or is not `spiffe`.
     #[error("the identity {0:?} does not begin with spiffe://")]
     Scheme(String),
-    /// The trust domain is not a cluster id.
+    /// The trust domain is not a cluster ID.
     #[error("the trust domain of {0:?} is not a cluster id of 32 lower-case hexadecimal digits")]
     TrustDomain(String),
-    /// The path is not one of the three, or the node id is none.
+    /// The URI's path has an unknown role or an invalid node ID.
     #[error(
         "the identity {0:?} does not end in /node/ID (32 lower-case hexadecimal digits), /client/NAME or /admin/NAME"
     )]
     Path(String),
-    /// A name outside the alphabet or the length.
+    /// A name has an invalid length or invalid characters.
     #[error("the name {0:?} is not allowed; use 1 to {NAME_BYTES_MAX} of a-z 0-9 . _ - and not . or .. alone")]
     Name(String),
-    /// An authority's URI has no path, a leaf's has one.
+    /// A CA certificate was expected, but the URI has a path like that of a leaf certificate.
     #[error(
         "the certificate's URI {0:?} is not spiffe://CLUSTER, so it is not a Quorate authority; \
          use the ca.crt of `quorate cert ca`"
@@ -115,19 +115,19 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Reads the identity out of a leaf certificate. Checks no signature and no date: that is the verifier's work.
+    /// Extracts the identity from a leaf certificate, without verifying its signature or validity period.
     ///
     /// # Errors
-    /// Says what the certificate lacks.
+    /// Fails unless the certificate contains exactly one URI, which must be a valid identity.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         uri_of(certificate)?.parse()
     }
 }
 
-/// Reads the cluster out of an authority's certificate: its URI is the trust domain alone.
+/// Extracts the cluster ID from a CA certificate.
 ///
 /// # Errors
-/// Says what the certificate lacks.
+/// Fails unless the certificate contains exactly one URI, of the form `spiffe://<cluster>`.
 pub fn cluster_of_authority(certificate: &CertificateDer<'_>) -> Result<ClusterId, IdentityError> {
     let uri = uri_of(certificate)?;
     let domain = uri.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(truncate(&uri)))?;
@@ -137,7 +137,7 @@ pub fn cluster_of_authority(certificate: &CertificateDer<'_>) -> Result<ClusterI
     parse_cluster(domain, &uri)
 }
 
-/// The URI that an authority of this cluster carries.
+/// Returns the SPIFFE URI of a cluster's CA.
 #[must_use]
 pub fn authority_uri(cluster: ClusterId) -> String {
     format!("{SCHEME}{cluster}")
@@ -172,14 +172,14 @@ impl FromStr for Identity {
     }
 }
 
-/// Checks the name of a client or an administrator, or the label of a node's files.
+/// Validates a client or admin name, or the label of a node's certificate files.
 ///
 /// # Errors
-/// [`IdentityError::Name`].
+/// Returns [`IdentityError::Name`] if the name is invalid.
 pub fn check_name(name: &str) -> Result<(), IdentityError> {
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
     let length = 1..=NAME_BYTES_MAX;
-    // SPIFFE forbids the relative path segments, and as a file's name they are trouble.
+    // SPIFFE forbids relative path segments, and they would also be unsafe in file names.
     if !length.contains(&name.len()) || !name.bytes().all(allowed) || matches!(name, "." | "..") {
         return Err(IdentityError::Name(truncate(name)));
     }
@@ -191,12 +191,12 @@ fn parse_cluster(domain: &str, text: &str) -> Result<ClusterId, IdentityError> {
     if is_lower_case(domain) { domain.parse().map_err(|_| wrong()) } else { Err(wrong()) }
 }
 
-/// Whether the text is spelled as ids are printed.
+/// Returns whether `text` has no upper-case letters, as the canonical form of an ID requires.
 fn is_lower_case(text: &str) -> bool {
     !text.bytes().any(|b| b.is_ascii_uppercase())
 }
 
-/// The one URI of the subject alternative name.
+/// Returns the single URI in a certificate's subject alternative name.
 pub(crate) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
     let parsed = parse_certificate(certificate)?;
     let names = parsed.subject_alternative_name().map_err(|e| IdentityError::Certificate(e.to_string()))?;
@@ -212,7 +212,7 @@ pub(crate) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, Identit
     }
 }
 
-/// Parses the whole of a certificate: bytes after it are an error.
+/// Parses a DER certificate, rejecting trailing bytes.
 pub(crate) fn parse_certificate<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, IdentityError> {
     match x509_parser::parse_x509_certificate(certificate.as_ref()) {
         Ok(([], parsed)) => Ok(parsed),
@@ -221,7 +221,7 @@ pub(crate) fn parse_certificate<'a>(certificate: &'a CertificateDer<'_>) -> Resu
     }
 }
 
-/// At most this many characters of a foreign text go into an error.
+/// Maximum number of characters of untrusted text quoted in an error.
 const ECHO_CHARS_MAX: usize = 128;
 
 fn truncate(text: &str) -> String {

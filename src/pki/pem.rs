@@ -1,4 +1,4 @@
-//! Certificates and keys in files: read with errors that name the path, written without replacing one by accident.
+//! Reading and writing of PEM files. Errors include the path, and existing files are replaced only on request.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -8,57 +8,57 @@ use std::path::{Path, PathBuf};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
-/// Mode of a certificate: everyone may read it.
+/// File mode of certificates: readable by all users.
 pub const CERTIFICATE_MODE: u32 = 0o644;
-/// Mode of a key: its owner alone.
+/// File mode of private keys: accessible only to the owner.
 pub const KEY_MODE: u32 = 0o600;
 
-/// The bits that let anyone but the owner touch a file.
+/// The permission bits for group and others.
 const GROUP_OTHER_BITS: u32 = 0o077;
 
-/// 1 MiB: a chain or a bundle of authorities is a few kilobytes; a wrong path may be anything.
+/// Maximum size of a PEM file. Real ones have a few kilobytes, but a wrong path could name a file of any size.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// What is wrong with a file. No file was changed, unless the variant says otherwise; whose fault: the operator's.
+/// An error from reading or writing a PEM file. No file was changed unless the variant states otherwise.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum PemError {
-    /// Missing, or not ours to read.
+    /// The file is missing or cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
-    /// Surely not a certificate or a key.
+    /// The file is too large to be a certificate or a key.
     #[error("{} has more than {FILE_BYTES_MAX} bytes, so it is no certificate or key; check the path", path.display())]
     TooLarge { path: PathBuf },
-    /// A readable file without what was looked for.
+    /// The file has no PEM section of the expected type.
     #[error("{} has no {what} in PEM form; it should have a line -----BEGIN {begin}-----", path.display())]
     Empty {
         path: PathBuf,
-        /// `certificate` or `private key`.
+        /// The expected content, such as `certificate` or `private key`.
         what: &'static str,
         begin: &'static str,
     },
-    /// A section that is cut off or not base64.
+    /// A PEM section is truncated or is not valid base64.
     #[error("{} is damaged: {reason}; copy it again", path.display())]
     Corrupt { path: PathBuf, reason: String },
-    /// Others could read the key and take this identity.
+    /// The key file is accessible to other users, who could use it to impersonate its owner.
     #[error("the key {0} has mode {mode:04o}, so others can read it; run `chmod 600 {0}`", path.display())]
     KeyMode { path: PathBuf, mode: u32 },
-    /// A file is not overwritten by accident: it may be the only copy of a key.
+    /// The file already exists. It is not overwritten, because it may be the only copy of a key.
     #[error(
         "{} exists already and is not overwritten; choose another name or directory, or say --force to replace it",
         path.display()
     )]
     Exists { path: PathBuf },
-    /// The disk or the directory refused. A half-written file was removed; when only its name could not be made
-    /// durable, both files are there.
+    /// Writing failed, and any partially written file was removed. If only the directory fsync failed, both files
+    /// exist.
     #[error("cannot write {}: {source}", path.display())]
     Unwritable { path: PathBuf, source: io::Error },
 }
 
-/// Reads all certificates of a file, in order: at least one.
+/// Reads all certificates from a PEM file, in order.
 ///
 /// # Errors
-/// Names the file and what is wrong with it.
+/// Fails if the file is unreadable or corrupt, or contains no certificate.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let (text, _) = read(path)?;
     let certificates = CertificateDer::pem_slice_iter(&text)
@@ -70,10 +70,10 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Pe
     Ok(certificates)
 }
 
-/// Reads all revocation lists of a file: at least one.
+/// Reads all revocation lists from a PEM file.
 ///
 /// # Errors
-/// Names the file and what is wrong with it.
+/// Fails if the file is unreadable or corrupt, or contains no revocation list.
 pub fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
     let (text, _) = read(path)?;
     let lists = CertificateRevocationListDer::pem_slice_iter(&text)
@@ -85,13 +85,13 @@ pub fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationLis
     Ok(lists)
 }
 
-/// Reads the first private key of a file that only its owner can read.
+/// Reads the first private key from a PEM file.
 ///
 /// # Errors
-/// Names the file and what is wrong with it.
+/// Fails if the file is unreadable or corrupt, contains no key, or is accessible to other users.
 pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
     let (text, mode) = read(path)?;
-    // The content first: for a wrong path `chmod` would be the wrong way out.
+    // Check the content before the mode, because suggesting `chmod` for a wrong path would be misleading.
     let key = PrivateKeyDer::from_pem_slice(&text).map_err(|e| match e {
         rustls_pki_types::pem::Error::NoItemsFound => {
             PemError::Empty { path: path.to_owned(), what: "private key", begin: "PRIVATE KEY" }
@@ -104,7 +104,7 @@ pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
     Ok(key)
 }
 
-/// The bytes and the permission bits of one and the same open file.
+/// Reads a file's contents and permission bits through a single open handle.
 fn read(path: &Path) -> Result<(Vec<u8>, u32), PemError> {
     let unreadable = |source| PemError::Unreadable { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
@@ -117,10 +117,10 @@ fn read(path: &Path) -> Result<(Vec<u8>, u32), PemError> {
     Ok((bytes, mode))
 }
 
-/// Writes a certificate and its key as two new files, or neither. Creates the directory (mode 0700) when it is missing.
+/// Creates both a certificate file and its key file, or neither. Creates the directory with mode 0700 if necessary.
 ///
 /// # Errors
-/// [`PemError::Exists`] when either is there, [`PemError::Unwritable`] otherwise.
+/// Returns [`PemError::Exists`] if either file exists, and [`PemError::Unwritable`] for I/O errors.
 pub fn write_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<(), PemError> {
     for path in [certificate.0, key.0] {
         if path.symlink_metadata().is_ok() {
@@ -135,11 +135,12 @@ pub fn write_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<(), 
     sync_parent_dirs(&[certificate.0, key.0])
 }
 
-/// Writes a certificate and its key in place of what is there. A reader in between may see the new key beside the old
-/// certificate; each file by itself is the old one or the new one.
+/// Replaces a certificate file and its key file.
+///
+/// Each file is replaced atomically, but a concurrent reader may see the new key with the old certificate.
 ///
 /// # Errors
-/// [`PemError::Unwritable`]; before the first file is replaced nothing has changed.
+/// Returns [`PemError::Unwritable`] for I/O errors. Nothing changes unless both temporary files were written.
 pub fn replace_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<(), PemError> {
     if let Some(directory) = key.0.parent() {
         create_directory(directory)?;
@@ -152,10 +153,10 @@ pub fn replace_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<()
     sync_parent_dirs(&[certificate.0, key.0])
 }
 
-/// Writes a file that everyone may read, in place of what is there.
+/// Atomically creates or replaces a world-readable file.
 ///
 /// # Errors
-/// [`PemError::Unwritable`]; nothing has changed then, except when only the name could not be made durable.
+/// Returns [`PemError::Unwritable`] for I/O errors. The file is unchanged unless only the directory fsync failed.
 pub fn replace(path: &Path, text: &str) -> Result<(), PemError> {
     let temp = temp_path(path);
     write_temp(&temp, text, CERTIFICATE_MODE)?;
@@ -163,14 +164,14 @@ pub fn replace(path: &Path, text: &str) -> Result<(), PemError> {
     sync_parent_dirs(&[path])
 }
 
-/// Where a file's successor is written before it takes the name.
+/// Returns the temporary path to which a file's replacement is written before the rename.
 fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     name.into()
 }
 
-/// What an earlier attempt left under this name is of no use to anybody.
+/// Writes a temporary file, removing any leftover from an earlier attempt.
 fn write_temp(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
     remove_quietly(path);
     write_new(path, text, mode)
@@ -183,7 +184,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), PemError> {
     })
 }
 
-/// The names too: a file without its name is as lost as one without its bytes.
+/// Fsyncs the parent directories, so that the new directory entries survive a crash.
 fn sync_parent_dirs(paths: &[&Path]) -> Result<(), PemError> {
     for path in paths {
         let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -199,7 +200,7 @@ fn create_directory(directory: &Path) -> Result<(), PemError> {
     built.map_err(|source| PemError::Unwritable { path: directory.to_owned(), source })
 }
 
-/// Writes a file that must not be there, and makes it durable: losing a key after its certificate was handed out hurts.
+/// Creates a new file and fsyncs it, so that a crash cannot lose the key of a certificate that is already distributed.
 fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
     let mut file = match OpenOptions::new().write(true).create_new(true).mode(mode).open(path) {
         Ok(file) => file,
@@ -212,7 +213,7 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
     })
 }
 
-/// Removes a file that this call has just made, or is about to make anew. The error that led here is the one to report.
+/// Removes a partial or temporary file. Ignores errors, so that the caller reports the original failure.
 fn remove_quietly(path: &Path) {
     drop(fs::remove_file(path));
 }

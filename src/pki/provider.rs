@@ -1,4 +1,4 @@
-//! The cryptography under everything here: ring.
+//! The cryptography provider, ring.
 
 use std::sync::Arc;
 
@@ -6,22 +6,22 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-/// ring, chosen explicitly so that no process-wide default is needed, with AES-128-GCM first.
+/// Returns the ring provider with AES-128-GCM preferred. Passing it explicitly avoids a process-wide default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 }
 
-/// Why a key and a certificate do not go together.
+/// The reason that a private key cannot be used with a certificate.
 pub(crate) enum KeyMismatch {
-    /// They are of two different pairs.
+    /// The private key does not match the certificate's public key.
     DifferentPair,
-    /// The key or the certificate is of a kind that cannot be used, and why.
+    /// The key or the certificate is unsupported, for the given reason.
     Unusable(String),
 }
 
-/// Joins a chain with its key.
+/// Combines a certificate chain with its private key, checking that they match.
 pub(crate) fn certified_key(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,

@@ -1,12 +1,12 @@
-//! Credentials that are renewed while the process runs.
+//! Credentials that can be reloaded while the process runs.
 //!
-//! A certificate lives for a year, a process maybe longer, and an authority is replaced without stopping a cluster. So
-//! whoever makes a connection asks for the credentials of now, and whoever keeps one is told when they change:
+//! A process can outlive its certificate, and the CA must be replaceable without downtime. New connections therefore
+//! use the current credentials, and existing sessions subscribe to changes:
 //!
 //! ```text
-//!   files change, SIGHUP -> load and check all -> the same identity? -> swap -> new connections, sessions judged again
-//!                                 |                     |
-//!                                 +--- no: the old ones stay, the reason is kept and shown
+//!   file change, SIGHUP -> load and validate -> same identity? -> swap -> verify existing sessions again
+//!                                 |                   |
+//!                                 +-------------------+--> on failure: keep the old credentials, report the error
 //! ```
 
 use std::sync::Arc;
@@ -16,49 +16,49 @@ use tokio::sync::watch;
 use crate::credentials::Credentials;
 use crate::identity::Identity;
 
-/// Told of every renewal; holds the newest credentials.
+/// A watch channel that holds the current credentials and signals each reload.
 pub type CredentialsWatch = watch::Receiver<Arc<Credentials>>;
 
-/// The credentials of one process. Clones are the same.
+/// A process's TLS credentials, replaceable at runtime. Clones share the same credentials.
 #[derive(Debug, Clone)]
 pub struct ReloadableCredentials(Arc<watch::Sender<Arc<Credentials>>>);
 
-/// New credentials are of somebody else. Nothing changed; whose fault: whoever replaced the files.
+/// The error returned when reloaded credentials have a different identity. The old credentials remain in use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the new certificate is of {found}, but this process is {present}; a process keeps its identity: put the files of \
      {present} back, or stop it first"
 )]
 pub struct IdentityChanged {
-    /// Who this process is.
+    /// The identity of the running process.
     pub present: Identity,
-    /// Who the new files are of.
+    /// The identity in the new certificate.
     pub found: Identity,
 }
 
 impl ReloadableCredentials {
-    /// The first ones.
+    /// Wraps the initial credentials.
     #[must_use]
     pub fn new(credentials: Credentials) -> Self {
         Self(Arc::new(watch::Sender::new(Arc::new(credentials))))
     }
 
-    /// Those of now.
+    /// Returns the current credentials.
     #[must_use]
     pub fn current(&self) -> Arc<Credentials> {
         self.0.borrow().clone()
     }
 
-    /// Whoever keeps a connection is told of renewals by this.
+    /// Returns a receiver that is notified whenever the credentials are reloaded.
     #[must_use]
     pub fn subscribe(&self) -> CredentialsWatch {
         self.0.subscribe()
     }
 
-    /// Takes new ones of the same identity.
+    /// Replaces the credentials and notifies subscribers.
     ///
     /// # Errors
-    /// [`IdentityChanged`].
+    /// Returns [`IdentityChanged`] if the new certificate has a different identity.
     pub fn reload(&self, credentials: Credentials) -> Result<(), IdentityChanged> {
         let present = self.current().identity().clone();
         if *credentials.identity() != present {

@@ -1,15 +1,15 @@
-//! Certificates that their authority took back: a list that it signs, `ca.crl`.
+//! Certificate revocation lists (CRLs), signed by the CA and stored in `ca.crl`.
 //!
-//! Leaves are few and live for a year, so a list is short and is passed around as a file. Nodes read it when they start
-//! and when it changes, and end the sessions of whoever is on it (`transport::session_lifetime`).
+//! A cluster has few certificates, so the list is short and is distributed as a file. Nodes load it at startup and when
+//! it changes, and close the sessions of revoked peers (`transport::session_lifetime`).
 //!
-//! A file may have several lists, of which **the newest of each authority counts**: whoever appends the next list to
-//! the last one has both in there, and webpki, which checks the certificates, asks the first that it finds. The older
-//! ones are therefore left out before it sees them.
+//! A file may contain several CRLs, for example if an operator appends a new one. **Only the newest CRL of each CA
+//! applies.** The older ones are filtered out, because webpki uses the first match.
 //!
-//! *Caveats.* The first way to keep a *node* out is to remove it from the roster; a list does that for clients and
-//! administrators, who are on no roster. A list past its `next update` still counts: it says who was revoked, and
-//! nobody fetches newer ones.
+//! # Limitations
+//!
+//! Exclude a *node* by removing it from the roster. CRLs are mainly for clients and administrators, which are not on
+//! the roster. A CRL still applies after its `nextUpdate` time, since nothing fetches newer ones.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,36 +28,37 @@ use crate::identity::{Identity, IdentityError, parse_certificate};
 use crate::pem;
 use crate::time::CertTime;
 
-/// File name of an authority's list of revoked certificates.
+/// File name of the CA's certificate revocation list.
 pub const CRL_FILE: &str = "ca.crl";
 
-/// When a next list is promised. Nothing here waits for it; other programs may warn.
+/// Time from issuing a CRL to its `nextUpdate`. Quorate ignores that field, but other tools may warn when it has
+/// passed.
 const NEXT_UPDATE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// One entry of a list.
+/// One revoked certificate in a revocation list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CrlEntry {
     pub(crate) serial: Vec<u8>,
     pub(crate) revoked_at: CertTime,
 }
 
-/// What revoking came to.
+/// The result of revoking a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevokeOutcome {
-    /// Whose certificate it was.
+    /// The identity in the revoked certificate.
     pub identity: Identity,
-    /// The list's file.
+    /// The path of the revocation list.
     pub crl_path: PathBuf,
-    /// How many certificates are on it.
+    /// The number of certificates on the revocation list.
     pub count: usize,
-    /// It was on it before.
+    /// Whether the certificate had already been revoked.
     pub already_revoked: bool,
 }
 
-/// Puts a certificate on the authority's list in this directory, which is made if there is none.
+/// Adds a certificate to the CA's revocation list in `directory`, creating the list if necessary.
 ///
 /// # Errors
-/// [`AuthorityError::WrongIssuer`] for a certificate of another authority; nothing changed.
+/// Returns [`AuthorityError::WrongIssuer`], without changing anything, if a different CA issued the certificate.
 pub fn revoke(
     authority: &Authority,
     directory: &Path,
@@ -84,7 +85,7 @@ pub fn revoke(
     Ok(RevokeOutcome { identity, crl_path: path, count: entries.len(), already_revoked })
 }
 
-/// The entries of the newest list of this authority, and its number.
+/// Reads the entries and the number of the newest CRL in `path` that `root` issued.
 fn read(path: &Path, root: &CertificateDer<'_>) -> Result<(Vec<CrlEntry>, u64), AuthorityError> {
     let crls = pem::read_revocation_lists(path)?;
     let corrupt = |reason: String| AuthorityError::InvalidCrl { path: path.to_owned(), reason };
@@ -103,8 +104,7 @@ fn read(path: &Path, root: &CertificateDer<'_>) -> Result<(Vec<CrlEntry>, u64), 
     Ok((entries(&crl), crl_number(&crl)))
 }
 
-/// The newer of two lists of one authority: the one with the higher number (RFC 5280, 5.2.3), or the later one if they
-/// have none.
+/// Returns the newer of two CRLs from one CA, by CRL number (RFC 5280, 5.2.3) or, without numbers, by issue time.
 fn newer<'a>(
     one: CertificateRevocationList<'a>,
     other: CertificateRevocationList<'a>,
@@ -117,7 +117,7 @@ fn newer<'a>(
         Ordering::Less => Ok(other),
         Ordering::Greater => Ok(one),
         Ordering::Equal if one.as_raw() == other.as_raw() => Ok(one),
-        // Two copies of the authority's directory went on by themselves: either list lacks whom the other has.
+        // Two copies of the CA directory have diverged, so choosing either CRL would lose revocations.
         Ordering::Equal => Err(format!(
             "it has two lists of {} that differ and are both number {}, so neither is the newest; keep one of them, \
              and revoke again whom only the other one has",
@@ -135,7 +135,7 @@ pub(crate) fn entries(crl: &CertificateRevocationList<'_>) -> Vec<CrlEntry> {
     crl.iter_revoked_certificates().map(entry).collect()
 }
 
-/// The list's number; of one that has none, or one beyond any of ours, 0.
+/// Returns the CRL number, or 0 if it is missing or exceeds 64 bits.
 pub(crate) fn crl_number(crl: &CertificateRevocationList<'_>) -> u64 {
     let digits = crl.crl_number().map(x509_parser::num_bigint::BigUint::to_u64_digits);
     match digits.as_deref() {
@@ -171,7 +171,7 @@ fn sign(authority: &Authority, entries: &[CrlEntry], number: u64, now: CertTime)
     Ok(params.signed_by(authority.issuer())?.pem()?)
 }
 
-/// The lists that count: of each authority the newest. All have to be of authorities that are trusted.
+/// Returns the newest CRL of each CA. Fails if any CRL comes from an untrusted CA.
 pub(crate) fn effective_crls(
     crls: &[CertificateRevocationListDer<'static>],
     authorities: &[CertificateDer<'_>],

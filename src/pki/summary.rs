@@ -1,4 +1,4 @@
-//! What a certificate or a revocation list says, for people. Nothing is verified.
+//! Human-readable summaries of certificates and revocation lists. Nothing is verified.
 
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 
@@ -7,40 +7,40 @@ use crate::identity::{IdentityError, parse_certificate, uri_of};
 use crate::revocation;
 use crate::time::{CertTime, Validity};
 
-/// What a certificate says.
+/// The fields of a certificate that are displayed to an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateSummary {
-    /// `spiffe://..`
+    /// The certificate's SPIFFE URI.
     pub uri: String,
-    /// The common name of who signed it.
+    /// The distinguished name of the issuing CA.
     pub issuer: String,
-    /// Hexadecimal digits, as revocation lists have it.
+    /// The serial number in hexadecimal, as it appears in revocation lists.
     pub serial: String,
-    /// From when until when it holds.
+    /// The certificate's validity period.
     pub validity: Validity,
-    /// What it may be used for: `sign`, `connect`, `serve`.
+    /// The permitted uses: `sign` (CA), `connect` (`clientAuth`) and `serve` (`serverAuth`).
     pub purposes: Vec<&'static str>,
-    /// DNS names and addresses beside the identity.
+    /// The DNS names and IP addresses in the subject alternative name.
     pub hosts: Vec<String>,
 }
 
-/// A revocation list.
+/// The fields of a certificate revocation list that are displayed to an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CrlSummary {
-    /// The common name of who signed it.
+    /// The distinguished name of the issuing CA.
     pub issuer: String,
-    /// When it was signed.
+    /// The time at which the list was signed.
     pub issued_at: CertTime,
-    /// Which in the order of its issuer's lists.
+    /// The CRL number, which increases with each list that the CA issues.
     pub number: u64,
-    /// Serial numbers, and since when they are revoked.
+    /// The serial number and revocation time of each revoked certificate.
     pub revoked: Vec<(String, CertTime)>,
 }
 
-/// Describes a certificate of ours.
+/// Summarizes a Quorate certificate for display.
 ///
 /// # Errors
-/// It is none.
+/// Fails if the certificate cannot be parsed or does not have exactly one URI.
 pub fn summarize_certificate(certificate: &CertificateDer<'_>) -> Result<CertificateSummary, IdentityError> {
     let parsed = parse_certificate(certificate)?;
     let mut purposes = Vec::new();
@@ -65,10 +65,10 @@ pub fn summarize_certificate(certificate: &CertificateDer<'_>) -> Result<Certifi
     })
 }
 
-/// Describes a revocation list.
+/// Summarizes a revocation list for display.
 ///
 /// # Errors
-/// It is none.
+/// Fails if the list cannot be parsed.
 pub fn summarize_crl(crl: &CertificateRevocationListDer<'_>) -> Result<CrlSummary, IdentityError> {
     let parsed = revocation::parse(crl).map_err(IdentityError::Certificate)?;
     let entries = revocation::entries(&parsed);

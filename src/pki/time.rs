@@ -1,4 +1,4 @@
-//! Wall-clock seconds, as certificates count them, and the time between two of them.
+//! Certificate timestamps and validity periods.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -7,7 +7,7 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::identity::{IdentityError, parse_certificate};
 
-/// A second since 1970, at most the last one of the year 9999 (what a certificate can say). Displayed as RFC 3339.
+/// A certificate timestamp in seconds since the Unix epoch, up to the end of the year 9999. Displayed as RFC 3339.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CertTime(u64);
 
@@ -15,54 +15,54 @@ impl CertTime {
     /// 9999-12-31T23:59:59Z, RFC 5280's "no expiry".
     pub const MAX: Self = Self(253_402_300_799);
 
-    /// The wall clock's.
+    /// Returns the current wall-clock time.
     #[must_use]
     pub fn now() -> Self {
         Self::from_system_time(SystemTime::now())
     }
 
-    /// This many seconds after 1970; earlier is 1970, later is [`CertTime::MAX`].
+    /// Converts Unix seconds, clamping to the range from 1970 to [`CertTime::MAX`].
     #[must_use]
     pub fn from_unix(seconds: i64) -> Self {
         Self(u64::try_from(seconds).unwrap_or(0)).min(Self::MAX)
     }
 
-    /// The second that has begun at `time`, within the bounds.
+    /// Converts a `SystemTime`, rounding down to seconds and clamping to the supported range.
     #[must_use]
     pub fn from_system_time(time: SystemTime) -> Self {
         Self(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()).min(Self::MAX)
     }
 
-    /// Seconds since 1970, for a metric.
+    /// Returns the seconds since the Unix epoch.
     #[must_use]
     pub const fn as_unix(self) -> u64 {
         self.0
     }
 
-    /// As the standard library has it.
+    /// Converts the timestamp to a `SystemTime`.
     #[must_use]
     pub fn to_system_time(self) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(self.0)
     }
 
-    /// This long after, at most [`CertTime::MAX`].
+    /// Adds `duration`, saturating at [`CertTime::MAX`].
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(duration.as_secs())).min(Self::MAX)
     }
 
-    /// This long before, at least 1970.
+    /// Subtracts `duration`, saturating at the Unix epoch.
     #[must_use]
     pub const fn before(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(duration.as_secs()))
     }
 
-    /// As rustls has it.
+    /// Converts to the time type of rustls.
     pub(crate) fn to_unix_time(self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(self.0))
     }
 
-    /// The moment that rustls calls now.
+    /// Converts from the time type of rustls.
     pub(crate) fn from_unix_time(time: UnixTime) -> Self {
         Self(time.as_secs()).min(Self::MAX)
     }
@@ -74,29 +74,29 @@ impl fmt::Display for CertTime {
     }
 }
 
-/// From when until when a certificate holds, both included.
+/// The validity period of a certificate. Both ends are inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// The first second.
+    /// The first second in which the certificate is valid.
     pub not_before: CertTime,
-    /// The last second.
+    /// The last second in which the certificate is valid.
     pub not_after: CertTime,
 }
 
-/// A new certificate is valid from this long ago, so that a peer whose clock is behind takes it at once.
+/// Time by which new certificates are backdated, so that a peer with a slow clock accepts them immediately.
 pub const BACKDATE: Duration = Duration::from_secs(5 * 60);
 
 impl Validity {
-    /// From five minutes before `now` until `lifetime` after it.
+    /// Returns the period from five minutes before `now` until `lifetime` after `now`.
     #[must_use]
     pub fn starting(now: CertTime, lifetime: Duration) -> Self {
         Self { not_before: now.before(BACKDATE), not_after: now.after(lifetime) }
     }
 
-    /// What the certificate says.
+    /// Extracts the validity period from a certificate.
     ///
     /// # Errors
-    /// [`IdentityError::Certificate`] when it is none.
+    /// Returns [`IdentityError::Certificate`] if the certificate cannot be parsed.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let parsed = parse_certificate(certificate)?;
         let validity = parsed.validity();
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moment_prints_as_rfc_3339_at_both_ends() {
+    fn cert_time_is_clamped_and_displayed_as_rfc_3339() {
         assert_eq!(CertTime::from_unix(-5).to_string(), "1970-01-01T00:00:00Z");
         assert_eq!(CertTime::from_unix(1_700_000_000).to_string(), "2023-11-14T22:13:20Z");
         assert_eq!(CertTime::from_unix(i64::MAX).to_string(), "9999-12-31T23:59:59Z");

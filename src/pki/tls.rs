@@ -1,21 +1,21 @@
-//! TLS as this cluster speaks it, for rustls and for quinn.
+//! TLS configurations for rustls and quinn.
 //!
-//! One place decides, for every door and every direction:
+//! All mutual TLS listeners and outgoing connections use these settings:
 //!
-//! | matter | here | why not the default |
+//! | Setting | Value | Reason |
 //! |---|---|---|
-//! | version | 1.3 only | nothing else is spoken |
-//! | certificates | on both sides, always | an identity is needed before the first frame |
-//! | cipher suite | AES-128-GCM first, the server's order | the fewest rounds where the CPU has AES instructions |
-//! | 0-RTT | off | replayable, and before the client's certificate; quinn's constructors switch it on |
-//! | resumption | off: no store, no tickets | a resumed session takes over the old identity, unverified, past expiry |
-//! | key log, SNI | none | secrets stay in the process; names mean nothing |
+//! | Version | 1.3 only | No peer needs an older one. |
+//! | Certificates | Required on both sides | The identity must be known before the first frame. |
+//! | Cipher suite | AES-128-GCM first, in server order | Fewest rounds on CPUs with AES instructions. |
+//! | 0-RTT | Off (quinn's constructors enable it) | Early data is replayable and precedes client authentication. |
+//! | Resumption | Off | A resumed session inherits its identity unverified, even after expiry. |
+//! | Key log, SNI | Off | Secrets stay in the process, and host names are not used. |
 //!
-//! A configuration is immutable. To reload certificates build a new one and swap it in (`Endpoint::set_server_config`,
-//! `connect_with`): new connections use it, old ones keep what they have.
+//! A configuration is immutable. To reload certificates, build a new one and swap it in (`Endpoint::set_server_config`,
+//! `connect_with`). Existing connections keep the old one.
 //!
-//! *Caveat.* In TLS 1.3 a client has finished its handshake before the server has seen its certificate. So a refused
-//! client first sees a connection and then its end; [`describe_close`] words both forms.
+//! In TLS 1.3, the client finishes its handshake before the server has checked its certificate. A rejected client may
+//! therefore connect successfully and then be disconnected. [`describe_close`] handles both cases.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,35 +33,35 @@ use crate::pem::{PemError, read_certificates, read_key};
 use crate::provider::provider;
 use crate::verifier::{ExpectedNode, NodeVerifier, PeerError, RoleVerifier};
 
-/// The protocol name on QUIC. A new major version of the frames gets a new name.
+/// The ALPN protocol name for QUIC. A new major version of the wire protocol gets a new name.
 pub const ALPN_QUIC: &[u8] = b"quorate/1";
-/// The protocol name of the HTTP door.
+/// The ALPN protocol name of the HTTP listeners.
 pub const ALPN_HTTP: &[u8] = b"http/1.1";
 
-/// What to give to `Endpoint::connect` as the server's name: it must parse, and is neither sent nor compared.
+/// A placeholder server name for `Endpoint::connect`. It must parse, but is neither sent nor verified.
 pub const SERVER_NAME: &str = "quorate";
 
-/// Why no configuration was built. Nothing changed. Whose fault: the operator's for a role, ours otherwise.
+/// An error from building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// Only a node may accept connections.
+    /// A server was configured with a client or admin certificate.
     #[error("a server needs the certificate of a node, but this one is of {0}; make one with `quorate cert node NAME`")]
     Role(Role),
-    /// The TLS library refused the settings. It should not: report it.
+    /// rustls rejected the settings or the key pair.
     #[error("cannot set up TLS: {0}")]
     Rustls(#[from] rustls::Error),
-    /// The certificate or key of a public pair cannot be read. Whose fault: the operator's.
+    /// A certificate or key file for a public listener cannot be read.
     #[error(transparent)]
     Pem(#[from] PemError),
-    /// The QUIC library refused the cipher suites. It should not: report it.
+    /// quinn rejected the cipher suites. Please report this as a bug.
     #[error("cannot set up QUIC: {0}")]
     Quic(#[from] NoInitialCipherSuite),
 }
 
-/// TLS for a server: takes every role of the own trust domain, and only with a certificate.
+/// Builds a server configuration that requires a client certificate from the same cluster, with any role.
 ///
 /// # Errors
-/// [`TlsError::Role`] when the credentials are not a node's.
+/// Returns [`TlsError::Role`] if `credentials` do not belong to a node.
 pub fn server_config(credentials: &Credentials, alpn: &[u8]) -> Result<ServerConfig, TlsError> {
     let Role::Node(_) = credentials.identity().role else {
         return Err(TlsError::Role(credentials.identity().role.clone()));
@@ -79,19 +79,20 @@ pub fn server_config(credentials: &Credentials, alpn: &[u8]) -> Result<ServerCon
     Ok(config)
 }
 
-/// TLS for a door that everybody may come to: whoever does is asked who they are behind it. With a node's certificate,
-/// which clients have to trust by the cluster's authority.
+/// Builds a server configuration without client certificates, for listeners that authenticate requests themselves.
+///
+/// The server presents the node's certificate, so clients must trust the cluster's CA.
 ///
 /// # Errors
-/// [`TlsError::Rustls`], which should not happen.
+/// Returns [`TlsError::Rustls`] if rustls rejects the settings, which indicates a bug.
 pub fn no_client_auth_server_config(credentials: &Credentials) -> Result<ServerConfig, TlsError> {
     no_client_auth_config(Arc::new(SingleCertAndKey::from(credentials.key().clone())))
 }
 
-/// The same with a certificate that the world trusts.
+/// Builds a server configuration without client certificates from a publicly trusted certificate and its key.
 ///
 /// # Errors
-/// The files cannot be read, or do not belong together.
+/// Fails if the files cannot be read or do not match.
 pub fn public_server_config(certificate: &Path, key: &Path) -> Result<ServerConfig, TlsError> {
     let (chain, key) = (read_certificates(certificate)?, read_key(key)?);
     let pair = CertifiedKey::from_der(chain, key, &provider())?;
@@ -108,10 +109,10 @@ fn no_client_auth_config(pair: Arc<SingleCertAndKey>) -> Result<ServerConfig, Tl
     Ok(config)
 }
 
-/// TLS for a client: shows its certificate and takes only the expected node.
+/// Builds a client configuration that presents `credentials` and accepts only the expected node.
 ///
 /// # Errors
-/// [`TlsError::Rustls`], which should not happen.
+/// Returns [`TlsError::Rustls`] if rustls rejects the settings, which indicates a bug.
 pub fn client_config(credentials: &Credentials, alpn: &[u8], expected: ExpectedNode) -> Result<ClientConfig, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -125,50 +126,53 @@ pub fn client_config(credentials: &Credentials, alpn: &[u8], expected: ExpectedN
     Ok(config)
 }
 
-/// [`server_config`] for QUIC, with [`ALPN_QUIC`].
+/// Builds the mutual TLS configuration for a QUIC server, with [`ALPN_QUIC`].
 ///
 /// # Errors
-/// As [`server_config`].
+/// See [`server_config`].
 pub fn quic_server_config(credentials: &Credentials) -> Result<QuicServerConfig, TlsError> {
     Ok(QuicServerConfig::try_from(server_config(credentials, ALPN_QUIC)?)?)
 }
 
-/// [`client_config`] for QUIC, with [`ALPN_QUIC`].
+/// Builds the mutual TLS configuration for a QUIC client, with [`ALPN_QUIC`].
 ///
 /// # Errors
-/// As [`client_config`].
+/// See [`client_config`].
 pub fn quic_client_config(credentials: &Credentials, expected: ExpectedNode) -> Result<QuicClientConfig, TlsError> {
     Ok(QuicClientConfig::try_from(client_config(credentials, ALPN_QUIC, expected)?)?)
 }
 
-/// Who is at the other end of an established connection. The handshake has verified it.
+/// Returns the verified identity of the peer of a QUIC connection.
 ///
 /// # Errors
-/// [`PeerError::NoCertificate`] before the handshake is over.
+/// Returns [`PeerError::NoCertificate`] if the handshake has not completed.
 pub fn peer_identity(connection: &quinn::Connection) -> Result<Identity, PeerError> {
     chain_identity(Some(&peer_chain(connection)?))
 }
 
-/// What the other end of an established connection has shown. The handshake has verified it.
+/// Returns the verified certificate chain of the peer of a QUIC connection.
 ///
 /// # Errors
-/// [`PeerError::NoCertificate`] before the handshake is over.
+/// Returns [`PeerError::NoCertificate`] if the handshake has not completed.
 pub fn peer_chain(connection: &quinn::Connection) -> Result<Vec<CertificateDer<'static>>, PeerError> {
     let presented = connection.peer_identity().ok_or(PeerError::NoCertificate)?;
     let chain = presented.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| PeerError::NoCertificate)?;
     Ok(*chain)
 }
 
-/// Who showed this chain: for TLS over TCP, whose connection has `peer_certificates()`. The handshake must be over.
+/// Returns the identity in a certificate chain, such as the `peer_certificates()` of a TLS connection over TCP.
+///
+/// The chain is not verified here, so it must come from a completed handshake.
 ///
 /// # Errors
-/// [`PeerError::NoCertificate`] when there is none.
+/// Returns [`PeerError::NoCertificate`] if the chain is missing or empty.
 pub fn chain_identity(chain: Option<&[CertificateDer<'_>]>) -> Result<Identity, PeerError> {
     let leaf = chain.and_then(<[_]>::first).ok_or(PeerError::NoCertificate)?;
     Ok(Identity::from_certificate(leaf)?)
 }
 
-/// Words the end of a connection for an operator: a refused certificate by its sentence alone, whichever end refused.
+/// Describes a connection error for an operator, extracting the [`PeerError`] message if either side rejected a
+/// certificate.
 #[must_use]
 pub fn describe_close(error: &quinn::ConnectionError) -> String {
     match error {
@@ -187,7 +191,7 @@ pub fn describe_close(error: &quinn::ConnectionError) -> String {
     }
 }
 
-/// What stands after rustls' prefix for errors that are not its own.
+/// Extracts the message that follows the prefix that rustls adds to custom errors.
 fn peer_error_message(reason: &str) -> Option<&str> {
     reason.split_once("other error: ").map(|(_, message)| message)
 }

@@ -1,14 +1,13 @@
-//! Judges the certificate that a peer shows.
+//! Verification of peer certificates.
 //!
-//! Both directions check the chain to the authority at the current time, then the identity, then its trust domain. A
-//! server takes every role of its trust domain (what a role may do is decided per frame). A client takes a node only,
-//! and when it knows which node lives at the address, only that one: otherwise any node of the cluster, stolen or
-//! misdirected, could stand in for another.
+//! Both sides check the identity, its trust domain and the chain to the CA at the current time. A server accepts every
+//! role of its cluster; authorization happens per frame. A client accepts only nodes. If it knows which node is at the
+//! address, it accepts only that one, so that a compromised or misaddressed node cannot impersonate another.
 //!
-//! rustls would compare the DNS name that the client dialled; here names mean nothing and are not looked at.
+//! Unlike the default verifier of rustls, these verifiers ignore DNS names.
 //!
-//! rustls words its own certificate errors for programmers (`NotValidForName`, UNIX seconds), so each is turned into a
-//! [`PeerError`] whose sentence an operator can act on.
+//! The certificate errors of rustls are aimed at programmers (`NotValidForName`, Unix seconds), so they are converted
+//! to a [`PeerError`] that an operator can act on.
 
 use std::sync::Arc;
 
@@ -25,66 +24,67 @@ use crate::chain::{CertUsage, ChainVerifier};
 use crate::identity::{Identity, IdentityError, Role};
 use crate::time::CertTime;
 
-/// Whom a client expects at an address.
+/// The node identity that a connecting client requires of the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpectedNode {
-    /// This node and no other.
+    /// Only the node with this ID.
     Node(NodeId),
-    /// Any node of the cluster: the first contact, when the roster is not known yet.
+    /// Any node of the cluster. Used for the initial connection, before the roster is known.
     AnyNode,
 }
 
-/// Why a peer was not believed. The connection was refused before any frame; the same peer with the same certificate is
-/// refused again. Whose fault: whoever configured one of the two ends.
+/// The reason that a peer's certificate was rejected.
+///
+/// This usually indicates a misconfiguration of one side, so retrying with the same certificate fails again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum PeerError {
-    /// The connection ended up without a certificate, or not yet through its handshake.
+    /// The peer presented no certificate, or the handshake has not completed.
     #[error("the peer showed no certificate; mutual TLS is required")]
     NoCertificate,
-    /// Not one of ours.
+    /// The certificate has no valid Quorate identity.
     #[error("the peer's certificate has no usable identity: {0}")]
     Identity(#[from] IdentityError),
-    /// The address belongs to another cluster.
+    /// The peer belongs to another cluster.
     #[error(
         "the peer's certificate is of trust domain {found}, ours is {ours}; \
          it belongs to another cluster: check the address and the ca file"
     )]
     TrustDomain { found: ClusterId, ours: ClusterId },
-    /// The right cluster id under another authority's signature.
+    /// The certificate has the right cluster ID but was signed by an untrusted CA.
     #[error(
         "the certificate of the peer, which says {0}, is not signed by our authority; both ends need the same ca.crt"
     )]
     UnknownIssuer(Identity),
-    /// Its time is over.
+    /// The peer's certificate has expired.
     #[error("the certificate of the peer {identity} expired at {not_after}, now is {now}; issue a new one there")]
     Expired { identity: Identity, not_after: CertTime, now: CertTime },
-    /// Its time has not come.
+    /// The peer's certificate is not valid yet.
     #[error("the certificate of the peer {identity} is not valid before {not_before}, now is {now}; check both clocks")]
     NotYetValid { identity: Identity, not_before: CertTime, now: CertTime },
-    /// Its authority took it back.
+    /// The peer's certificate is on the CA's revocation list.
     #[error("the certificate of the peer {0} was revoked; issue a new one there, or keep it out")]
     Revoked(Identity),
-    /// A client or an administrator listens where a node was expected.
+    /// The server presented a client or admin certificate.
     #[error("the peer is {0}, but only a node may serve; check the certificate that it was started with")]
     NotNode(Role),
-    /// Two nodes changed places, or one stands in for another.
+    /// A different node responded, because of swapped addresses or an impersonation attempt.
     #[error("the peer is node {found} but {expected} was expected at this address; check the roster and the addresses")]
     UnexpectedNode { found: NodeId, expected: NodeId },
-    /// Everything else that is wrong with a chain, in the library's words.
+    /// Chain verification failed for another reason, as reported by rustls.
     #[error("the certificate of the peer, which says {identity}, is not acceptable: {reason}")]
     Chain { identity: Identity, reason: String },
 }
 
 impl From<PeerError> for Error {
-    // Not `CertificateError::Other`: its text is the debug form. The alert is then `handshake_failure`, and the
-    // sentence travels beside it: quinn puts it into the error of this end and into the close frame for the other.
+    // `CertificateError::Other` would print the debug form. With this variant the alert is `handshake_failure`, and
+    // quinn puts the message into both the local error and the close frame for the peer.
     fn from(error: PeerError) -> Self {
         Self::Other(OtherError(Arc::new(error)))
     }
 }
 
-/// Our side of every judgement.
+/// The trusted CAs and the cluster ID against which peer certificates are verified.
 #[derive(Debug)]
 pub(crate) struct TrustStore {
     pub(crate) verifier: Arc<ChainVerifier>,
@@ -92,7 +92,7 @@ pub(crate) struct TrustStore {
 }
 
 impl TrustStore {
-    /// The identity of a peer with a valid chain in our trust domain.
+    /// Verifies a peer's chain and trust domain, and returns its identity.
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -100,7 +100,7 @@ impl TrustStore {
         purpose: CertUsage,
         now: UnixTime,
     ) -> Result<Identity, PeerError> {
-        // Nothing is believed before the chain is checked; until then the identity only words the refusal.
+        // The identity is untrusted until the chain is verified. Before that, it is only used to reject the peer.
         let identity = Identity::from_certificate(leaf)?;
         if identity.cluster != self.cluster {
             return Err(PeerError::TrustDomain { found: identity.cluster, ours: self.cluster });
@@ -112,7 +112,7 @@ impl TrustStore {
     }
 }
 
-/// Who showed this chain, if it is believed.
+/// Verifies a certificate chain and returns the identity in its leaf.
 pub(crate) fn verify_chain(
     trust: &TrustStore,
     chain: &[CertificateDer<'_>],
@@ -123,7 +123,7 @@ pub(crate) fn verify_chain(
     trust.verify(leaf, intermediates, purpose, now.to_unix_time())
 }
 
-/// Words a library's error for an operator.
+/// Converts a rustls error to one that an operator can act on.
 fn map_chain_error(identity: Identity, purpose: CertUsage, error: Error) -> PeerError {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
@@ -151,7 +151,7 @@ fn map_chain_error(identity: Identity, purpose: CertUsage, error: Error) -> Peer
     }
 }
 
-/// The client's judge of a server.
+/// A server certificate verifier that accepts only the expected node of the cluster.
 #[derive(Debug)]
 pub(crate) struct NodeVerifier {
     trust: TrustStore,
@@ -208,7 +208,7 @@ impl ServerCertVerifier for NodeVerifier {
     }
 }
 
-/// The server's judge of whoever connects.
+/// A client certificate verifier that accepts any role of the cluster.
 #[derive(Debug)]
 pub(crate) struct RoleVerifier {
     trust: TrustStore,
@@ -221,7 +221,7 @@ impl RoleVerifier {
 }
 
 impl ClientCertVerifier for RoleVerifier {
-    // No hints: a process has one certificate, and the list would tell a stranger the authority's name.
+    // Send no hints: a client has only one certificate, and they would reveal the CA's name to unauthenticated peers.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -259,7 +259,7 @@ impl ClientCertVerifier for RoleVerifier {
     }
 }
 
-/// TLS 1.2 is not compiled in; the trait asks all the same.
+/// Returns the error for the TLS 1.2 trait methods, which are required although TLS 1.2 is not compiled in.
 fn no_tls12() -> Error {
     PeerIncompatible::ServerDoesNotSupportTls12Or13.into()
 }

@@ -1,7 +1,7 @@
-//! What a shard goes by: roster, layout, keys and defaults. Immutable; a new one is adopted at a turn boundary.
+//! An immutable snapshot of the roster, layout, token keys and defaults. A shard adopts a new view between turns.
 //!
-//! Members have numbers here, dense ones, under which links, hints, exchanges and requests know them. Each keeps its
-//! own for as long as the process runs, whatever layouts come: a place in one layout is another node in the next.
+//! A view also gives every member a dense [`PeerIndex`], by which links, hints, exchanges and requests refer to the
+//! member. The index is stable for the lifetime of the process, unlike a node's position in a layout.
 
 use std::collections::BTreeMap;
 
@@ -10,69 +10,70 @@ use crate::types::{ClusterId, Expiry, NodeId, TableName, WallTime};
 use crate::version::{ConflictPolicy, TokenKeys};
 use crate::wire::{ClusterSpec, ViewReply};
 
-/// A member's dense number, which this node gave it and which stays ([`View::with_new_layout`]).
+/// A small number by which this node refers to a cluster member. It stays the same across layout changes
+/// ([`View::with_new_layout`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerIndex(u16);
 
 impl PeerIndex {
-    /// The peer with this number.
+    /// Wraps a raw peer index.
     #[must_use]
     pub const fn new(index: u16) -> Self {
         Self(index)
     }
 
-    /// The number as an index.
+    /// Returns the peer index as a `usize`, for indexing.
     #[must_use]
     pub fn as_index(self) -> usize {
         usize::from(self.0)
     }
 
-    /// The number.
+    /// Returns the raw peer index.
     #[must_use]
     pub const fn as_u16(self) -> u16 {
         self.0
     }
 }
 
-/// A node's view of its cluster.
+/// One node's immutable snapshot of the cluster's members, layout and settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
-    /// This node.
+    /// The ID of this node.
     pub me: NodeId,
-    /// The cluster.
+    /// The ID of the cluster.
     pub cluster: ClusterId,
-    /// Who is a member.
+    /// The current members.
     pub roster: Roster,
-    /// Who ever was, and who is gone.
+    /// All nodes that have ever been members, including removed ones.
     pub registry: MemberRegistry,
-    /// Who owns what.
+    /// The assignment of partitions to nodes.
     pub layout: Layout,
-    /// The keys of context tokens.
+    /// The keys that authenticate context tokens.
     pub token_keys: TokenKeys,
-    /// Answers that a read needs when it names no number.
+    /// The default R: replies needed by a read that does not specify a quorum.
     pub read_quorum: u8,
-    /// Copies that a write needs when it names no number.
+    /// The default W: acknowledgments needed by a write that does not specify a quorum.
     pub write_quorum: u8,
-    /// What tables did on the cluster's first day. The same with all members, for ever.
+    /// The table settings at cluster creation. They are identical on all members and never change.
     initial_tables: Tables,
-    /// What they do now, as far as this node has heard.
+    /// The latest table settings known to this node.
     tables: Tables,
-    /// The members by number. Only grows.
+    /// The members in `PeerIndex` order. Entries are never removed.
     nodes: Vec<NodeId>,
     indexes: BTreeMap<NodeId, PeerIndex>,
 }
 
 impl View {
-    /// The view that follows from a cluster's creation alone. Plans its layout.
+    /// Creates the initial view of a cluster, computing the layout from the cluster spec.
     ///
     /// # Errors
-    /// The layout is not the one that the creation names.
+    /// Fails if the computed layout does not have the ID given in `spec`.
     pub fn from_spec(me: NodeId, spec: &ClusterSpec, read_quorum: u8, write_quorum: u8) -> Result<Self, LayoutError> {
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout)?;
         Ok(Self::from_layout(me, spec, layout, (read_quorum, write_quorum)))
     }
 
-    /// The view of a cluster whose layout is at hand. `quorums` are R and W.
+    /// Creates a view from a cluster spec and an existing layout. `quorums` holds the default R and W.
     #[must_use]
     pub fn from_layout(me: NodeId, spec: &ClusterSpec, layout: Layout, quorums: (u8, u8)) -> Self {
         let n = spec.parameters.replicas;
@@ -94,11 +95,11 @@ impl View {
         view.with_new_layout(layout)
     }
 
-    /// The same with another layout. Whoever had a number keeps it; nodes that are new get the next ones.
+    /// Replaces the view's layout. Known nodes keep their peer indexes, and new nodes get the next free ones.
     #[must_use]
     pub fn with_new_layout(mut self, layout: Layout) -> Self {
-        // Members who own nothing have numbers, too: they may keep hints. And so have those who are gone: a partition
-        // that has not moved since is owned by them.
+        // Members that own no partition need an index because they may store hints. Removed members need one because
+        // they still own the partitions that have not moved since their removal.
         let members: Vec<NodeId> = self.registry.all_members().map(|member| member.id).collect();
         for node in layout.nodes().iter().copied().chain(members).chain([self.me]) {
             if !self.indexes.contains_key(&node) {
@@ -111,7 +112,7 @@ impl View {
         self
     }
 
-    /// The same after the cluster has changed.
+    /// Returns a copy of the view, updated with new cluster metadata.
     #[must_use]
     pub fn with_metadata(&self, metadata: &ClusterMetadata) -> Self {
         let (roster, registry) = (metadata.roster(), metadata.registry().clone());
@@ -119,32 +120,34 @@ impl View {
         Self { roster, registry, tables, ..self.clone() }.with_new_layout(metadata.layout().clone())
     }
 
-    /// Whether this node is to give away what it has, and go.
+    /// Returns whether the layout requires this node to hand over its data and leave the cluster.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.layout.leaving().contains(&self.me)
     }
 
-    /// The numbers of all other members who are not gone.
+    /// Returns the peer indexes of all other members that have not been removed.
     pub fn others(&self) -> impl Iterator<Item = PeerIndex> + '_ {
         let is_active_peer = |node: &&NodeId| **node != self.me && self.registry.removal(**node).is_none();
         self.nodes.iter().filter(is_active_peer).filter_map(|node| self.peer_of(*node))
     }
 
-    /// The same with other keys of context tokens.
+    /// Returns a copy of the view with different context token keys.
     #[must_use]
     pub fn with_token_keys(&self, token_keys: TokenKeys) -> Self {
         Self { token_keys, ..self.clone() }
     }
 
-    /// What a table does with concurrent versions that are written now. Those that there are have the policy under
-    /// which they were written: whoever joins them asks for [`View::initial_policy`].
+    /// Returns the table's conflict policy for new writes.
+    ///
+    /// Existing versions keep the policy under which they were written, so merges must use [`View::initial_policy`].
     #[must_use]
     pub fn policy(&self, table: &TableName) -> ConflictPolicy {
         self.settings(table).conflicts
     }
 
-    /// What the table did with concurrent versions on the cluster's first day, which is what versions refer to.
+    /// Returns the table's conflict policy at cluster creation. Each version records its own policy relative to this
+    /// one.
     #[must_use]
     pub fn initial_policy(&self, table: &TableName) -> ConflictPolicy {
         match self.initial_tables.is_empty() {
@@ -153,63 +156,65 @@ impl View {
         }
     }
 
-    /// Whether somebody may have written to the table under the rule that the last write wins.
+    /// Returns whether the table may contain versions that were written under last-writer-wins.
     #[must_use]
     pub fn may_have_lww_versions(&self, table: &TableName) -> bool {
         !self.tables.is_empty() && self.tables.entry(table.as_str()).is_some()
     }
 
-    /// What the table does, as far as this node has heard.
+    /// Returns the table's latest settings known to this node.
     #[must_use]
     pub fn settings(&self, table: &TableName) -> TableSettings {
         if self.tables.is_empty() { TableSettings::default() } else { self.tables.settings(table.as_str()) }
     }
 
-    /// The settings of all tables, as far as this node has heard.
+    /// Returns the latest settings of all tables known to this node.
     #[must_use]
     pub const fn tables(&self) -> &Tables {
         &self.tables
     }
 
-    /// Until when a value lives that is written now and whose client names no time: for as long as its table says. What
-    /// data models keep is theirs to end: an object without some of its chunks is none.
+    /// Returns the expiry of a value written at `now` without a TTL, according to the table's default TTL.
+    ///
+    /// The internal tables of the data models ignore the default TTL, because an object is unusable once any of its
+    /// chunks has expired.
     #[must_use]
     pub fn default_expiry(&self, table: &TableName, now: WallTime) -> Expiry {
         let ttl = self.settings(table).ttl().filter(|_| !table.is_model_table());
         ttl.and_then(|ttl| Expiry::after(ttl, now).ok()).unwrap_or_default()
     }
 
-    /// The label of a peer.
+    /// Returns the display name of a peer, or `?` if the index is unknown.
     #[must_use]
     pub fn name_of(&self, peer: PeerIndex) -> String {
         self.node_of(peer).map_or_else(|| "?".to_owned(), |node| self.roster.name_of(node))
     }
 
-    /// Everybody who has a number, by number.
+    /// Returns all known nodes in [`PeerIndex`] order.
     #[must_use]
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
 
-    /// Who has this number.
+    /// Returns the ID of the node with the given peer index.
     #[must_use]
     pub fn node_of(&self, peer: PeerIndex) -> Option<NodeId> {
         self.nodes.get(peer.as_index()).copied()
     }
 
-    /// A node's number.
+    /// Returns the peer index of a node.
     #[must_use]
     pub fn peer_of(&self, node: NodeId) -> Option<PeerIndex> {
         self.indexes.get(&node).copied()
     }
 
-    /// This node's own number.
+    /// Returns this node's own peer index.
     #[must_use]
     pub fn my_index(&self) -> PeerIndex {
         self.peer_of(self.me).expect("a view numbers its own node")
     }
 
-    /// What clients are told.
+    /// Returns the part of the view that is sent to clients.
     #[must_use]
     pub fn to_reply(&self) -> ViewReply {
         ViewReply {
@@ -232,7 +237,7 @@ mod tests {
         LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }
     }
 
-    /// What node 30 knows, of 20, 30 and 40.
+    /// Returns node 30's view of a cluster of nodes 20, 30 and 40.
     fn view_of_three() -> View {
         let member = |id: u16| Member {
             id: NodeId::new(id.into()),
@@ -247,10 +252,10 @@ mod tests {
         View::from_spec(NodeId::new(30), &spec, 2, 2).unwrap()
     }
 
-    /// A node that joined after one had burned down could not follow who owned the partitions until then, and never got
-    /// any.
+    /// Regression test: a node that joined after a lost node was removed could not resolve the previous owners of
+    /// partitions, so it never received any partition.
     #[test]
-    fn new_member_has_a_number_for_who_was_gone_before_it_came() {
+    fn new_member_has_index_for_previously_removed_node() {
         let view = view_of_three();
         let gone = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
         let next = view.layout.next([20, 40].map(layout_node).to_vec(), Vec::new(), "ann").unwrap();
@@ -268,9 +273,9 @@ mod tests {
         assert!([20, 30, 40, 50].into_iter().all(|node| new.peer_of(NodeId::new(node)).is_some()));
     }
 
-    /// An object whose chunks are over before its manifest is none.
+    /// An object would be unreadable if its chunks expired before its manifest.
     #[test]
-    fn what_data_models_keep_is_given_no_time_by_its_table() {
+    fn default_ttl_does_not_apply_to_data_model_tables() {
         let now = WallTime::from_millis(1_800_000_000_000);
         let hour = TableSettings { ttl_ms: Some(3_600_000), ..TableSettings::default() };
         let names = ["sessions", "quorate.object-chunks"].map(|name| TableName::new(name.into()).unwrap());
@@ -284,11 +289,11 @@ mod tests {
     }
 
     #[test]
-    fn members_keep_their_numbers_whatever_layouts_come() {
+    fn peer_indexes_are_stable_across_layouts() {
         let view = view_of_three();
         assert_eq!(view.nodes(), [20, 30, 40].map(NodeId::new));
 
-        // One that sorts before all others comes, and one in the middle goes: every place in the layout changes.
+        // Add a node that sorts first and remove one in the middle, so that positions in the layout shift.
         let next = view.layout.next([10, 20, 40].map(layout_node).to_vec(), vec![NodeId::new(30)], "alice").unwrap();
         let view = view.with_new_layout(next);
         assert_eq!(view.nodes(), [20, 30, 40, 10].map(NodeId::new));

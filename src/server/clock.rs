@@ -1,11 +1,11 @@
-//! The two clocks of a process, read together.
+//! The monotonic clock and the wall clock.
 
 use std::time::{Duration, SystemTime};
 
 use quorate_protocol::types::{Instant, WallTime};
 use quorate_shard::Now;
 
-/// A stopwatch that all threads of a node share, and the wall.
+/// A node's source of monotonic and wall-clock time. All threads share the same monotonic origin.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     started: std::time::Instant,
@@ -20,7 +20,7 @@ impl Clock {
         self.started.elapsed()
     }
 
-    /// The stopwatch alone.
+    /// Returns the monotonic time, without reading the wall clock.
     pub(crate) fn instant(&self) -> Instant {
         Instant::from_nanos(u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
@@ -30,9 +30,9 @@ impl Clock {
     }
 }
 
-/// The wall alone.
+/// Returns the current wall-clock time.
 pub(crate) fn wall_clock() -> WallTime {
-    // A wall clock before 1970 is broken; stamps then count from zero, and causality does not care.
+    // A clock before 1970 is broken. Timestamps then start at zero, which does not affect causality.
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     WallTime::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }

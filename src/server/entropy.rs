@@ -1,23 +1,24 @@
-//! The operating system's entropy, for seeds, ids and keys.
+//! Random seeds, IDs and keys from the operating system.
 
 use quorate_protocol::types::DiskId;
 
-/// Fills an array.
+/// Returns `N` cryptographically secure random bytes.
 ///
 /// # Panics
-/// When the operating system has no entropy to give: nothing safe can be done without it.
+///
+/// Panics if the operating system's random source fails, because there is no safe alternative.
 pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the operating system gives entropy");
     bytes
 }
 
-/// A seed for something that needs no more than jitter.
+/// Returns a random seed for non-cryptographic uses such as jitter.
 pub(crate) fn seed_u64() -> u64 {
     u64::from_be_bytes(random())
 }
 
-/// A name for a data directory.
+/// Returns a random ID for a new data directory.
 pub(crate) fn disk_id() -> DiskId {
     DiskId::new(u128::from_be_bytes(random()))
 }

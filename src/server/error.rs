@@ -1,4 +1,4 @@
-//! Why a node did not start, or ended by itself.
+//! Fatal errors of a node.
 
 use std::path::PathBuf;
 
@@ -9,34 +9,34 @@ use quorate_protocol::ring::{ClusterMetadata, RemovedBy};
 use quorate_storage::{BootError, CloseError, MetaError, OpenError};
 use quorate_transport::BindError;
 
-/// The node did not start, or ended by itself.
+/// An error that prevents a node from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum NodeError {
-    /// The certificate, its key or its CA.
+    /// The node's certificate, private key or CA certificate cannot be loaded.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The certificate is a client's or an administrator's.
+    /// The configured certificate belongs to a client or an administrator instead of a node.
     #[error("{path} is the certificate of {role}, not of a node; make one with `quorate cert node`")]
     NotANode { path: String, role: Role },
     /// The certificate cannot be used for TLS.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The data directory.
+    /// The data directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The data directory belongs to another node or cluster.
     #[error(transparent)]
     Boot(#[from] BootError),
-    /// The node's own records.
+    /// The node's metadata records cannot be read or written.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// The record of the cluster's creation.
+    /// The stored cluster metadata cannot be decoded.
     #[error(
         "the record of the cluster's creation cannot be used: {0}; it is damaged or was written by another version"
     )]
     InvalidMetadata(String),
-    /// The node cannot serve what the cluster gave it.
+    /// The node cannot start serving with the cluster definition that it received.
     #[error("this node cannot take its place in the cluster: {0}")]
     JoinFailed(String),
     /// The data directory has missed too many purge epochs. Its items are unchanged, and a restart fails again.
@@ -51,31 +51,31 @@ pub enum NodeError {
          --dead; to use this machine again, give it a new certificate and an empty data directory"
     )]
     Removed { by: RemovedBy, metadata: Box<ClusterMetadata> },
-    /// The process may open too few files. Nothing was begun.
+    /// The open file limit is too low for the node to start. No state changed.
     #[error(
         "this process may open {limit} files, and needs {needed} at least: raise the limit (LimitNOFILE= in systemd's \
          unit, `ulimit -n {needed}` in a shell), then start it again"
     )]
     FdLimitTooLow { limit: u64, needed: u64 },
-    /// The process had all files open that it may. Nothing that was not safe was acknowledged.
+    /// The process ran out of file descriptors. No write that was acknowledged as durable is lost.
     #[error(
         "this process has all the files open that it may, {limit}: {text}; nothing that was acknowledged as safe is \
          lost: raise the limit (LimitNOFILE= in systemd's unit, `ulimit -n` in a shell), then start this node again"
     )]
     OutOfFds { limit: u64, text: String },
-    /// A UDP port.
+    /// A UDP port cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The HTTP door.
+    /// An HTTP or S3 listener cannot be started.
     #[error(transparent)]
     Http(#[from] quorate_http::BindError),
-    /// A thread or a runtime.
+    /// A thread or an async runtime cannot be started.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
-    /// The disk failed; nothing that was not safe was acknowledged.
+    /// A disk write or fsync failed. The affected writes were not acknowledged as durable.
     #[error("the disk failed, so the node has ended: {0}")]
     Disk(String),
-    /// No room on the disk, not even for the log or for a start. Nothing that was safe was lost.
+    /// The disk is too full to append to the write-ahead log or to start. No durable write is lost.
     #[error(
         "the disk of {} is full ({free} bytes are free): {text}; nothing that was acknowledged as safe is lost: free \
          some hundred megabytes on that disk (`du -x` finds the large files; never remove one of the data directory), \
@@ -85,12 +85,12 @@ pub enum NodeError {
     /// The data directory was not closed cleanly.
     #[error(transparent)]
     Close(#[from] CloseError),
-    /// A thread panicked: a mistake of ours.
+    /// The control thread panicked, which indicates a bug.
     #[error("the control thread panicked")]
     Panicked,
 }
 
-/// The advice to the operator of a stale data directory.
+/// The recovery advice in the error for a data directory that is too old to rejoin the cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StaleRemedy {
     /// All other members are verified, so the directory can be replaced by an empty one.

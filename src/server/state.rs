@@ -1,4 +1,4 @@
-//! What the threads of a node share: who it is, what it belongs to, and how to reach its shards.
+//! State shared by the threads of a node: its identity, its view of the cluster and the inboxes of its shards.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ use crate::shard::inbox::{Inbox, ReplyTo, ShardInput};
 use crate::shard::reachability::Reachability;
 use crate::shard::status::ShardReport;
 
-/// Shared by the threads of one node.
+/// The state that all threads of a node share.
 #[derive(Debug)]
 pub(crate) struct NodeShared {
     /// The commit that the binary was built from.
@@ -45,40 +45,41 @@ pub(crate) struct NodeShared {
     pub(crate) cluster: ClusterId,
     pub(crate) generation: BootGeneration,
     pub(crate) disk: DiskId,
-    /// Drawn by this process: nothing else tells it from one on a copy of its disk.
+    /// The random disk epoch ID of this process, which alone distinguishes it from a process on a cloned disk.
     pub(crate) disk_epoch: u64,
-    /// How often the life of its disk was renewed.
+    /// The number of times that this process has advanced the counter of its disk epoch.
     pub(crate) disk_epoch_updates: AtomicU32,
     pub(crate) clock: Clock,
     pub(crate) inboxes: Vec<Arc<Inbox>>,
-    /// Which members the shards reach.
+    /// The members to which each shard is connected.
     pub(crate) reachability: Arc<Reachability>,
-    /// Requests that were taken in and not answered.
+    /// The node-wide limit on requests in flight.
     pub(crate) admission: Admission,
-    /// What the members' wall clocks say.
+    /// The wall-clock readings that other members reported.
     pub(crate) peer_clocks: PeerClocks,
-    /// What the lanes of clients hold: answers that nobody reads, frames that are not whole.
+    /// Memory budgets for client streams, which cover unread replies and partially received frames.
     pub(crate) budgets: SessionBudgets,
-    /// Free space of the data directory's disk.
+    /// The monitor of free space on the data directory's file system.
     pub(crate) disk_space: DiskSpaceMonitor,
-    /// How the certificate's renewals went.
+    /// The trigger and the status of certificate reloads.
     pub(crate) cert_reload: Arc<CertReloadHandle>,
-    /// What the store tells operators.
+    /// Storage engine statistics for status and metrics.
     pub(crate) storage_stats: Arc<SharedStats>,
-    /// What the process does.
+    /// The sampler of the process's resource usage.
     pub(crate) process: ProcessSampler,
-    /// Requests to the HTTP door.
+    /// Request counters of the HTTP API.
     pub(crate) http: HttpCounters,
-    /// Objects that come and go, and what is left of them.
+    /// Counters of object transfers and object garbage collection.
     pub(crate) objects: ObjectCounters,
     view: RwLock<Option<Arc<View>>>,
-    /// What the view follows, whole.
+    /// The full cluster metadata from which `view` is derived.
     metadata: RwLock<Option<Arc<ClusterMetadata>>>,
     verification: Mutex<Verification>,
     purge: Mutex<Option<PurgeSummary>>,
-    /// Of the S3 door.
+    /// The access keys of the S3 API.
     access_keys: RwLock<Arc<AccessKeys>>,
-    /// Shared as a whole: whoever looks at them, such as a scrape, holds up nobody who has something to send.
+    /// The control links to other members. The map is copy-on-write, so that readers such as a metrics scrape do not
+    /// block senders.
     links: Mutex<Arc<BTreeMap<NodeId, Link>>>,
     gossip: OnceLock<Gossip>,
 }
@@ -127,7 +128,7 @@ impl NodeShared {
         }
     }
 
-    /// The cluster as this node sees it; none while it waits to be created.
+    /// Returns this node's view of the cluster, or `None` if it has not joined one yet.
     pub(crate) fn view(&self) -> Option<Arc<View>> {
         self.view.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -136,27 +137,27 @@ impl NodeShared {
         *self.view.write().unwrap_or_else(PoisonError::into_inner) = Some(view);
     }
 
-    /// Who is a member and who is to own what; none while this node waits to be created.
+    /// Returns the cluster metadata, or `None` if this node has not joined a cluster yet.
     pub(crate) fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
         self.metadata.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The charter is on the disk: this node goes by it.
+    /// Publishes new cluster metadata to all threads. The caller must have persisted it.
     pub(crate) fn set_metadata(&self, metadata: ClusterMetadata) {
         *self.metadata.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(metadata));
     }
 
-    /// Who may use the S3 door.
+    /// Returns the access keys of the S3 API.
     pub(crate) fn access_keys(&self) -> Arc<AccessKeys> {
         self.access_keys.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The keys are on the disk: the door goes by them.
+    /// Puts a new set of S3 access keys into effect. The caller must have persisted it.
     pub(crate) fn set_access_keys(&self, keys: AccessKeys) {
         *self.access_keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
     }
 
-    /// Has all shards go by a view that follows the present one.
+    /// Applies `change` to the current cluster view, if there is one, and sends the result to all shards.
     pub(crate) fn update_view(&self, change: impl FnOnce(&View) -> View) {
         let Some(view) = self.view() else { return };
         let next = Arc::new(change(&view));
@@ -170,7 +171,7 @@ impl NodeShared {
         *self.verification.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the standing, for all shards.
+    /// Records whether this node's data is verified, and thus counts toward read quorums, and notifies all shards.
     pub(crate) fn set_verification(&self, verification: Verification) {
         *self.verification.lock().unwrap_or_else(PoisonError::into_inner) = verification;
         for inbox in &self.inboxes {
@@ -187,15 +188,15 @@ impl NodeShared {
         self.purge.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|summary| summary.admitted)
     }
 
-    /// Has the shards account for requests that take this long.
+    /// Sets the threshold of the slow-request log on all shards. `None` disables the log.
     pub(crate) fn set_slow_log_threshold(&self, threshold: Option<Duration>) {
         for inbox in &self.inboxes {
             inbox.push(ShardInput::SlowLogThreshold(threshold));
         }
     }
 
-    /// Measures the disk, and tells the shards what they do not know: there are none before the node is a member, and
-    /// with plenty of room they need no numbers.
+    /// Measures free disk space and sends the result to the shards. Sends nothing while space remains plentiful, or
+    /// before the node joins a cluster and starts its shards.
     pub(crate) fn poll_disk_space(&self) {
         let (before, _) = self.disk_space.last();
         let (level, space) = self.disk_space.measure();
@@ -207,22 +208,22 @@ impl NodeShared {
         }
     }
 
-    /// The control links of now.
+    /// Returns a snapshot of the control links to other members.
     pub(crate) fn links(&self) -> Arc<BTreeMap<NodeId, Link>> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The same, and there are none any more.
+    /// Removes and returns all control links.
     pub(crate) fn take_links(&self) -> Arc<BTreeMap<NodeId, Link>> {
         std::mem::take(&mut *self.links.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// A member is kept a link to.
+    /// Registers the control link to a member.
     pub(crate) fn add_link(&self, node: NodeId, link: Link) {
         Arc::make_mut(&mut self.links.lock().unwrap_or_else(PoisonError::into_inner)).insert(node, link);
     }
 
-    /// A node is no member any more: it is not looked for.
+    /// Stops and removes the control links to nodes that are no longer members.
     pub(crate) fn retain_links(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::make_mut(&mut links).retain(|node, link| {
@@ -234,8 +235,8 @@ impl NodeShared {
         });
     }
 
-    /// A member greeted this node, so it can be greeted now: the way there need not wait for what it waits for, nor go
-    /// on with a process that is gone.
+    /// Notifies the outgoing link to a member that the member has connected to this node. The link can then skip its
+    /// reconnect backoff, or drop a session with the member's previous process.
     pub(crate) fn on_peer_connected(&self, peer: &Peer) {
         let link = peer.node().and_then(|node| self.links().get(&node).cloned());
         if let Some(link) = link {
@@ -243,24 +244,24 @@ impl NodeShared {
         }
     }
 
-    /// The members begin to talk about each other. Only the first call counts.
+    /// Installs the gossip failure detector. Calls after the first have no effect.
     pub(crate) fn set_gossip(&self, gossip: Gossip) {
         if self.gossip.set(gossip).is_err() {
             tracing::debug!("the members talk about each other already");
         }
     }
 
-    /// What members say of each other, once this node is one.
+    /// Returns the gossip failure detector, or `None` if this node has not joined a cluster yet.
     pub(crate) fn gossip(&self) -> Option<&Gossip> {
         self.gossip.get()
     }
 
-    /// Where a shard listens.
+    /// Returns the listen address of a shard.
     pub(crate) fn shard_address(&self, shard: u16) -> SocketAddr {
         self.config.shard_address(shard).expect("the ports of all shards were checked when the configuration was read")
     }
 
-    /// What this node says first on every connection.
+    /// Returns the `Hello` that this node sends at the start of every connection.
     pub(crate) fn hello(&self) -> Hello {
         let layouts: Vec<LayoutId> = self.view().iter().map(|view| view.layout.id()).collect();
         let port = |shard| self.config.shard_advertise(shard).unwrap_or(self.shard_address(shard)).port();
@@ -277,7 +278,7 @@ impl NodeShared {
         }
     }
 
-    /// Asks a shard of this node, as a client would over QUIC.
+    /// Admits a client request, passes it to a local shard as if it had arrived over QUIC, and returns the reply.
     pub(crate) async fn call(
         &self,
         client: &ClientIdentity,
@@ -289,7 +290,7 @@ impl NodeShared {
         self.call_with(permit, request, timeout, |header| attempt.mark(header)).await
     }
 
-    /// The same for a data model that has its permit. It may write to its own tables.
+    /// Passes an already admitted request to a local shard, with permission to write to the reserved data model tables.
     pub(crate) async fn call_as_model(
         &self,
         permit: AdmissionPermit,
@@ -328,13 +329,13 @@ impl NodeShared {
         }
     }
 
-    /// Requests, and answers to them, that there was no room for.
+    /// Returns the total number of requests and replies rejected because of overload.
     pub(crate) fn rejected(&self) -> u64 {
         let budgets = self.budgets.replies.rejected() + self.budgets.partial_frames.rejected();
         self.admission.rejected() + budgets + self.http.rejected().load(Ordering::Relaxed)
     }
 
-    /// What the shards say about themselves now; one that does not answer within a second is left out.
+    /// Requests a fresh status report from each shard. Omits any shard that does not reply within one second.
     pub(crate) async fn reports(&self) -> Vec<ShardReport> {
         let mut reports = Vec::with_capacity(self.inboxes.len());
         for inbox in &self.inboxes {
@@ -347,12 +348,12 @@ impl NodeShared {
         reports
     }
 
-    /// How this node sees itself.
+    /// Returns this node's status, as shown by `quorate status`.
     pub(crate) fn status(&self) -> NodeStatus {
         let view = self.view();
         let (level, space) = self.disk_space.last();
         let summary = self.replica_summary();
-        // Before the shards say anything, what the layout gives it.
+        // Until every shard has reported, use the number of partitions that the layout assigns to this node.
         let planned = || view.as_ref().map_or(0, |view| view.layout.owned_by(self.node).count());
         let partitions = summary.partitions.unwrap_or_else(planned);
         NodeStatus {
@@ -383,7 +384,7 @@ impl NodeShared {
         }
     }
 
-    /// What the shards have pinned up: nobody is waited for.
+    /// Returns the latest report that each shard has published, without waiting for any shard.
     fn cached_reports(&self) -> impl Iterator<Item = (u16, Arc<ShardReport>)> {
         (0..).zip(&self.inboxes).filter_map(|(shard, inbox)| Some((shard, inbox.status_cache().latest()?)))
     }
@@ -409,7 +410,7 @@ impl NodeShared {
         summary
     }
 
-    /// What this node has of the partitions, and what moves here.
+    /// Returns the size, replica role and rebalancing state of each partition on this node.
     pub(crate) fn moves(&self) -> NodeMoves {
         let layout = self.view().map(|view| view.layout.id()).unwrap_or_default();
         let sizes: BTreeMap<_, _> = self.storage_stats.snapshot().partitions.into_iter().collect();
@@ -435,7 +436,7 @@ impl NodeShared {
         NodeMoves { layout, copies: replicas }
     }
 
-    /// What the shards have counted.
+    /// Returns the latest published statistics of each shard.
     pub(crate) fn counts(&self) -> NodeStatsReply {
         NodeStatsReply { shards: self.cached_reports().map(|(shard, report)| report.counts(shard)).collect() }
     }
@@ -471,19 +472,20 @@ impl NodeShared {
     }
 }
 
-/// How the copies of all shards are.
+/// The hint backlog and anti-entropy status of a node, aggregated over its shards.
 #[derive(Debug, Default)]
 struct ReplicaSummary {
     hints: u64,
     hint_bytes: u64,
-    /// How long ago all of them agreed with the other owners'; none while that is not known of all.
+    /// The longest time since any partition last matched all its other replicas, or `None` if unknown for any
+    /// partition.
     in_sync: Option<Duration>,
     never_in_sync: u32,
-    /// How many partitions there are; none while a shard has not said.
+    /// The number of partitions on this node, or `None` until every shard has reported.
     partitions: Option<usize>,
 }
 
-/// What a node is to a partition, as people and scripts see it.
+/// Returns the name of a replica role for status output and metric labels.
 pub(crate) const fn role_name(role: ReplicaRole) -> &'static str {
     match role {
         ReplicaRole::Owner => "owner",
@@ -494,10 +496,11 @@ pub(crate) const fn role_name(role: ReplicaRole) -> &'static str {
     }
 }
 
-/// Beyond a request's own budget: the shard answers at its deadline, and this only catches one that does not.
+/// Extra time to wait for a shard after a request's deadline. Shards enforce deadlines themselves, so this only matters
+/// if a shard is stuck.
 const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
 
-/// The shard that has the request's partition. A wrong guess is forwarded by the shard that gets it.
+/// Returns the index of the shard that handles the request's partition. Shards forward misrouted requests.
 fn shard_of(view: &View, kind: Kind, body: &Bytes, shards: usize) -> usize {
     let address: Option<Address> = match kind {
         Kind::Get => GetRequest::decode(body.clone()).ok().map(|request| request.address),

@@ -1,4 +1,8 @@
-//! The exchanges of a shard: begun by schedule, carried out in frames, listings and whole items.
+//! Anti-entropy (Dynamo 4.7): the initiating side of the exchanges that make replicas equal.
+//!
+//! `ExchangeSchedule` decides when to compare a partition with a peer, and `Exchange` decides the steps. This module
+//! executes the steps: it sends requests, lists local keys, and fetches and pushes the items that differ. It also
+//! drives the building and scrubbing of Merkle trees. The responding side is in `replica/compare.rs`.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -22,22 +26,26 @@ use rand_core::Rng;
 use crate::env::{Now, ShardEnv, Ticket, TicketTable};
 use crate::local::{LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, pairs_of};
 
-/// Between the two looks at a leaf: longer than a write is in flight.
+/// Delay before a differing Merkle leaf is compared again. It is long enough for in-flight writes to reach both
+/// replicas.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
-/// An exchange to which nothing happens for so long is given up.
+/// Time without progress after which an exchange fails.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The schedule is looked at this often when nothing else calls for it.
+/// Maximum interval between two polls of the exchange schedule.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two steps of an exchange that read or move items, when background work has less than all of its share; the
-/// less it has the longer.
+/// Base pause between exchange steps that read or transfer items. It applies only while background work is throttled,
+/// and grows with the throttling.
 const STEP_INTERVAL: Duration = Duration::from_millis(1);
-/// For so long what the other owner cannot read may be a disk that fails for a moment. After that it is damage, and
-/// counts as compared: two damaged nodes must not wait for each other.
+/// Time for which an unreadable item is attributed to a transient disk error.
+///
+/// After that, the item is considered corrupt and counts as compared, so that two nodes with corruption do not wait for
+/// each other forever.
 const UNREADABLE_GRACE: Duration = Duration::from_secs(15);
-/// An owner in doubt for which a move waits is compared with again after so long: it tells nobody when its doubt ends.
+/// Delay before repeating an exchange with an unverified owner that a move is waiting for. Polling is necessary because
+/// an owner does not announce that it has become verified.
 const UNVERIFIED_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// An exchange under way.
+/// The state of an anti-entropy exchange in progress.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "facts of which any may come with any other")]
 struct RunningExchange {
@@ -45,22 +53,23 @@ struct RunningExchange {
     exchange: Exchange,
     deadline: Instant,
     pause_until: Option<Instant>,
-    /// Its next step waits so long: the foreground comes first.
+    /// The time until which the next step is delayed to give priority to client requests.
     throttled_until: Option<Instant>,
-    /// Its steps are being taken: what one of them leads to waits for its turn, however many there are.
+    /// Whether `drive` is running for this exchange. Prevents unbounded recursion when steps complete immediately.
     is_driving: bool,
     /// The incarnations of this replica and the other one when the exchange began. It fails if either changes.
     incarnation: u64,
     peer_incarnation: Option<u64>,
     /// The other replica had not entered this purge epoch or was still purging, so the exchange has to be repeated.
     peer_lags: bool,
-    /// The other one may lack acknowledged writes itself.
+    /// Whether the peer is unverified and so may lack acknowledged writes.
     peer_unverified: bool,
-    /// The other one had no room for something: this replica gets all that it has, but not the other way round.
+    /// Whether the peer rejected an item because its disk is full. This replica then receives all of the peer's items,
+    /// but not the reverse.
     is_one_way: bool,
 }
 
-/// What an answer will be to.
+/// An outstanding request of an anti-entropy exchange, with the state needed to handle the reply.
 #[derive(Debug)]
 enum ExchangeRpc {
     Compare { exchange: u64 },
@@ -70,7 +79,7 @@ enum ExchangeRpc {
 }
 
 impl ExchangeRpc {
-    /// The exchange that wants to know.
+    /// Returns the ID of the exchange that sent the request.
     const fn exchange(&self) -> u64 {
         match self {
             Self::Compare { exchange }
@@ -81,7 +90,7 @@ impl ExchangeRpc {
     }
 }
 
-/// A differing item that waits for this node's copy, to be made the same on both sides.
+/// An item that differs between two replicas and is waiting for a read of the local copy before it is merged.
 #[derive(Debug)]
 struct PendingMerge {
     exchange: u64,
@@ -89,24 +98,24 @@ struct PendingMerge {
     theirs: Option<StoredItem>,
 }
 
-/// The exchanges of a shard, and what they stand on.
+/// The state machine that schedules and runs a shard's anti-entropy exchanges.
 #[derive(Debug, Default)]
 pub(crate) struct AntiEntropy {
     pub(crate) schedule: ExchangeSchedule,
     running: BTreeMap<u64, RunningExchange>,
     rpcs: BTreeMap<u64, ExchangeRpc>,
     pending_merges: TicketTable<PendingMerge>,
-    /// Pages of items that exchanges wait for ..
+    /// The ID of the exchange that is waiting for each outstanding item listing.
     pages: BTreeMap<ReadId, u64>,
-    /// .. and the one of a tree that is being built.
+    /// The outstanding item listing for the Merkle tree that is being built or scrubbed.
     tree_page: Option<ReadId>,
     wake_at: Option<Instant>,
-    /// Pairs of which one side could not read something, since when.
+    /// For each pair whose exchanges encounter unreadable items, the time of the first such exchange.
     unreadable_since: BTreeMap<ExchangePair, Instant>,
 }
 
 impl AntiEntropy {
-    /// Has the next page of a tree read, a bounded piece of work at a time.
+    /// Requests the next page of items for a Merkle tree build or scrub, if one is due.
     fn build_trees(&mut self, cx: &mut ShardContext<'_>) {
         let uncommitted = |partition: PartitionId| cx.local.items.uncommitted_items(partition, &cx.env.view);
         let Some((partition, after)) = cx.local.trees.start_page(cx.now, uncommitted) else { return };
@@ -124,7 +133,7 @@ impl AntiEntropy {
         cx.storage.list_items(id, range);
     }
 
-    /// A page of a tree was read.
+    /// Handles a page of items that was read for a Merkle tree build or scrub.
     fn handle_tree_page(&mut self, cx: &mut ShardContext<'_>, page: Result<ItemPage, ReadError>) {
         self.tree_page = None;
         cx.env.counters.unreadable += u64::from(page.is_err());
@@ -142,12 +151,12 @@ impl AntiEntropy {
         self.wake_by(cx.now.instant);
     }
 
-    /// Sets the schedule up: every partition with every other owner.
+    /// Creates the state machine and schedules an exchange of every local partition with each of its other owners.
     pub(crate) fn new(env: &ShardEnv, local: &mut LocalState) -> Self {
         let now = Instant::from_nanos(0);
         let mut anti_entropy = Self { wake_at: Some(now), ..Self::default() };
         for pair in local.pairs(env) {
-            // No tree was left, or a write came after it: the partition was not stopped cleanly, and goes first.
+            // A missing or outdated stored tree indicates an unclean shutdown, so the partition is compared first.
             let is_dirty = !local.trees.is_ready(pair.partition);
             anti_entropy.schedule.add(pair, now, is_dirty);
         }
@@ -160,18 +169,18 @@ impl AntiEntropy {
         anti_entropy
     }
 
-    /// When the exchanges want to act.
+    /// Returns the time at which `handle_tick` is next due.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.wake_at
     }
 
-    /// A write may have missed an owner: these two are compared soon.
+    /// Schedules an early exchange for `pair`, for example because the peer may have missed a write.
     pub(crate) fn schedule_soon(&mut self, now: Now, pair: ExchangePair) {
         self.schedule.mark_dirty(pair, now.instant);
         self.wake_by(now.instant);
     }
 
-    /// Others own the partition, or this node has it no more: what is under way was with those of before.
+    /// Cancels and reschedules the exchanges of `partition` after its owners changed or this node dropped its copy.
     pub(crate) fn handle_ownership_change(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let in_partition = |(exchange_id, running): (&u64, &RunningExchange)| {
             (running.pair.partition == partition).then_some(*exchange_id)
@@ -202,7 +211,7 @@ impl AntiEntropy {
         }
     }
 
-    /// A peer's link came up or went down.
+    /// Schedules early exchanges with a peer that came up, or fails the running exchanges with a peer that went down.
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, up: bool) {
         let peer_index = u16::try_from(peer.as_index()).unwrap_or(u16::MAX);
         if up {
@@ -222,12 +231,12 @@ impl AntiEntropy {
         self.wake_at = Some(self.wake_at.map_or(at, |wake_at| wake_at.min(at)));
     }
 
-    /// Whether the exchanges are to be looked at now.
+    /// Returns whether `handle_tick` is due.
     pub(crate) fn is_due(&self, now: Now) -> bool {
         self.wake_at.is_some_and(|at| at <= now.instant)
     }
 
-    /// Begins what is due, and ends pauses and patience.
+    /// Resumes paused exchanges, fails those that timed out, and starts those that are due.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         cx.env.throttle.advance(cx.now.instant);
         self.build_trees(cx);
@@ -254,7 +263,7 @@ impl AntiEntropy {
             };
             self.start_exchange(cx, pair);
         }
-        // Where all places are taken, the end of an exchange calls for the next.
+        // At the concurrency limit no timer is needed, because finishing an exchange triggers a tick.
         let has_capacity = self.schedule.running() < running_max;
         let scheduled = has_capacity.then(|| self.schedule.next_due(|pair| can_start(cx, pair))).flatten();
         let wake_time =
@@ -289,7 +298,7 @@ impl AntiEntropy {
         self.drive(cx, exchange_id);
     }
 
-    /// Does what the exchange wants, until it waits for something.
+    /// Executes the steps of an exchange until it finishes or has to wait.
     fn drive(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
         match self.running.get_mut(&exchange_id) {
             Some(running) if !running.is_driving => running.is_driving = true,
@@ -380,7 +389,7 @@ impl AntiEntropy {
         }
     }
 
-    /// This node's copy of a differing item was read late.
+    /// Resumes the merge of a differing item once the local copy has been read from disk.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -392,8 +401,7 @@ impl AntiEntropy {
         self.merge_and_push(cx, exchange, &address, partition, key, theirs, copy);
     }
 
-    /// This node's copy of a differing item is at hand: what the other side has is joined into it, and what the other
-    /// side lacks is sent there.
+    /// Merges the peer's copy of an item into the local copy, and sends the result to the peer if its copy differs.
     #[expect(clippy::too_many_arguments, reason = "an item, and on whose behalf")]
     fn merge_and_push(
         &mut self,
@@ -405,24 +413,24 @@ impl AntiEntropy {
         theirs: Option<StoredItem>,
         copy: LocalCopy,
     ) {
-        // Rot is repaired by its own way; this exchange cannot say that the two agree.
+        // The `repair` module handles corrupt copies. This exchange cannot report that the replicas match.
         let Ok(ours) = copy else { return self.finish_item(cx, exchange_id, SyncResult::Unreadable) };
         // The exchange may have been canceled by a new purge epoch while the copy was being read.
         let Some(pair) = self.running.get(&exchange_id).map(|running| running.pair) else { return };
         let their_item = theirs.as_ref().map(|theirs| theirs.item.clone());
         let joined = theirs.and_then(|theirs| cx.joined(address, ours.as_ref(), theirs));
-        // What it comes to once the other side has all of it.
+        // The result to report once the peer has the merged item.
         let mut on_success = SyncResult::Synced;
         if let Some(joined) = &joined {
             let before = ours.as_ref().map_or(0, |stored| stored.record.len());
             let takes_over = cx.awaits_exchange(pair) && !is_leaving(cx, partition);
             match cx.check_space_for_merge(before, joined.record.len()) {
                 Ok(()) => cx.store(partition, key, ours.as_ref(), joined.clone()),
-                // Nobody is to rely on a replica that had no room for it.
+                // A replica that could not store the item must not become ready or verified.
                 Err(_) if takes_over || cx.is_unverified(partition) => {
                     return self.finish_item(cx, exchange_id, SyncResult::Failed);
                 }
-                // What it has is given to others all the same.
+                // The peer still receives the local versions.
                 Err(_) => on_success = SyncResult::Unreadable,
             }
         } else if let Some(ours) = &ours {
@@ -440,19 +448,21 @@ impl AntiEntropy {
         self.rpcs.insert(rpc_id, rpc);
     }
 
-    /// The other side has no room for an item. Who catches up goes on, for it only has to take, and may be there to
-    /// relieve that very disk. Who leaves has to give.
+    /// Returns the result for an item that the peer rejected because its disk is full.
+    ///
+    /// A replica that is catching up continues, because it only needs to receive and may have been added to relieve
+    /// that disk. A leaving node fails the exchange, because it must hand over its data.
     fn continue_one_way(&mut self, cx: &ShardContext<'_>, exchange_id: u64, on_success: SyncResult) -> SyncResult {
         let Some(running) = self.running.get_mut(&exchange_id) else { return SyncResult::Failed };
         let (pair, local) = (running.pair, &*cx.local);
-        // Only where it is going to count: all that the other one lacks is sent in vain.
+        // Continue only if a verification or move can use the exchange, because every further push is wasted.
         let verifies = local.unverified.get(&pair.partition).is_some_and(|waiting| waiting.contains(&pair.peer));
         let counts = verifies || local.awaited_exchanges.contains(&pair) && !running.peer_unverified;
         running.is_one_way = true;
         if counts && !is_leaving(cx, pair.partition) { on_success } else { SyncResult::Failed }
     }
 
-    /// A peer answered, or could not be asked.
+    /// Handles a peer's response to an exchange request. `frame` is `None` if the request failed.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         let Some(rpc) = self.rpcs.remove(&rpc_id) else { return };
         let kind = frame.and_then(Frame::kind);
@@ -494,7 +504,7 @@ impl AntiEntropy {
                     Some(ReadResult::Unreadable | ReadResult::Corrupt) => {
                         return self.finish_item(cx, exchange, SyncResult::Unreadable);
                     }
-                    // The whole item was asked for.
+                    // The request was for the complete item.
                     Some(ReadResult::Header(_) | ReadResult::Partial(_)) | None => {
                         return self.finish_item(cx, exchange, SyncResult::Failed);
                     }
@@ -515,7 +525,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Takes a page of items: of a tree, or one that an exchange waits for.
+    /// Handles a page of items that was listed for an exchange or for a Merkle tree build.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
         if self.tree_page == Some(id) {
             return self.handle_tree_page(cx, page);
@@ -544,7 +554,7 @@ impl AntiEntropy {
         }
     }
 
-    /// The other side has the same items in a stretch.
+    /// Handles the peer's reply that its items in a key range match the local items.
     fn handle_match(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
         if let Some(running) = self.running.get_mut(&exchange_id) {
             running.exchange.handle_match();
@@ -562,13 +572,13 @@ impl AntiEntropy {
     fn fail_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
         if let Some(running) = self.running.get_mut(&exchange_id) {
             running.exchange.fail();
-            // What is over does not rest: its pair may be compared anew at once.
+            // Finish without a throttle delay, so that a new exchange for the pair can start immediately.
             running.throttled_until = None;
             self.drive(cx, exchange_id);
         }
     }
 
-    /// A replica in doubt was made equal to another owner's: once all that it got is safe, that counts.
+    /// Counts a completed exchange toward a pending verification or move, once the received items are durable.
     fn handle_completed(&mut self, cx: &mut ShardContext<'_>, running: &RunningExchange, outcome: ExchangeOutcome) {
         let RunningExchange { pair, peer_unverified, peer_incarnation, .. } = *running;
         if peer_unverified && cx.local.awaited_exchanges.contains(&pair) {
@@ -580,8 +590,10 @@ impl AntiEntropy {
         }
     }
 
-    /// Whether the other owner's disk may yet say what it could not say now. A replica that lost its copies is not to
-    /// be believed before: what the other one confirmed may be just there.
+    /// Returns whether an exchange must be repeated because its unreadable items may become readable again.
+    ///
+    /// A replica that lost data must not be verified within `UNREADABLE_GRACE`, because those items may hold the only
+    /// copy of an acknowledged write.
     fn waits_for_disk(&mut self, now: Now, pair: ExchangePair, outcome: ExchangeOutcome) -> bool {
         if !matches!(outcome, ExchangeOutcome::Completed { unreadable: 1.., .. }) {
             self.unreadable_since.remove(&pair);
@@ -590,7 +602,7 @@ impl AntiEntropy {
         let since = *self.unreadable_since.entry(pair).or_insert(now.instant);
         let waits = now.instant.since(since) < UNREADABLE_GRACE;
         if waits {
-            // By then the back-off is as long again, and a move waits so at each of its stages.
+            // The regular backoff would double the wait, and a move incurs that wait at each of its stages.
             self.schedule.expedite(pair, since.after(UNREADABLE_GRACE));
         }
         waits
@@ -599,7 +611,7 @@ impl AntiEntropy {
     fn finish_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, mut outcome: ExchangeOutcome) {
         let Some(running) = self.running.remove(&exchange_id) else { return };
         let pair = running.pair;
-        // The other owner finds the same in its own exchange, and scrubs its own disk.
+        // The peer detects the mismatch in its own exchange and scrubs its own disk.
         if running.exchange.found_corruption() {
             cx.local.trees.schedule_scrub(pair.partition);
         }
@@ -636,7 +648,7 @@ fn can_start(cx: &ShardContext<'_>, ExchangePair { partition, peer }: ExchangePa
         && !cx.local.due_rows.is_purging(cx.now.instant, partition)
 }
 
-/// Whether this node gives its copy of a partition away, to drop it then.
+/// Returns whether this node is handing over its copy of `partition` in order to drop it.
 fn is_leaving(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
     cx.env.role(partition) == ReplicaRole::Leaving
 }

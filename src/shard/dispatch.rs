@@ -1,13 +1,12 @@
-//! The machines of a shard, and the only place where one of them meets another: frames, copies that were read, what is
-//! safe now, and notes are given to the one that they are for.
+//! Routing of frames, completions and events to a shard's state machines.
 //!
 //! ```text
-//!   frame with a correlation, or a kind ---+
-//!   ticket with a copy, or with "safe" ----+--> its machine --> notes --> the machine that is concerned
-//!   time, a peer that comes or goes -------+--> each machine in turn
+//!   frame, by kind or correlation ID --------+
+//!   finished read or commit, by ticket ------+--> one state machine --> ShardEvent --> other state machines
+//!   tick, peer up or down ----------------------> each state machine in turn
 //! ```
 //!
-//! No machine knows another. All of them stand on the same [`ShardContext`], which knows none of them.
+//! The state machines interact only through this module. They share a [`ShardContext`], which depends on none of them.
 
 use bytes::Bytes;
 use quorate_protocol::purge::PurgeState;
@@ -29,7 +28,7 @@ use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
 use crate::transfer::PartitionTransfer;
 
-/// The machines.
+/// The owner of a shard's state machines, which routes inputs and events to them.
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     pub(crate) requests: RequestCoordinator,
@@ -68,7 +67,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tells each machine what others have to tell it.
+    /// Delivers queued shard events to the state machines until none remain.
     pub(crate) fn process_events(&mut self, cx: &mut ShardContext<'_>) {
         self.requests.coordinate_undelivered(cx);
         while !cx.local.events.is_empty() {
@@ -123,14 +122,14 @@ impl Dispatcher {
         }
     }
 
-    /// Requests of a partition are asked under its present name.
+    /// Restarts the in-flight requests of `partition` under its current replica configuration.
     fn restart_requests(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         RequestRestarter(&mut self.requests).restart_partition(cx, partition);
         self.ranges.restart_partition(cx, partition);
         self.scans.restart(cx, partition);
     }
 
-    /// Takes a frame in which somebody asks something of this node.
+    /// Handles a request frame from a client or a peer, and replies with an error if the request is rejected.
     pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
         let header = frame.header;
         let outcome = match cx.env.check_deadline(cx.now, source, &header) {
@@ -176,10 +175,10 @@ impl Dispatcher {
         }
     }
 
-    /// Takes a peer's answer to something that this shard asked.
+    /// Routes a peer's response to the state machine that sent the request.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         cx.env.peers.record_response(peer, cx.now.instant);
-        // An error has no data that could be too old, and it may come from a thread that does not know the epoch.
+        // Error frames are exempt: they carry no stale data, and may come from a thread that does not know the epoch.
         if frame.kind() != Some(Kind::Error) && !cx.env.accepts_epoch(frame.header.purge_epoch) {
             cx.env.counters.frames_fenced += u64::from(cx.env.admitted);
             return self.handle_send_failed(cx, peer, frame.header.correlation);
@@ -196,7 +195,7 @@ impl Dispatcher {
         }
     }
 
-    /// A frame to a peer could not be handed over: unknown, at once.
+    /// Notifies the state machine that sent a request to `peer` that no response will arrive.
     pub(crate) fn handle_send_failed(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, correlation: u64) {
         match Correlation::decode(correlation) {
             Correlation::Operation(id) | Correlation::Forward(id) => self.requests.handle_peer_failure(cx, peer, id),
@@ -207,7 +206,7 @@ impl Dispatcher {
         }
     }
 
-    /// Another owner said what was asked of it in the background, or cannot be asked.
+    /// Routes the response to a background request. `frame` is `None` if the request failed.
     fn handle_rpc_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
         if cx.local.corrupt.has_rpc(rpc_id) {
             repair::handle_response(cx, peer, rpc_id, frame);
@@ -220,7 +219,7 @@ impl Dispatcher {
         }
     }
 
-    /// A peer can be reached again, or not any more.
+    /// Notifies the state machines that `peer` went up or down.
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
         let up = cx.env.peers.is_up(peer);
         Handoff::handle_peer(cx, peer, up);
@@ -233,7 +232,7 @@ impl Dispatcher {
         }
     }
 
-    /// When some machine wants to act.
+    /// Returns the earliest time at which any state machine needs a tick.
     pub(crate) fn next_wake(&mut self, env: &ShardEnv, local: &LocalState) -> Option<Instant> {
         let requests = self.requests.replicator.in_flight.next_timer().into_iter().chain(self.ranges.next_wake());
         let requests = requests.chain(self.scans.next_wake());
@@ -248,7 +247,7 @@ impl Dispatcher {
         requests.chain(hints).chain(background).chain(moves).min()
     }
 
-    /// Lets every machine do what is due.
+    /// Runs the due timers of every state machine. Background work runs only while the shard is admitted.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
@@ -273,7 +272,7 @@ impl Dispatcher {
         self.process_events(cx);
     }
 
-    /// Takes the result of a read that was `Pending`, and lets everything that waited for it go on, in order.
+    /// Handles the result of a disk read that returned `Pending`, and resumes the waiting operations in order.
     pub(crate) fn handle_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -289,7 +288,7 @@ impl Dispatcher {
         }
     }
 
-    /// Gives a copy that was read late to the one who asked for it.
+    /// Passes an item that was read from disk to the state machine identified by `ticket`.
     fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -312,7 +311,7 @@ impl Dispatcher {
         }
     }
 
-    /// Lets those go on who waited until something is committed, or fsynced.
+    /// Resumes the operations that were waiting for a commit or an fsync.
     pub(crate) fn wake_waiters(&mut self, cx: &mut ShardContext<'_>, waiters: Vec<Waiter>) {
         for waiter in waiters {
             match waiter {
@@ -320,7 +319,7 @@ impl Dispatcher {
                 Waiter::Ticket(Ticket::Request(id)) => self.requests.handle_durable(cx, id),
                 Waiter::Ticket(Ticket::PurgeEpoch(epoch)) => self.confirmation.handle_durable(cx, epoch),
                 Waiter::Ticket(Ticket::Rebalance(id)) => self.rebalancer.handle_durable(cx, id),
-                // Nobody else waits for that.
+                // The other tickets are only used for reads.
                 Waiter::Ticket(_) => {}
                 Waiter::Frame(output) => cx.env.outbox.push(output),
                 Waiter::Exchange(exchange) => self.recheck.handle_exchange(cx, exchange),
@@ -329,7 +328,7 @@ impl Dispatcher {
         }
     }
 
-    /// Gives a page of hints to the one who asked for it.
+    /// Routes a page of hints to the state machine that requested it.
     pub(crate) fn handle_hints(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<HintPage, ReadError>) {
         match self.orphan_hints.awaits_page(id) {
             true => self.orphan_hints.handle_page(cx, page),
@@ -337,7 +336,7 @@ impl Dispatcher {
         }
     }
 
-    /// Gives a page of items to the one who asked for it.
+    /// Routes a page of items to the state machine that requested it.
     pub(crate) fn handle_items(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
         if self.purger.awaits_page(id) {
             self.purger.handle_page(cx, page);

@@ -1,13 +1,15 @@
-//! Hints on their way home (Dynamo 4.6): in pages, with a window that grows while the home node keeps up.
+//! Hinted handoff (Dynamo 4.6): delivers stored hints to their targets.
+//!
+//! Hints are read in pages and sent within a window that grows while the target keeps up.
 //!
 //! ```text
-//!   page of hints --Merge, fsync wanted--> home node --fsynced--> removed here, and the actor rotated (I1)
-//!        ^                                     |
-//!        +------- window +1 --------- window / 2, back-off --- silence or no link
+//!   page of hints --Merge with fsync--> target --fsynced--> hint removed, actor rotated (I1), window + 1
+//!                                         |
+//!                                         +--timeout or link down--> window / 2, retry with backoff
 //! ```
 //!
-//! A hint that changed after it was read stays, and leaves with a later pass: what was delivered is not all of it. One
-//! that rotted never leaves: see `orphan_hints`.
+//! A hint that changed after it was read is kept for a later pass, because the target received only part of it. A
+//! corrupt hint is never sent; see `orphan_hints`.
 
 use core::time::Duration;
 
@@ -21,28 +23,28 @@ use rand_core::Rng;
 use crate::env::{Correlation, Output, ShardEnv};
 use crate::local::{HintTarget, LocalState, PAGE_BYTES, PAGE_HINTS, ShardContext};
 
-/// Hints on their way to one home node at most: 64 of a kilobyte are one full packet train.
+/// Maximum number of hints in flight to one target. 64 hints of 1 KiB fill one batch of packets.
 const WINDOW_MAX: usize = 64;
-/// A home node that answers nothing for so long is given up for now.
+/// Time without a response from the target after which a handoff attempt fails.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two attempts, doubled per failure up to the second.
+/// Initial and maximum delay between handoff attempts. The delay doubles with each failure.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
 
-/// Hints on their way home.
+/// The state machine that delivers stored hints to their target nodes (hinted handoff).
 #[derive(Debug, Default)]
 pub(crate) struct Handoff {
-    /// The last number that a delivery has.
+    /// The ID of the most recently sent hint.
     last_delivery_id: u64,
 }
 
 impl Handoff {
-    /// When a delivery is to begin, or to be given up.
+    /// Returns the earliest time at which a handoff starts or times out.
     pub(crate) fn next_wake(env: &ShardEnv, local: &LocalState) -> Option<Instant> {
         let due = |(peer, target): (&PeerIndex, &HintTarget)| target.wake_at.filter(|_| env.peers.is_up(*peer));
         local.hints.targets.iter().filter_map(due).min()
     }
 
-    /// Begins the deliveries that are due, and gives up those that go nowhere.
+    /// Starts the handoffs that are due and fails those that timed out.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         let due = |(peer, target): (&PeerIndex, &HintTarget)| {
             let due = cx.env.peers.is_up(*peer) && target.wake_at.is_some_and(|wake| wake <= cx.now.instant);
@@ -60,7 +62,7 @@ impl Handoff {
         }
     }
 
-    /// The home node's link came up or went down.
+    /// Schedules an immediate handoff to a peer that came up, or aborts the handoff to a peer that went down.
     pub(crate) fn handle_peer(cx: &mut ShardContext<'_>, peer: PeerIndex, up: bool) {
         let Some(target) = cx.local.hints.targets.get_mut(&peer) else { return };
         if !up {
@@ -72,7 +74,7 @@ impl Handoff {
         }
     }
 
-    /// Sends what the window allows, and has the next page read.
+    /// Sends as many queued hints to `peer` as the window allows, and requests the next page when the queue is empty.
     fn deliver(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
         loop {
             let Some(target) = cx.local.hints.targets.get_mut(&peer) else { return };
@@ -93,7 +95,7 @@ impl Handoff {
         }
         let Some(target) = cx.local.hints.targets.get_mut(&peer) else { return };
         if target.in_flight.is_empty() {
-            // The pass is over. What is left had changed on its way, or was refused.
+            // The pass is complete. Any remaining hints changed during delivery or were rejected.
             target.cursor = None;
             if target.count > 0 {
                 target.failures += 1;
@@ -108,7 +110,7 @@ impl Handoff {
     fn read_page(cx: &mut ShardContext<'_>, peer: PeerIndex, partition: PartitionId, after: Option<ItemKey>) {
         let Some(node) = cx.env.view.node_of(peer) else { return };
         let id = cx.local.items.next_read_id();
-        // What this turn writes or removes may be read as it was before.
+        // The listing may return the old state of hints that this turn writes or removes.
         let uncommitted = cx.local.items.uncommitted_hints();
         if let Some(target) = cx.local.hints.targets.get_mut(&peer) {
             if target.cursor.is_none() && target.in_flight.is_empty() {
@@ -121,13 +123,13 @@ impl Handoff {
         cx.storage.list_hints(id, HintRange { target: node, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
     }
 
-    /// A page of hints was read.
+    /// Queues a page of hints from the storage for delivery and advances the cursor.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<HintPage, ReadError>) {
         let entry = cx.local.hints.targets.iter_mut().find(|(_, target)| target.page == Some(id));
         let Some((peer, target)) = entry.map(|(peer, target)| (*peer, target)) else { return };
         target.page = None;
         match page {
-            // What is kept of the other partitions need not wait for this one; the next pass comes back to it.
+            // Skip the unreadable partition so that it does not block the others. The next pass retries it.
             Err(_) => {
                 cx.env.counters.unreadable += 1;
                 if let Some((partition, after)) = &mut target.cursor {
@@ -156,11 +158,11 @@ impl Handoff {
     fn send_hint(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, key: ItemKey, record: &Bytes) {
         let Some((HintId { partition, .. }, item_key)) = key.hint_parts() else { return };
         let Some((_, address)) = item_key.parts() else { return };
-        // Verified before it is sent (I5): what rotted here must not spread.
+        // I5 (checksums are end to end): verify before sending, so that local corruption does not spread.
         if decode_verified(&address, record).is_err() {
             cx.env.counters.unreadable += 1;
             let changed = cx.local.hints.targets.get(&peer).is_some_and(|target| target.changed.contains(&key));
-            // Else it is not what lies on the disk any more.
+            // If the hint has changed, `record` is no longer what the disk holds.
             if !changed && !cx.local.items.is_latched(&key) {
                 cx.quarantine_hint(&key, record);
             }
@@ -181,7 +183,7 @@ impl Handoff {
         cx.env.outbox.push(Output::Send { peer, partition, correlation, bytes });
     }
 
-    /// The home node answered an errand.
+    /// Handles the target's response to a hint, and removes the hint if it was fsynced and has not changed since.
     pub(crate) fn handle_response(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -200,7 +202,7 @@ impl Handoff {
             target.failures = 0;
             target.window = (target.window + 1).min(WINDOW_MAX);
         } else {
-            // It is there and could not: this hint waits for the next pass, the others go on.
+            // The target is reachable but did not store the hint. Leave it for the next pass and continue.
             target.window = (target.window / 2).max(1);
         }
         target.wake_at = (!target.in_flight.is_empty()).then(|| cx.now.instant.after(DELIVERY_TIMEOUT));
@@ -212,7 +214,7 @@ impl Handoff {
         self.deliver(cx, peer);
     }
 
-    /// The link to the home node broke, or it is silent.
+    /// Aborts the handoff to `peer` after a link failure or timeout, and schedules a retry.
     pub(crate) fn handle_failure(cx: &mut ShardContext<'_>, peer: PeerIndex) {
         let wait = Self::retry_delay(cx, peer);
         let Some(target) = cx.local.hints.targets.get_mut(&peer) else { return };
@@ -224,7 +226,8 @@ impl Handoff {
         target.wake_at = (target.count > 0).then(|| cx.now.instant.after(wait));
     }
 
-    /// Half to one and a half of the doubled wait, so that the fallbacks of one node do not all come at once.
+    /// Returns the exponential backoff for the next handoff to `peer`, multiplied by a random factor of 0.5 to 1.5 so
+    /// that fallbacks do not all retry simultaneously.
     fn retry_delay(cx: &mut ShardContext<'_>, peer: PeerIndex) -> Duration {
         let failures = cx.local.hints.targets.get(&peer).map_or(0, |target| target.failures);
         let wait = backoff(RETRY_BACKOFF.0, failures, RETRY_BACKOFF.1);

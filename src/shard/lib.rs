@@ -83,24 +83,24 @@ use self::dispatch::Dispatcher;
 use self::env::{ShardEnv, TurnSize};
 use self::local::{LocalState, ShardContext, Waiter};
 
-/// One share of a node's partitions.
+/// The replication state machine for a fixed subset of a node's partitions.
 #[derive(Debug)]
 pub struct Shard {
     env: ShardEnv,
     local: LocalState,
     dispatcher: Dispatcher,
-    /// What may leave: its turn is committed.
+    /// Outputs whose turn is committed, waiting for `Shard::drain`.
     ready: Vec<Output>,
     turn_size: TurnSize,
 }
 
 impl Shard {
-    /// A shard of a member node. Reads the change logs of its partitions.
+    /// Creates a shard and loads the replica configurations and change logs of its partitions.
     ///
     /// The shard rejects requests until it is given a purge state by [`Shard::set_purge_state`].
     ///
     /// # Errors
-    /// A partition's own state cannot be read; the node must not start over it.
+    /// Fails if the stored state of a partition cannot be read. The node must not start in that case.
     pub fn new(
         config: ShardConfig,
         view: Arc<View>,
@@ -120,7 +120,7 @@ impl Shard {
         Ok(Self { env, local, dispatcher, ready: Vec::new(), turn_size: TurnSize::default() })
     }
 
-    /// Gives an input to the machines, with all that they stand on.
+    /// Calls `f` with the dispatcher and a `ShardContext`, then processes the shard events that the call raised.
     fn with_context<T>(
         &mut self,
         now: Now,
@@ -133,31 +133,32 @@ impl Shard {
         result
     }
 
-    /// What the shard goes by.
+    /// Returns the shard's current view of the cluster.
     #[must_use]
     pub fn view(&self) -> &Arc<View> {
         &self.env.view
     }
 
-    /// Goes by another view of the cluster from here on. It was made of the present one: members keep their numbers.
-    /// Partitions that a newer layout gives to others begin to move.
+    /// Switches to a new view of the cluster and starts moving the partitions that its layout reassigns.
+    ///
+    /// `view` must be derived from the current view, so that every member keeps its `PeerIndex`.
     pub fn set_view(&mut self, now: Now, view: Arc<View>, storage: &mut dyn Storage) {
         self.env.set_view(view);
         self.local.remove_gone_peers(&self.env);
         self.with_context(now, storage, |dispatcher, cx| dispatcher.rebalancer.handle_view(cx));
     }
 
-    /// There is a place on the disk for a partition, as [`Output::Create`] asked for.
+    /// Handles the completion of an [`Output::Create`]: the storage for `partition` now exists.
     ///
     /// # Errors
-    /// It cannot be read; the node must not go on over it.
+    /// Fails if the stored state of the partition cannot be read. The node must stop in that case.
     pub fn handle_created(
         &mut self,
         now: Now,
         partition: PartitionId,
         storage: &mut dyn Storage,
     ) -> Result<(), ReadError> {
-        // It may have been asked for twice, and be in use.
+        // The creation may have been requested twice, so the partition may already be in use.
         if !self.local.partitions.contains_key(&partition) {
             self.local.add_partition(&mut self.env, partition, storage)?;
         }
@@ -165,42 +166,44 @@ impl Shard {
         Ok(())
     }
 
-    /// Counts since the start.
+    /// Returns the event counters, accumulated since the shard was created.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.env.counters
     }
 
-    /// What was measured since the start.
+    /// Returns the client request stats, accumulated since the shard was created.
     #[must_use]
     pub fn request_stats(&self) -> &RequestStats {
         &self.dispatcher.requests.replicator.stats
     }
 
-    /// The part of its usual pace that background work has, in thousandths: 62 to 1,000.
+    /// Returns the rate that the throttle allows background work, in thousandths of the full rate (62 to 1,000).
     #[must_use]
     pub fn background_permille(&self) -> u32 {
         self.env.throttle.share_permille()
     }
 
-    /// Bytes that the present turn writes and sends so far: a turn that grows heavy is ended early.
+    /// Returns the bytes that the current turn writes and sends so far, so that the caller can end a large turn early.
     pub fn turn_bytes(&mut self) -> usize {
         self.turn_size.update(&self.local.batch.mutations, &self.env.outbox)
     }
 
-    /// Requests under way.
+    /// Returns the number of requests in flight, including scans and range reads.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.dispatcher.requests.replicator.in_flight.len() + self.dispatcher.scans.len() + self.dispatcher.ranges.len()
     }
 
-    /// Bytes that the requests under way hold.
+    /// Returns the bytes of memory that in-flight requests hold.
     #[must_use]
     pub fn bytes_in_flight(&self) -> usize {
         self.dispatcher.requests.replicator.in_flight.bytes()
     }
 
-    /// Whether this node's answers count toward R (I4).
+    /// Sets whether this node's disk is unverified, meaning that it may have lost acknowledged writes.
+    ///
+    /// Replies from an unverified replica do not count toward R; see I4 (unknown is not absent).
     pub fn set_unverified(&mut self, unverified: bool) {
         self.env.config.unverified = unverified;
         match unverified {
@@ -213,7 +216,7 @@ impl Shard {
         }
     }
 
-    /// Returns whether any partition's answers do not count toward R yet.
+    /// Returns whether any local partition is unverified, so that its replies do not count toward R yet.
     #[must_use]
     pub fn is_unverified(&self) -> bool {
         self.local.has_unverified(&self.env)
@@ -239,64 +242,67 @@ impl Shard {
         ShardProgress { epoch: self.env.purge.epoch, blocker, disturbances }
     }
 
-    /// From here on client requests are refused as `Stopping`; what is under way is finished.
+    /// Starts a graceful shutdown. New client requests fail with `Stopping`, and requests in flight run to completion.
     pub fn start_shutdown(&mut self) {
         self.env.stopping = true;
     }
 
-    /// Takes a measurement of the disk.
+    /// Records the latest measurement of free disk space, which decides the writes that the shard accepts.
     pub fn set_disk_level(&mut self, level: DiskLevel, space: DiskSpace) {
         (self.local.disk_level, self.local.disk_space) = (level, space);
     }
 
-    /// How much room the shard believes there is.
+    /// Returns the level of free disk space that the shard currently applies to writes.
     #[must_use]
     pub fn disk_level(&self) -> DiskLevel {
         self.local.disk_level
     }
 
-    /// Where this node's wall clock has to be to agree with most members'.
+    /// Sets the bounds within which this node's wall clock agrees with the clocks of most members.
     pub fn set_clock_bounds(&mut self, bounds: ClockBounds) {
         self.env.clock_bounds = bounds;
     }
 
-    /// From here on clients' requests that take this long are accounted for; `None` for none. What that costs a
-    /// request that is not slow: a few numbers in its place, whatever the threshold.
+    /// Sets the latency at which a client request is recorded in the slow-request log. `None` disables the log.
+    ///
+    /// Faster requests only pay for a few timestamps in their in-flight entry, regardless of the threshold.
     pub fn set_slow_threshold(&mut self, threshold: Option<Duration>) {
         self.dispatcher.requests.replicator.slow_log.threshold = threshold;
     }
 
-    /// The accounts since the last call.
+    /// Removes and returns the slow requests recorded since the last call.
     pub fn take_slow_requests(&mut self) -> Vec<SlowRequest> {
         std::mem::take(&mut self.dispatcher.requests.replicator.slow_log.entries)
     }
 
-    /// Takes a frame in which somebody asks something of this node.
+    /// Handles a request frame from a client or a peer.
     pub fn handle_request(&mut self, now: Now, source: Source, frame: Frame, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_request(cx, source, frame));
     }
 
-    /// Takes a peer's answer to something that this shard asked.
+    /// Handles a peer's response to a request from this shard.
     pub fn handle_response(&mut self, now: Now, peer: PeerIndex, frame: Frame, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_response(cx, peer, frame));
     }
 
-    /// A frame to a peer could not be handed over (its lane is full, or just closed): unknown, at once.
+    /// Handles a frame that could not be sent because the stream to `peer` is full or has just closed.
+    ///
+    /// The request immediately counts as having an unknown outcome, without waiting for a timeout.
     pub fn handle_send_failed(&mut self, now: Now, peer: PeerIndex, correlation: u64, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_send_failed(cx, peer, correlation));
     }
 
-    /// A peer's link came up or went down. What was asked of one that went down is unknown.
+    /// Handles the link to `peer` going up or down. If it went down, the outstanding requests have an unknown outcome.
     pub fn handle_peer(&mut self, now: Now, peer: PeerIndex, up: bool, storage: &mut dyn Storage) {
         let was_up = self.env.peers.is_up(peer);
         self.env.peers.set_up(peer, up);
-        // A link that breaks loses what was on it, also when nobody was to be asked over it.
+        // A broken link loses the frames in transit, even if the peer already counted as down.
         if !up || self.env.peers.is_up(peer) != was_up {
             self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_peer(cx, peer));
         }
     }
 
-    /// The members agree that a peer does not answer, or that it does again. Advice: who owns what stays as it is.
+    /// Handles the failure detector's verdict that `peer` is unreachable or reachable again. Ownership does not change.
     pub fn handle_reachability(&mut self, now: Now, peer: PeerIndex, reachable: bool, storage: &mut dyn Storage) {
         let was_up = self.env.peers.is_up(peer);
         self.env.peers.set_reachable(peer, reachable);
@@ -305,18 +311,18 @@ impl Shard {
         }
     }
 
-    /// When [`Shard::handle_tick`] is due next.
+    /// Returns the time at which the caller must next call [`Shard::handle_tick`].
     #[must_use]
     pub fn next_deadline(&mut self) -> Option<Instant> {
         self.dispatcher.next_wake(&self.env, &self.local)
     }
 
-    /// Lets the timers that are due act.
+    /// Runs all timers that are due.
     pub fn handle_tick(&mut self, now: Now, storage: &mut dyn Storage) {
         self.with_context(now, storage, Dispatcher::handle_tick);
     }
 
-    /// Takes the result of a read that was `Pending`, and lets everything that waited for it go on, in order.
+    /// Handles the result of a disk read that returned `Pending`, and resumes the waiting operations in order.
     pub fn handle_read(
         &mut self,
         now: Now,
@@ -327,22 +333,22 @@ impl Shard {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_read(cx, id, result));
     }
 
-    /// Takes the page of a scan that the storage was asked for.
+    /// Handles a page of keys that the storage has read for a partition scan.
     pub fn handle_scan(&mut self, id: ReadId, result: Result<ScanPage, ReadError>) {
         self.dispatcher.scans.handle_page(&mut self.env, id, result);
     }
 
-    /// Takes a page of items that the storage was asked for.
+    /// Handles the result of a `Storage::list_items` call.
     pub fn handle_items(&mut self, now: Now, id: ReadId, page: Result<ItemPage, ReadError>, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_items(cx, id, page));
     }
 
-    /// Takes a page of hints that the storage was asked for.
+    /// Handles the result of a `Storage::list_hints` call.
     pub fn handle_hints(&mut self, now: Now, id: ReadId, page: Result<HintPage, ReadError>, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_hints(cx, id, page));
     }
 
-    /// Takes a page of a range that the storage was asked for.
+    /// Handles a page of items that the storage has read for a range request.
     pub fn handle_range(
         &mut self,
         now: Now,
@@ -353,15 +359,16 @@ impl Shard {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.ranges.handle_page(cx, id, page));
     }
 
-    /// Whether [`Shard::take_turn`] has something to write or release.
+    /// Returns whether [`Shard::take_turn`] is needed, because there are writes to commit or outputs to release.
     #[must_use]
     pub fn has_turn(&self) -> bool {
         let writes = !self.local.batch.mutations.is_empty() || !self.local.items.dirty_partitions.is_empty();
         writes || !self.env.outbox.is_empty() || self.local.durability.needs_turn()
     }
 
-    /// Ends the turn: everything that it writes, to be committed as one. The caller goes on with
-    /// [`Shard::handle_committed`], or ends the node.
+    /// Ends the current turn and returns its writes, which must be committed atomically.
+    ///
+    /// The caller must then call [`Shard::handle_committed`], or stop the node if the commit fails.
     pub fn take_turn(&mut self, now: Now) -> Batch {
         self.turn_size = TurnSize::default();
         for partition in std::mem::take(&mut self.local.items.dirty_partitions) {
@@ -374,8 +381,9 @@ impl Shard {
         batch
     }
 
-    /// The turn's batch is committed as `sequence`: what it has to say may leave. Returns whether somebody waits for
-    /// the fsync of it.
+    /// Records that the turn's batch was committed with number `sequence`, and releases the turn's outputs.
+    ///
+    /// Returns whether any operation is waiting for an fsync.
     pub fn handle_committed(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) -> bool {
         let written = self.local.items.finish_commit();
         self.local.due_rows.finish_commit();
@@ -386,7 +394,7 @@ impl Shard {
         self.local.durability.wants_fsync()
     }
 
-    /// Everything committed up to `sequence` is fsynced.
+    /// Records that all commits up to `sequence` are fsynced, and resumes the operations that waited for them.
     pub fn handle_durable(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) {
         while let Some(waiters) = self.local.durability.next_durable(sequence) {
             self.wake_waiters(now, waiters, storage);
@@ -395,13 +403,13 @@ impl Shard {
 
     fn wake_waiters(&mut self, now: Now, waiters: Vec<Waiter>, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.wake_waiters(cx, waiters));
-        // What this produced belongs to no batch, unless a write came of it: then it waits for that one's commit.
+        // The new outputs can be released now, unless a waiter caused a write. Then they wait for the next commit.
         if self.local.batch.mutations.is_empty() && !self.local.durability.has_waiters() {
             self.ready.append(&mut self.env.outbox);
         }
     }
 
-    /// The turn's batch could not be committed: nothing of it is released, ever. The node ends.
+    /// Discards all unreleased outputs after the turn's batch failed to commit. The caller must stop the node.
     pub fn handle_commit_failed(&mut self) {
         self.env.stopping = true;
         self.env.outbox.clear();
@@ -409,16 +417,17 @@ impl Shard {
         self.local.durability.abort_turn();
     }
 
-    /// What is to be carried out now, in order.
+    /// Removes and returns the released outputs, which the caller must execute in order.
     pub fn drain(&mut self) -> std::vec::Drain<'_, Output> {
         self.ready.drain(..)
     }
 
-    /// What is to be committed last, for the next process: hash trees, some in each batch, until one is empty. After a
-    /// clean stop only, when no turn has anything to write any more.
+    /// Returns the next batch of Merkle trees to persist at shutdown, so that the next process need not rebuild them.
+    ///
+    /// Call this only in a clean shutdown, after the last turn, and commit each batch until one is empty.
     ///
     /// # Panics
-    /// When a turn was not taken: its writes would come after the trees that have them.
+    /// Panics if the current turn has writes. They would be committed after the trees that already include them.
     #[must_use]
     pub fn store_trees(&mut self) -> Batch {
         assert!(
@@ -433,64 +442,67 @@ impl Shard {
         self.local.trees.store_batch(bits, sequence)
     }
 
-    /// Since when a partition is known to agree with all its other owners' copies; `None` while that is not known.
+    /// Returns the time as of which `partition` is known to match the copies of all other owners, or `None` if unknown.
     #[must_use]
     pub fn partition_in_sync_since(&self, partition: PartitionId) -> Option<Instant> {
         self.dispatcher.anti_entropy.schedule.partition_synced_at(partition)
     }
 
-    /// The same of each partition of this shard, in order.
+    /// Returns each local partition, in order, with the time as of which it is known to match all other owners' copies.
     pub fn partitions_in_sync(&self) -> impl Iterator<Item = (PartitionId, Option<Instant>)> {
         self.local.partitions.keys().map(|partition| (*partition, self.partition_in_sync_since(*partition)))
     }
 
-    /// The hash tree of a partition; `None` while it is being built.
+    /// Returns the Merkle tree of `partition`, or `None` if the partition is not local or its tree is still being
+    /// built.
     #[must_use]
     pub fn tree(&self, partition: PartitionId) -> Option<&MerkleTree> {
         self.local.trees.get(partition).filter(|tree| tree.is_ready())
     }
 
-    /// Has everything that is stored compared with what should be, in the background and throttled.
+    /// Starts a throttled background scrub, which checks all stored items against the Merkle trees to detect
+    /// corruption.
     pub fn scrub(&mut self, now: Now) {
         self.local.trees.scrub_all();
         self.dispatcher.anti_entropy.wake_by(now.instant);
     }
 
-    /// Who owns a partition of this shard, as far as this node knows.
+    /// Returns the current and pending owners of one of this shard's partitions, as known to this node.
     #[must_use]
     pub fn replica_config(&self, partition: PartitionId) -> &ReplicaConfig {
         self.env.replica_config(partition)
     }
 
-    /// Partitions on the move, and whom they wait for.
+    /// Returns the partitions that are moving, with the nodes that each move is waiting for.
     #[must_use]
     pub fn moves(&self) -> Vec<MoveStatus> {
         self.dispatcher.rebalancer.moves(&self.env.view)
     }
 
-    /// Whether this node is to leave, and has nothing left here that others may need. It takes nothing in from the view
-    /// on that says so, therefore this stays true.
+    /// Returns whether this node is leaving the cluster and the shard has handed over all its partitions and hints.
+    ///
+    /// A leaving node accepts no new partitions or hints, so the result stays true.
     #[must_use]
     pub fn has_left(&self) -> bool {
         let is_empty = self.local.partitions.is_empty() && self.local.hints.count() == 0 && self.moves().is_empty();
-        // With a new disk it does not know what it owns.
+        // A node with a replaced disk does not know which partitions it owns.
         let knows_all_configs = || self.env.partitions().all(|partition| self.env.replica_config(partition).is_known());
         self.env.view.is_leaving() && (is_empty && knows_all_configs() || self.env.has_bug(InjectedBug::LeaveAtOnce))
     }
 
-    /// How many partitions have a place here.
+    /// Returns the number of partitions that this shard stores on disk.
     #[must_use]
     pub fn local_partition_count(&self) -> usize {
         self.local.partitions.len()
     }
 
-    /// Hints that are kept here: how many, and their bytes.
+    /// Returns the number of stored hints and their total size in bytes.
     #[must_use]
     pub fn hint_usage(&self) -> (u64, u64) {
         (self.local.hints.count(), self.local.hints.bytes())
     }
 
-    /// How long this process has known of the oldest hint that is kept here.
+    /// Returns how long this process has known of its oldest stored hint, or zero if there are no hints.
     #[must_use]
     pub fn oldest_hint_age(&self, now: Now) -> core::time::Duration {
         let since =
@@ -498,7 +510,7 @@ impl Shard {
         since.map_or(core::time::Duration::ZERO, |since| now.instant.since(since))
     }
 
-    /// Hints that did not go home since this was asked last.
+    /// Removes and returns the reports of undeliverable hints that were quarantined or redirected since the last call.
     pub fn take_orphan_hints(&mut self) -> Vec<OrphanHint> {
         std::mem::take(&mut self.local.hints.orphans.reports)
     }

@@ -1,20 +1,19 @@
-//! Strays: hints that cannot go home as they are, because their record is damaged, or their home owns nothing there.
+//! Recovery of orphaned hints, which cannot be delivered because they are corrupt or their target is not an owner.
 //!
-//! ```text
-//!   damaged            kept aside (key kind 8) and out of the account, in one batch
-//!   home is no owner   joined into this node's own copy and into a hint for each other owner, and then removed
-//! ```
+//! - A corrupt hint is quarantined (key kind 8) and subtracted from the hint usage in the same batch.
+//! - A hint whose target does not own the partition is redirected. It is merged into a hint for each current owner, or
+//!   into the local copy if that owner is this node, and then removed.
 //!
-//! Each owner gets it, for it counted as a copy beside those that owners had: given to one who has the item already, it
-//! would be one copy less.
+//! Every owner receives the item because the hint counted toward W in addition to the owners' copies. Giving it only to
+//! an owner that already has the item would reduce the number of copies.
 //!
 //! Either kind would otherwise stop the purge epoch from advancing. A redirected hint keeps its epoch.
 //!
 //! # Limitations
 //!
 //! A corrupt disk *block* hides all hints in it. They are counted, and hold back the purge horizon, until the node is
-//! restarted and rebuilds the column family (`storage/rebuild.rs`). The metric `quorate_damaged_families` and an alert
-//! ask for that restart.
+//! restarted and rebuilds the column family (`storage/rebuild.rs`). An alert on the number of corrupt column families
+//! prompts the operator to restart.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,38 +27,38 @@ use crate::local::{
     latch_full_error,
 };
 
-/// Between two pages of hints that have no home.
+/// Pause between two pages of the scan for orphaned hints.
 const PAGE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A hint whose home owns its partition no more, on its way to those who do.
+/// A hint that is being redirected to the current owners because its target no longer owns the partition.
 #[derive(Debug)]
 struct HintRedirect {
     address: Address,
     stored: StoredItem,
-    /// Owners for whom it is not kept yet.
+    /// The number of owners for which the hint has not been copied yet.
     remaining: usize,
-    /// For one of them it could not be: it stays, and is found again.
+    /// Whether copying failed for any owner. The hint is then kept, and a later scan retries it.
     failed: bool,
 }
 
-/// Where the search for hints without a home is.
+/// The progress of the scan for hints whose target does not own the partition.
 #[derive(Debug, Default)]
 struct OrphanScan {
     cursor: Option<(NodeId, PartitionId, Option<ItemKey>)>,
-    /// The page that is being read.
+    /// The outstanding hint listing.
     page: Option<ReadId>,
-    /// Removed since it was asked for.
+    /// Hints removed since the current page was requested.
     removed: BTreeSet<ItemKey>,
     not_before: Instant,
 }
 
 impl OrphanScan {
-    /// When to look for more of them.
+    /// Returns the time at which to read the next page of orphaned hints.
     fn next_wake(&self, orphans: &OrphanHints) -> Option<Instant> {
         (!orphans.is_empty() && self.page.is_none()).then_some(self.not_before)
     }
 
-    /// The stock that the search is at, or the next one; after the last comes the first.
+    /// Returns the target, partition and key at which the scan continues, wrapping around at the end.
     fn next_position(&mut self, orphans: &OrphanHints) -> Option<(NodeId, PartitionId, Option<ItemKey>)> {
         let (target, partition, after) = self.cursor.take().unwrap_or((NodeId::new(0), PartitionId::new(0), None));
         let found = orphans.next_from(target, partition)?;
@@ -68,35 +67,35 @@ impl OrphanScan {
     }
 }
 
-/// Finds new homes for hints whose home is no member.
+/// The state machine that redirects hints to the current owners when their target no longer owns the partition.
 #[derive(Debug, Default)]
 pub(crate) struct OrphanHintRecovery {
-    /// By their keys.
+    /// The redirects in progress, by the key of the orphaned hint.
     redirects: BTreeMap<ItemKey, HintRedirect>,
-    /// Whose heir's copy is being read.
+    /// The key of the orphaned hint for each outstanding read of a destination.
     reads: TicketTable<ItemKey>,
     scan: OrphanScan,
 }
 
 impl OrphanHintRecovery {
-    /// When to look for more of them.
+    /// Returns the time at which to read the next page of orphaned hints.
     pub(crate) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
         self.scan.next_wake(&local.hints.orphans)
     }
 
-    /// Whether this is the page that is being read.
+    /// Returns whether `id` identifies the outstanding listing of orphaned hints.
     pub(crate) fn awaits_page(&self, id: ReadId) -> bool {
         self.scan.page == Some(id)
     }
 
-    /// Has the next hints read whose home is no member.
+    /// Requests the next page of orphaned hints if it is due.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         if self.scan.next_wake(&cx.local.hints.orphans).is_none_or(|at| at > cx.now.instant) {
             return;
         }
         let Some((target, partition, after)) = self.scan.next_position(&cx.local.hints.orphans) else { return };
         let id = cx.local.items.next_read_id();
-        // What this turn removes may be read as it was before.
+        // The listing may still return hints that this turn removes.
         self.scan.removed = cx.local.items.uncommitted_hints();
         if self.redirects.is_empty() {
             cx.local.hints.orphans.clear_changes();
@@ -106,7 +105,7 @@ impl OrphanHintRecovery {
         cx.storage.list_hints(id, HintRange { target, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
     }
 
-    /// A page of them was read.
+    /// Redirects or quarantines each hint in a page of orphaned hints.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<HintPage, ReadError>) {
         let scan = &mut self.scan;
         scan.page = None;
@@ -131,7 +130,7 @@ impl OrphanHintRecovery {
                 cx.quarantine_hint(&key, &record);
                 continue;
             };
-            // One that is on its way is seen to; and since the page was asked for its home may own the partition again.
+            // Skip the hint if it is already being redirected, or if its target has become an owner again.
             if self.redirects.contains_key(&key) || !is_orphaned(cx, &key) {
                 continue;
             }
@@ -153,7 +152,7 @@ impl OrphanHintRecovery {
         }
     }
 
-    /// The copy was read that a hint without a home waits for.
+    /// Resumes the redirect of an orphaned hint once its destination has been read from disk.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -166,15 +165,18 @@ impl OrphanHintRecovery {
         }
     }
 
-    /// Where a hint without a home goes: into this node's own copy, and to every other owner.
+    /// Returns the keys into which to merge an orphaned hint: the item key if this node is an owner, and a hint key for
+    /// every other owner.
     fn destination_keys(cx: &ShardContext<'_>, hint: HintId, item: &ItemKey) -> Vec<ItemKey> {
         let me = cx.env.view.me;
         let destination = |target| if target == me { item.clone() } else { item.hint_key(HintId { target, ..hint }) };
         cx.env.owner_nodes(hint.partition).map(destination).collect()
     }
 
-    /// What an heir has is at hand: the hint is joined into that. Kept for all of them it goes, in the same batch as
-    /// the last of these or a later one. The bound of hints is not asked: they are here already.
+    /// Merges an orphaned hint into one destination, and removes the hint once all destinations have it.
+    ///
+    /// The removal is committed no earlier than the last merge. The hint storage limit does not apply, because the data
+    /// is already on this node.
     fn redirect(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -190,7 +192,7 @@ impl OrphanHintRecovery {
             return;
         }
         let Some(HintRedirect { stored, failed, .. }) = self.redirects.remove(orphan_key) else { return };
-        // A write that began before others owned the partition may have been joined to it since: it is read again.
+        // A write that began before the ownership change may have updated the hint. A later scan then rereads it.
         let has_changed = cx.local.hints.orphans.has_changed(orphan_key);
         let is_done = !failed && !has_changed && is_orphaned(cx, orphan_key);
         if is_done && self.scan.removed.insert(orphan_key.clone()) {
@@ -201,13 +203,14 @@ impl OrphanHintRecovery {
     }
 }
 
-/// Whether a hint's home does not own its partition.
+/// Returns whether the target of `hint` does not own the hint's partition.
 fn is_orphaned(cx: &ShardContext<'_>, hint: &ItemKey) -> bool {
     hint.hint_id().is_some_and(|id| cx.env.hint_target(id.target, id.partition).is_none())
 }
 
-/// Joins an item into what is here of it. False when there is no room, or that cannot be read, or the partition is
-/// not here any more.
+/// Merges `theirs` into the local item or hint at `key`.
+///
+/// Returns `false` if the disk is full, the local copy is unreadable or this node no longer stores the partition.
 fn merge_into(
     cx: &mut ShardContext<'_>,
     (partition, key, address): (PartitionId, &ItemKey, &Address),

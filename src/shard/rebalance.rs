@@ -1,17 +1,16 @@
-//! Ownership on the move: this shard's part in who owns its partitions (`ring::Ownership`), carried out.
+//! Rebalancing: executes the steps that `ring::Ownership` decides for each moving partition.
 //!
-//! ```text
-//!   learn   Hold, Held, a new layout      joined, written down, fsynced, gone by; then all owners are told
-//!   catch up                              exchanges with the owners that have what is missing here
-//!   give    a partition that is not owned any more: exchanges with all owners, and its place is given back
-//! ```
+//! 1. Learn. A replica configuration from a peer or a new layout is merged with the local one, fsynced and adopted. The
+//!    result is then sent to all owners.
+//! 2. Catch up. A new owner runs exchanges with the owners that have the data.
+//! 3. Hand over. A former owner runs exchanges with all owners and then drops its copy.
 //!
-//! A frame about a partition names the holding of its sender. Who goes by another one applies nothing and answers
-//! `ReplicaConfigReply`, so that both sides get to know what the other does. The request that met it waits: it begins
-//! again when this node goes by another holding, or when the other one has caught up. Both happen once for each new
-//! holding, not at the speed of the network.
+//! Every request between replicas carries the ID of the sender's replica configuration. A receiver with a different
+//! configuration applies nothing and responds with `ReplicaConfigReply`, so that each side learns the other's
+//! configuration. The rejected request restarts when this node adopts a new configuration or the peer catches up. Both
+//! happen once per configuration, so retries cannot loop at network speed.
 //!
-//! At rest, which is nearly always, nothing is kept here and nothing is looked at.
+//! A partition that is not moving has no state here and costs no work. See `src/docs/rebalancing.md`.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,41 +28,42 @@ use quorate_protocol::wire::{Failure, Frame, Kind, ReplicaConfigReply, ReplicaCo
 use crate::env::{Correlation, InjectedBug, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{ShardContext, ShardEvent, transfer_cursor_mutation};
 
-/// What was said is said again after so long, until it has had its effect: a frame may be lost.
+/// Interval at which rebalancing messages are resent until they take effect, because frames can be lost.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
-/// A member that was told so often and still goes by an older holding cannot follow now; it asks when it can.
+/// Maximum number of times that a replica configuration is sent to a stale peer. A peer that cannot adopt it by then
+/// requests it later.
 const RESENDS_MAX: u8 = 10;
-/// An owner that has not answered for so long is not waited for, where others are enough.
+/// Time after which a partition move stops waiting for an unreachable owner, provided that the other owners suffice.
 pub const ABSENT_AFTER: Duration = Duration::from_secs(60);
 
-/// A member that goes by an older holding, and was told.
+/// A peer that uses an outdated replica configuration and has been sent the current one.
 #[derive(Debug)]
 struct StalePeer {
-    /// What it was told.
+    /// The ID of the configuration that was sent to the peer.
     config_id: LayoutId,
     resend_at: Instant,
     attempts: u8,
-    /// It refused a request, which waits until it has caught up.
+    /// Whether the peer rejected a request, which must be restarted once the peer has caught up.
     rejected_request: bool,
 }
 
-/// A partition on the move.
+/// This node's state for a partition that is moving to new owners.
 #[derive(Debug)]
 struct MoveState {
     ownership: Ownership,
-    /// Being written down.
+    /// The replica configuration that is being persisted.
     next_config: Option<ReplicaConfig>,
-    /// What this node has said of itself, under which name, and when it says so again.
+    /// The last catch-up status that this node announced, with its configuration ID and the time to resend it.
     last_claim: Option<(LayoutId, CatchUpStatus, Instant)>,
-    /// Those who told something, and are told what came of it.
+    /// The source and correlation ID of each configuration request that still needs a reply.
     requesters: Vec<(Source, u64)>,
-    /// This process has caught up with the copy that is here.
+    /// Whether the local copy has caught up with the owners since this process started.
     was_ready: bool,
-    /// A place on the disk was asked for.
+    /// Whether storage for the partition has been requested with `Output::Create`.
     creating: bool,
-    /// How many were asked who owns it.
+    /// The number of queries sent to learn the partition's owners.
     queries_sent: usize,
-    /// Who has told by which holding it goes since this node goes by its own.
+    /// The peers that have reported their replica configuration since this node adopted its current one.
     responded: BTreeSet<PeerIndex>,
 }
 
@@ -72,37 +72,37 @@ struct MoveState {
 struct PendingConfig {
     partition: PartitionId,
     config: ReplicaConfig,
-    /// Whether it makes this node an owner that has not caught up.
+    /// Whether the configuration makes this node an owner before it has caught up.
     is_unverified: bool,
 }
 
-/// A partition on the move, for people.
+/// The status of a partition move, as reported to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MoveStatus {
-    /// The partition that moves.
+    /// The partition that is moving.
     pub partition: PartitionId,
-    /// What this node is to it.
+    /// This node's role in the partition.
     pub role: ReplicaRole,
-    /// Whom it waits for, as far as this node sees.
+    /// The nodes that the move is waiting for, as known to this node.
     pub waits_for: Vec<NodeId>,
 }
 
-/// The partitions on the move.
+/// The state machine that moves a shard's partitions to their new owners after a layout change.
 #[derive(Debug, Default)]
 pub(crate) struct Rebalancer {
     moves: BTreeMap<PartitionId, MoveState>,
     pending_writes: TicketTable<PendingConfig>,
     stale_peers: BTreeMap<(PartitionId, PeerIndex), StalePeer>,
-    /// Who cannot be reached, since when.
+    /// The time since which each unreachable node has been down.
     down_since: BTreeMap<NodeId, Instant>,
     absent: BTreeSet<NodeId>,
     wake_at: Option<Instant>,
-    /// All partitions were looked at once.
+    /// Whether the initial check of all partitions against the layout has run.
     started: bool,
 }
 
 impl Rebalancer {
-    /// What moves here, and what holds it up.
+    /// Returns the partitions that are moving, with the nodes that each move is waiting for.
     pub(crate) fn moves(&self, view: &View) -> Vec<MoveStatus> {
         let others = PeerView { registry: &view.registry, absent: &self.absent, all_reported: false };
         let status = |(partition, state): (&PartitionId, &MoveState)| {
@@ -121,7 +121,7 @@ impl Rebalancer {
         self.moves.keys().next().copied().or((!self.started).then_some(PartitionId::new(0)))
     }
 
-    /// Where a move needs the word of every member, those who have not given it.
+    /// Returns the members that have not reported their configuration, if the move needs a report from every member.
     fn awaited_members(&self, view: &View, state: &MoveState) -> Vec<PeerIndex> {
         let others = PeerView { registry: &view.registry, absent: &self.absent, all_reported: false };
         if !state.ownership.needs_all_members(others) {
@@ -130,14 +130,15 @@ impl Rebalancer {
         view.others().filter(|peer| !state.responded.contains(peer)).collect()
     }
 
-    /// When to say again what had no effect yet.
+    /// Returns the time of the next resend. The first tick is due immediately.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         if self.started { self.wake_at } else { Some(Instant::from_nanos(0)) }
     }
 
-    /// A process began, another layout is wanted, or members are known that were not: whatever does not rest moves on.
+    /// Starts or advances the move of every partition that does not match the layout. Runs at startup and whenever the
+    /// layout or the members change.
     pub(crate) fn handle_view(&mut self, cx: &mut ShardContext<'_>) {
-        // Of one that was never reached nobody says that it is not any more.
+        // A peer that was never up produces no down event.
         for peer in cx.env.view.others().filter(|peer| !cx.env.peers.is_up(*peer)) {
             if let Some(node) = cx.env.view.node_of(peer) {
                 self.down_since.entry(node).or_insert(cx.now.instant);
@@ -148,7 +149,7 @@ impl Rebalancer {
             let desired = ReplicaSet::of(&cx.env.view.layout, partition);
             let config = cx.env.replica_config(partition);
             let is_stored = cx.local.partitions.contains_key(&partition);
-            // Whoever is to leave, and was never told what it owns, may own it: its disk may be a new one.
+            // A leaving node with an unknown configuration may still be an owner, because its disk may be new.
             if matches_layout(config, &desired)
                 && (config.is_known() || !is_leaving)
                 && is_stored == cx.env.owns(partition)
@@ -159,7 +160,7 @@ impl Rebalancer {
             let ownership = &mut self.move_state(cx, partition).ownership;
             let before = ownership.role();
             ownership.handle_layout(desired);
-            // The name of the holding stays, so it does not tell the exchanges of a guest from those of who leaves.
+            // The configuration ID is unchanged, so it cannot distinguish a learner's exchanges from a leaving node's.
             if is_stored && ownership.role() != before {
                 cx.local.awaited_exchanges.retain(|pair| pair.partition != partition);
                 cx.local.durability.cancel_exchanges(partition);
@@ -169,7 +170,7 @@ impl Rebalancer {
         }
     }
 
-    /// The part of this node in a partition, taken up when it was at rest.
+    /// Returns the move state of `partition`, creating it if the partition was not moving.
     fn move_state(&mut self, cx: &ShardContext<'_>, partition: PartitionId) -> &mut MoveState {
         self.moves.entry(partition).or_insert_with(|| {
             let (env, view) = (&cx.env, &cx.env.view);
@@ -191,7 +192,7 @@ impl Rebalancer {
         })
     }
 
-    /// A member tells who owns a partition as far as it knows, and perhaps something of itself.
+    /// Handles a peer's `ReplicaConfigRequest`, which carries its configuration and optionally its catch-up status.
     pub(crate) fn accept_config(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -202,7 +203,7 @@ impl Rebalancer {
         let partition = request.partition;
         let Some(frame) = cx.env.route_to_shard(source, partition, frame)? else { return Ok(()) };
         let is_ours = request.config == *cx.env.replica_config(partition);
-        // Who was never told asks in this way, too.
+        // A request with an unknown configuration is a query for the owners.
         if is_ours && request.catch_up.is_none() || !request.config.is_known() {
             cx.env.reply_with_config(source, frame.header.correlation, partition);
             return Ok(());
@@ -217,8 +218,8 @@ impl Rebalancer {
         Ok(())
     }
 
-    /// A member answered with who owns a partition as far as it knows: because it was told, or because it was asked
-    /// something under another name.
+    /// Handles a peer's `ReplicaConfigReply`, which either responds to a configuration that this node sent or rejects a
+    /// request with a different configuration ID.
     pub(crate) fn handle_config_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: &Frame) {
         let Ok(ReplicaConfigReply { partition, config }) = ReplicaConfigReply::decode(frame.body.clone()) else {
             return;
@@ -239,7 +240,7 @@ impl Rebalancer {
             }
             return;
         }
-        // Two who were never told have nothing to tell each other.
+        // Neither node knows the owners, so neither can update the other.
         if !config.is_known() && !ours.is_known() {
             return;
         }
@@ -254,7 +255,7 @@ impl Rebalancer {
         self.step(cx, partition);
     }
 
-    /// Tells a member that goes by an older holding.
+    /// Sends the current replica configuration to a peer that has an older one, and schedules resends.
     fn update_stale_peer(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, peer: PeerIndex) {
         let config_id = cx.env.config_id(partition);
         let before = self.stale_peers.get(&(partition, peer));
@@ -282,7 +283,7 @@ impl Rebalancer {
         self.wake_at = Some(self.wake_at.map_or(at, |wake_at| wake_at.min(at)));
     }
 
-    /// A member can be reached again, or not any more.
+    /// Records that `peer` went up or down, and schedules a tick for the moves in progress.
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, up: bool) {
         let Some(node) = cx.env.view.node_of(peer) else { return };
         if up {
@@ -297,7 +298,7 @@ impl Rebalancer {
         }
     }
 
-    /// Says again what had no effect, and goes on without those who are away for too long.
+    /// Resends unanswered messages and advances all moves, no longer waiting for nodes that have been down too long.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         if !std::mem::replace(&mut self.started, true) {
             return self.handle_view(cx);
@@ -336,8 +337,10 @@ impl Rebalancer {
         }
     }
 
-    /// Whether this node has to ask who owns a partition: it was never told; or one of those who did is gone, and may
-    /// have been the only one to tell it that others do.
+    /// Returns whether this node must query other members for the owners of `partition`.
+    ///
+    /// That is the case if its configuration is unknown, or if the partition may have moved and a former owner was
+    /// removed. That owner may have been the only node that would have announced the move.
     fn needs_config(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
         let (config, view) = (cx.env.replica_config(partition), &cx.env.view);
         let is_gone = |node: &NodeId| view.registry.removal(*node).is_some();
@@ -348,7 +351,8 @@ impl Rebalancer {
         !config.is_known() || may_have_moved()
     }
 
-    /// Asks the next member who owns a partition: first those who are to, then any, for these may not know either.
+    /// Queries the next reachable member for the owners of `partition`. The owners in the layout come first, followed
+    /// by all other members, because those owners may not know either.
     fn query_next_member(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(state) = self.moves.get_mut(&partition) else { return };
         let view = cx.env.view.clone();
@@ -362,7 +366,7 @@ impl Rebalancer {
         }
     }
 
-    /// Does what there is to do for a partition as things stand.
+    /// Executes the actions that the move of `partition` needs next, and discards the move state once it is complete.
     fn step(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let view = cx.env.view.clone();
         let Some(state) = self.moves.get_mut(&partition) else { return };
@@ -397,7 +401,7 @@ impl Rebalancer {
         self.wake_by(cx.now.instant.after(RESEND_INTERVAL));
     }
 
-    /// Has a place on the disk made for a partition that this node is going to own.
+    /// Requests storage for a partition that this node is going to own, unless a request is outstanding.
     fn create(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(state) = self.moves.get_mut(&partition) else { return };
         if !std::mem::replace(&mut state.creating, true) {
@@ -405,7 +409,7 @@ impl Rebalancer {
         }
     }
 
-    /// There is a place for a partition, and it is empty.
+    /// Continues the move of `partition` after its empty storage has been created.
     pub(crate) fn handle_created(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let state = self.move_state(cx, partition);
         state.creating = false;
@@ -414,14 +418,14 @@ impl Rebalancer {
         self.step(cx, partition);
     }
 
-    /// Joins what is to be gone by into what is being written down already.
+    /// Starts persisting `config`, merged with any configuration that is already being persisted.
     fn persist_config(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, config: ReplicaConfig) {
         let view = &cx.env.view;
-        // Whose number nobody knows cannot be asked: the roster comes first.
+        // An owner without a peer index cannot be contacted, so wait for the roster to list it.
         if config.owners().iter().any(|node| view.peer_of(*node).is_none()) {
             return;
         }
-        // An owner is given copies at once.
+        // An owner receives writes immediately, so its storage must exist first.
         if config.owners().contains(&view.me) && !cx.local.partitions.contains_key(&partition) {
             return self.create(cx, partition);
         }
@@ -439,13 +443,13 @@ impl Rebalancer {
         if !cx.env.has_bug(InjectedBug::ForgetHolding) {
             cx.local.batch.mutations.push(Mutation { partition, key: replica_config_key(partition), value });
         }
-        // Whoever owns a partition has caught up as one that was to own it. This node has not, as far as its disk
-        // knows: that has forgotten it, and what was acknowledged with it (I4). The doubt is as lasting as the word
-        // that brings it: the next process may be believed at once, by its disk.
+        // A node only becomes a current owner after catching up as a joining owner. If the disk has no record of that,
+        // it has lost data, possibly including acknowledged writes (I4). The unverified marker is persisted with the
+        // configuration, because the next process would otherwise trust the disk.
         let (me, current) = (cx.env.view.me, config.current().owners());
         let is_new_owner = !cx.env.replica_config(partition).owners().contains(&me);
-        // The same, heard step by step from one who missed the end. It may only have been started again: so not where
-        // nobody could end the doubt.
+        // The node can also relearn the move in stages from a peer that missed its end. A plain restart is
+        // indistinguishable from that, so mark the copy unverified only if another owner remains to verify it.
         let is_remaining_owner = |node: &NodeId| *node != me && cx.env.view.registry.removal(*node).is_none();
         let is_unverified =
             current.contains(&me) && (is_new_owner || !state.was_ready && current.iter().any(is_remaining_owner));
@@ -461,7 +465,7 @@ impl Rebalancer {
         self.pending_writes.insert(PendingConfig { partition, config, is_unverified });
     }
 
-    /// It is written down who owns a partition: from here on this node goes by that.
+    /// Adopts a replica configuration that has been fsynced, and sends it to the old and new owners.
     pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(PendingConfig { partition, config, is_unverified }) = self.pending_writes.remove(id) else { return };
         let (me, before) = (cx.env.view.me, cx.env.replica_config(partition).owners());
@@ -488,7 +492,7 @@ impl Rebalancer {
         self.step(cx, partition);
     }
 
-    /// Has the partition compared with an owner, from now on.
+    /// Requests an exchange of `partition` with `node` and records that the move is waiting for it.
     fn request_exchange(cx: &mut ShardContext<'_>, partition: PartitionId, node: NodeId) {
         let Some(peer) = cx.env.view.peer_of(node) else { return };
         let pair = ExchangePair { partition, peer: peer.as_u16() };
@@ -497,7 +501,7 @@ impl Rebalancer {
         }
     }
 
-    /// An exchange was completed under this name, and all that it brought is fsynced.
+    /// Counts an exchange toward a move. The exchange completed under `config_id`, and its results are fsynced.
     pub(crate) fn handle_compared(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair, config_id: LayoutId) {
         let Some(node) = cx.env.view.node_of(PeerIndex::new(pair.peer)) else { return };
         if config_id != cx.env.config_id(pair.partition) || !cx.local.awaited_exchanges.remove(&pair) {
@@ -519,7 +523,7 @@ impl Rebalancer {
         }
     }
 
-    /// Tells others what this node says of itself, at once and then every second.
+    /// Announces this node's catch-up status to `nodes`: immediately if it changed, otherwise every `RESEND_INTERVAL`.
     fn send_claim(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -540,9 +544,9 @@ impl Rebalancer {
         }
     }
 
-    /// All owners have what this node has of a partition that it does not own.
+    /// Drops the local copy of a partition that this node no longer owns, after all owners have received its data.
     fn drop_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
-        // Somebody may still wait for one of its items, and write it then; or this node is about to own it again.
+        // A pending read may still lead to a write, or this node may be about to own the partition again.
         let is_wanted = self.moves.get(&partition).is_some_and(|state| state.next_config.is_some());
         if is_wanted || cx.local.items.has_pending_reads(partition) {
             return;
@@ -555,7 +559,7 @@ impl Rebalancer {
         }
     }
 
-    /// Answers those who told something, unless what came of it is still being written down.
+    /// Replies to the waiting configuration requests, unless the resulting configuration is still being persisted.
     fn reply_to_requesters(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(state) = self.moves.get_mut(&partition).filter(|state| state.next_config.is_none()) else { return };
         for (source, correlation) in std::mem::take(&mut state.requesters) {
@@ -563,18 +567,18 @@ impl Rebalancer {
         }
     }
 
-    /// This node may have lost what it had: what was compared with it proves nothing.
+    /// Discards the completed exchanges of all moves, because this node may have lost the data that they covered.
     pub(crate) fn handle_data_loss(&mut self, me: NodeId) {
         self.moves.values_mut().for_each(|state| state.ownership.handle_loss(me));
     }
 }
 
-/// Whether those who are to own a partition do, and nobody else.
+/// Returns whether `config` has exactly the owners that the layout assigns, and no pending replica set.
 fn matches_layout(config: &ReplicaConfig, desired: &ReplicaSet) -> bool {
     config.pending().is_empty() && config.current().owners() == desired.owners()
 }
 
-/// Takes owners for compared that were not, where that rule is broken.
+/// Marks owners as compared without an exchange, if an injected bug calls for that.
 fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
     let Some(bug) = cx.env.injected_bug() else { return };
     let (role, config) = (state.ownership.role(), state.ownership.config());
@@ -592,7 +596,7 @@ fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
     }
 }
 
-/// The numbers of nodes, without this one.
+/// Returns the peer indexes of `nodes`, excluding this node.
 fn peer_indexes(cx: &ShardContext<'_>, nodes: &[NodeId]) -> Vec<PeerIndex> {
     let view = &cx.env.view;
     nodes.iter().filter(|node| **node != view.me).filter_map(|node| view.peer_of(*node)).collect()

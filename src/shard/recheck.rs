@@ -38,7 +38,8 @@ struct Partners {
     pending: BTreeMap<u16, LayoutId>,
 }
 
-/// Holds back completed exchanges until the earlier partners of their partition have been rechecked.
+/// The state machine that holds back a completed exchange until the partition's earlier exchange partners confirm that
+/// they have not lost data.
 #[derive(Debug, Default)]
 pub(crate) struct Recheck {
     partitions: BTreeMap<PartitionId, Partners>,
@@ -53,7 +54,7 @@ impl Recheck {
     pub(crate) fn handle_exchange(&mut self, cx: &mut ShardContext<'_>, exchange: CompletedExchange) {
         let CompletedExchange { pair, config_id, incarnation } = exchange;
         let partition = pair.partition;
-        // A reply that is already under way may predate this exchange.
+        // A reply that is already in flight may predate this exchange.
         self.rpcs.retain(|_, (asked, _)| asked.partition != partition);
         let partners = self.partitions.entry(partition).or_default();
         if partners.incarnations.insert(pair.peer, incarnation).is_some_and(|earlier| earlier != incarnation) {
@@ -86,8 +87,8 @@ impl Recheck {
         if incarnation.as_ref() != partners.incarnations.get(&pair.peer) {
             partners.incarnations.remove(&pair.peer);
             partners.pending.remove(&pair.peer);
-            // An unverified replica keeps what it got from a partner that is now unreachable. Otherwise its owners
-            // would all have to be up at once.
+            // An unverified replica still counts its exchange with a partner that is now unreachable. Otherwise all
+            // owners would have to be up simultaneously.
             if incarnation.is_some()
                 && let Some(waiting) = cx.local.unverified.get_mut(&pair.partition)
             {

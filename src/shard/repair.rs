@@ -1,12 +1,12 @@
 //! The repair of a corrupt record from the other owners: I5 (checksums are end to end).
 //!
-//! Any read that finds a corrupt record asks all other owners for the item (see `local::corrupt`). When they have
-//! answered and the record is still corrupt, it is quarantined and replaced by the join of their copies. Whatever only
-//! this node had is lost, as it would be with its disk.
+//! Any read that finds a corrupt record requests the item from all other owners (see `local::corrupt`). When they have
+//! replied and the record is still corrupt, it is quarantined and replaced by the join of their copies. Versions that
+//! only this node had are lost, as they would be if its disk failed.
 //!
 //! An owner whose copy is corrupt too counts as having nothing, because waiting cannot bring its data back. If W or
-//! more copies are missing from the join, an acknowledged write may be lost, and `quorate_lossy_repairs_total` says so.
-//! An owner whose copy is only unavailable is waited for in that case.
+//! more copies are missing from the join, an acknowledged write may be lost, which `quorate_lossy_repairs_total`
+//! counts. If one of those copies is only unavailable, the repair waits for it instead.
 
 use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
 use quorate_protocol::version::Siblings;
@@ -16,7 +16,7 @@ use quorate_protocol::wire::{Frame, Kind, ReadReply, ReadResult};
 use crate::env::Ticket;
 use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem};
 
-/// An owner said what it has of a damaged item.
+/// Handles another owner's reply with its copy of an item that is corrupt on this node.
 pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
     let Some(key) = cx.local.corrupt.take_rpc(rpc_id) else { return };
     let reply = frame.filter(|frame| frame.kind() == Some(Kind::ReadReply));
@@ -40,7 +40,7 @@ pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id
         }
         _ => None,
     };
-    // Unknown is not absent: the item stays as it is, and is found again.
+    // I4 (unknown is not absent): abandon the repair. The next read of the item starts a new one.
     let Some(item) = item else { return drop(items.remove(&key)) };
     // The repair is abandoned at its deadline. Until then, no new one starts.
     if corrupt.unavailable > 0 && corrupt.missing_copies() >= cx.env.view.write_quorum {
@@ -59,10 +59,11 @@ pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id
     }
 }
 
-/// All owners have answered, and this node's own copy was looked at once more.
+/// Finishes a repair after all owners have replied and the local copy has been reread. If it is still corrupt, it is
+/// quarantined and replaced.
 pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: &LocalCopy) {
     let Some(corrupt) = cx.local.corrupt.items.remove(key) else { return };
-    // It is readable after all, or the disk cannot say now.
+    // The copy is readable after all, or the reread failed without confirming the corruption.
     if copy.is_ok() || !corrupt.confirmed {
         return;
     }
@@ -78,6 +79,6 @@ pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: 
         let record = corrupt.merged.to_record();
         cx.store(partition, key, None, StoredItem::new(corrupt.merged, record));
     }
-    // What the sums have of the damaged record is not known.
+    // The corrupt record's contribution to the Merkle tree is unknown, so it cannot be subtracted.
     cx.local.trees.rebuild(partition);
 }

@@ -1,13 +1,14 @@
-//! Filling: a partition of which nothing is here is copied page by page, before it is compared.
+//! Partition transfer: the bulk copy of a partition to a node that has none of its data.
 //!
 //! ```text
-//!   a new place, or a lost disk -> Page (after the last key) -> records, verified and joined -> .. -> exchanges
+//!   new partition or lost disk -> request the page after the last key -> verify and merge -> .. -> exchanges
 //! ```
 //!
-//! An exchange makes items equal one by one, which costs some 0.7 ms each: hours for a disk. A page has a quarter of a
-//! megabyte of them, read by one iterator in key order. What came in pages proves nothing: the exchange that follows
-//! finds what was written meanwhile. So whatever goes wrong here is left to it. How far a
-//! partition is filled is written down with each page, and a process that is started again goes on from there.
+//! An exchange synchronizes items one at a time at about 0.7 ms each, which would take hours for a full disk. A
+//! transfer instead copies pages of 256 KiB, each read by one iterator in key order.
+//!
+//! A transfer is only an optimization. The exchanges that follow pick up concurrent writes and anything that the
+//! transfer failed to copy. The cursor is persisted with each page, so a transfer resumes after a restart.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -26,37 +27,37 @@ use crate::local::{
     LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoredItem, pairs_of, transfer_cursor_mutation,
 };
 
-/// Partitions that are filled at once, by each shard.
+/// Maximum number of concurrent partition transfers per shard.
 const TRANSFERS_MAX: usize = 2;
-/// Between two pages, when background work has less than all of its share.
+/// Base pause between two pages of a transfer while background work is throttled.
 const PAGE_INTERVAL: Duration = Duration::from_millis(2);
-/// An owner that does not answer within so long is not waited for.
+/// Time after which an unanswered page request is sent to the next owner.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Owners that are asked in vain for one page before the rest is left to exchanges.
+/// Number of failed requests for one page after which the transfer leaves the rest to anti-entropy.
 const ATTEMPTS_MAX: usize = 4;
-/// How soon to look again whether somebody can be asked.
+/// Delay before retrying after a page request failed or no owner was reachable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A partition that is being filled.
+/// The progress of the bulk copy of one partition to this node.
 #[derive(Debug)]
 struct TransferState {
-    /// Everything up to this key was taken.
+    /// The last key received.
     after: Bytes,
-    /// The last page was the end.
+    /// Whether the final page has been received.
     finished: bool,
-    /// The owner that is asked, by its place among the others.
+    /// The index, among the other owners, of the node from which pages are requested.
     source_index: usize,
-    /// How often an owner was asked in vain.
+    /// The number of consecutive failed page requests.
     attempts: usize,
-    /// Items of the page whose copies here are being read.
+    /// The number of items in the current page whose local copies are still being read.
     pending_reads: usize,
-    /// Who owes an answer.
+    /// The peer with an outstanding page request.
     pending_peer: Option<PeerIndex>,
-    /// The next page waits so long; or the answer is given up then.
+    /// The time at which to request the next page, or at which the outstanding request times out.
     wake_at: Instant,
 }
 
-/// An item that came, and waits for what is here.
+/// An item received in a partition transfer that is waiting for a read of the local copy.
 #[derive(Debug)]
 struct IncomingItem {
     address: Address,
@@ -64,7 +65,7 @@ struct IncomingItem {
     purge_epoch: PurgeEpoch,
 }
 
-/// The partitions that are being filled.
+/// The state machine that copies entire partitions to this node, page by page.
 #[derive(Debug, Default)]
 pub(crate) struct PartitionTransfer {
     transfers: BTreeMap<PartitionId, TransferState>,
@@ -74,12 +75,12 @@ pub(crate) struct PartitionTransfer {
 }
 
 impl PartitionTransfer {
-    /// When to look at them.
+    /// Returns the time of the next tick, or `None` if no partition needs a transfer.
     pub(crate) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
         (!local.transfer_cursors.is_empty()).then(|| self.wake_at.unwrap_or_default())
     }
 
-    /// Others own a partition, or this node has heard who does: those are asked.
+    /// Retries the transfer of `partition` immediately, because its owners changed or became known.
     pub(crate) fn handle_ownership_change(&mut self, now: Instant, partition: PartitionId) {
         if let Some(transfer) = self.transfers.get_mut(&partition) {
             (transfer.pending_peer, transfer.attempts, transfer.wake_at) = (None, 0, now);
@@ -87,12 +88,12 @@ impl PartitionTransfer {
         self.wake_at = Some(now);
     }
 
-    /// Whether an answer is to a question of these.
+    /// Returns whether `rpc_id` identifies an outstanding page request.
     pub(crate) fn has_rpc(&self, rpc_id: u64) -> bool {
         self.rpcs.contains_key(&rpc_id)
     }
 
-    /// A peer's link broke: what was asked of it is not answered any more.
+    /// Switches the transfers that were waiting for `peer` to the next owner.
     pub(crate) fn handle_peer_down(&mut self, now: Instant, peer: PeerIndex) {
         for transfer in self.transfers.values_mut().filter(|transfer| transfer.pending_peer == Some(peer)) {
             (transfer.pending_peer, transfer.source_index, transfer.wake_at) = (None, transfer.source_index + 1, now);
@@ -104,7 +105,7 @@ impl PartitionTransfer {
         self.wake_at = Some(self.wake_at.map_or(at, |wake_at| wake_at.min(at)));
     }
 
-    /// Begins what there is room for, and goes on with what has rested.
+    /// Starts transfers up to the concurrency limit, and continues those whose pause or timeout has ended.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         let now = cx.now.instant;
         if cx.local.transfer_cursors.is_empty() || self.wake_at.is_some_and(|at| at > now) {
@@ -120,7 +121,7 @@ impl PartitionTransfer {
             if is_blocked(cx.env, partition) {
                 continue;
             }
-            // Each partition begins with another owner, so that all of them give.
+            // Start each partition at a different owner to spread the load.
             let source_index = partition.as_index();
             self.transfers.entry(partition).or_insert_with(|| TransferState {
                 after,
@@ -142,7 +143,7 @@ impl PartitionTransfer {
             if let Some(transfer) =
                 self.transfers.get_mut(&partition).filter(|transfer| transfer.pending_peer.is_some())
             {
-                // It has not answered.
+                // The request timed out.
                 (transfer.pending_peer, transfer.source_index, transfer.attempts) =
                     (None, transfer.source_index + 1, transfer.attempts + 1);
             }
@@ -157,7 +158,7 @@ impl PartitionTransfer {
         self.wake_by(next.unwrap_or_else(|| now.after(RETRY_DELAY)));
     }
 
-    /// Asks for the next page, or ends when there is none.
+    /// Requests the next page of `partition`, or finishes the transfer if it is complete or has failed too often.
     fn request_next_page(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(transfer) = self
             .transfers
@@ -174,7 +175,7 @@ impl PartitionTransfer {
         let up = |peer: &&u16| cx.env.peers.is_up(PeerIndex::new(**peer));
         let next = others.iter().cycle().skip(transfer.source_index % others.len()).take(others.len()).find(up);
         let Some(peer) = next.filter(|_| !is_blocked(cx.env, partition)) else {
-            // Its place is for one that can go on.
+            // Suspend this transfer so that one that can make progress may start.
             cx.local.transfer_cursors.insert(partition, transfer.after.clone());
             self.transfers.remove(&partition);
             return self.wake_by(cx.now.instant);
@@ -182,13 +183,13 @@ impl PartitionTransfer {
         let (pair, request) =
             (ExchangePair { partition, peer: *peer }, PageRequest { partition, after: transfer.after.clone() });
         let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Page, &request);
-        // A late answer to an earlier question would bring one page twice, and the second would be taken for the end.
+        // Ignore late replies to earlier requests. A duplicate page would be mistaken for the end of the transfer.
         self.rpcs.retain(|_, rpc_partition| *rpc_partition != partition);
         self.rpcs.insert(rpc_id, partition);
         (transfer.pending_peer, transfer.wake_at) = (Some(PeerIndex::new(*peer)), cx.now.instant.after(PAGE_TIMEOUT));
     }
 
-    /// An owner answered, or could not be asked.
+    /// Handles an owner's response to a page request. `frame` is `None` if the request failed.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         let Some(partition) = self.rpcs.remove(&rpc_id) else { return };
         let Some(transfer) = self.transfers.get_mut(&partition).filter(|transfer| transfer.pending_peer.is_some())
@@ -196,7 +197,7 @@ impl PartitionTransfer {
             return;
         };
         transfer.pending_peer = None;
-        // It was given back since: there is no place for what comes late.
+        // The partition was dropped after the request, so the page cannot be stored.
         if !cx.local.partitions.contains_key(&partition) {
             return self.finish(cx, partition);
         }
@@ -208,7 +209,7 @@ impl PartitionTransfer {
             return self.wake_by(now.after(RETRY_DELAY));
         };
         transfer.attempts = 0;
-        // A page that does not rise would never end.
+        // Keys must be strictly ascending, or the transfer might never end.
         let is_ascending = reply.items.first().is_none_or(|(key, _)| *key > transfer.after)
             && reply.items.windows(2).all(|pair| matches!(pair, [a, b] if a.0 < b.0));
         transfer.finished = !reply.more || reply.items.is_empty() || !is_ascending;
@@ -228,7 +229,8 @@ impl PartitionTransfer {
         self.finish_page(cx, partition);
     }
 
-    /// Joins an item into what is here. One that is damaged, or of another partition, is left to the exchange.
+    /// Merges a transferred item into the local copy. Skips items that are corrupt or belong to another partition,
+    /// leaving them to anti-entropy.
     fn apply_item(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -257,7 +259,7 @@ impl PartitionTransfer {
         }
     }
 
-    /// What is here of an item that came was read.
+    /// Merges a transferred item once its local copy has been read from disk.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -275,14 +277,14 @@ impl PartitionTransfer {
         self.finish_page(cx, partition);
     }
 
-    /// All that came is here, or is being written: the next page, now or after a rest.
+    /// Persists the cursor once all items of a page are merged, then requests or schedules the next page.
     fn finish_page(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(transfer) = self.transfers.get(&partition).filter(|transfer| transfer.pending_reads == 0) else {
             return;
         };
         let wake_at = transfer.wake_at;
         if !transfer.finished {
-            // With all that it speaks of, or after it.
+            // The cursor is committed with the items that it covers, or after them.
             cx.local.batch.mutations.push(transfer_cursor_mutation(partition, transfer.after.clone()));
         }
         match transfer.finished || wake_at <= cx.now.instant {
@@ -291,7 +293,7 @@ impl PartitionTransfer {
         }
     }
 
-    /// The rest is for exchanges.
+    /// Ends the transfer of `partition` and schedules exchanges to copy anything that it missed.
     fn finish(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         self.transfers.remove(&partition);
         cx.local.transfer_cursors.remove(&partition);
@@ -305,7 +307,7 @@ impl PartitionTransfer {
     }
 }
 
-/// Whether all who could give a partition are away, or an administrator has paused its move.
+/// Returns whether the transfer of `partition` must wait, because all sources are down or the rebalance is paused.
 fn is_blocked(env: &ShardEnv, partition: PartitionId) -> bool {
     let mut sources = env.remaining_owners(partition).peekable();
     let all_down = sources.peek().is_some() && !sources.any(|peer| env.peers.is_up(PeerIndex::new(peer)));

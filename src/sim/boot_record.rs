@@ -1,10 +1,10 @@
-//! What a process leaves on its disk beside the data: by that the next one judges whether anything is missing.
+//! Metadata that a process leaves on its disk so that the next process can detect data loss.
 
 use bytes::Bytes;
 use quorate_protocol::epoch::EpochRecords;
 use quorate_protocol::types::Durability;
 
-/// What lies on a disk beside the data. Each change of it is fsynced.
+/// The metadata on a simulated disk from which a starting process detects data loss. Every change is fsynced.
 #[expect(clippy::struct_excessive_bools, reason = "things that happened to a disk, each by itself")]
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BootRecord {
@@ -13,22 +13,22 @@ pub(crate) struct BootRecord {
     pub(crate) purge_record: Option<Bytes>,
     /// Recovery will find that the write-ahead log has lost fsynced batches.
     pub(crate) log_damaged: bool,
-    /// How many records were written.
+    /// The number of disk epoch records written so far.
     pub(crate) records_written: u64,
-    /// The node was made a member on this disk.
+    /// Whether the node has joined the cluster with this disk.
     pub(crate) created: bool,
-    /// The last process closed the store.
+    /// Whether the last process closed the store cleanly.
     pub(crate) clean: bool,
-    /// An fsync failed under it.
+    /// Whether an fsync failed in the last process.
     pub(crate) unsynced: bool,
     /// A change log is corrupt. The next process rebuilds the partition without it, and starts unverified.
     pub(crate) lacks_state: bool,
-    /// Which files these are: a copy has others.
+    /// The file system identity of the data directory. A copy of the directory has a different one.
     pub(crate) dir_identity: u32,
     pub(crate) boot_state: Option<BootState>,
 }
 
-/// What a process leaves for the next one to judge by.
+/// The conditions under which a process ran, stored so that the next one can detect a reboot or a copied directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BootState {
     pub(crate) kernel_boot: u32,
@@ -37,7 +37,7 @@ pub(crate) struct BootState {
 }
 
 impl BootRecord {
-    /// A copy of these is put where others were.
+    /// Returns this record as it would be after being copied over `before`, with a new directory identity.
     pub(crate) fn copied_over(self, before: &Self) -> Self {
         Self { dir_identity: self.dir_identity.max(before.dir_identity) + 1, ..self }
     }

@@ -1,22 +1,26 @@
-//! Two processes of one node at once: its disk was cloned, and both copies run.
+//! A fault in which a node's disk is cloned and a process runs on each copy.
 //!
-//! Both have one certificate, one node id and one disk id; only the boot generation differs. The twin runs on an
-//! address of its own, so peers, who dial the roster's address, never dial it; it dials them, and clients may come to
-//! it. A peer lets in one process of a node only, whichever came first (`server::cluster::authorize`):
+//! Both processes have the same certificate, node ID and disk ID; only the boot generation differs. The clone has its
+//! own network address. Peers dial only the address in the roster, so they never dial the clone, but the clone dials
+//! them and clients can reach it. A peer admits only the first process of a node that connects
+//! (`server::cluster::authorize`):
 //!
 //! ```text
-//!   n2  ----- connected ----->  n1        n2' --x refused--> n1
-//!   n2  --x (cut, resting) --x  n3        n2' -- let in ---> n3      n2 is refused there when it comes back
+//!   n2  ----- connected ----->  n1        n2' --x rejected-> n1
+//!   n2  --x (disconnected) --x  n3        n2' -- admitted -> n3      n3 rejects n2 when it reconnects
 //! ```
 //!
-//! So a quorum may hold a copy on either disk under one name. Whichever process ends, what only its disk held is gone:
-//! it counts as a damaged owner, and is inflicted where one more may be. What must hold wherever who was let in: no dot
-//! has two values, siblings are exact, what W *other* owners confirmed is kept and read, and all converge once one is
-//! gone.
+//! A copy acknowledged under the node's name can thus be on either disk. When one process stops, data that only its
+//! disk held is lost. The node therefore counts as degraded, and the fault is injected only if the cluster tolerates
+//! another degraded node.
 //!
-//! *Caveats.* What must hold without the twin, and cannot with it: a copy under the shared name is on one of two disks,
-//! so it says nothing about the answers of the other. For items of such a node the checkers count the other owners'
-//! copies only, and expect neither monotonic reads nor few siblings.
+//! These guarantees hold regardless of which process each peer admitted: no dot has two values, siblings are exact,
+//! writes acknowledged by W *other* owners are kept and visible, and replicas converge once one process has stopped.
+//!
+//! # Limitations
+//!
+//! An acknowledgment from one process implies nothing about the replies of the other. For items owned by a cloned node,
+//! the checkers count only the other owners' copies, and require neither monotonic reads nor a bounded sibling count.
 
 use crate::cluster::SimCluster;
 use crate::event::{FaultRevert, MS, SimEvent};
@@ -37,8 +41,8 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
         ((original.view.clone(), original.metadata.clone()), original.disk.committed_image(), original.kernel_boot);
     let shards = u16::try_from(original.shards.len()).expect("at most 4 shards");
     let mut clone = SimNode::new(cluster_state, shards, &mut sim.nemesis_rng, sim.options.nemesis.clock_skew_ms_max);
-    // Whole machines are cloned, too: nothing on the disk tells which is the first, but what could be told of the
-    // first one, as that it is a copy, can be told of both.
+    // Model a clone of the entire machine: nothing on the disk distinguishes it from the original, and evidence that
+    // the original was itself a copy applies to both.
     let boot_record = original.disk.boot_record.clone();
     drop(clone.disk.replace(image));
     clone.disk.boot_record = boot_record;
@@ -64,12 +68,12 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
 /// That is a cloned or removed node with R = 1, a limit that `src/docs/deletes.md` states. Such a node cannot tell its
 /// situation from one in which all other members are down, and there it has to serve the read.
 pub(crate) fn may_read_purged(sim: &SimCluster, node_idx: u16) -> bool {
-    // A twin that has ended since is no node any more.
+    // A clone that has stopped is no longer in `nodes`.
     let is_cloned = sim.nodes.get(usize::from(node_idx)).is_none_or(|node| node.cloned);
     sim.options.r == 1 && (is_cloned || sim.declared_dead == Some(node_idx))
 }
 
-/// One of the two processes ends for good. With `keep_clone` it is the original: the node goes on with the copy.
+/// Stops the clone permanently. With `keep_clone`, the node restarts on the clone's disk and its own is discarded.
 pub(crate) fn stop(sim: &mut SimCluster, keep_clone: bool) {
     let Some(original_idx) = sim.cloned_node else { return };
     let clone_idx = sim.clone_index();

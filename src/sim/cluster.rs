@@ -1,5 +1,7 @@
-//! The world: time, nodes, the network between them, and what was seen of them. All other parts act on it, and it knows
-//! none of them: what one wants of another later is an event, or an input in an inbox.
+//! The state of a simulation: virtual time, nodes, the network and the observed history.
+//!
+//! The other modules act on this state, and it calls none of them. They defer work to each other through events and
+//! inboxes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,17 +31,18 @@ use crate::report::SimStats;
 use crate::rng::SimRng;
 use crate::workload::sessions::{TABLES, Workload};
 
-/// What clocks may be off after a second, beside their offsets, microseconds.
+/// The maximum drift of a wall clock, in microseconds per second. It adds to the clock's offset.
 const DRIFT_US: u64 = 200;
-/// Datagrams that wait at most; later ones push the oldest out. 256 KiB of the transport's buffer, in smallest ones.
+/// The capacity of a failure detector's inbox. When it is full, the oldest datagram is dropped. The value corresponds
+/// to the transport's 256 KiB buffer filled with the smallest datagrams.
 const INBOX_MAX: usize = 4_096;
-/// Lines kept of what happened last.
+/// The number of recent log lines kept for a failure report.
 const LOG_LINES_MAX: usize = 60;
 
-/// What contexts are sealed with.
+/// The keys that authenticate context tokens.
 pub(crate) const TOKEN_KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [7; 16]), previous: None };
 
-/// Where a run is.
+/// The current phase of a simulation run, from client load to the final check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RunPhase {
     Load,
@@ -65,23 +68,23 @@ pub(crate) struct SimCluster {
     pub(crate) stats: SimStats,
     pub(crate) phase: RunPhase,
     pub(crate) recent_events: VecDeque<(u64, String)>,
-    /// All that happened is kept, and more is said of it.
+    /// Whether to log every frame and write, and to keep all lines instead of only the recent ones.
     pub(crate) trace_enabled: bool,
     pub(crate) boot_rng: SimRng,
     pub(crate) disk_rng: SimRng,
     pub(crate) turn_rng: SimRng,
     pub(crate) nemesis_rng: SimRng,
     pub(crate) bug_rng: SimRng,
-    /// Until when values live.
+    /// The random stream for the expiry times of values.
     pub(crate) ttl_rng: SimRng,
-    /// The one that an administrator gave up for dead.
+    /// The node that an administrator has declared dead.
     pub(crate) declared_dead: Option<u16>,
-    /// When somebody heard something new of the cluster last.
+    /// The last time that any node received new cluster metadata.
     pub(crate) metadata_changed_at: u64,
-    /// Whether a process is told to end, or killed.
+    /// The random stream that decides whether a process shuts down cleanly or is killed.
     pub(crate) clean_stop_rng: SimRng,
     pub(crate) gossip_rng: SimRng,
-    /// The node of which two processes run, and how many lives their second ones had.
+    /// The node whose clone is currently running.
     pub(crate) cloned_node: Option<u16>,
     pub(crate) clone_incarnation: u32,
     /// The highest epoch and horizon of any node.
@@ -148,14 +151,14 @@ impl SimCluster {
         }
     }
 
-    /// Keeps a line that only a trace has.
+    /// Records a log line only if tracing is enabled.
     pub(crate) fn trace(&mut self, line: impl FnOnce() -> Option<String>) {
         if self.trace_enabled {
             self.recent_events.extend(line().map(|line| (self.now, line)));
         }
     }
 
-    /// Keeps a line for the report of a failure.
+    /// Records a log line for the failure report.
     pub(crate) fn log(&mut self, line: impl FnOnce() -> String) {
         if self.recent_events.len() == LOG_LINES_MAX && !self.trace_enabled {
             self.recent_events.pop_front();
@@ -164,26 +167,26 @@ impl SimCluster {
         self.recent_events.push_back((now, line()));
     }
 
-    /// A promise was not kept. The first one ends the run.
+    /// Records a violation. Only the first one is kept, and it ends the run.
     pub(crate) fn report_violation(&mut self, checker: Checker, message: String) {
         self.violation.get_or_insert(Violation::new(checker, message));
     }
 
-    /// Tells every shard of a node.
+    /// Queues an input for every shard of a node.
     pub(crate) fn push_input_all(&mut self, node: u16, input: impl Fn() -> ShardInput) {
         for shard in (0..).take(self.nodes[usize::from(node)].shards.len()) {
             self.push_input(SimShardId { node, shard }, input());
         }
     }
 
-    /// Plans a turn for a shard that has nothing new, in case that it slept through something.
+    /// Schedules a turn for a shard without new input, in case it has missed a timer.
     pub(crate) fn wake(&mut self, shard_id: SimShardId) {
         if self.nodes[usize::from(shard_id.node)].running {
             self.schedule_turn(shard_id, self.now + 1);
         }
     }
 
-    /// A node that is asked to coordinate a write may give it a name.
+    /// If `frame` is a put, informs the oracle that `node` may mint a dot for that write.
     pub(crate) fn record_coordinator(&mut self, node: u16, frame: &Frame) {
         if frame.kind() == Some(Kind::Put)
             && let Ok(put) = PutRequest::decode(frame.body.clone())
@@ -193,7 +196,7 @@ impl SimCluster {
         }
     }
 
-    /// Puts something into a shard's inbox and sees to its turn.
+    /// Queues an input for a shard and schedules the shard's next turn.
     pub(crate) fn push_input(&mut self, shard_id: SimShardId, input: ShardInput) {
         let node = &mut self.nodes[usize::from(shard_id.node)];
         if !node.running {
@@ -214,11 +217,11 @@ impl SimCluster {
         }
     }
 
-    /// The owners of an item as a node knows them now.
+    /// Returns the owners of an item according to one node's current replica configuration.
     pub(crate) fn owners_known_to(&self, node_idx: u16, item: &ItemHistory) -> Vec<u16> {
         let node = self.nodes.get(usize::from(node_idx)).filter(|_| self.options.has_rebalancing());
         let running = node.and_then(|node| shard_of(node, item.partition));
-        // A process that has ended since it acted went by what it had written down (seed 9760002766).
+        // If the process has stopped since it acted, use the configuration that it persisted (seed 9760002766).
         let stored_config =
             || ReplicaConfig::from_record(node?.disk.stored(item.partition, &replica_config_key(item.partition))?).ok();
         let owners = running
@@ -228,12 +231,12 @@ impl SimCluster {
         owners.map_or_else(|| item.owners.clone(), |owners| owners.into_iter().map(node_idx).collect())
     }
 
-    /// What a right clock says.
+    /// Returns the true wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) fn wall_clock(&self) -> u64 {
         u64::try_from(WALL_START_MS).expect("it is after 1970") + self.now / 1_000_000
     }
 
-    /// What the nodes' clocks say, at least and at most.
+    /// Returns the range of times that the nodes' wall clocks can currently show.
     pub(crate) fn clock_range(&self) -> ClockRange {
         let limit = self.options.nemesis.clock_skew_ms_max;
         let drift = if limit == 0 { 0 } else { 1 + self.now / 1_000_000_000 * DRIFT_US / 1_000 };
@@ -243,7 +246,7 @@ impl SimCluster {
         ClockRange { earliest, latest, known_earliest }
     }
 
-    /// Puts something into a detector's inbox and sees to its turn.
+    /// Queues an input for a node's failure detector and schedules the detector's next turn.
     pub(crate) fn push_gossip_input(&mut self, node_idx: u16, input: GossipInput) {
         let Some(node) = self.nodes.get_mut(usize::from(node_idx)) else { return };
         let Some(gossip) = &mut node.gossip else { return };
@@ -285,13 +288,13 @@ impl SimCluster {
         self.send_control(&ControlMessage { from, to, is_response: false, is_datagram: false, epoch, bytes });
     }
 
-    /// The number under which a member's address is dialled.
+    /// Returns the index of a member in `nodes`, which is also its address in the simulated network.
     pub(crate) fn index_of(&self, node: NodeId) -> u16 {
         let peer = self.nodes[0].view.peer_of(node).expect("a detector speaks of members of its roster only");
         u16::try_from(peer.as_index()).expect("at most 50")
     }
 
-    /// All nodes have asked each other for the time.
+    /// Updates the clock bounds of all shards, as if every node had just sampled the wall clock of every peer.
     pub(crate) fn exchange_clocks(&mut self) {
         let now = Instant::from_nanos(self.now);
         let wall_times: Vec<(NodeId, WallTime)> =
@@ -315,17 +318,17 @@ impl SimCluster {
         self.replicas_min.min(usize::from(self.options.w))
     }
 
-    /// The place of the twin: behind all nodes, while there is one.
+    /// Returns the index of a running clone in `nodes`, which follows those of the regular nodes.
     pub(crate) fn clone_index(&self) -> u16 {
         self.options.nodes
     }
 
-    /// Which node a process is: a twin is the one whose disk it has.
+    /// Maps the index of a clone to that of its original. Returns any other index unchanged.
     pub(crate) fn identity(&self, node_idx: u16) -> u16 {
         self.cloned_node.filter(|_| node_idx == self.clone_index()).unwrap_or(node_idx)
     }
 
-    /// Whether a copy under the name of one of the item's owners may be on either of two disks.
+    /// Returns whether an owner of the item was cloned, so that its acknowledged copy may be on either of two disks.
     pub(crate) fn has_cloned_owner(&self, item: usize) -> bool {
         self.oracle.items[item].owners.iter().any(|owner| self.nodes[usize::from(*owner)].cloned)
     }

@@ -1,7 +1,7 @@
 //! Keeps the faults that destroy data within the documented tolerance.
 //!
-//! A node is *damaged* from the moment that it may have lost data until the loss has been repaired. Fewer than W owners
-//! of a partition are damaged at a time, but any number may be damaged in turn.
+//! A node is *degraded* from the moment that it may have lost data until the loss has been repaired. Fewer than W
+//! owners of a partition are degraded at a time, but any number may be degraded in turn.
 
 use quorate_protocol::replica::decode_verified;
 use quorate_protocol::version::{Dot, Siblings};
@@ -29,7 +29,7 @@ fn is_tolerable(sim: &SimCluster, node_idx: u16) -> bool {
     })
 }
 
-/// Marks a node as damaged if that is tolerable, and returns whether it is.
+/// Marks a node as degraded if the cluster tolerates losing its data. Returns whether the node was marked.
 pub(crate) fn try_damage(sim: &mut SimCluster, node_idx: u16) -> bool {
     let is_tolerable = is_tolerable(sim, node_idx);
     if is_tolerable {
@@ -57,7 +57,7 @@ pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     }
 }
 
-/// Clears the mark of the nodes whose losses have been repaired, so that others can fail next.
+/// Clears the degraded mark of the nodes whose losses have been repaired, so that others can fail next.
 pub(crate) fn clear_repaired(sim: &mut SimCluster) {
     let oldest_request = sim.workload.operations.values().map(|it| it.started_at).min().unwrap_or(sim.now);
     for at in 0..sim.nodes.len() {
@@ -76,7 +76,7 @@ pub(crate) fn clear_repaired(sim: &mut SimCluster) {
     }
 }
 
-/// Returns whether a node counts toward R again and has no damage that it has yet to discover.
+/// Returns whether a node counts toward R again and has no undetected corruption.
 fn has_recovered(sim: &SimCluster, at: usize) -> bool {
     let node = &sim.nodes[at];
     let is_readable =

@@ -1,12 +1,12 @@
-//! Options under which an attempt of a write often outlives the change log's memory of that write.
+//! Options under which an attempt of a write often arrives after the change log has dropped that write.
 //!
-//! This needs several things at once, which independent draws rarely combine: strict context-free writes to few keys,
-//! a short change log, and faults that delay or strand an attempt while another one succeeds.
+//! This needs several conditions that independent draws rarely combine: strict context-free writes to few keys, a short
+//! change log, and faults that delay or strand an attempt while another one succeeds.
 
 use crate::options::{Fault, SimOptions};
 use crate::rng::SimRng;
 
-/// The share of seeds that get these options, in a million.
+/// The share of seeds that get the delayed-attempt options, in parts per million.
 const SHARE: u32 = 200_000;
 
 /// Adjusts the options of some seeds. The nodes, the quorums and the network stay as they were drawn.
@@ -15,7 +15,7 @@ pub(crate) fn adjust_options(options: &mut SimOptions) {
     if options.bug.is_some() || !rng.chance(SHARE) {
         return;
     }
-    // Room for a few entries. A server's log is overrun in the same way by a second of heavy load.
+    // Enough for a few entries. A server's log is overrun in the same way by a second of heavy load.
     options.log_bytes_max = rng.pick(&[200, 600]);
     options.partitions = 8;
     let load = &mut options.load;

@@ -1,18 +1,18 @@
-//! A disk: an ordered map per partition, and how much of it would survive a power loss.
+//! The disk model: an ordered map per partition, with separate committed and durable states.
 //!
 //! ```text
-//!   commit -> committed (the operating system has it)  ..pending batches..  sync -> durable (the platter has it)
-//!   kill:       keeps all that was committed; opening the store again makes it durable, as RocksDB's recovery does
-//!   power loss: keeps what is durable, and a prefix of the pending batches: a torn log ends at a whole batch
+//!   commit -> committed (in the page cache)  ..pending batches..  fsync -> durable (on stable storage)
+//!   kill:       keeps all committed data; reopening the store makes it durable, like RocksDB's recovery
+//!   power loss: keeps the durable data and a prefix of the pending batches
 //! ```
 //!
-//! Heads are in memory, or not, by chance. That of a record which has rotted may be there still, as it was before: its
-//! value never comes.
+//! A batch is atomic like a RocksDB `WriteBatch`, where the checksums of the write-ahead log discard a torn batch.
 //!
-//! Every other partition deletes the trimmed entries of its change log a stretch at a time, as the store does: a
-//! process that starts finds some again.
+//! Lookups of item headers hit the cache at random. The cache may still hold the intact header of a corrupt record
+//! whose value can no longer be read.
 //!
-//! A batch is atomic, as a `WriteBatch` of RocksDB is; its log's checksums cut a torn one off.
+//! Odd-numbered partitions delete trimmed change log entries in groups, as the real store does, so a restarted process
+//! finds some of those entries again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::ops::Bound;
@@ -33,16 +33,16 @@ use crate::input::ShardInput;
 use crate::mutation::SimBug;
 use crate::rng::SimRng;
 
-/// Entries of a change log that are deleted together.
+/// The number of trimmed change log entries that are deleted together.
 const LOG_TRIM_BATCH: u64 = 16;
 
 /// The number of recent batches that exist only in the write-ahead log.
 const UNDO_BATCHES_MAX: usize = 64;
 
-/// What the partitions of a disk hold.
+/// The key-value rows of each partition on a disk.
 type PartitionData = BTreeMap<PartitionId, BTreeMap<Bytes, Bytes>>;
 
-/// A copy of all that a disk holds.
+/// A snapshot of a simulated disk, used for backups and clones.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DiskImage {
     partitions: PartitionData,
@@ -56,60 +56,59 @@ pub(crate) struct DiskImage {
 pub(crate) struct SimDisk {
     committed: PartitionData,
     durable: PartitionData,
-    /// The partitions that have a place here. Made and given back at once, and durably.
+    /// The partitions for which storage exists. Creating or dropping one is immediately durable.
     created_partitions: BTreeSet<PartitionId>,
-    /// How often a process was started on it. It is raised, and fsynced, before that process says a word.
+    /// The number of process starts on this disk. It is incremented and fsynced before the process sends anything.
     boot_generation: u64,
-    /// What lies beside the data, for the next process to judge by.
     pub(crate) boot_record: BootRecord,
     pending: VecDeque<(u64, Vec<Mutation>)>,
     /// For each recent batch, the purge record of its time and the mutations that revert it.
     undo_log: VecDeque<(Option<Bytes>, Vec<Mutation>)>,
-    /// What the running process may have in memory of items that the disk holds otherwise.
+    /// Cached records of the running process that may differ from those on the disk.
     cached: BTreeMap<Bytes, Bytes>,
-    /// The newest committed batch.
+    /// The sequence number of the newest committed batch.
     pub(crate) sequence: u64,
-    /// Said to be committed, and not committed yet: a mutation's.
+    /// A batch that `SimBug::AcknowledgeBeforeCommit` has reported as committed but has not committed yet.
     pub(crate) delayed_batch: Option<Batch>,
-    /// The newest batch that somebody wants to be durable.
+    /// The highest sequence number for which an fsync was requested.
     pub(crate) sync_requested: u64,
-    /// Everything up to this batch is durable.
+    /// The sequence number up to which all batches are durable.
     pub(crate) durable_to: u64,
-    /// An fsync is under way.
+    /// Whether an fsync is in progress.
     pub(crate) syncing: bool,
-    /// Commits fail.
+    /// Whether the disk is full, which makes commits fail.
     pub(crate) full: bool,
-    /// The next fsync fails.
+    /// Whether the next fsync fails.
     pub(crate) fail_sync: bool,
-    /// Chance that a lookup fails, in a million.
+    /// The probability that a lookup fails, in parts per million.
     pub(crate) read_errors: u32,
-    /// Lookups and fsyncs take so many times as long.
+    /// The factor by which lookups and fsyncs are slowed down.
     pub(crate) slowdown: u64,
-    /// What a backup holds, once one was taken.
+    /// The backup that `Fault::RestoreBackup` restores next, if one was taken.
     pub(crate) backup: Option<DiskImage>,
     /// The other copy of a cloned disk.
     pub(crate) clone_image: Option<DiskImage>,
 }
 
-/// Chance that an answer that comes later tells what the disk held when it was asked, in a million. The others tell
-/// what it holds in the end: a thread that reads may do so at any time in between.
+/// The probability, in parts per million, that an asynchronous read sees the disk as of its start rather than its
+/// completion. A real read thread may run at any time in between.
 const EARLY_READ_CHANCE: u32 = 500_000;
 
-/// Chance that an item's head is in memory, in a million.
+/// The probability that an item's header is cached, in parts per million.
 const HEADER_CACHED_CHANCE: u32 = 400_000;
 
-/// A lookup or a scan that is answered later.
+/// An asynchronous disk read that has not completed yet.
 #[derive(Debug)]
 pub(crate) struct PendingRead {
     request: DiskRead,
-    /// What the disk said at once.
+    /// The result, if the read was executed as soon as it was requested.
     early_result: Option<ShardInput>,
 }
 
-/// What a shard wants to know of the disk.
+/// A read request from a shard to the simulated disk.
 #[derive(Debug)]
 enum DiskRead {
-    /// A lookup.
+    /// A lookup of one record.
     Read(ReadId, PartitionId, ItemKey),
     /// A page of keys.
     Scan(ReadId, PartitionId, ScanRange),
@@ -122,7 +121,7 @@ enum DiskRead {
 }
 
 impl PendingRead {
-    /// The answer, now that it is due.
+    /// Completes the read and returns its result as an input for the shard.
     pub(crate) fn complete(self, disk: &SimDisk, rng: &mut SimRng, bug: Option<SimBug>) -> ShardInput {
         self.early_result.unwrap_or_else(|| self.request.execute(disk, rng, bug))
     }
@@ -147,13 +146,13 @@ impl SimDisk {
         Self { slowdown: 1, ..Self::default() }
     }
 
-    /// Commits a batch as one. `None` when the disk is full.
+    /// Commits a batch atomically and returns its sequence number, or `None` if the disk is full.
     pub(crate) fn commit(&mut self, batch: Batch) -> Option<u64> {
         if self.full {
             return None;
         }
         self.sequence += 1;
-        // A copy, as RocksDB makes one: a slice would keep the whole receive buffer in memory.
+        // Copy the value as RocksDB does, because a slice would keep the entire receive buffer alive.
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
         let mut mutations = Vec::with_capacity(batch.mutations.len());
         for Mutation { partition, key, value } in batch.mutations {
@@ -182,17 +181,17 @@ impl SimDisk {
         Some(self.sequence)
     }
 
-    /// The memory goes on having a record, whatever the disk holds.
+    /// Keeps a record in the cache regardless of the disk's contents, unless the key is already cached.
     pub(crate) fn cache_record(&mut self, key: Bytes, record: Bytes) {
         self.cached.entry(key).or_insert(record);
     }
 
-    /// The newest batch that a shard was told of.
+    /// Returns the sequence number of the newest batch that was reported to a shard as committed.
     pub(crate) fn reported_sequence(&self) -> u64 {
         self.sequence + u64::from(self.delayed_batch.is_some())
     }
 
-    /// Everything committed up to a batch is durable now.
+    /// Makes all batches up to sequence number `to` durable.
     pub(crate) fn make_durable(&mut self, to: u64) {
         while self.pending.front().is_some_and(|(at, _)| *at <= to) {
             let Some((at, mutations)) = self.pending.pop_front() else { break };
@@ -201,13 +200,13 @@ impl SimDisk {
         }
     }
 
-    /// An fsync failed, and the system marked its pages clean: they never reach the platter.
+    /// Models a failed fsync whose pages the kernel marks clean: pending batches up to `to` never become durable.
     pub(crate) fn drop_pending(&mut self, to: u64) {
         self.pending.retain(|(at, _)| *at > to);
         self.durable_to = to;
     }
 
-    /// The power goes: of the pending batches at most so many survive, from the oldest on.
+    /// Simulates a power loss that only the oldest `survivors` pending batches survive.
     pub(crate) fn lose_power(&mut self, survivors: usize) {
         for (_, mutations) in self.pending.drain(..).take(survivors) {
             apply(&mut self.durable, &mutations);
@@ -217,12 +216,12 @@ impl SimDisk {
         self.durable_to = self.sequence;
     }
 
-    /// How many batches a power loss can take.
+    /// Returns the number of batches that are committed but not yet durable.
     pub(crate) fn pending(&self) -> usize {
         self.pending.len()
     }
 
-    /// A process opens the store: what its log holds is made durable. Says which boot it is.
+    /// Opens the store for a new process, which makes all committed batches durable. Returns the new boot generation.
     pub(crate) fn open(&mut self) -> BootGeneration {
         self.boot_generation += 1;
         self.undo_log.clear();
@@ -234,7 +233,7 @@ impl SimDisk {
         BootGeneration::new(self.boot_generation)
     }
 
-    /// What the disk holds, to be put aside.
+    /// Returns a snapshot of the disk's durable contents.
     pub(crate) fn image(&self) -> DiskImage {
         let (partitions, created_partitions) = (self.durable.clone(), self.created_partitions.clone());
         DiskImage {
@@ -245,12 +244,12 @@ impl SimDisk {
         }
     }
 
-    /// What the operating system would show of the disk now, to be cloned.
+    /// Returns a snapshot of the disk's committed contents, including batches that are not yet durable.
     pub(crate) fn committed_image(&self) -> DiskImage {
         DiskImage { partitions: self.committed.clone(), ..self.image() }
     }
 
-    /// Replaces what the disk holds, and hands back what it held.
+    /// Replaces the disk's contents with `image` and returns the previous durable contents.
     pub(crate) fn replace(&mut self, image: DiskImage) -> DiskImage {
         self.pending.clear();
         self.cached.clear();
@@ -268,7 +267,8 @@ impl SimDisk {
         }
     }
 
-    /// What a founding member writes down before it says a word: who owns what, with places for what it owns itself.
+    /// Writes the initial state of a member of a new cluster: the replica configuration of every partition, and storage
+    /// for the partitions that the member owns.
     pub(crate) fn bootstrap(&mut self, layout: &Layout, me: NodeId) {
         self.created_partitions = layout.owned_by(me).collect();
         for partition in layout.partitions() {
@@ -279,24 +279,25 @@ impl SimDisk {
         }
     }
 
-    /// Makes places for partitions that have none.
+    /// Creates storage for the given partitions unless it already exists.
     pub(crate) fn create_partitions(&mut self, partitions: impl IntoIterator<Item = PartitionId>) {
         self.created_partitions.extend(partitions);
     }
 
-    /// Whether a partition has a place here.
+    /// Returns whether storage exists for a partition.
     pub(crate) fn has_partition(&self, partition: PartitionId) -> bool {
         self.created_partitions.contains(&partition)
     }
 
-    /// Gives the place of a partition back, with all that lies there.
+    /// Drops a partition's storage. Rows in the hints column family are kept.
     pub(crate) fn drop_partition(&mut self, partition: PartitionId) {
         self.created_partitions.remove(&partition);
         self.cached.clear();
         self.retain(partition, |key| is_in_hints_family(key));
     }
 
-    /// Throws the other rows of a partition away for good: neither an fsync nor a power loss brings one back.
+    /// Permanently removes the rows of a partition that `keep` rejects. Neither an fsync nor a power loss restores
+    /// them.
     fn retain(&mut self, partition: PartitionId, keep: impl Fn(&Bytes) -> bool) {
         self.undo_log.clear();
         for image in [&mut self.committed, &mut self.durable] {
@@ -309,17 +310,17 @@ impl SimDisk {
         }
     }
 
-    /// The stored copy of an item, without faults: for checkers.
+    /// Returns the committed record at `key` without injecting faults.
     pub(crate) fn stored(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
         self.committed.get(&partition)?.get(key)
     }
 
-    /// The copy that would survive a power loss now: for checkers.
+    /// Returns the record at `key` that is certain to survive a power loss, without injecting faults.
     pub(crate) fn stored_durably(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
         self.durable.get(&partition)?.get(key)
     }
 
-    /// Looks an item up for a shard.
+    /// Reads an item for a shard. The read fails with probability `read_errors`.
     pub(crate) fn lookup(
         &self,
         rng: &mut SimRng,
@@ -356,7 +357,7 @@ impl SimDisk {
         ScanPage { more: page.len() == range.limit && keys.next().is_some(), keys: page }
     }
 
-    /// Lists hints for a shard. Here they lie among the items of their partition.
+    /// Lists hints for a shard. The model stores hints in the same map as the items of their partition.
     pub(crate) fn hints(&self, range: &HintRange) -> HintPage {
         let Some(map) = self.committed.get(&range.partition) else { return HintPage::default() };
         let prefix: Bytes = hint_prefix(range.target, range.partition).into();
@@ -376,7 +377,7 @@ impl SimDisk {
         if from >= until {
             return ItemPage::default();
         }
-        // Partition bits do not matter here: any share of the items that is the same on all nodes will do.
+        // Partition bits do not matter here: any subset of the items will do if it is the same on all nodes.
         let skipped = |key: &Bytes| bug == Some(SimBug::SkipTreeLeaf) && leaf_of(key, 0).is_multiple_of(4);
         let rows = map.range(from..until).filter(|(key, _)| **key > range.after && !skipped(key));
         let listed = |(key, record): (&Bytes, &Bytes)| ListedItem { key: key.clone(), hash: item_hash(key, record) };
@@ -416,12 +417,12 @@ impl SimDisk {
         page
     }
 
-    /// The hints that are stored: for checkers.
+    /// Returns the keys and records of all committed hints.
     pub(crate) fn stored_hints(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.committed.values().flat_map(|map| rows_of_kind(map, KeyKind::Hint))
     }
 
-    /// Damages one stored item below the checksums' eyes: a value changes, or the record is cut short.
+    /// Silently corrupts a random item by flipping a bit of a value or truncating the record. Returns its location.
     pub(crate) fn corrupt_item(&mut self, rng: &mut SimRng, bug: Option<SimBug>) -> Option<(PartitionId, Bytes)> {
         let (partition, key) = self.random_item(rng)?;
         let record = self.stored(partition, &key)?.clone();
@@ -430,12 +431,13 @@ impl SimDisk {
         Some((partition, key))
     }
 
-    /// Flips a bit of one stored item's causal header: of a vector, a dot, a stamp, a length, or of a checksum.
+    /// Flips a bit in the header of a random item: in its version vector, a dot, a timestamp, a length or a checksum.
+    /// Returns whether an item was changed.
     pub(crate) fn corrupt_header(&mut self, rng: &mut SimRng) -> bool {
         let Some((partition, key)) = self.random_item(rng) else { return false };
         let Some(record) = self.stored(partition, &key).cloned() else { return false };
         let Ok(item) = Siblings::decode(&record) else { return false };
-        // The values lie behind the header.
+        // The values follow the header.
         let values: usize = item.versions().iter().map(|version| version.value.len()).sum();
         let mut corrupt = record.to_vec();
         corrupt[rng.index(record.len() - values)] ^= 1 << rng.below(8);
@@ -474,7 +476,7 @@ impl SimDisk {
         self.retain(partition, |other| other != key);
     }
 
-    /// Damages a batch in the middle of the write-ahead log. Recovery stops there, and drops all later batches.
+    /// Corrupts a batch in the middle of the write-ahead log. Recovery stops there and drops all later batches.
     pub(crate) fn damage_log(&mut self, rng: &mut SimRng) {
         let intact = rng.index(self.undo_log.len() + 1);
         for (purge_record, undo) in self.undo_log.drain(intact..).rev() {
@@ -546,7 +548,7 @@ fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Sim
     Siblings::from_parts(item.vector().clone(), versions).map(|item| item.to_record())
 }
 
-/// The rows of one kind.
+/// Returns the rows of a partition whose keys are of the given kind.
 fn rows_of_kind(map: &BTreeMap<Bytes, Bytes>, kind: KeyKind) -> btree_map::Range<'_, Bytes, Bytes> {
     map.range::<[u8], _>((Bound::Included(&[kind as u8][..]), Bound::Excluded(&[kind as u8 + 1][..])))
 }
@@ -571,9 +573,9 @@ fn apply(image: &mut PartitionData, mutations: &[Mutation]) {
 pub(crate) struct ShardDisk<'a> {
     pub(crate) disk: &'a mut SimDisk,
     pub(crate) rng: &'a mut SimRng,
-    /// What is to be answered later.
+    /// The asynchronous reads started during this turn.
     pub(crate) reads: &'a mut Vec<PendingRead>,
-    /// Chance that a lookup is answered later, in a million.
+    /// The probability that a lookup completes asynchronously, in parts per million.
     pub(crate) async_read_chance: u32,
     pub(crate) bug: Option<SimBug>,
 }
@@ -584,7 +586,8 @@ impl ShardDisk<'_> {
         self.reads.push(PendingRead { request, early_result });
     }
 
-    /// The stored tree. With an injected bug, it claims to be of the newest write, whichever it is of.
+    /// Returns the record of a stored Merkle tree. With `SimBug::BelieveStaleTree`, the record falsely claims to
+    /// include the newest write.
     fn stored_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
         let stamped = MerkleTree::from_record(record).filter(|_| self.bug == Some(SimBug::BelieveStaleTree));
         let Some((tree, stamp)) = stamped else { return record.clone() };
@@ -671,9 +674,10 @@ impl Storage for ShardDisk<'_> {
 mod tests {
     use super::*;
 
-    /// A hash tree that no process had seen, and so none had deleted, came back long after it was true.
+    /// Regression test: a discarded Merkle tree reappeared long after it was current. No process had loaded the tree,
+    /// so none had deleted it.
     #[test]
-    fn state_that_was_thrown_away_does_not_come_back_with_a_power_loss() {
+    fn power_loss_does_not_restore_discarded_state() {
         let (mut disk, partition) = (SimDisk::new(), PartitionId::new(0));
         let keys = [KeyKind::Change, KeyKind::Tree].map(|kind| Bytes::from(vec![kind as u8]));
         let write = |key: &Bytes| Mutation { partition, key: key.clone(), value: Some(Bytes::from_static(b"state")) };

@@ -1,18 +1,20 @@
-//! Lives: whether a node's answers count, decided by the machine that the server runs. The counterpart of
+//! Runs each node's `EpochTracker`, which decides whether the node counts toward R. The counterpart of
 //! `server::cluster::epoch`.
 //!
 //! ```text
-//!   a process starts: what the disk and the kernel show of the one before --> protocol::lives --> count, or do not
-//!   control connections: `EpochCheck` frames, in the turns of the detector -/
-//!   all shards were compared with all other owners' ----------------------/
+//!   process start: boot record and kernel boot ID ----------+
+//!   `EpochCheck` frames, handled in the detector's turns ---+--> EpochTracker --> verified or unverified
+//!   all shards have completed exchanges with all owners ----+
 //! ```
 //!
-//! Nothing else in the world says whether a node counts: whoever loses a disk, its power, or puts an old disk back only
-//! changes what there is to see.
+//! No other part of the simulator marks a node as unverified. A lost disk, a power loss or a restored backup changes
+//! only the evidence that the tracker sees.
 //!
-//! *Caveats.* Old disks are put back as copies of files. A snapshot of a volume, which shows nothing, may hide writes
-//! by what the rules promise, when the one member that remembers more is away; the machine's own tests have it. A
-//! twin's disk is such a snapshot.
+//! # Limitations
+//!
+//! Backups are restored as file copies. Restoring a volume snapshot leaves no local evidence, so it is allowed to hide
+//! writes while the only member that remembers a newer epoch is down. The tracker's unit tests cover that case. The
+//! disk of a cloned node is such a snapshot.
 
 use bytes::Bytes;
 use quorate_protocol::epoch::{DiskStatus, EpochOutput, EpochRecordKind, EpochTracker, Verification};
@@ -29,12 +31,12 @@ use crate::mutation::SimBug;
 use crate::network::ControlMessage;
 use crate::node::{SimNode, node_id};
 
-/// Something that the machine hears on control connections.
+/// An event on a control connection that is passed to a node's `EpochTracker`.
 #[derive(Debug)]
 pub(crate) enum EpochInput {
-    /// A connection came up or broke.
+    /// The connection to a peer came up or went down.
     Link { peer: u16, up: bool },
-    /// A member asks, or answers.
+    /// An epoch check from a member, or the reply to one.
     Frame(ControlMessage, Frame),
 }
 
@@ -53,7 +55,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
         boot_record.records.put(EpochRecordKind::Verification, lost);
     }
     let status = DiskStatus {
-        // No two processes of a run have the same.
+        // Unique among all processes of a run.
         process: u64::from(node_idx) << 32 | u64::from(node.incarnation),
         clean_shutdown: std::mem::take(&mut boot_record.clean) || !boot_record.created,
         same_kernel_boot: before.is_some_and(|before| before.kernel_boot == kernel_boot),
@@ -81,7 +83,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
     }
 }
 
-/// The control thread's turn, as far as lives go.
+/// Passes inputs and a tick to a node's `EpochTracker`, and executes its outputs.
 pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochInput>) {
     let now = Instant::from_nanos(sim.now);
     let mut responses = Vec::new();
@@ -120,14 +122,15 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochIn
     if let Some(epoch_tracker) = epoch_tracker {
         epoch_tracker.handle_tick(now, disk.sequence + disk.boot_record.records_written);
     }
-    // What is to be kept is kept before anybody is told.
+    // Persist the tracker's records before sending any reply.
     drain_outputs(sim, node_idx);
     for control_msg in &responses {
         sim.send_control(control_msg);
     }
 }
 
-/// A shard had its turn: its node is believed again once all of them were compared with all other owners'.
+/// Marks a node as verified once all its shards have completed exchanges with all other owners. Called after each turn
+/// of a shard.
 pub(crate) fn poll_verification(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[usize::from(node_idx)];
     let Some(epoch_tracker) =
@@ -137,7 +140,7 @@ pub(crate) fn poll_verification(sim: &mut SimCluster, node_idx: u16) {
     };
     let is_status_change = |input: &ShardInput| matches!(input, ShardInput::Unverified(_));
     let is_unverified = node.shards.iter().any(|sim_shard| {
-        // One that was not told yet does not know what it is asked.
+        // A shard's status is stale while a status change is still in its inbox.
         sim_shard.shard.as_ref().is_none_or(Shard::is_unverified) || sim_shard.inbox.iter().any(is_status_change)
     });
     if !is_unverified {

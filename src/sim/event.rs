@@ -1,4 +1,4 @@
-//! Everything that can happen at a time.
+//! The events that drive a simulation.
 
 use std::sync::Arc;
 
@@ -10,72 +10,72 @@ use crate::disk::PendingRead;
 use crate::input::SimShardId;
 use crate::network::{ControlMessage, InFlightFrame, LinkId};
 
-/// A millisecond; the time of the world is in nanoseconds.
+/// One millisecond in nanoseconds, the unit of virtual time.
 pub(crate) const MS: u64 = 1_000_000;
 
-/// Something that happens at a time.
+/// A simulation event, scheduled for a point in virtual time.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
-    /// A shard's turn.
+    /// A shard processes its inbox and timers.
     Turn { shard_id: SimShardId, incarnation: u32 },
-    /// A frame arrives.
+    /// A frame arrives on a data connection.
     Deliver(InFlightFrame),
-    /// A lookup or a scan is over.
+    /// An asynchronous disk read completes.
     ReadDone { shard_id: SimShardId, incarnation: u32, read: Box<PendingRead> },
-    /// An fsync is over.
+    /// An fsync completes or fails.
     Synced { node: u16, incarnation: u32, to: u64, fails: bool },
-    /// The interval between two fsyncs is over.
+    /// The periodic fsync of `Durability::Interval` is due.
     SyncTick { node: u16, incarnation: u32 },
-    /// An asker notices that its connection broke.
+    /// A node notices that one of its outgoing connections broke.
     LinkDown { route: LinkId, epoch: u32 },
-    /// An asker reaches out.
+    /// A node tries to connect to a peer.
     Dial { route: LinkId },
-    /// A connection has been silent for as long as it may be.
+    /// The idle timeout of a connection expires.
     LinkIdle { route: LinkId, epoch: u32 },
     /// A datagram or a frame arrives on a control connection.
     Control(ControlMessage),
-    /// A detector's turn.
+    /// A node's failure detector processes its inbox and timers.
     Gossip { node: u16, incarnation: u32 },
     /// The purge trackers of all nodes poll their shards.
     PurgeTick,
-    /// A session does its next thing.
+    /// A client session starts its next operation.
     SessionStep { session: usize },
     /// A client's request arrives.
     Request { node: u16, operation: u64, attempt: u32, bytes: Bytes },
-    /// An answer arrives at its client.
+    /// A response arrives at a client.
     Response { operation: u64, attempt: u32, bytes: Bytes },
-    /// A client has waited long enough.
+    /// A client's request attempt times out.
     Timeout { operation: u64, attempt: u32 },
-    /// The nemesis breaks something.
+    /// The nemesis injects a fault.
     InjectFault,
-    /// Something is mended.
+    /// A temporary fault ends.
     RevertFault(FaultRevert),
     /// A process starts.
     Start { node: u16 },
-    /// A member hears what another one knows of the cluster.
+    /// A member receives another member's cluster metadata.
     Metadata { from: u16, node: u16, metadata: Arc<ClusterMetadata> },
-    /// The next phase may begin.
+    /// The run advances to the next phase if the current one is complete.
     NextPhase,
 }
 
-/// How a fault is mended.
+/// The action that ends a temporary fault.
 #[derive(Debug, Clone)]
 pub(crate) enum FaultRevert {
-    /// These directions are cut no longer.
+    /// Restores the network paths with these `(from, to)` node indices.
     Cuts(Vec<(u16, u16)>),
     Clog(u16, u16),
     Slow(u16),
     ReadErrors(u16),
     DiskFull(u16),
     SlowDisk(u16),
-    /// One of two processes of a node ends; with `keep_clone` the one that was there first.
+    /// Stops a clone. With `keep_clone`, the node continues on the clone's disk.
     ClonedNode {
         keep_clone: bool,
     },
 }
 
 impl SimEvent {
-    /// The hash of a run with this event, which happens now.
+    /// Returns the run's hash updated with this event and its time, `now`.
     pub(crate) fn mix_into_hash(&self, now: u64, hash: u64) -> u64 {
         let (kind, a, b, bytes): (u8, u64, u64, &[u8]) = match self {
             Self::Turn { shard_id, incarnation } => {
@@ -110,7 +110,7 @@ impl SimEvent {
         header[8] = kind;
         header[9..17].copy_from_slice(&a.to_be_bytes());
         header[17..].copy_from_slice(&b.to_be_bytes());
-        // Not with a seed: over long inputs that costs a secret of its own each time.
+        // Hash the payload without a seed, because seeded XXH3 derives a new secret for every long input.
         xxh3_64_with_seed(&header, hash ^ xxh3_64(bytes))
     }
 }

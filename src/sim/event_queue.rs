@@ -1,11 +1,12 @@
-//! The event heap: what happens next, by (virtual time, order of scheduling).
+//! The event queue, ordered by virtual time and then by insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use slab::Slab;
 
-/// Events to come. Two at the same time happen in the order in which they were scheduled, so a run has one order only.
+/// A priority queue of future events. Events with equal times are returned in insertion order, which keeps runs
+/// deterministic.
 #[derive(Debug)]
 pub(crate) struct EventQueue<E> {
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
@@ -18,7 +19,7 @@ impl<E> EventQueue<E> {
         Self { order: BinaryHeap::new(), events: Slab::new(), scheduled: 0 }
     }
 
-    /// Schedules an event at a time, nanoseconds.
+    /// Schedules an event for virtual time `at`, in nanoseconds.
     pub(crate) fn push(&mut self, at: u64, event: E) {
         self.scheduled += 1;
         let slot = self.events.insert(event);
@@ -32,19 +33,19 @@ impl<E> EventQueue<E> {
     }
 }
 
-/// When something is to have its next turn.
+/// A timer for the next turn of a shard or failure detector that avoids scheduling duplicate events.
 ///
-/// A turn ends by asking for one at the next deadline, mostly the same as last time. The event for that is in the heap
-/// already: one more with each turn would be most of what the heap holds.
+/// Each turn ends by arming the timer for the next deadline, which is usually unchanged. Without deduplication, those
+/// events would make up most of the queue.
 #[derive(Debug, Default)]
 pub(crate) struct TurnTimer {
     deadline: Option<u64>,
-    /// Times for which there is an event.
+    /// The times for which an event is already queued.
     scheduled: Vec<u64>,
 }
 
 impl TurnTimer {
-    /// Asks for a turn by then. Whether that takes an event.
+    /// Requests a turn no later than `at`. Returns whether the caller must schedule an event for that time.
     pub(crate) fn arm(&mut self, at: u64) -> bool {
         if self.deadline.is_some_and(|deadline| deadline <= at) {
             return false;
@@ -55,7 +56,7 @@ impl TurnTimer {
         is_new
     }
 
-    /// An event has come. Whether a turn is still wanted now.
+    /// Handles a timer event. Returns whether a turn is still due at `now`.
     pub(crate) fn fire(&mut self, now: u64) -> bool {
         self.scheduled.retain(|at| *at > now);
         self.deadline.take_if(|deadline| *deadline == now).is_some()

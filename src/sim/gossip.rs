@@ -1,20 +1,23 @@
-//! Gossip: the detector of every node, beside its shards. The counterpart of `server::cluster::gossip`.
+//! Runs each node's failure detector. The counterpart of `server::cluster::gossip`.
 //!
 //! ```text
-//!   Membership --Send-----> a datagram on the control connection to that member, or nothing while there is none
-//!              --Fetch----> a `Members` frame there, answered with `MembersReply`: it comes, or the connection breaks
-//!              --Changed--> every shard of the node: do not ask this peer now, or ask it again
+//!   Membership --Send-----> a datagram on the control connection to the member; dropped while that is down
+//!              --Fetch----> a `Members` frame; the `MembersReply` arrives unless the connection breaks
+//!              --Changed--> a reachability update for every shard of the node
 //! ```
 //!
-//! The boot generation lies on the simulated disk, is raised before the process says a word, and goes back with the
-//! disk when that is lost, restored or cloned. A process that is paused finds its datagrams and its timers all at once
-//! when it goes on, in either order.
+//! The boot generation is stored on the simulated disk and incremented before the process sends anything. It rolls back
+//! when the disk is lost, restored or cloned. A paused process handles its queued datagrams and expired timers together
+//! when it resumes, in either order.
 //!
-//! Checker 11: once everything is mended, nobody holds a member unreachable or suspect, all tables are equal, and then
-//! gossip keeps to its pace; a datagram is never over its bound, and no detector asks for turns without end.
+//! This module also implements `Checker::Detector`. After healing, no member may remain suspect or unreachable, all
+//! member tables must be equal, and gossip must stay within its idle rate. No datagram may exceed the size limit, and
+//! no detector may busy-loop.
 //!
-//! *Caveats.* Detectors are faster than the server's by a drawn factor, because a run is short. How soon a death is
-//! known, and how often the living are slandered, is measured elsewhere (`sim::detector`).
+//! # Limitations
+//!
+//! Runs are short, so the detectors are faster than the server's by a random factor. `sim::detector` measures detection
+//! time and false positives.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,23 +40,26 @@ use crate::node::{GossipInput, GossipState, node_id};
 use crate::report::SimStats;
 use crate::{epoch, purge};
 
-/// With the server's figures: the longest wait between two pings to an unreachable member, 30 s; the time in which the
-/// last verdicts fall, 24 s for ten members; the patience before differing tables are fetched, 30 s.
+/// The time limit for failure detectors to converge with the server's settings. It is the sum of the longest interval
+/// between pings to an unreachable member (30 s), the suspicion timeout for ten members (24 s), and the delay before
+/// differing member tables are fetched (30 s).
 const DETECTOR_CONVERGENCE_NS_MAX: u64 = 84_000_000_000;
-/// Turns in a row after which a detector may still want one at once: its own probe may have ended a suspicion.
+/// The maximum number of consecutive turns after which a detector may request another one immediately. A few are
+/// legitimate, because its own probe may have ended a suspicion.
 const IMMEDIATE_TURNS_MAX: u32 = 3;
-/// Datagrams of one node in a second of a calm cluster at most, on average: a probe and an answer, helpers where one
-/// got lost, and now and then a comparison.
+/// The limit on the average datagrams per node and second in an idle cluster. It allows for a probe, an ack, indirect
+/// probes after a loss, and an occasional comparison of member tables.
 const IDLE_DATAGRAMS_MAX: u64 = 6;
-/// Of one node in a second of the whole run, faults and all, on average: five rounds of gossip to three while there are
-/// rumours, probes for itself and for others, retries. Who starts has news of itself for everybody, which is a second's
-/// worth more. What it must find is a flood that feeds itself.
+/// The limit on the average datagrams per node and second over an entire run, meant to catch self-sustaining floods.
+///
+/// It allows for five gossip rounds to three peers while updates are pending, direct and indirect probes, and retries.
+/// Each process start adds one second's worth, because the node announces itself to all members.
 const DATAGRAMS_MAX: u64 = 20;
 
-/// A charter that a member asks another for is there within so long.
+/// The maximum time to fetch the cluster metadata from another member, in milliseconds.
 const FETCH_MS_MAX: u64 = 100;
 
-/// This node knows something new of the cluster: its messages name that from now on.
+/// Applies a node's new cluster metadata to its failure detector, epoch tracker and purge tracker.
 pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
     let now = Instant::from_nanos(sim.now);
     let node = &mut sim.nodes[usize::from(node_idx)];
@@ -76,7 +82,7 @@ pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
     purge::drain_outputs(sim, node_idx);
 }
 
-/// A process starts: so does its detector.
+/// Creates the failure detector of a process that is starting.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, generation: BootGeneration) {
     let seed = sim.gossip_rng.seed();
     let node = &mut sim.nodes[usize::from(node_idx)];
@@ -92,7 +98,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, generation: BootGenerat
     sim.stats.starts += 1;
 }
 
-/// Something arrives on a control connection.
+/// Delivers a control message to the receiver's failure detector, unless the connection has broken since it was sent.
 pub(crate) fn receive(sim: &mut SimCluster, control_msg: ControlMessage) {
     let (requester, responder) =
         if control_msg.is_response { (control_msg.to, control_msg.from) } else { (control_msg.from, control_msg.to) };
@@ -109,7 +115,7 @@ pub(crate) fn receive(sim: &mut SimCluster, control_msg: ControlMessage) {
     sim.push_gossip_input(to, input);
 }
 
-/// A detector's turn: what came, what is due, and what it says.
+/// Runs one turn of a node's failure detector: handles its inbox and timers, then executes its outputs.
 pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
     let (clone_idx, cloned_node) = (sim.clone_index(), sim.cloned_node);
     let node = &mut sim.nodes[usize::from(node_idx)];
@@ -122,7 +128,7 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
     if until > sim.now {
         return sim.schedule_gossip(node_idx, until);
     }
-    // Whether a timer or a datagram wakes the control thread first is chance.
+    // On a real control thread, either a timer or a datagram may be handled first.
     if sim.gossip_rng.chance(500_000) {
         gossip.membership.handle_tick(now);
     }
@@ -228,7 +234,7 @@ fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
     }
 }
 
-/// A member's standing changed: the shards are told whether to ask it, as the server tells them.
+/// Notifies a node's shards whether a member is reachable after its state changed, as the server does.
 fn handle_state_change(sim: &mut SimCluster, node_idx: u16, node: NodeId, state: MemberState) {
     let peer = sim.index_of(node);
     let reachable = state != MemberState::Unreachable;
@@ -246,14 +252,15 @@ fn member_state(sim: &SimCluster, node_idx: u16, member: NodeId) -> Option<Membe
     sim.nodes[usize::from(node_idx)].gossip.as_ref()?.membership.state(member)
 }
 
-/// Checker 11: of nodes that all run and can all be reached, what somebody still believes otherwise, in words.
+/// Describes why the failure detectors have not converged, or returns `None` if they have. Assumes that all members are
+/// running and reachable.
 pub(crate) fn detector_divergence(sim: &SimCluster) -> Option<String> {
     let memberships = || (1..).zip(&sim.nodes).filter_map(|(at, node)| Some((at, &node.gossip.as_ref()?.membership)));
     for (at, membership) in memberships() {
         if let Some((member, state)) = membership.members().find(|(_, state)| *state != MemberState::Alive) {
             return Some(format!("n{at} holds n{} for {state:?}", sim.index_of(member) + 1));
         }
-        // In a large cluster the end of a rumour alone is half of a calm second's datagrams (seed 50007717).
+        // In a large cluster, the last broadcasts of a single update use half of the idle rate limit (seed 50007717).
         if membership.counters().broadcasts_now > 0 {
             return Some(format!("n{at} still tells the others of what has changed"));
         }
@@ -263,10 +270,11 @@ pub(crate) fn detector_divergence(sim: &SimCluster) -> Option<String> {
     Some(format!("n{at} and n1 believe different editions of some member"))
 }
 
-/// Checker 11: nobody who is well stays misjudged, so long after everything was mended and links had time to come.
+/// Reports a violation if the failure detectors have not converged in time. `quiet_ns` is the time since all faults
+/// were healed and the links could reconnect.
 pub(crate) fn check_detectors(sim: &mut SimCluster, quiet_ns: u64) {
     let limit = DETECTOR_CONVERGENCE_NS_MAX / u64::from(sim.options.gossip.speed);
-    // A member that leaves answers no more, and who has not heard of it finds it unreachable.
+    // A member that leaves stops replying, so nodes consider it unreachable until they learn of its removal.
     if quiet_ns.min(sim.now - sim.metadata_changed_at) < limit {
         return;
     }
@@ -275,7 +283,7 @@ pub(crate) fn check_detectors(sim: &mut SimCluster, quiet_ns: u64) {
     sim.report_violation(Checker::Detector, message);
 }
 
-/// Checker 11: gossip keeps to its pace in a calm second.
+/// Checks the number of gossip datagrams sent in the idle second since the stats `before` were taken.
 pub(crate) fn check_idle_rate(sim: &mut SimCluster, before: &SimStats) {
     let sent = sim.stats.datagrams - before.datagrams;
     let limit = rate_factor(sim) * IDLE_DATAGRAMS_MAX;
@@ -285,7 +293,7 @@ pub(crate) fn check_idle_rate(sim: &mut SimCluster, before: &SimStats) {
     }
 }
 
-/// Checker 11: gossip keeps to its pace from the beginning, whatever happens. Lost ones count.
+/// Checks the average gossip rate since the start of the run, including lost datagrams.
 pub(crate) fn check_total_rate(sim: &mut SimCluster) {
     let (sent, ms) = (sim.stats.datagrams, sim.now / 1_000_000);
     let limit = rate_factor(sim) * DATAGRAMS_MAX * (ms / 1_000 + 1) + sim.stats.starts * DATAGRAMS_MAX;
@@ -299,7 +307,7 @@ fn rate_factor(sim: &SimCluster) -> u64 {
     u64::from(sim.options.nodes) * u64::from(sim.options.gossip.speed)
 }
 
-/// The members whose answers a detector waits for.
+/// Returns the members that a failure detector monitors.
 fn member_ids(metadata: &ClusterMetadata) -> MemberIds {
     MemberIds::new(metadata.roster().members().iter().map(|member| member.id))
 }

@@ -1,4 +1,4 @@
-//! What a shard is handed for its next turn, and by whom.
+//! The inputs of a simulated shard, and the senders of its requests.
 
 use std::sync::Arc;
 
@@ -8,23 +8,23 @@ use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::Frame;
 
-/// Which shard of which node.
+/// Identifies a shard by its node index and its index within that node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SimShardId {
     pub(crate) node: u16,
     pub(crate) shard: u16,
 }
 
-/// Who asked.
+/// The client or peer that sent a request and awaits the reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Requester {
-    /// A client's operation, and which attempt of it.
+    /// One attempt of a client operation.
     Client { operation: u64, attempt: u32 },
     /// A shard of a peer, in one epoch of its link.
     Peer { node: u16, shard: u16, epoch: u32 },
 }
 
-/// Something for a shard's next turn.
+/// An entry in a simulated shard's inbox: a frame, a disk completion or a state change.
 #[derive(Debug)]
 pub(crate) enum ShardInput {
     Request {
@@ -67,8 +67,8 @@ pub(crate) enum ShardInput {
     },
     Unverified(bool),
     Purge(Option<PurgeState>),
-    /// There is a place for a partition now.
+    /// Storage for a partition has been created.
     Created(PartitionId),
-    /// Another layout is wanted.
+    /// The node has a new view of the cluster, such as a new layout.
     View(Arc<View>),
 }

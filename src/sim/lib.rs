@@ -92,7 +92,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use self::run::Simulation;
 use self::scenarios::apply_scenario;
 
-/// Runs the world of a seed.
+/// Runs the simulation for `seed` and returns its report.
 #[must_use]
 pub fn run(seed: u64, overrides: &Overrides) -> RunReport {
     let mut options = SimOptions::generate(seed, overrides);
@@ -100,7 +100,7 @@ pub fn run(seed: u64, overrides: &Overrides) -> RunReport {
     options.bug.take_if(|_| overrides.control);
     let mut run = Simulation::new(options);
     run.sim.trace_enabled = overrides.trace;
-    // Checker 9: an assertion in the rules is a finding like any other.
+    // A failed assertion in the code under test is a violation of `Checker::Bounds`.
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run.run())) {
         run.sim.violation =
             Some(Violation::new(Checker::Bounds, format!("a node panicked: {}", panic_message(panic.as_ref()))));

@@ -1,4 +1,4 @@
-//! Frames and links of the world: sending, arriving, breaking, reaching out again.
+//! Frame delivery between simulated nodes, and the loss and reconnection of their links.
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::FRAME_BYTES_MAX;
@@ -20,7 +20,7 @@ use crate::{recheck_script, trace};
 /// The number of frames that one `Fault::Replay` delivers.
 const REPLAYED_FRAMES_MAX: usize = 20;
 
-/// A node answers a client.
+/// Sends a response to a client. It may be lost during the load phase.
 fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: Bytes) {
     if sim.phase == RunPhase::Load && sim.workload.rng.chance(sim.options.load.answer_loss) {
         return;
@@ -29,7 +29,7 @@ fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: 
     sim.events.push(sim.now + latency, SimEvent::Response { operation, attempt, bytes });
 }
 
-/// Whether two members know each other as such: nobody connects to, or lets in, who is gone.
+/// Returns whether neither end of a link considers the other removed. Removed nodes are neither dialed nor accepted.
 fn are_members(sim: &SimCluster, route: LinkId) -> bool {
     let knows = |node_idx: u16, of: u16| {
         let node = &sim.nodes[usize::from(node_idx)];
@@ -38,7 +38,7 @@ fn are_members(sim: &SimCluster, route: LinkId) -> bool {
     knows(route.requester, route.responder) && knows(route.responder, route.requester)
 }
 
-/// Sends a request to the shard of a peer that has a partition. False when the lane refuses it.
+/// Sends a request to the peer's shard that serves `partition`. Returns `false` if the stream's queue is full.
 pub(crate) fn send(
     sim: &mut SimCluster,
     shard_id: SimShardId,
@@ -96,7 +96,7 @@ pub(crate) fn replay(sim: &mut SimCluster, to: u16) {
     }
 }
 
-/// Answers a client or a peer.
+/// Sends a reply to a client or a peer.
 pub(crate) fn respond(sim: &mut SimCluster, shard_id: SimShardId, requester: Requester, bytes: Bytes) {
     match requester {
         Requester::Client { operation, attempt } => respond_to_client(sim, operation, attempt, bytes),
@@ -143,7 +143,7 @@ fn transmit(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     }
 }
 
-/// A frame arrives, in pieces, at the shard that it was sent to.
+/// Delivers a frame to its destination shard, sometimes decoding it from two fragments.
 pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     let (requester, responder) =
         if in_flight.is_response { (in_flight.to, in_flight.from) } else { (in_flight.from, in_flight.to) };
@@ -156,7 +156,7 @@ pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     let is_plain = split_at == in_flight.bytes.len() && !in_flight.garbage;
     let frame =
         if is_plain { Some(parse_frame(&in_flight.bytes)) } else { decode_split(in_flight.bytes.split_at(split_at)) };
-    // A connection that sends what is no frame is closed.
+    // A malformed frame closes the connection.
     let Some(frame) = frame else { return break_link(sim, route, MS) };
     if in_flight.garbage && sim.options.bug == Some(SimBug::PanicOnGarbage) {
         assert!(decode_any(&frame.body) > 0, "a frame that makes no sense ended the process");
@@ -172,7 +172,7 @@ pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     sim.push_input(SimShardId { node: in_flight.to, shard: in_flight.to_shard }, input);
 }
 
-/// The frame that a reader makes of two pieces, if they are one.
+/// Decodes a frame that arrives in two fragments. Returns `None` if they do not form a valid frame.
 fn decode_split((first, rest): (&[u8], &[u8])) -> Option<Frame> {
     let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     decoder.extend(first);
@@ -183,7 +183,7 @@ fn decode_split((first, rest): (&[u8], &[u8])) -> Option<Frame> {
     decoder.next_frame().ok()?
 }
 
-/// A connection breaks; its asker notices after a while.
+/// Breaks a connection. The node that opened it notices after `notice_delay` nanoseconds.
 pub(crate) fn break_link(sim: &mut SimCluster, route: LinkId, notice_delay: u64) {
     let link = sim.network.link(route);
     if !link.alive {
@@ -195,7 +195,7 @@ pub(crate) fn break_link(sim: &mut SimCluster, route: LinkId, notice_delay: u64)
     sim.events.push(sim.now + notice_delay, SimEvent::LinkDown { route, epoch });
 }
 
-/// The asker notices that its connection broke.
+/// Notifies a node that its outgoing connection broke, and schedules a reconnect.
 pub(crate) fn handle_link_down(sim: &mut SimCluster, route: LinkId, epoch: u32) {
     let link = sim.network.link(route);
     if link.alive || !link.reported_up || link.epoch != epoch {
@@ -207,11 +207,11 @@ pub(crate) fn handle_link_down(sim: &mut SimCluster, route: LinkId, epoch: u32) 
     sim.events.push(sim.now + after, SimEvent::Dial { route });
 }
 
-/// The asker reaches out. When it cannot, whatever mends the way lets it try again.
+/// Tries to establish a connection. If a fault prevents that, the end of the fault schedules the next attempt.
 pub(crate) fn dial(sim: &mut SimCluster, route: LinkId) {
     let LinkId { requester, responder, .. } = route;
     let running = |node_idx: u16| sim.nodes.get(usize::from(node_idx)).is_some_and(|node| node.running);
-    // Nobody dials a twin: the roster has one address of a node.
+    // A clone is never dialed, because the roster has only one address per node.
     if responder >= sim.options.nodes
         || !running(requester)
         || !running(responder)
@@ -234,7 +234,7 @@ pub(crate) fn dial(sim: &mut SimCluster, route: LinkId) {
     }
 }
 
-/// A cut has lasted for as long as a connection lives without hearing anything.
+/// Breaks a connection whose network path is still cut when its idle timeout expires.
 pub(crate) fn handle_idle_timeout(sim: &mut SimCluster, route: LinkId, epoch: u32) {
     let open = sim.network.is_connected(route.requester, route.responder);
     let link = *sim.network.link(route);
@@ -251,7 +251,7 @@ fn notify_link(sim: &mut SimCluster, route: LinkId, up: bool) {
     sim.push_input_all(requester, || ShardInput::Link { peer: responder, up });
 }
 
-/// A process ended: its connections are gone, and its peers notice sooner or later.
+/// Breaks all connections of a stopped process. Each peer notices after a random delay.
 pub(crate) fn break_all_links(sim: &mut SimCluster, node_idx: u16) {
     for other in (0..sim.options.nodes).filter(|other| *other != node_idx) {
         for own in LinkId::both(node_idx, other) {
@@ -268,7 +268,7 @@ pub(crate) fn break_all_links(sim: &mut SimCluster, node_idx: u16) {
     }
 }
 
-/// A process started: it reaches out, and the others reach it.
+/// Schedules connection attempts in both directions between a node and all its peers.
 pub(crate) fn dial_all_peers(sim: &mut SimCluster, node_idx: u16) {
     for other in (0..sim.options.nodes).filter(|other| *other != node_idx) {
         for route in LinkId::both(node_idx, other).into_iter().chain(LinkId::both(other, node_idx)) {
@@ -278,7 +278,7 @@ pub(crate) fn dial_all_peers(sim: &mut SimCluster, node_idx: u16) {
     }
 }
 
-/// Cuts one direction, or mends it.
+/// Cuts the network path from one node to another, or removes one such cut if `add` is false.
 pub(crate) fn cut(sim: &mut SimCluster, from: u16, to: u16, add: bool) {
     sim.network.cut(from, to, add);
     for route in LinkId::both(from, to).into_iter().chain(LinkId::both(to, from)) {
@@ -286,17 +286,17 @@ pub(crate) fn cut(sim: &mut SimCluster, from: u16, to: u16, add: bool) {
         let (event, after, is_needed) = if add {
             (SimEvent::LinkIdle { route, epoch: link.epoch }, sim.network.delay(100 * MS, 3_000 * MS), link.alive)
         } else {
-            // While another cut lasts, the end of that one is what lets it try again.
+            // If another cut remains, the end of that cut schedules the reconnect.
             (SimEvent::Dial { route }, sim.network.delay(MS, 100 * MS), sim.network.is_connected(from, to))
         };
-        // The others would be most of the events of a large cluster.
+        // Events without effect would dominate the queue in a large cluster.
         if is_needed {
             sim.events.push(sim.now + after, event);
         }
     }
 }
 
-/// Lets a mutation have its way with a request between nodes. True when the frame goes no further.
+/// Applies the injected bug to a request between nodes. Returns `true` if the frame must be dropped.
 fn inject_bug(sim: &mut SimCluster, in_flight: &mut InFlightFrame) -> bool {
     let frame = parse_frame(&in_flight.bytes);
     if frame.kind() == Some(Kind::Hint) && sim.options.bug == Some(SimBug::LoseHint) {
@@ -338,7 +338,7 @@ fn inject_bug(sim: &mut SimCluster, in_flight: &mut InFlightFrame) -> bool {
     true
 }
 
-/// Confirms what never arrives.
+/// Sends a forged acknowledgment for a request that is never delivered.
 fn forge_ack(sim: &mut SimCluster, in_flight: &InFlightFrame, frame: &Frame, kind: Kind) {
     let header = Header { kind: kind.as_u8(), ..frame.header };
     let fsynced = sim.options.durability == Durability::Sync;
@@ -359,8 +359,8 @@ fn forge_ack(sim: &mut SimCluster, in_flight: &InFlightFrame, frame: &Frame, kin
     );
 }
 
-/// Whether a peer lets a process in, as `server::cluster::authorize` decides: not while another one of its node is
-/// connected.
+/// Returns whether a peer accepts a connection. Like `server::cluster::authorize`, it rejects a process while another
+/// process of the same node is connected.
 fn admits(sim: &mut SimCluster, route: LinkId) -> bool {
     let Some(original) = sim.cloned_node else { return true };
     let LinkId { requester, responder, .. } = route;
@@ -370,7 +370,7 @@ fn admits(sim: &mut SimCluster, route: LinkId) -> bool {
         _ if requester == original => clone_idx,
         _ => return true,
     };
-    // A node's own certificate from outside is always refused.
+    // A node always rejects a connection that presents its own certificate.
     let connected = LinkId::both(other, responder).into_iter().any(|route| sim.network.link(route).alive);
     let rejected = sim.identity(requester) == responder || connected;
     let count = if rejected { &mut sim.stats.clones_rejected } else { &mut sim.stats.clones_admitted };

@@ -1,91 +1,96 @@
-//! Rules broken on purpose, to prove that the net catches fish.
+//! Bugs that are injected on purpose, to prove that the checkers detect them.
 //!
-//! Each mutation lives in the world's own shims (the network, the disk, the start of a process): what is tested is the
-//! program as it ships. Some cannot be had from outside, and have a hook in the rules ([`InjectedBug`],
-//! `Layout::with_two_copies_on_one_node`).
-//! `src/sim/tests/main.rs` runs each and asserts that a checker finds it.
+//! Where possible, a bug is implemented in the simulator's models of the network, the disk and process startup, so that
+//! the code under test is the code that ships. The others need a hook in that code ([`InjectedBug`],
+//! `Layout::with_two_copies_on_one_node`). `src/sim/tests/main.rs` asserts that a checker detects each bug, or names
+//! the unit test that covers it instead.
 
 use core::fmt;
 
 use quorate_protocol::purge::PurgeBug;
 use quorate_shard::InjectedBug;
 
-/// A rule that the world breaks.
+/// A deliberate bug that the simulator injects to prove that a checker detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SimBug {
-    /// The shards themselves break it.
+    /// A bug in the shard code.
     Shard(InjectedBug),
     /// A bug in the purge tracker.
     Purge(PurgeBug),
-    /// I4: recovery drops fsynced batches of a damaged log, and the node still counts toward R.
+    /// A node counts toward R although recovery dropped fsynced batches of a corrupt log. Violates I4 (unknown is not
+    /// absent).
     OverlookLogDamage,
-    /// I1: a process that starts again on an older disk draws the actors that its predecessor drew.
+    /// A process that restarts on an older disk reuses the actor IDs of its predecessor. Violates I1 (dots are unique).
     ReuseActor,
-    /// I3: a retry carries a new write id.
+    /// A retry uses a new write ID. Violates I3 (retries are idempotent).
     NewIdOnRetry,
-    /// I4: a lookup that fails says "absent".
+    /// A failed lookup reports the item as absent. Violates I4 (unknown is not absent).
     ErrorAsAbsent,
-    /// I4: a node that lost its disk counts toward R at once.
+    /// A node that lost its disk counts toward R immediately. Violates I4 (unknown is not absent).
     TrustLostDisk,
-    /// I4: a member vouches for a disk that does not know what the member remembers of it.
+    /// An epoch check passes although the disk lacks an epoch that the peer remembers. Violates I4 (unknown is not
+    /// absent).
     VouchForAnything,
-    /// I4: after a power loss the durability counts that the node has from now on.
+    /// After a power loss, a node assumes that its previous process ran with `sync` durability. Violates I4 (unknown is
+    /// not absent).
     JudgeByNewDurability,
-    /// I4: a disk that was put back from a copy passes for the one that was there.
+    /// A data directory that was restored from a copy is treated as the original. Violates I4 (unknown is not absent).
     OverlookCopies,
-    /// I5: a damaged value gets a checksum that fits.
+    /// A corrupt value gets a new, matching checksum. Violates I5 (checksums are end to end).
     BlessRot,
-    /// I6: a failed fsync is retried, and the retry says "done".
+    /// A failed fsync is retried, and the retry reports success. Violates I6 (fsync errors are fatal).
     RetrySync,
-    /// I7: a peer confirms what it never got.
+    /// A replica acknowledges a merge that it never received. Violates I7 (acknowledgments are accurate).
     ConfirmUnstored,
-    /// I7: a shard is told that its turn is committed though the disk dropped it.
+    /// The disk drops a batch but reports it as committed. Violates I7 (acknowledgments are accurate).
     DropCommits,
-    /// I7: a shard is told that its turn is committed one turn before it is, so an acknowledgement may leave
-    /// before the commit.
+    /// A batch is reported as committed one turn early, so a write can be acknowledged before its commit. Violates I7
+    /// (acknowledgments are accurate).
     AcknowledgeBeforeCommit,
-    /// I7: a shard is told that its turn is fsynced as soon as it asks, so a reply leaves before it is durable.
+    /// An fsync is reported as complete as soon as it is requested, so a write is acknowledged before it is durable.
+    /// Violates I7 (acknowledgments are accurate).
     ReleaseBeforeDurable,
-    /// I9: the merge of a read is confirmed by owners that never got it.
+    /// A read's write-back is acknowledged by owners that never received it. Violates I9 (strict reads are monotonic).
     SkipWriteBack,
-    /// I12: a frame that makes no sense ends the process.
+    /// A malformed frame causes a panic. Violates I12 (input cannot crash a node).
     PanicOnGarbage,
-    /// I3: a replica gives a write that was passed on to it a name of its own.
+    /// A replica assigns a new dot to a write that it received from the coordinator. Violates I3 (retries are
+    /// idempotent).
     RemintForwarded,
-    /// Section 5: a layout with two copies of a partition on one node.
+    /// The layout places two replicas of a partition on one node.
     PlanTwoOnOne,
-    /// A coordinator sends its new version without the siblings beside it.
+    /// A coordinator replicates its new version without that version's siblings.
     SendNewVersionOnly,
-    /// A merge arrives without the past that it replaces.
+    /// A merge request arrives without its version vector, so it replaces nothing.
     DropContextOnMerge,
-    /// A request is never answered.
+    /// A node occasionally fails to reply to a request.
     SwallowAnswers,
-    /// A node commits what a peer sent it to a partition of another.
+    /// A node occasionally commits a batch to the wrong partition.
     StoreElsewhere,
-    /// I7: a stand-in confirms a hint and does not keep it.
+    /// A fallback acknowledges a hint without storing it. Violates I7 (acknowledgments are accurate).
     LoseHint,
-    /// I7: a strict write counts hints.
+    /// A strict write counts hints toward W. Violates I7 (acknowledgments are accurate).
     CountHintsAsOwners,
-    /// Some leaves of the hash tree are not listed.
+    /// Item listings omit the items under some leaves of the Merkle tree.
     SkipTreeLeaf,
-    /// A stored hash tree outlives the writes that come after it.
+    /// A stored Merkle tree is still used after later writes have made it stale.
     BelieveStaleTree,
-    /// The memory of heads is not told of a write, now and then.
+    /// A write occasionally leaves the item's old header in the cache.
     KeepOldHead,
-    /// A request's time counts from its turn, not from its arrival: it is served after its asker has given up.
+    /// A request's time budget starts when the shard handles it rather than on arrival, so it can outlive its deadline.
     ForgetArrival,
-    /// A member that was found unreachable is never spoken to again.
+    /// A node sends no more gossip to a member once it has marked that member unreachable.
     ForgetUnreachable,
-    /// A node says everything to others ten times over.
+    /// A node sends every gossip datagram ten times.
     RepeatGossip,
-    /// The shards are not told that a member answers again.
+    /// Shards are not notified when a member becomes reachable again.
     KeepReturnsFromShards,
-    /// Chunks of objects are collected by what a majority shows, as if no write could surface late.
+    /// Object GC deletes chunks based on a majority read, ignoring that a write can become visible late.
     CollectByMajority,
 }
 
 impl SimBug {
-    /// Those of the world's shims.
+    /// The bugs that are implemented in the simulator itself.
     const HARNESS_BUGS: [Self; 32] = [
         Self::OverlookLogDamage,
         Self::ReuseActor,
@@ -121,13 +126,13 @@ impl SimBug {
         Self::CollectByMajority,
     ];
 
-    /// Every mutation there is.
+    /// Returns all bugs that can be injected.
     pub fn all() -> impl Iterator<Item = Self> {
         let purge_bugs = [PurgeBug::AdmitStaleDisk, PurgeBug::SkipAdmission, PurgeBug::IgnoreDisturbances];
         Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard)).chain(purge_bugs.map(Self::Purge))
     }
 
-    /// The rule that the shards themselves break.
+    /// Returns the bug to inject into the shards, if this is a shard bug.
     pub(crate) const fn shard_bug(self) -> Option<InjectedBug> {
         if let Self::Shard(bug) = self { Some(bug) } else { None }
     }

@@ -1,7 +1,7 @@
-//! The nemesis: breaks something from time to time, and mends it later.
+//! The nemesis, which injects faults at random intervals and reverts them later.
 //!
-//! What costs data is bounded by what the program promises: of each partition's owners at most
-//! `SimOptions::data_loss_owners_max` may lose what they held. Everything else may happen to everybody at once.
+//! Faults that destroy data stay within the documented tolerance: at most `SimOptions::data_loss_owners_max` owners of
+//! a partition are degraded at a time. All other faults can affect any number of nodes concurrently.
 
 use quorate_protocol::epoch::EPOCH_HISTORY_MAX;
 use quorate_protocol::types::{Durability, Hlc};
@@ -18,7 +18,7 @@ use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::{cloned_node, damage, links, process, purge, recheck_script};
 
-/// Breaks one thing, and comes again.
+/// Injects one random fault and schedules the next.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
     if sim.phase != RunPhase::Load {
         return;
@@ -37,8 +37,8 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
     let kind = sim.nemesis_rng.pick(&sim.options.nemesis.kinds);
     let node_idx = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50");
     let duration_ns = sim.nemesis_rng.between(1, duration) * MS;
-    // A member that was away for more starts than a directory remembers takes it for an old one, and an only owner
-    // has nobody to be compared with: it stays in doubt until an operator accepts the loss.
+    // A member that misses more restarts than the epoch history holds considers the directory rolled back. A sole owner
+    // has no replica to compare with, so it would stay unverified until an operator accepts the loss.
     let near_epoch_limit = sim.nodes.iter().any(|node| node.incarnation as usize >= EPOCH_HISTORY_MAX * 3 / 4);
     if !(near_epoch_limit && matches!(kind, Fault::Crash | Fault::PowerLoss | Fault::PowerLossOfAll)) {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
@@ -67,7 +67,7 @@ pub(crate) fn inject_fault(
             schedule_revert(sim, duration_ns, FaultRevert::Clog(node_idx, other));
         }
         Fault::Reset if other != node_idx => {
-            // One of the two, or both.
+            // Reset the data connection, the control connection, or both.
             let which = sim.nemesis_rng.between(1, 3);
             for (bit, route) in [1, 2].into_iter().zip(LinkId::both(node_idx, other)) {
                 if which & bit > 0 {
@@ -130,7 +130,8 @@ pub(crate) fn inject_fault(
             let loses_data = sim.options.durability != Durability::Sync;
             sim.nodes[at].disk.fail_sync |= !loses_data || damage::try_damage(sim, node_idx);
         }
-        // Half of them are noticed in time, as the server's watch would: then nothing large is taken in.
+        // Half of the time, the node notices the low space early, as the server's disk monitor would, and rejects large
+        // writes.
         Fault::DiskFull => {
             match duration_ns / MS % 2 {
                 0 => set_disk_level(sim, node_idx, DiskLevel::Emergency),
@@ -151,7 +152,7 @@ pub(crate) fn inject_fault(
     }
 }
 
-/// Damages something on a node's disk, if that costs no more than is promised to be survived.
+/// Corrupts data on a node's disk, unless that would exceed the fault tolerance.
 fn corrupt_disk(sim: &mut SimCluster, kind: Fault, node_idx: u16) {
     if !damage::try_damage(sim, node_idx) {
         return;
@@ -169,7 +170,7 @@ fn schedule_revert(sim: &mut SimCluster, after: u64, revert: FaultRevert) {
     sim.events.push(sim.now + after, SimEvent::RevertFault(revert));
 }
 
-/// Mends what was broken for a time.
+/// Ends a temporary fault.
 pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
     match revert {
         FaultRevert::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| links::cut(sim, from, to, false)),
@@ -209,7 +210,7 @@ pub(crate) fn cut_for(sim: &mut SimCluster, cuts: Vec<(u16, u16)>, duration_ns: 
     schedule_revert(sim, duration_ns, FaultRevert::Cuts(cuts));
 }
 
-/// Takes a node down and hands its disk over to be changed.
+/// Stops a node, applies `change` to its disk and schedules a restart, unless that would exceed the fault tolerance.
 fn swap_disk(sim: &mut SimCluster, node_idx: u16, duration_ns: u64, change: impl FnOnce(&mut crate::disk::SimDisk)) {
     if !damage::try_damage(sim, node_idx) {
         return;
@@ -220,7 +221,7 @@ fn swap_disk(sim: &mut SimCluster, node_idx: u16, duration_ns: u64, change: impl
     sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
 }
 
-/// A machine loses its power.
+/// Cuts a node's power and schedules a restart, unless that would exceed the fault tolerance.
 fn lose_power(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
     if sim.options.durability != Durability::Sync && !damage::try_damage(sim, node_idx) {
         return;
@@ -231,7 +232,7 @@ fn lose_power(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
     sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
 }
 
-/// Mends everything.
+/// Ends all faults, restarts stopped nodes and starts a scrub on every shard.
 pub(crate) fn heal(sim: &mut SimCluster) {
     sim.log(|| "all faults are mended".to_owned());
     // The slowest clock sets the cut. Later timestamps may have to wait for longer than a run lasts.
@@ -266,7 +267,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
     }
 }
 
-/// The power of all nodes goes at once, and comes back.
+/// Cuts the power of all nodes simultaneously and schedules their restart.
 pub(crate) fn lose_all_power(sim: &mut SimCluster) {
     sim.log(|| "the power of all nodes goes".to_owned());
     for node_idx in 0..sim.options.nodes {

@@ -1,14 +1,15 @@
-//! The network between nodes: links, lanes, latency, and what goes wrong with them.
+//! The network model: links, streams, latency and their faults.
 //!
-//! A link belongs to the node that asks: requests go out on it and answers come back. It is a QUIC connection with
-//! ordered lanes, so what is *realistic* is this: frames of a lane arrive in order or, after a reset, not at all; a
-//! lost packet is a delay; a cut is noticed only after an idle time, and until then what is sent is gone. *Harsher than
-//! QUIC*, and drawn separately, are frames that vanish, come twice or overtake others on a link that stays up. The
-//! rules must hold there too, and it finds the same mistakes sooner.
+//! A link belongs to the requesting node and carries its requests and their replies. It models a QUIC connection: the
+//! frames of a stream arrive in order or, after a reset, not at all, and packet loss appears as delay. A cut is noticed
+//! only after an idle timeout, and frames sent until then are lost.
 //!
-//! Each connection has an epoch. A frame carries the epoch in which it was sent and is lost when it arrives in another.
-//! A node has two to each peer: one for data, one for control. Gossip goes by the latter in datagrams, which may be
-//! lost, late or overtaken at any time.
+//! Separate options enable faults that are *harsher than QUIC*: frames are lost, duplicated or reordered on a link that
+//! stays up. The invariants must hold under these faults too, and they expose the same bugs sooner.
+//!
+//! Each connection has an epoch. A frame is dropped if the epoch changes while it is in flight. A node has a data
+//! connection and a control connection to each peer. Gossip uses datagrams on the control connection, which can be
+//! lost, delayed or reordered at any time.
 
 use bytes::Bytes;
 use quorate_protocol::purge::PurgeEpoch;
@@ -18,43 +19,43 @@ use quorate_protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
 use crate::options::{GossipOptions, NetworkOptions};
 use crate::rng::SimRng;
 
-/// A frame on its way.
+/// A frame in transit between shards of two simulated nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct InFlightFrame {
     pub(crate) from: u16,
     pub(crate) to: u16,
     pub(crate) from_shard: u16,
     pub(crate) to_shard: u16,
-    /// It answers a request; the link is then the receiver's.
+    /// Whether the frame is a reply, which travels on the link that its receiver opened.
     pub(crate) is_response: bool,
     pub(crate) epoch: u32,
     pub(crate) bytes: Bytes,
-    /// It makes no sense, and nobody need understand it.
+    /// Whether the frame is injected garbage that the receiver is not expected to understand.
     pub(crate) garbage: bool,
 }
 
-/// A datagram, or a frame of a control connection, on its way.
+/// A datagram or frame in transit on a control connection.
 #[derive(Debug, Clone)]
 pub(crate) struct ControlMessage {
     pub(crate) from: u16,
     pub(crate) to: u16,
-    /// It answers a frame; the connection is then the receiver's.
+    /// Whether the message is a reply, which travels on the link that its receiver opened.
     pub(crate) is_response: bool,
     pub(crate) is_datagram: bool,
     pub(crate) epoch: u32,
     pub(crate) bytes: Bytes,
 }
 
-/// What a connection is for.
+/// The kind of traffic that a connection between nodes carries: data or control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LinkKind {
-    /// Requests between shards. One connection stands for those to all shards of a peer.
+    /// Requests between shards. One simulated connection represents the connections to all shards of a peer.
     Data,
-    /// Datagrams of gossip, and the tables that are fetched.
+    /// Gossip datagrams and control frames, such as member table fetches.
     Control,
 }
 
-/// Which connection: who reaches out, to whom, what for.
+/// Identifies a connection by the node that opened it, the node that accepted it, and its kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LinkId {
     pub(crate) requester: u16,
@@ -71,23 +72,23 @@ impl LinkId {
         Self { requester, responder, kind: LinkKind::Control }
     }
 
-    /// Both connections of one node to another.
+    /// Returns the IDs of the data and control connections from one node to another.
     pub(crate) fn both(requester: u16, responder: u16) -> [Self; 2] {
         [Self::data(requester, responder), Self::control(requester, responder)]
     }
 }
 
-/// A connection from one node to another, as the asker has it.
+/// The state of a simulated connection from one node to another.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SimLink {
-    /// Frames get through.
+    /// Whether the connection is actually established.
     pub(crate) alive: bool,
-    /// The asker's shards, or its detector, believe so.
+    /// Whether the requester's shards or failure detector consider the connection established.
     pub(crate) reported_up: bool,
     pub(crate) epoch: u32,
 }
 
-/// One direction between two nodes.
+/// The latency and active faults of the one-way path between two nodes.
 #[derive(Debug, Clone, Copy, Default)]
 struct NetworkPath {
     latency: u64,
@@ -95,7 +96,7 @@ struct NetworkPath {
     clog: u64,
 }
 
-/// All ways and links.
+/// The simulated network, which decides whether and when each message between nodes arrives.
 #[derive(Debug)]
 pub(crate) struct SimNetwork {
     nodes: usize,
@@ -103,33 +104,33 @@ pub(crate) struct SimNetwork {
     gossip: GossipOptions,
     paths: Vec<NetworkPath>,
     links: Vec<SimLink>,
-    /// When the last frame of each lane arrives.
+    /// The arrival time of the latest frame on each stream, used to preserve order.
     stream_arrivals: Vec<u64>,
-    /// Requests that wait for the next connection.
+    /// Requests to resend once their link has reconnected.
     resend_queue: Vec<InFlightFrame>,
     /// Earlier requests that carry a record, for `Fault::Replay`.
     pub(crate) recorded: Vec<InFlightFrame>,
     rng: SimRng,
-    /// Of datagrams: there are many, and they must not shift the fates of all else.
+    /// A separate random stream for datagrams, so that their large number does not shift the draws for frames.
     datagram_rng: SimRng,
 }
 
-/// What becomes of a frame that was handed over.
+/// The outcome of sending a message over the simulated network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// It arrives then.
+    /// The message arrives at the given time.
     Arrives(u64),
-    /// It arrives then, and once more.
+    /// The message is duplicated and arrives at both times.
     ArrivesTwice(u64, u64),
-    /// It never does.
+    /// The message never arrives.
     Lost,
 }
 
-/// Longest way from a client to a node.
+/// The maximum one-way latency between a client and a node.
 pub(crate) const CLIENT_LATENCY_NS_MAX: u64 = 300_000;
-/// Longest time that an asker takes to notice the end of the process that it is connected to.
+/// The maximum time until a node notices that the process at the other end of its connection has stopped.
 pub(crate) const NOTICE_NS_MAX: u64 = 1_500_000_000;
-/// Longest time by which a frame straggles.
+/// The maximum extra delay of a straggler frame.
 const STRAGGLER_DELAY_NS_MAX: u64 = 4_000_000_000;
 const SHARDS_MAX: usize = 4;
 const STREAMS_PER_PAIR: usize = SHARDS_MAX * SHARDS_MAX * 4;
@@ -167,25 +168,25 @@ impl SimNetwork {
         &mut self.links[at]
     }
 
-    /// Adds a cut of one direction, or takes one away.
+    /// Adds a cut to the path from one node to another, or removes one. Cuts can overlap.
     pub(crate) fn cut(&mut self, from: u16, to: u16, add: bool) {
         let at = self.path_index(from, to);
         let cuts = &mut self.paths[at].cuts;
         *cuts = if add { *cuts + 1 } else { cuts.saturating_sub(1) };
     }
 
-    /// Delays everything in one direction.
+    /// Sets the extra delay of all messages from one node to another.
     pub(crate) fn clog(&mut self, from: u16, to: u16, nanos: u64) {
         let at = self.path_index(from, to);
         self.paths[at].clog = nanos;
     }
 
-    /// Whether two nodes can talk: a connection needs both directions.
+    /// Returns whether the paths between two nodes are open in both directions, as a connection requires.
     pub(crate) fn is_connected(&self, a: u16, b: u16) -> bool {
         self.paths[self.path_index(a, b)].cuts == 0 && self.paths[self.path_index(b, a)].cuts == 0
     }
 
-    /// No faults from here on.
+    /// Ends all network faults for the rest of the run.
     pub(crate) fn disable_faults(&mut self) {
         for path in &mut self.paths {
             (path.cuts, path.clog) = (0, 0);
@@ -197,9 +198,9 @@ impl SimNetwork {
         self.gossip.disable_faults();
     }
 
-    /// A frame's connection broke while it was on its way.
+    /// Queues a request that was lost with its connection for the next connection, with probability `resent`.
     pub(crate) fn maybe_queue_resend(&mut self, in_flight: &InFlightFrame) {
-        // Whose link is not told to be down yet is still the process that asked.
+        // While the link is still reported as up, the process that sent the request is still running.
         let link = *self.link(LinkId::data(in_flight.from, in_flight.to));
         if !in_flight.is_response
             && link.reported_up
@@ -211,23 +212,23 @@ impl SimNetwork {
         }
     }
 
-    /// Takes what waits for a connection.
+    /// Removes and returns the requests that are queued for resending on a link.
     pub(crate) fn take_resends(&mut self, route: LinkId) -> Vec<InFlightFrame> {
         self.resend_queue.extract_if(.., |in_flight| LinkId::data(in_flight.from, in_flight.to) == route).collect()
     }
 
-    /// Whether a lane refuses a frame.
+    /// Randomly decides whether a stream rejects a frame because its queue is full.
     pub(crate) fn is_stream_full(&mut self) -> bool {
         self.rng.chance(self.options.stream_full)
     }
 
-    /// Whether garbage follows a frame: what it is.
+    /// Occasionally returns a garbage frame to send after the valid frame `bytes`.
     pub(crate) fn garbage_frame(&mut self, bytes: &Bytes) -> Option<Bytes> {
         if !self.rng.chance(self.options.garbage) {
             return None;
         }
         let rng = &mut self.rng;
-        // A body cut short, or one of nothing but noise; a header that no request goes by.
+        // Use a truncated or random body, and a header that matches no request.
         let body: Vec<u8> = if rng.chance(500_000) {
             let body = bytes.get(HEADER_BYTES..).unwrap_or_default();
             body.get(..rng.index(body.len() + 1)).unwrap_or_default().to_vec()
@@ -237,7 +238,7 @@ impl SimNetwork {
         Some(random_frame(rng, &body))
     }
 
-    /// When a frame arrives, if it does.
+    /// Decides whether and when a data frame arrives.
     pub(crate) fn frame_delivery(&mut self, now: u64, in_flight: &InFlightFrame) -> Delivery {
         let (from, to) = (in_flight.from, in_flight.to);
         let path = self.paths[self.path_index(from, to)];
@@ -246,7 +247,7 @@ impl SimNetwork {
         if path.cuts > 0 || !link.alive || link.epoch != in_flight.epoch || self.rng.chance(self.options.loss) {
             return Delivery::Lost;
         }
-        // A gigabit a second, a jitter of a quarter, and now and then a retransmission.
+        // Model 1 Gbit/s, up to 25% jitter and an occasional retransmission.
         let mut latency =
             path.latency + self.rng.below(path.latency / 4 + 1) + in_flight.bytes.len() as u64 * 8 + path.clog;
         if self.rng.chance(self.options.tail) {
@@ -274,7 +275,7 @@ impl SimNetwork {
         Delivery::Arrives(arrival)
     }
 
-    /// When a letter arrives, if it does. Datagrams have no order.
+    /// Decides whether and when a control message arrives. Datagrams are unordered.
     pub(crate) fn control_delivery(&mut self, now: u64, control_msg: &ControlMessage) -> Delivery {
         let (from, to) = (control_msg.from, control_msg.to);
         let path = self.paths[self.path_index(from, to)];
@@ -302,7 +303,7 @@ impl SimNetwork {
         Delivery::Arrives(arrival)
     }
 
-    /// A datagram that makes no sense, to follow one that does.
+    /// Occasionally returns a truncated or random datagram to send after the valid datagram `bytes`.
     pub(crate) fn garbage_datagram(&mut self, bytes: &Bytes) -> Option<Bytes> {
         let rng = &mut self.datagram_rng;
         if !rng.chance(self.options.garbage) {
@@ -314,18 +315,18 @@ impl SimNetwork {
         Some((0..rng.below(1_200)).map(|_| u8::try_from(rng.below(256)).unwrap_or_default()).collect())
     }
 
-    /// Between two bounds, nanoseconds.
+    /// Returns a random delay from `low` to `high` nanoseconds.
     pub(crate) fn delay(&mut self, low: u64, high: u64) -> u64 {
         self.rng.between(low, high)
     }
 
-    /// The place at which a receiver's buffer ends for the moment: frames arrive in pieces.
+    /// Returns the offset at which an arriving frame is split into two fragments, or `length` if it is not split.
     pub(crate) fn split_point(&mut self, length: usize) -> usize {
         if self.rng.chance(100_000) { self.rng.index(length + 1) } else { length }
     }
 }
 
-/// A frame of any kind that answers nothing and whose body makes no sense.
+/// Encodes a frame with `body`, a random kind and a random correlation ID.
 fn random_frame(rng: &mut SimRng, body: &[u8]) -> Bytes {
     let kind = rng.pick(Kind::ALL);
     let header = Header::new(kind, rng.next_u64(), 100, LayoutId::new(1, u128::from(rng.next_u64()) << 64));
@@ -334,7 +335,7 @@ fn random_frame(rng: &mut SimRng, body: &[u8]) -> Bytes {
     Frame::new(header, Bytes::copy_from_slice(body)).to_bytes()
 }
 
-/// A frame as its sender made it.
+/// Parses a frame that a simulated node encoded, and that is therefore known to be valid.
 pub(crate) fn parse_frame(bytes: &Bytes) -> Frame {
     Frame::from_trusted(bytes.clone())
 }

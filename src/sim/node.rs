@@ -1,4 +1,4 @@
-//! A node: its disk, its clocks, and the shards and the detector of the process that runs on it.
+//! The node model: a disk, clocks, and the shards and failure detector of the running process.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,29 +19,30 @@ use crate::network::ControlMessage;
 use crate::purge::RestoreLoop;
 use crate::rng::SimRng;
 
-/// A shard, its inbox, and who waits for it.
+/// A shard of a simulated node, with its inbox and the requests that await its reply.
 #[derive(Debug)]
 pub(crate) struct SimShard {
     pub(crate) shard: Option<Shard>,
     pub(crate) inbox: VecDeque<ShardInput>,
     pub(crate) timer: TurnTimer,
-    /// Who waits, and when the answer is due; `u64::MAX` for a peer's lookups and merges, which wait for the disk.
+    /// The requester and deadline of each pending request, by source ID. A peer's lookups and merges wait for the disk,
+    /// so their deadline is `u64::MAX`.
     pub(crate) waiting: BTreeMap<u64, (Requester, u64)>,
     pub(crate) deadlines: BTreeSet<(u64, u64)>,
     pub(crate) last_source_id: u64,
 }
 
-/// A node's detector, and what waits for its turn.
+/// A simulated node's failure detector, with its inbox and timer.
 #[derive(Debug)]
 pub(crate) struct GossipState {
     pub(crate) membership: Membership,
     pub(crate) inbox: VecDeque<GossipInput>,
     pub(crate) timer: TurnTimer,
-    /// Turns in a row that ended with the wish for one at once.
+    /// The number of consecutive turns that ended with a deadline that was already due.
     pub(crate) immediate_turns: u32,
 }
 
-/// Something for a detector's next turn.
+/// An entry in a failure detector's inbox: a link change, a datagram or a control frame.
 #[derive(Debug)]
 pub(crate) enum GossipInput {
     Link { peer: u16, up: bool },
@@ -49,29 +50,29 @@ pub(crate) enum GossipInput {
     Frame { control_msg: ControlMessage },
 }
 
-/// A node.
+/// A simulated node: its disk, its clocks and the state of its process.
 #[expect(clippy::struct_excessive_bools, reason = "facts about a process and its disk that do not exclude each other")]
 #[derive(Debug)]
 pub(crate) struct SimNode {
-    /// Which process it is; what was meant for an earlier one is lost.
+    /// A counter that increases at every process start and stop. Events for an earlier value are discarded.
     pub(crate) incarnation: u32,
     pub(crate) running: bool,
     pub(crate) shards: Vec<SimShard>,
-    /// Which members answer, as this process sees it.
+    /// The failure detector, while a process is running.
     pub(crate) gossip: Option<GossipState>,
     pub(crate) disk: SimDisk,
-    /// When its last process ended.
+    /// The time at which the node's last process stopped.
     pub(crate) stopped_at: u64,
     pub(crate) paused_until: u64,
-    /// Turns take so many times as long.
+    /// The factor by which the node's turns are slowed down.
     pub(crate) slowdown: u64,
     pub(crate) wall_offset_ms: i64,
     pub(crate) drift_ppm: i64,
-    /// Whether its answers count; while a process runs.
+    /// The tracker that decides whether the node counts toward R, while a process is running.
     pub(crate) epoch_tracker: Option<EpochTracker>,
-    /// How often its machine has lost its power.
+    /// The number of power losses so far, which serves as the kernel's boot ID.
     pub(crate) kernel_boot: u32,
-    /// The time of the node's latest possible loss of data, until that loss is repaired (see `damage`).
+    /// The time of the node's latest possible loss of data, until that loss is repaired (see `degraded`).
     pub(crate) damaged_at: Option<u64>,
     pub(crate) purge_tracker: Option<PurgeTracker>,
     /// The epoch that the running process has been admitted in, or `PurgeEpoch::NONE`.
@@ -79,18 +80,18 @@ pub(crate) struct SimNode {
     /// The time until which purge gossip to this node is lost.
     pub(crate) purge_gossip_lost_until: u64,
     pub(crate) restore_loop: Option<RestoreLoop>,
-    /// Bytes of its disk changed without a write, on this disk or on the one that it was copied from.
+    /// Whether corruption was injected into the node's disk, or into the disk that it was copied from.
     pub(crate) corrupt: bool,
-    /// Two processes ran under its name: a copy that it confirmed is on one of two disks.
+    /// Whether two processes have run as this node, so that a copy it acknowledged may be on either of two disks.
     pub(crate) cloned: bool,
-    /// It has left the cluster, or was given up: no process of it ever runs again.
+    /// Whether the node has left the cluster or was declared dead. A removed node never starts again.
     pub(crate) removed: bool,
     pub(crate) view: Arc<View>,
-    /// What it knows of the cluster.
+    /// The newest cluster metadata that the node has received.
     pub(crate) metadata: ClusterMetadata,
 }
 
-/// The wall clock at the start of every run, milliseconds.
+/// The wall-clock time at the start of every run, in milliseconds since the Unix epoch.
 pub(crate) const WALL_START_MS: i64 = 1_700_000_000_000;
 
 impl SimNode {
@@ -145,18 +146,18 @@ impl SimNode {
         self.purge_tracker.as_ref().is_some_and(PurgeTracker::is_admitted)
     }
 
-    /// Whether its answers do not count toward R. A process that has ended answers nothing.
+    /// Returns whether the node does not count toward R, because it is unverified or stopped.
     pub(crate) fn is_unverified(&self) -> bool {
         self.epoch_tracker.as_ref().is_none_or(|epoch_tracker| epoch_tracker.verification() != Verification::Verified)
     }
 
-    /// Whether it goes by a holding in which it has all that there is of a partition.
+    /// Returns whether the node is in a partition's current replica set, according to its own replica configuration.
     pub(crate) fn is_current_owner(&self, partition: PartitionId) -> bool {
         shard_of(self, partition)
             .is_some_and(|shard| shard.replica_config(partition).current().owners().contains(&self.view.me))
     }
 
-    /// The node's clocks at a moment of the world.
+    /// Returns the node's monotonic and wall clocks at virtual time `now`.
     pub(crate) fn clocks(&self, now: u64) -> Now {
         let ms = i64::try_from(now / 1_000_000).unwrap_or_default();
         let wall_time = WALL_START_MS + ms + self.wall_offset_ms + ms * self.drift_ppm / 1_000_000;
@@ -167,7 +168,7 @@ impl SimNode {
     }
 }
 
-/// The shard of a running node that has a partition.
+/// Returns the node's shard that serves a partition, or `None` if the node is stopped.
 pub(crate) fn shard_of(node: &SimNode, partition: PartitionId) -> Option<&Shard> {
     node.shards.get(partition.as_index() % node.shards.len())?.shard.as_ref()
 }
@@ -176,7 +177,7 @@ pub(crate) fn node_id(node_idx: u16) -> NodeId {
     NodeId::new(u128::from(node_idx) + 1)
 }
 
-/// The owners of a partition, by the numbers that nodes have here.
+/// Returns the node indices of a partition's owners.
 pub(crate) fn owners_of(layout: &Layout, partition: PartitionId) -> Vec<u16> {
     let index_of = |node: NodeId| u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
     layout.owners(partition).map(index_of).collect()

@@ -1,7 +1,7 @@
-//! What a seed decides before anything happens: the cluster, the faults and how hard, the workload (swarm testing).
+//! The options that a seed determines before a run: the cluster, the workload, and the kinds and rates of faults.
 //!
-//! Each seed turns each fault on or off. A mix of everything at once hides defects: a cluster that loses half of its
-//! frames never gets far enough to lose a write.
+//! Each seed enables a random subset of the faults (swarm testing). Enabling all of them together would hide bugs: a
+//! cluster that loses half of its frames never gets far enough to lose a write.
 
 use core::fmt;
 use std::str::FromStr;
@@ -14,174 +14,178 @@ use crate::delayed_attempts;
 use crate::mutation::SimBug;
 use crate::rng::{MILLION, SimRng};
 
-/// What a person may fix; the rest is drawn.
+/// User-supplied settings that override the simulation options derived from the seed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Overrides {
-    /// Nodes of the cluster.
+    /// The number of nodes in the cluster.
     pub nodes: Option<u16>,
-    /// Client operations.
+    /// The number of client operations.
     pub operations: Option<u64>,
-    /// Without faults: for measuring.
+    /// Whether to disable all faults, for performance measurements.
     pub calm: bool,
-    /// These kinds of faults, and no others.
+    /// The only kinds of faults that the nemesis may inject.
     pub faults: Option<FaultSet>,
-    /// The rule that the world breaks.
+    /// The bug to inject.
     pub bug: Option<SimBug>,
-    /// The world is the one made for that rule, and the rule is kept: what is found there is not the rule's doing.
+    /// Whether to use the scenario for `bug` without injecting the bug. A violation in such a control run has another
+    /// cause.
     pub control: bool,
-    /// The report has all that happened, with every frame and every write. The run is the same.
+    /// Whether the report includes the full log, with every frame and write. Tracing does not change the run.
     pub trace: bool,
 }
 
-/// Everything that a seed draws.
+/// The complete configuration of a simulation run, derived from its seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimOptions {
-    /// The seed.
+    /// The seed of all random streams of the run.
     pub seed: u64,
-    /// Nodes of the cluster, 3 to 50.
+    /// The number of nodes, from 3 to 50 unless overridden.
     pub nodes: u16,
-    /// Those of them that own something at first: all, but where a cluster is to grow.
+    /// The number of nodes in the initial layout. It is less than `nodes` only in runs where the cluster can grow.
     pub initial_nodes: u16,
-    /// Shards of each node.
+    /// The number of shards of each node.
     pub shards: Vec<u16>,
-    /// Partitions of the key space.
+    /// The number of partitions of the key space.
     pub partitions: u32,
-    /// Copies of each item.
+    /// The replication factor.
     pub n: u8,
-    /// Answers that a read needs.
+    /// The number of replies that a read needs.
     pub r: u8,
-    /// Copies that a write needs.
+    /// The number of acknowledgments that a write needs.
     pub w: u8,
-    /// When a write counts as safe.
+    /// The durability mode, which decides whether an acknowledgment waits for an fsync.
     pub durability: Durability,
-    /// Bytes of hints that a shard keeps for one node.
+    /// The maximum size of the hints that a shard stores for one target node, in bytes.
     pub hint_bytes_max: u64,
-    /// Bytes of the change log that a partition keeps.
+    /// The maximum size of a partition's change log, in bytes.
     pub log_bytes_max: usize,
     /// The interval at which nodes try to report their purge epoch, in milliseconds. It is the shortest epoch.
     pub purge_tick_ms: u64,
-    /// How long a move waits for an owner that is away. No fault here lasts for the server's minute.
+    /// The time that a partition move waits for an unreachable owner, in milliseconds. It is varied because no
+    /// simulated fault lasts as long as the server's setting of one minute.
     pub absent_ms: u64,
-    /// The work.
+    /// The client workload.
     pub load: LoadOptions,
-    /// The faults of the network.
+    /// The network's latency and fault rates.
     pub network: NetworkOptions,
-    /// The detectors' pace, and the faults of their datagrams.
+    /// The speed of the failure detectors and the fault rates of their datagrams.
     pub gossip: GossipOptions,
-    /// The faults of the disks.
+    /// The latencies of the disks.
     pub disk: DiskOptions,
-    /// What breaks from time to time, and how often.
+    /// The kinds, frequency and duration of injected faults.
     pub nemesis: NemesisOptions,
-    /// The rule that the world breaks, to see that a checker finds it.
+    /// The bug that is injected to prove that a checker detects it.
     pub bug: Option<SimBug>,
 }
 
-/// The work.
+/// The parameters of the simulated client workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadOptions {
-    /// Operations of all sessions together.
+    /// The total number of operations across all client sessions.
     pub operations: u64,
-    /// Sessions that only read.
+    /// The number of sessions that only read.
     pub readers: u16,
-    /// Sessions that write without reading.
+    /// The number of sessions that write without reading first.
     pub blind_writers: u16,
-    /// Chance that such a write replaces what a quorum shows, in a million; otherwise it stands beside that.
+    /// The probability that a blind write replaces the versions that a quorum read finds, in parts per million.
+    /// Otherwise it adds a sibling.
     pub overwrite: u32,
-    /// Sessions that write with the context of their own last write.
+    /// The number of sessions that write with the context of their own previous write.
     pub chain_writers: u16,
-    /// Sessions that read, then write with what they read.
+    /// The number of read-modify-write sessions, which write with the context of a preceding read.
     pub rmw_writers: u16,
-    /// Sessions that delete.
+    /// The number of sessions that delete items.
     pub deleters: u16,
-    /// Sessions that list keys.
+    /// The number of sessions that list keys.
     pub scanners: u16,
-    /// Sessions that read ranges. With them many items have one key, and differ in their sort keys.
+    /// The number of sessions that read ranges. If there are any, many items share a key and differ in their sort keys.
     pub range_readers: u16,
-    /// Sessions that put, read and delete objects, while others collect what these leave.
+    /// The number of sessions that put, get and delete objects while object GC runs.
     pub object_clients: u16,
-    /// Keys per table.
+    /// The number of keys per table.
     pub keys: u64,
-    /// Chance that an operation goes to the hot key, in a million.
+    /// The probability that an operation targets the hot key, in parts per million.
     pub hot: u32,
-    /// Longest pause between two operations of a session, microseconds.
+    /// The maximum pause between two operations of a session, in microseconds.
     pub think_us_max: u64,
-    /// Shortest time that a client gives a request, milliseconds.
+    /// The minimum time budget of a client request, in milliseconds.
     pub budget_ms_min: u64,
-    /// Longest time that a client gives a request, milliseconds.
+    /// The maximum time budget of a client request, in milliseconds.
     pub budget_ms_max: u64,
-    /// Attempts of a write with one write id.
+    /// The maximum number of attempts of a write, all with the same write ID.
     pub attempts_max: u32,
-    /// Chance that an answer to a client is lost, in a million: its write is then retried.
+    /// The probability that a response to a client is lost, in parts per million. The client then retries its write.
     pub answer_loss: u32,
-    /// Largest ordinary value, bytes.
+    /// The maximum size of an ordinary value, in bytes.
     pub value_bytes_max: u64,
-    /// Chance of a value that travels on the bulk lane, in a million.
+    /// The probability that a value is large enough to use the bulk stream, in parts per million.
     pub bulk: u32,
-    /// Chance of a value of which replicas send the head, in a million.
+    /// The probability that a value is so large that replicas send only the item header, in parts per million.
     pub large: u32,
-    /// Chance that a request allows a sloppy quorum, in a million.
+    /// The probability that a request allows a sloppy quorum, in parts per million.
     pub sloppy: u32,
-    /// Chance that a write has a caller's ID and is sent once more long after its reply, in a million.
+    /// The probability that a write has a caller-chosen ID and is retried long after its reply, in parts per million.
     pub late_retries: u32,
-    /// Whether the first attempt of such a write leaves no receipt, so that only the change logs remember it.
+    /// Whether the first attempt of a write with a late retry leaves no receipt, so that only the change logs record
+    /// it.
     pub retries_need_log: bool,
-    /// Chance that a session uses a write id again for another value, in a million. No client should.
+    /// The probability that a session incorrectly reuses a write ID for a different value, in parts per million.
     pub reused_ids: u32,
-    /// Chance that a value is over some time, in a million.
+    /// The probability that a value has a TTL, in parts per million.
     pub expiring: u32,
-    /// Longest time that such a value lives, milliseconds.
+    /// The maximum TTL of a value, in milliseconds.
     pub ttl_ms_max: u64,
-    /// Most requests that a session sends as one batch, side by side, where none of them needs another's answer.
+    /// The maximum number of independent requests that a session sends concurrently as one batch.
     pub batch_max: u64,
 }
 
-/// The faults of the network. Chances are in a million.
+/// The latency and fault rates of the simulated network. Probabilities are in parts per million.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkOptions {
-    /// Shortest one-way latency of a pair, microseconds.
+    /// The minimum one-way latency between two nodes, in microseconds.
     pub latency_us_min: u64,
-    /// Longest one-way latency of a pair, microseconds.
+    /// The maximum one-way latency between two nodes, in microseconds.
     pub latency_us_max: u64,
-    /// Chance that a frame takes many times as long: a retransmission.
+    /// The probability that a retransmission delays a frame by many times the usual latency.
     pub tail: u32,
-    /// Chance that a frame vanishes though its link stays up. Harsher than QUIC, which delivers or resets.
+    /// The probability that a frame is lost although its link stays up. Real QUIC either delivers or resets.
     pub loss: u32,
-    /// Chance that a frame comes twice. Harsher than QUIC.
+    /// The probability that a frame is delivered twice, which real QUIC never does.
     pub duplicate: u32,
-    /// Chance that a frame overtakes others of its lane. Harsher than QUIC.
+    /// The probability that a frame is reordered within its stream, which real QUIC never does.
     pub reorder: u32,
-    /// Chance that a lane refuses a frame because its queue is full.
+    /// The probability that a stream rejects a frame because its queue is full.
     pub stream_full: u32,
-    /// Chance that a frame that makes no sense follows one that does.
+    /// The probability that a valid frame or datagram is followed by a malformed one.
     pub garbage: u32,
-    /// Chance that a request which was lost with its connection comes over the next one, perhaps to another process.
-    /// Harsher than QUIC.
+    /// The probability that a request lost with its connection is resent on the next one, possibly to a restarted
+    /// process. Real QUIC never does this.
     pub resent: u32,
-    /// Chance that a frame is overtaken for seconds: items are deleted and purged, and partitions move, meanwhile.
-    /// Harsher than QUIC.
+    /// The probability that a frame arrives seconds after later ones, long enough for items to be purged and partitions
+    /// to move. Real QUIC never does this.
     pub straggle: u32,
 }
 
-/// The detectors' pace, and the faults of their datagrams. Chances are in a million.
+/// The speed of the failure detectors and the fault rates of gossip datagrams. Probabilities are in parts per million.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipOptions {
-    /// All times of a detector are divided by this: a run is short, and verdicts must fall in it.
+    /// The divisor of all failure detector intervals and timeouts, so that failures are detected within a short run.
     pub speed: u32,
-    /// Chance that a datagram is lost.
+    /// The probability that a datagram is lost.
     pub loss: u32,
-    /// Chance that one takes up to fifty times as long, and is overtaken by others.
+    /// The probability that a datagram is delayed by up to 50 times the usual latency, and thus reordered.
     pub late: u32,
-    /// Chance that one comes twice. Harsher than QUIC.
+    /// The probability that a datagram is delivered twice, which real QUIC never does.
     pub duplicate: u32,
 }
 
 impl GossipOptions {
-    /// No faults from here on.
+    /// Disables the loss, delay and duplication of datagrams.
     pub(crate) fn disable_faults(&mut self) {
         (self.loss, self.late, self.duplicate) = (0, 0, 0);
     }
 
-    /// The server's configuration, faster.
+    /// Returns the server's default failure detector configuration with its durations divided by `speed`.
     pub(crate) fn config(&self) -> MembershipConfig {
         let mut config = MembershipConfig::default();
         let times = [
@@ -203,99 +207,99 @@ impl GossipOptions {
     }
 }
 
-/// The faults of the disks. Chances are in a million.
+/// The read and fsync timing of the simulated disks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskOptions {
-    /// Chance that a lookup misses the cache and is answered later.
+    /// The probability that a lookup misses the cache and completes asynchronously, in parts per million.
     pub async_read: u32,
-    /// Longest lookup, microseconds.
+    /// The maximum duration of a read, in microseconds.
     pub read_us_max: u64,
-    /// Longest fsync, microseconds.
+    /// The maximum duration of an fsync, in microseconds.
     pub sync_us_max: u64,
-    /// Milliseconds between two fsyncs with durability `interval`.
+    /// The time between fsyncs with `interval` durability, in milliseconds.
     pub interval_ms: u64,
 }
 
-/// What breaks from time to time.
+/// The kinds, frequency and duration of the faults that the simulator injects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NemesisOptions {
-    /// Mean time between two faults, milliseconds.
+    /// The mean time between two faults, in milliseconds.
     pub interval_ms: u64,
-    /// Longest duration of one, milliseconds.
+    /// The maximum duration of a fault, in milliseconds.
     pub duration_ms_max: u64,
     /// The length of the lull that follows one fault in five, in milliseconds.
     pub lull_ms: u64,
     /// Whether the faults follow `recheck_script` instead of being drawn.
     pub scripted: bool,
-    /// Which kinds are on.
+    /// The enabled kinds of faults.
     pub kinds: Vec<Fault>,
     /// Whether requests wait in the socket buffers of a paused process, so that their time budget starts only when it
     /// resumes. Otherwise a pause stalls only the shards.
     pub pause_delays_arrival: bool,
-    /// All nodes lose their power at once when the load ends.
+    /// Whether all nodes lose power simultaneously before the final check.
     pub power_loss_at_end: bool,
-    /// Farthest that a wall clock is off, milliseconds.
+    /// The maximum difference between the wall-clock offsets of two nodes, in milliseconds.
     pub clock_skew_ms_max: u64,
 }
 
-/// A kind of fault.
+/// A kind of failure or administrative action that the simulator can inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// Two sets of nodes cannot reach each other.
+    /// A network partition splits the nodes into two groups.
     Partition,
-    /// Frames in one direction vanish.
+    /// All messages from one node to another are lost, in that direction only.
     OneWayCut,
-    /// Frames in one direction take much longer.
+    /// All messages from one node to another are delayed by up to two seconds.
     Clog,
-    /// A connection is reset; what was on its way is lost.
+    /// A connection is reset, and its in-flight frames are lost.
     Reset,
-    /// A process is killed, and started again later.
+    /// A process is killed or shut down, and restarted later.
     Crash,
-    /// A machine loses its power: what was not synced is dropped, from some batch on.
+    /// A machine loses power, which drops a random suffix of the batches that were not fsynced.
     PowerLoss,
-    /// All machines do.
+    /// All machines lose power simultaneously.
     PowerLossOfAll,
-    /// A process stops for a while.
+    /// A process is suspended temporarily.
     Pause,
-    /// A process runs slower by a factor.
+    /// A process is slowed down by a random factor.
     Slow,
-    /// A disk comes back empty.
+    /// A node restarts with an empty disk.
     LoseDisk,
-    /// A disk comes back as it was some time ago.
+    /// A node restarts from an earlier backup of its disk.
     RestoreBackup,
-    /// A process runs on a copy of its disk for a while, then on the original: two lines from one past.
+    /// A node runs on a copy of its disk and later on the original, so that their histories diverge.
     CloneDisk,
-    /// A stored value changes, or a record is cut short.
+    /// A bit flips in a stored value, or a record is truncated.
     BitRot,
-    /// Lookups fail.
+    /// Some or all lookups on a disk fail.
     ReadErrors,
-    /// An fsync fails: the node must end.
+    /// An fsync fails, which must stop the node.
     SyncError,
-    /// Commits fail: the node must end. Or the disk is nearly full, and that is noticed in time.
+    /// A disk fills up. Either commits fail, which must stop the node, or the node notices the low space in time.
     DiskFull,
-    /// Lookups and fsyncs take much longer.
+    /// A disk's reads and fsyncs are slowed down by a random factor.
     SlowDisk,
-    /// A wall clock jumps.
+    /// A node's wall clock jumps forward or backward.
     WallJump,
-    /// A disk is cloned, and two processes of one node run at once.
+    /// A node's disk is cloned, and a process runs on each copy concurrently.
     Twin,
     /// A bit flips in the causal header of a stored record.
     HeaderRot,
-    /// What a partition has besides items rots, its clock, change log or hash tree, or a hint does.
+    /// A change log, a stored Merkle tree or a hint is corrupted.
     StateRot,
-    /// An administrator wants other owners.
+    /// An administrator commits a new layout, which moves partitions.
     Change,
-    /// An administrator has a table do something else with concurrent versions.
+    /// An administrator changes a table's conflict policy.
     Table,
     /// A record vanishes without any error.
     LoseRecord,
-    /// A process is killed, and its write-ahead log is damaged before its last fsynced batch.
+    /// A process is killed, and its write-ahead log is corrupted before its last fsynced batch.
     DamageLog,
-    /// Old merges and hints are delivered again. Harsher than QUIC.
+    /// Old merge requests and hints are delivered again, which real QUIC never does.
     Replay,
     /// An administrator commits a layout with fewer than N nodes, which lowers the replication factor.
     Shrink,
-    /// N nodes are destroyed at once, or as many as leave N, and an administrator accepts the loss.
+    /// Up to N nodes are destroyed simultaneously, leaving at least N, and an administrator accepts the data loss.
     AcceptLoss,
     /// Purge gossip to a node is lost, so it falls behind or waits to be admitted.
     LosePurgeGossip,
@@ -304,7 +308,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Every kind there is.
+    /// All kinds of faults.
     pub const ALL: [Self; 30] = [
         Self::Partition,
         Self::OneWayCut,
@@ -339,18 +343,18 @@ impl Fault {
     ];
 }
 
-/// Some kinds of faults.
+/// A set of [`Fault`] kinds, parsed from and displayed as a comma-separated list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FaultSet(u32);
 
 impl FaultSet {
-    /// The set of these kinds.
+    /// Creates a set that contains the given kinds of faults.
     #[must_use]
     pub fn of(kinds: &[Fault]) -> Self {
         Self(kinds.iter().fold(0, |all, kind| all | 1 << *kind as u32))
     }
 
-    /// All of them, in the order of [`Fault::ALL`].
+    /// Returns the faults in this set, in the order of [`Fault::ALL`].
     pub fn iter(self) -> impl Iterator<Item = Fault> {
         Fault::ALL.into_iter().filter(move |kind| self.0 & 1 << *kind as u32 != 0)
     }
@@ -377,33 +381,33 @@ impl FromStr for FaultSet {
     }
 }
 
-/// How far wall clocks may be apart in most runs: about what is allowed ..
+/// The largest clock skew in most runs, which is close to the limit that the server tolerates.
 const CLOCK_SKEW_MS_MAX: u64 = 6 * 60 * 1000;
-/// .. and in some: a clock that somebody set to another day.
+/// The clock skew in runs that model a clock set to the wrong day.
 const CLOCK_SKEW_DAYS_MS: u64 = 3 * 24 * 3_600 * 1000;
 
-/// How far they may be apart where values end.
+/// The largest clock skew in runs with expiring values.
 const CLOCK_SKEW_MS_MAX_WITH_TTL: u64 = 5_000;
 
-/// Most nodes of a world whose rule is broken.
+/// The maximum cluster size in runs with an injected bug.
 const BUG_NODES_MAX: u16 = 6;
-/// Largest cluster with objects: their runs are long.
+/// The maximum cluster size in runs with objects, which take long.
 const OBJECT_NODES_MAX: u16 = 7;
 
-/// A detector waits for an answer for at least so many of the longest ways.
+/// The minimum probe timeout of a failure detector, as a multiple of the highest one-way latency.
 const PINGS_PER_TIMEOUT: u64 = 4;
-/// Nodes times the detectors' speed, at most.
+/// The limit on the number of nodes multiplied by the speed factor of the failure detectors.
 const DATAGRAM_RATE_MAX: u64 = 100;
 
 impl SimOptions {
-    /// What the seed says, with what a person fixed in its place.
+    /// Derives the options of a run from `seed`, and applies `overrides`.
     ///
     /// # Panics
-    /// Never: what is drawn fits where it goes.
+    /// Never panics, because every generated value fits its type.
     #[must_use]
     pub fn generate(seed: u64, overrides: &Overrides) -> Self {
         let mut rng = SimRng::new(seed, "options");
-        // Small clusters find most; large ones make sure that nothing depends on smallness.
+        // Small clusters find most bugs. Large ones check that nothing relies on the cluster being small.
         let span = rng.pick(&[(3, 3), (3, 5), (3, 5), (4, 7), (4, 7), (8, 12), (8, 50)]);
         let random_nodes = u16::try_from(rng.between(span.0, span.1)).expect("at most 50");
         let limit = if overrides.bug.is_some() { BUG_NODES_MAX } else { u16::MAX };
@@ -423,7 +427,7 @@ impl SimOptions {
             w,
             durability,
             hint_bytes_max: rng.pick(&[3_000, 1_000_000, 1_000_000_000]),
-            // These came later: a stream of their own leaves the draws of all else what they were.
+            // Options that were added later use their own streams, so that existing seeds keep their other draws.
             log_bytes_max: SimRng::new(seed, "change logs").pick(&[2_000, 20_000, LOG_BYTES_MAX, LOG_BYTES_MAX]),
             purge_tick_ms: SimRng::new(seed, "purge epochs").pick(&[200, 1_000, 5_000]),
             absent_ms: SimRng::new(seed, "absence").pick(&[0, 500, 60_000]),
@@ -444,11 +448,11 @@ impl SimOptions {
             options.purge_under_load();
         }
         options.gossip = random_gossip(&options);
-        // Where clocks are farther apart a run is over before anything is swept.
+        // With more clock skew, the run would end before any expired value becomes a tombstone.
         if options.nemesis.clock_skew_ms_max > CLOCK_SKEW_MS_MAX_WITH_TTL {
             options.load.expiring = 0;
         }
-        // A rule that is broken elsewhere is found without them.
+        // Injected bugs are detected without object clients, unless their scenario adds some.
         let supports_objects = options.has_majorities() && nodes <= OBJECT_NODES_MAX && options.bug.is_none();
         if !supports_objects || options.nemesis.clock_skew_ms_max > CLOCK_SKEW_MS_MAX_WITH_TTL {
             options.load.object_clients = 0;
@@ -458,7 +462,7 @@ impl SimOptions {
         }
         if let Some(faults) = overrides.faults {
             options.nemesis.kinds = faults.iter().collect();
-            // Only then nothing that was acknowledged is lost with the power of all.
+            // Acknowledged writes survive a cluster-wide power loss only with `sync` durability.
             if options.nemesis.kinds.contains(&Fault::PowerLossOfAll) {
                 options.durability = Durability::Sync;
             }
@@ -466,7 +470,7 @@ impl SimOptions {
         if overrides.calm {
             options.disable_faults();
         }
-        // Where the ring changes, some may begin with nothing.
+        // If the layout can change, some nodes may start without partitions.
         let mut joiner_rng = SimRng::new(seed, "newcomers");
         if options.has_rebalancing() && joiner_rng.chance(500_000) {
             options.initial_nodes =
@@ -486,27 +490,28 @@ impl SimOptions {
         (load.think_us_max, load.batch_max) = (2_000_000, 1);
     }
 
-    /// Whether reads and writes need as many owners as those of objects do, who ask for a majority.
+    /// Returns whether N > 1 and both R and W are a majority, which is the quorum that object requests use.
     const fn has_majorities(&self) -> bool {
         let majority = self.n / 2 + 1;
         self.n > 1 && self.r == majority && self.w == majority
     }
 
-    /// Whether a strict read must see every write that was acknowledged before it began.
+    /// Returns whether a strict read must see every write that was acknowledged before it began (R + W > N).
     #[must_use]
     pub fn reads_see_writes(&self) -> bool {
         self.r + self.w > self.n
     }
 
-    /// Whether a strict read must see everything that an earlier one showed. Answers that agree are not written back,
-    /// so what R owners had must meet the next read's R owners.
+    /// Returns whether a strict read must see everything that an earlier one returned. A read whose replies agree skips
+    /// the write-back, so any two read quorums must also intersect.
     #[must_use]
     pub fn reads_are_monotonic(&self) -> bool {
         self.reads_see_writes() && 2 * self.r > self.n
     }
 
-    /// Whether R owners always answer a strict read that is not over, and together remember every write that was
-    /// confirmed: nothing breaks, and no log is trimmed within the run. Frames may still be late, or lost.
+    /// Returns whether R owners always reply to a strict read that has not timed out, and together remember every
+    /// acknowledged write. This requires that no fault is injected and no change log is trimmed. Frames may still be
+    /// delayed or lost.
     #[must_use]
     pub(crate) fn quorums_remember_writes(&self) -> bool {
         let trimmed = self.log_bytes_max < LOG_BYTES_MAX || 2 * self.nemesis.clock_skew_ms_max >= RETRY_WINDOW_MS;
@@ -515,20 +520,20 @@ impl SimOptions {
         self.reads_see_writes() && !trimmed && !fails && !false_positives
     }
 
-    /// Whether partitions move from owner to owner.
+    /// Returns whether partitions can move between nodes during the run.
     #[must_use]
     pub fn has_rebalancing(&self) -> bool {
         self.nemesis.kinds.iter().any(|kind| matches!(kind, Fault::Change | Fault::Shrink | Fault::AcceptLoss))
     }
 
-    /// Whether tables do now this and now that with concurrent versions.
+    /// Returns whether the conflict policies of tables can change during the run.
     #[must_use]
     pub fn has_table_changes(&self) -> bool {
         self.nemesis.kinds.contains(&Fault::Table)
     }
 
-    /// How many owners of one partition may lose what they had: W - 1 by the promise of durability, and so few that
-    /// reads and write-backs still find a quorum of whole ones.
+    /// Returns the number of owners of a partition that may lose their data at the same time. It is at most W - 1, as
+    /// the durability guarantee states, and leaves a quorum of intact owners for reads and write-backs.
     #[must_use]
     pub fn data_loss_owners_max(&self) -> u8 {
         // A partition may be down to a single copy.
@@ -538,7 +543,7 @@ impl SimOptions {
         (self.w - 1).min(self.n - self.r).min(self.n - self.w)
     }
 
-    /// Without faults.
+    /// Disables the nemesis, the faults of the network and the loss of responses.
     pub(crate) fn disable_faults(&mut self) {
         self.nemesis.kinds.clear();
         self.nemesis.power_loss_at_end = false;
@@ -553,7 +558,7 @@ impl SimOptions {
 fn random_quorum(rng: &mut SimRng, nodes: u16) -> (u8, u8, u8) {
     let limit = u64::from(nodes.min(5));
     let n = rng.pick(&[3, 3, 3, 3, 5, 2, 4, 1]).min(limit);
-    // Mostly a majority each, sometimes anything.
+    // Mostly use majorities, and sometimes other overlapping quorums or arbitrary ones.
     let majority = n / 2 + 1;
     let (r, w) = match rng.below(4) {
         0 => (rng.between(1, n), rng.between(1, n)),
@@ -567,13 +572,14 @@ fn random_quorum(rng: &mut SimRng, nodes: u16) -> (u8, u8, u8) {
     (small(n), small(r), small(w))
 }
 
-/// A run with objects takes a minute of virtual time, ten times as long as others: one in twenty draws them.
+/// Returns the number of object clients. Only one seed in 20 gets any, because such a run takes a minute of virtual
+/// time, ten times as long as others.
 fn random_object_clients(rng: &mut SimRng) -> u16 {
     if rng.chance(50_000) { rng.pick(&[1, 3]) } else { 0 }
 }
 
 fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
-    // This came later: a stream of its own leaves the draws of all else what they were.
+    // Separate streams keep the other draws of existing seeds unchanged.
     let large = SimRng::new(seed, "large values").pick(&[0, 0, 0, 100_000, 500_000]);
     let mut retry_rng = SimRng::new(seed, "repeated writes");
     let (late_retries, reused_ids) = (retry_rng.pick(&[0, 0, 20_000, 200_000]), retry_rng.pick(&[0, 0, 0, 50_000]));
@@ -607,7 +613,6 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         late_retries,
         retries_need_log: false,
         reused_ids,
-        // These came later: a stream of their own leaves the draws of all else what they were.
         expiring: SimRng::new(seed, "expiring").pick(&[0, 0, 0, 100_000, 500_000]),
         ttl_ms_max: SimRng::new(seed, "ttl").pick(&[50, 1_000, 10_000]),
         batch_max: SimRng::new(seed, "batches").pick(&[1, 1, 1, 1, 1, 1, 8, 100]),
@@ -626,20 +631,20 @@ fn random_network(rng: &mut SimRng, seed: u64) -> NetworkOptions {
         reorder: rarely([1_000, 100_000]),
         stream_full: rarely([500, 10_000]),
         garbage: rarely([500, 5_000]),
-        // This came later: a stream of its own leaves the draws of all else what they were.
+        // Separate streams keep the other draws of existing seeds unchanged.
         resent: SimRng::new(seed, "resent").pick(&[0, 0, 0, 500_000]),
         straggle: SimRng::new(seed, "stragglers").pick(&[0, 0, 0, 0, 0, 0, 2_000, 30_000]),
     }
 }
 
 fn random_gossip(options: &SimOptions) -> GossipOptions {
-    // It came later: a stream of its own leaves the draws of all else what they were.
+    // A separate stream keeps the other draws of existing seeds unchanged.
     let mut rng = SimRng::new(options.seed, "gossip options");
     let speed: u64 = rng.pick(&[1, 5, 20]);
-    // An answer must have time to come, or everybody accuses everybody for ever.
+    // The probe timeout must exceed the round trip, or all nodes would suspect each other forever.
     let timeout_us = 500_000;
     let by_latency = timeout_us / (options.network.latency_us_max * PINGS_PER_TIMEOUT);
-    // And few datagrams must stay few: a large cluster's would be most of the events.
+    // Limit the datagram rate, which would otherwise dominate the events of a large cluster.
     let by_size = DATAGRAM_RATE_MAX / u64::from(options.nodes);
     GossipOptions {
         speed: u32::try_from(speed.min(by_latency).min(by_size).max(1)).expect("at most 20"),
@@ -651,7 +656,7 @@ fn random_gossip(options: &SimOptions) -> GossipOptions {
 
 fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> NemesisOptions {
     let chance = rng.pick(&[100_000, 250_000, 500_000]);
-    // These came later: a stream of their own leaves the draws of all else what they were.
+    // Separate streams keep the other draws of existing seeds unchanged.
     let mut later_rng = SimRng::new(seed, "later faults");
     let changes = SimRng::new(seed, "changes").chance(250_000);
     let tables = SimRng::new(seed, "changes of tables").chance(200_000);

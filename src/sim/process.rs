@@ -1,5 +1,4 @@
-//! A process: how it starts and ends, and how the turns of its shards are run. The counterpart of
-//! `server::shard::driver`.
+//! The process model: startup, shutdown and the turns of shards. The counterpart of `server::shard::driver`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,17 +25,17 @@ use crate::node::{SimNode, SimShard};
 use crate::workload::sessions::VALUE_BYTES_LIMIT;
 use crate::{epoch, gossip, links, purge, trace};
 
-/// Inputs of one turn at most, as in the driver.
+/// The maximum number of inputs that a shard handles in one turn, as in the server's driver.
 const INPUTS_PER_TURN: usize = 512;
 
-/// A lookup or a scan that went to the disk is over.
+/// Completes an asynchronous disk read and queues the result for the shard.
 pub(crate) fn handle_read_done(sim: &mut SimCluster, shard_id: SimShardId, read: PendingRead) {
     let disk = &sim.nodes[usize::from(shard_id.node)].disk;
     let input = read.complete(disk, &mut sim.disk_rng, sim.options.bug);
     sim.push_input(shard_id, input);
 }
 
-/// Starts a node's process on what its disk holds.
+/// Starts a node's process from the contents of its disk, unless the node is running or removed.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
     if sim.nodes[at].running || sim.nodes[at].removed {
@@ -55,7 +54,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[at];
     let unverified = node.is_unverified() && !trust;
     let generation = node.disk.open();
-    // A cluster is founded with its first layout in force. Whoever loses its disk later has to ask.
+    // At bootstrap, every node stores the initial layout. A node that loses its disk later must query its peers.
     let acts_as_founder = sim.options.bug == Some(SimBug::Purge(PurgeBug::SkipAdmission));
     if sim.now == 0 || acts_as_founder {
         node.disk.bootstrap(&node.view.layout, node.view.me);
@@ -89,7 +88,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
                 if let Some(shard_bug) = sim.options.bug.and_then(SimBug::shard_bug) {
                     new_shard.inject_bug(shard_bug);
                 }
-                // A tree that was left says what should be there, and rot needs looking for.
+                // A stored Merkle tree describes only the expected contents, so finding corruption takes a scrub.
                 if sim.phase != RunPhase::Load {
                     new_shard.scrub(clocks);
                 }
@@ -113,7 +112,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     links::dial_all_peers(sim, node_idx);
 }
 
-/// A process that was told to end commits its hash trees last, as the driver does.
+/// Performs the last steps of a clean shutdown as the server does: commits the Merkle trees and fsyncs the disk.
 pub(crate) fn stop_cleanly(sim: &mut SimCluster, node_idx: u16) {
     if !sim.nodes[usize::from(node_idx)].running {
         return;
@@ -126,7 +125,7 @@ pub(crate) fn stop_cleanly(sim: &mut SimCluster, node_idx: u16) {
             if batch.mutations.is_empty() {
                 break;
             }
-            // A full disk takes none, and the next process builds them.
+            // If the disk is full, the next process rebuilds the trees.
             if commit(sim, node_idx, batch).is_none() {
                 clean = false;
                 break;
@@ -140,7 +139,7 @@ pub(crate) fn stop_cleanly(sim: &mut SimCluster, node_idx: u16) {
     }
 }
 
-/// Ends a node's process; what the operating system has stays.
+/// Stops a node's process. Committed data survives even if it was not fsynced.
 pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     let at = usize::from(node_idx);
     if !sim.nodes[at].running {
@@ -165,7 +164,8 @@ pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     links::break_all_links(sim, node_idx);
 }
 
-/// Runs a turn: inputs, timers, then commits and outputs until nothing is left to say. Whether it took place.
+/// Runs one turn of a shard: handles inputs and timers, then commits batches and executes outputs until none remain.
+/// Returns whether the turn ran to completion.
 pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
     let index = usize::from(shard_id.node);
     let node = &mut sim.nodes[index];
@@ -213,7 +213,7 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
             shard.handle_send_failed(now, peer, correlation, &mut shard_disk);
         }
     }
-    // What was released without a turn, as by an fsync.
+    // Execute outputs that were released without a commit, for example by an fsync.
     for (peer, correlation) in drain_outputs(sim, shard_id) {
         let (bug, async_read_chance) = (sim.options.bug, sim.options.disk.async_read);
         let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[index];
@@ -247,7 +247,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 if at < u64::MAX {
                     deadlines.insert((at, id));
                 }
-                // The mutation: what waited before the turn is forgotten.
+                // The injected bug ignores the time that the request spent in the inbox.
                 let arrived = if bug == Some(SimBug::ForgetArrival) { now.instant } else { arrived };
                 let source = Source { id: SourceId::new(id), arrived };
                 shard.handle_request(now, source, frame, &mut shard_disk);
@@ -276,7 +276,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
     shard.handle_tick(now, &mut shard_disk);
 }
 
-/// Commits a batch, and shows it to the oracle.
+/// Commits a batch and reports it to the oracle. Returns its sequence number, or `None` if the disk is full.
 fn commit(sim: &mut SimCluster, node_idx: u16, mut batch: Batch) -> Option<u64> {
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
     if batch.mutations.is_empty() {
@@ -344,7 +344,7 @@ fn commit_now(sim: &mut SimCluster, node_idx: u16, batch: Batch) -> Option<()> {
     Some(())
 }
 
-/// Somebody waits for an fsync.
+/// Arranges for a shard to be notified once batch `sequence` is durable, starting an fsync if needed.
 fn request_sync(sim: &mut SimCluster, shard_id: SimShardId, sequence: u64) {
     if sim.options.bug == Some(SimBug::ReleaseBeforeDurable) {
         return sim.push_input(shard_id, ShardInput::Durable(sequence));
@@ -361,10 +361,10 @@ fn request_sync(sim: &mut SimCluster, shard_id: SimShardId, sequence: u64) {
     start_sync(sim, shard_id.node);
 }
 
-/// The sync thread: one fsync at a time, for everything that was committed before it began.
+/// Starts a requested fsync unless one is in progress. Like the server's, it covers all batches committed so far.
 pub(crate) fn start_sync(sim: &mut SimCluster, node_idx: u16) {
     if let Some(late) = sim.nodes[usize::from(node_idx)].disk.delayed_batch.take() {
-        // A full disk loses it; the next turn's commit will say so.
+        // A full disk drops the batch. The next turn's commit reports the failure.
         commit_now(sim, node_idx, late).unwrap_or_default();
     }
     let node = &mut sim.nodes[usize::from(node_idx)];
@@ -379,7 +379,7 @@ pub(crate) fn start_sync(sim: &mut SimCluster, node_idx: u16) {
     sim.events.push(sim.now + elapsed, event);
 }
 
-/// An fsync is over.
+/// Handles the end of an fsync: notifies the shards, or stops the node if the fsync failed.
 pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails: bool) {
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
     disk.syncing = false;
@@ -387,8 +387,8 @@ pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails:
         disk.fail_sync = false;
         disk.drop_pending(to);
     } else if fails {
-        // What was to be written is gone from the cache, and nobody knows what of it reached the platter. Without
-        // `sync` some of it was acknowledged.
+        // The dirty pages are dropped from the cache, and an unknown part of them reached the disk. Without `sync`
+        // durability, some of those writes were already acknowledged.
         sim.nodes[usize::from(node_idx)].disk.boot_record.unsynced = true;
         sim.log(|| format!("n{}: an fsync failed", node_idx + 1));
         handle_disk_failure(sim, node_idx, "an fsync failed");
@@ -402,7 +402,8 @@ pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails:
     }
 }
 
-/// The disk failed: the node must end (I6). It is started again by its supervisor.
+/// Stops a node after a disk failure, as I6 (fsync errors are fatal) requires, and schedules a restart as its
+/// supervisor would.
 fn handle_disk_failure(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     stop(sim, node_idx, reason);
     let after = sim.nemesis_rng.between(100, 1_000) * 1_000_000;
@@ -418,7 +419,7 @@ fn schedule_reads(sim: &mut SimCluster, shard_id: SimShardId, reads: Vec<Pending
     }
 }
 
-/// After a turn: whatever is due was answered; the next turn is planned.
+/// Checks a shard for overdue requests and unexpected corruption after its turn, and schedules its next turn.
 fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     epoch::poll_verification(sim, shard_id.node);
     let node = &mut sim.nodes[usize::from(shard_id.node)];
@@ -454,7 +455,7 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     }
 }
 
-/// Carries out what a shard says. Hands back the frames that a full lane refused.
+/// Executes a shard's outputs. Returns the peer and correlation ID of each request that a full stream rejected.
 fn drain_outputs(sim: &mut SimCluster, shard_id: SimShardId) -> Vec<(PeerIndex, u64)> {
     let sim_shard = &mut sim.nodes[usize::from(shard_id.node)].shards[usize::from(shard_id.shard)];
     let Some(shard) = &mut sim_shard.shard else { return Vec::new() };
@@ -499,7 +500,7 @@ fn drain_outputs(sim: &mut SimCluster, shard_id: SimShardId) -> Vec<(PeerIndex, 
     failed
 }
 
-/// Who waits for an answer that is there now. A second one is a finding.
+/// Removes and returns the requester that awaits a reply. Reports a violation if the request already got one.
 fn take_requester(sim: &mut SimCluster, shard_id: SimShardId, source: Source) -> Option<Requester> {
     let sim_shard = &mut sim.nodes[usize::from(shard_id.node)].shards[usize::from(shard_id.shard)];
     let id = source.id.as_u64();
@@ -512,14 +513,15 @@ fn take_requester(sim: &mut SimCluster, shard_id: SimShardId, source: Source) ->
     None
 }
 
-/// What a disk holds after its machine lost its power.
+/// Drops a random suffix of the batches that a node has not fsynced, as a power loss does.
 pub(crate) fn drop_unsynced(sim: &mut SimCluster, node_idx: u16) {
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
     let survivors = sim.disk_rng.index(disk.pending() + 1);
     disk.lose_power(survivors);
 }
 
-/// When a request must be answered. A peer's lookups and merges wait for the disk, and their asker has the deadline.
+/// Returns the deadline of a get or put. Other requests get `u64::MAX`: a peer's lookups and merges wait for the disk,
+/// and the requester enforces their deadline.
 fn request_deadline(arrived: Instant, frame: &Frame) -> u64 {
     if !matches!(frame.kind(), Some(Kind::Get | Kind::Put)) {
         return u64::MAX;

@@ -121,7 +121,7 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
     }
 }
 
-/// Does what the operator of a fenced node is told to do: empties the data directory and starts the node again.
+/// Empties the data directory of a fenced node and restarts the node, as the operator is instructed to do.
 fn empty_stale_disk(sim: &mut SimCluster, node_idx: u16, stale: &StaleDisk) {
     if !sim.nodes[usize::from(node_idx)].is_damaged() {
         sim.report_violation(

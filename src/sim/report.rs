@@ -1,83 +1,83 @@
-//! How a run went, and all that is needed to find out why it went wrong.
+//! The result of a simulation run, and the failure report used to debug it.
 
 use std::fmt::Write as _;
 
 use crate::checkers::violation::Violation;
 use crate::options::{Overrides, SimOptions};
 
-/// Counts of a run.
+/// The counters collected during a simulation run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SimStats {
-    /// Events.
+    /// The number of simulation events processed.
     pub events: u64,
-    /// Processes that started.
+    /// The number of process starts.
     pub starts: u64,
-    /// Layouts that administrators made.
+    /// The number of layouts that administrators created.
     pub layouts: u64,
-    /// Tables that they changed.
+    /// The number of changes to table settings.
     pub tables: u64,
-    /// Frames between nodes.
+    /// The number of data frames sent between nodes.
     pub frames: u64,
-    /// Bytes of the frames between nodes.
+    /// The total size of the data frames sent between nodes, in bytes.
     pub bytes: u64,
-    /// Datagrams of gossip.
+    /// The number of gossip datagrams sent.
     pub datagrams: u64,
-    /// Bytes of the datagrams of gossip.
+    /// The total size of the gossip datagrams sent, in bytes.
     pub datagram_bytes: u64,
-    /// Times that a node gave a member up as unreachable.
+    /// The number of times that a node marked a member unreachable.
     pub unreachable_verdicts: u64,
-    /// Reads answered.
+    /// The number of successful reads.
     pub gets: u64,
-    /// Writes acknowledged.
+    /// The number of acknowledged writes.
     pub puts: u64,
     /// Runs that stayed within the fault tolerance, so that the black-box checker ran to their end.
     pub black_box_runs: u64,
     /// Strict reads of an item that the black-box checker checked.
     pub black_box_reads: u64,
-    /// Scans answered.
+    /// The number of successful scans.
     pub scans: u64,
-    /// Ranges answered.
+    /// The number of successful range reads.
     pub ranges: u64,
-    /// Batches of more than one request.
+    /// The number of client batches with more than one request.
     pub batches: u64,
-    /// Requests that a node said it could not serve.
+    /// The number of client requests that received an error response.
     pub failures: u64,
-    /// Requests that nobody answered in time.
+    /// The number of client requests that timed out.
     pub timeouts: u64,
-    /// Virtual milliseconds.
+    /// The virtual duration of the run, in milliseconds.
     pub virtual_ms: u64,
-    /// Items written.
+    /// The number of distinct items written.
     pub items: u64,
-    /// Writes acknowledged with a stand-in's copy among those that counted.
+    /// The number of acknowledged writes whose quorum included a hint on a fallback.
     pub hinted_writes: u64,
-    /// Second processes of a node that ran beside the first.
+    /// The number of node clones that ran concurrently with their original.
     pub clones: u64,
-    /// Connections of theirs that a peer let in.
+    /// The number of connections from node clones that a peer accepted.
     pub clones_admitted: u64,
-    /// Connections of theirs that a peer refused.
+    /// The number of connections from node clones that a peer rejected.
     pub clones_rejected: u64,
-    /// Records that were purged entirely.
+    /// The number of records that were purged entirely.
     pub purged: u64,
-    /// Those of them that were purged while requests and faults went on.
+    /// The number of records that were purged while requests and faults were still in progress.
     pub purged_under_load: u64,
-    /// Data directories that were refused as too old.
+    /// The number of data directories that were rejected as too old.
     pub fenced_disks: u64,
-    /// Nodes whose losses were repaired during the load.
+    /// The number of nodes whose data loss was repaired during the load phase.
     pub repaired_nodes: u64,
-    /// Losses that an administrator accepted.
+    /// The number of times that an administrator accepted data loss.
     pub accepted_losses: u64,
-    /// Values whose time was over, by their tombstones.
+    /// The number of expired values that became tombstones.
     pub expired: u64,
-    /// Vectors stripped.
+    /// The number of pruned version vectors.
     pub pruned: u64,
-    /// Chunks collected that no object named any more.
+    /// The number of unreferenced chunks that object GC deleted.
     pub gc_chunks: u64,
-    /// Most versions that one item had.
+    /// The highest number of versions that any item had.
     pub versions_max: u64,
 }
 
 impl SimStats {
-    /// Adds the counts of another run.
+    /// Adds the stats of another run to these.
     pub fn add(&mut self, run: &Self) {
         self.events += run.events;
         self.starts += run.starts;
@@ -115,28 +115,28 @@ impl SimStats {
     }
 }
 
-/// How a run went.
+/// The result of a simulation run: its options, its stats and the first violation, if any.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunReport {
-    /// What a person fixed.
+    /// The settings that the user overrode.
     pub overrides: Overrides,
-    /// What was drawn.
+    /// The options that the run used.
     pub options: SimOptions,
-    /// Counts.
+    /// The counters collected during the run.
     pub stats: SimStats,
     /// The hash of all events, in order.
     pub hash: u64,
-    /// The first promise that was not kept.
+    /// The first violation that a checker reported, or `None` if the run passed.
     pub violation: Option<Violation>,
-    /// What happened last: virtual nanoseconds, and what.
+    /// The last log lines of the run, each with its virtual time in nanoseconds.
     pub recent_events: Vec<(u64, String)>,
 }
 
-/// Columns of a report.
+/// The line width of a report.
 const COLUMNS_MAX: usize = 116;
 
 impl RunReport {
-    /// The command that runs the same again.
+    /// Returns the shell command that reproduces this run.
     #[must_use]
     pub fn replay_command(&self) -> String {
         let Overrides { nodes, operations, calm, faults, bug, control, trace: _ } = self.overrides;
@@ -154,10 +154,10 @@ impl RunReport {
         command
     }
 
-    /// Everything that was drawn, by what it is about: nothing is left out, for nobody knows yet what matters.
+    /// Formats the run's options, grouped by topic. All are included, because any of them may explain a failure.
     #[must_use]
     pub fn format_options(&self) -> String {
-        // Without `..`, so that whoever adds an option is told to print it.
+        // Destructure without `..`, so that the compiler flags a new option that is not printed.
         let SimOptions {
             seed,
             nodes,
@@ -198,8 +198,8 @@ impl RunReport {
         text
     }
 
-    /// A failure as a person is told of it: what was drawn, what happened last, and at the end what was found, where,
-    /// and how to see it again. Empty for a run that found nothing.
+    /// Formats a failure report with the options, the recent events, the violation and the replay command. Returns an
+    /// empty string if the run passed.
     #[must_use]
     pub fn format_failure(&self, commit: &str) -> String {
         let Some(violation) = &self.violation else { return String::new() };
@@ -220,13 +220,13 @@ impl RunReport {
     }
 }
 
-/// The fields of a structure's debug output, without its name.
+/// Strips the type name and braces from the `Debug` output of a struct.
 fn debug_fields(debug: &str) -> String {
     let inside = debug.split_once(" { ").map_or(debug, |(_, inside)| inside);
     inside.trim_end_matches(" }").to_owned()
 }
 
-/// Adds a paragraph under a name, broken between words.
+/// Appends a word-wrapped paragraph with the label `name` to `text`.
 fn append_wrapped(text: &mut String, name: &str, words: &str) {
     let mut line = format!("  {name:<9}");
     let mut has_words = false;

@@ -1,61 +1,61 @@
-//! Draws: integers from a seed, one stream per concern.
+//! Deterministic random numbers, with one stream per concern.
 //!
-//! A stream of its own for the network, the disks, the workload and the faults keeps a change in one of them from
-//! shifting the draws of all others. Integers only: floating point rounds differently from machine to machine, and the
+//! The network, the disks, the workload and the faults use separate streams, so that a change to one does not shift the
+//! draws of the others. All draws are integers, because floating-point rounding can differ between machines and the
 //! hash of a run must not.
 
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// A million: the unit of all chances.
+/// The denominator of all probabilities.
 pub(crate) const MILLION: u32 = 1_000_000;
 
-/// A stream of draws.
+/// A deterministic stream of random numbers, derived from a seed and a label.
 #[derive(Debug, Clone)]
 pub(crate) struct SimRng(Xoshiro256PlusPlus);
 
 impl SimRng {
-    /// The stream of one concern under a seed.
+    /// Creates the stream with the label `stream` for a seed. The label is hashed, so changing it changes the runs.
     #[must_use]
     pub(crate) fn new(seed: u64, stream: &str) -> Self {
         Self(Xoshiro256PlusPlus::seed_from_u64(xxh3_64_with_seed(stream.as_bytes(), seed)))
     }
 
-    /// Any 64 bits.
+    /// Returns 64 random bits.
     pub(crate) fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// Below `bound`, which is at least 1. The bias of the multiplication is below 2^-32 for what is drawn here.
+    /// Returns a random number in `0..bound`. The multiplication's bias is below 2^-32 for the bounds used here.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "a draw needs at least one outcome");
         let wide = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the upper half of a product of two 64-bit numbers")
     }
 
-    /// From `low` to `high`, both included.
+    /// Returns a random number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         assert!(low <= high, "a range of draws goes upward");
         low + self.below(high - low + 1)
     }
 
-    /// True so many times in a million.
+    /// Returns `true` with a probability of `per_million` parts per million.
     pub(crate) fn chance(&mut self, per_million: u32) -> bool {
         per_million > 0 && self.below(u64::from(MILLION)) < u64::from(per_million)
     }
 
-    /// An index below `length`.
+    /// Returns a random index in `0..length`.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).expect("below a usize")
     }
 
-    /// One of the choices.
+    /// Returns a random element of `choices`.
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.index(choices.len())]
     }
 
-    /// A seed for a machine.
+    /// Returns a seed for the random number generator of a shard or failure detector.
     pub(crate) fn seed(&mut self) -> [u8; 32] {
         let mut seed = [0; 32];
         self.0.fill_bytes(&mut seed);

@@ -1,10 +1,12 @@
-//! A run: each event is given to the part that it is for, phase after phase.
+//! The event loop of a run, and its phases.
 //!
 //! ```text
-//!   load    sessions work, the nemesis breaks things
-//!   heal    everything is mended; requests under way end; then nothing may be sent any more
-//!   dark    (drawn, with `sync`) the power of all nodes goes and comes back
-//!   check   every item is read through several nodes; then the stores themselves are looked into
+//!   Load       client sessions send requests while the nemesis injects faults
+//!   Heal       all faults end, in-flight requests finish and the replicas converge
+//!   Cooldown   exchanges and handoffs that are still in progress finish
+//!   Quiet      the cluster must stay idle
+//!   PowerLoss  all nodes lose power and restart (only some seeds, with `sync` durability)
+//!   Check      every item is read through several nodes, then the disks are inspected
 //! ```
 
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
@@ -18,26 +20,26 @@ use crate::workload::objects::ObjectWorkload;
 use crate::workload::{layout_changes, objects, requests, responses};
 use crate::{gossip, links, nemesis, process, purge};
 
-/// A load that is not over by then is cut off: slow networks, long pauses.
+/// The time limit of the load phase, which slow networks and long pauses can reach.
 const LOAD_NS_MAX: u64 = 300_000 * MS;
-/// From here on nothing may be on its way: the longest budget, its relays, and the slowest frame.
+/// The time for in-flight requests to finish. It covers the longest time budget, forwarding and the slowest frame.
 const DRAIN_NS: u64 = 10_000 * MS;
-/// After all are equal: what owners had begun to compare and to hand over until then ends first (seed 5800000233).
+/// The time after convergence for exchanges and handoffs in progress to finish (seed 5800000233).
 const COOLDOWN_NS: u64 = 2_000 * MS;
-/// For so long nothing may be sent, once everything is settled.
+/// The time for which a converged cluster must stay idle.
 const QUIET_NS: u64 = 1_000 * MS;
-/// Nodes through which each item is read at the end.
+/// The number of nodes through which the final check reads each item.
 const AUDITS_PER_ITEM: usize = 2;
 
-/// A world, and those who act on it with a memory of their own.
+/// One simulation run: the simulated cluster, and the workloads that keep their own state.
 #[derive(Debug)]
 pub(crate) struct Simulation {
     pub(crate) sim: SimCluster,
     pub(crate) admins: AdminWorkload,
     object_workload: ObjectWorkload,
-    /// Of everything that happened, in order.
+    /// The hash of all events so far, in order.
     pub(crate) hash: u64,
-    /// The counts when everybody had become equal.
+    /// The stats at the start of the quiet phase, after the replicas have converged.
     stats_at_convergence: SimStats,
     heal_deadline: u64,
 }
@@ -54,7 +56,7 @@ impl Simulation {
         }
     }
 
-    /// Runs until all phases are over or something is found.
+    /// Runs until all phases are complete or a checker reports a violation.
     pub(crate) fn run(&mut self) {
         disk_state::check_owners(&mut self.sim);
         (0..self.sim.options.nodes).for_each(|node_idx| process::start(&mut self.sim, node_idx));
@@ -71,7 +73,7 @@ impl Simulation {
         self.sim.stats.versions_max = self.sim.oracle.versions_max as u64;
     }
 
-    /// Lets the next thing happen. False when there is none.
+    /// Processes the next event. Returns `false` if the queue is empty.
     pub(crate) fn step(&mut self) -> bool {
         let Some((at, event)) = self.sim.events.pop() else { return false };
         assert!(at >= self.sim.now, "time goes forward");
@@ -109,7 +111,7 @@ impl Simulation {
             SimEvent::Gossip { node, incarnation } if is_current(sim, node, incarnation) => {
                 gossip::take_turn(sim, node);
             }
-            // What was meant for a process that is gone.
+            // Discard events for a process that has stopped.
             SimEvent::Turn { .. }
             | SimEvent::ReadDone { .. }
             | SimEvent::Synced { .. }
@@ -141,7 +143,7 @@ impl Simulation {
                 }
             }
             SimEvent::Metadata { from, node, metadata } => {
-                // What a cut keeps back is left to gossip.
+                // If the path is cut, gossip spreads the metadata later.
                 if sim.network.is_connected(from, node) {
                     layout_changes::receive_metadata(sim, node, &metadata);
                 }
@@ -171,11 +173,12 @@ impl Simulation {
             RunPhase::Heal if self.heal_deadline > sim.now && is_converging(sim) => {
                 let waited = sim.now + CONVERGENCE_NS_MAX - self.heal_deadline;
                 gossip::check_detectors(sim, waited);
-                // To look at everything costs more than what happens meanwhile.
+                // Back off, because the convergence check costs more than simulating the events in between.
                 (waited / 16).max(100 * MS)
             }
             RunPhase::Heal => {
-                // First: whoever is held unreachable is not compared with, nor given its hints.
+                // Check the detectors first, because a member that is considered unreachable gets neither exchanges nor
+                // hints.
                 gossip::check_detectors(sim, CONVERGENCE_NS_MAX);
                 convergence::check_convergence(sim);
                 sim.phase = RunPhase::Cooldown;
@@ -215,15 +218,17 @@ impl Simulation {
     }
 }
 
-/// Whether owners still differ, or somebody still misjudges a member. Of who has just left perhaps nobody has heard
-/// yet (seed 1797740956968); and those that hear of it last still probe it for a while (seed 144).
+/// Returns whether replicas or failure detectors still disagree, or a metadata change may still be spreading.
+///
+/// A member's departure may not be known to any other node yet (seed 1797740956968), and the last nodes to learn of it
+/// keep probing that member for a while (seed 144).
 fn is_converging(sim: &SimCluster) -> bool {
     sim.now - sim.metadata_changed_at <= PROPAGATION_MS_MAX * MS
         || gossip::detector_divergence(sim).is_some()
         || convergence::find_divergence(sim).is_some()
 }
 
-/// Everything was read that is read at the end.
+/// Returns whether all reads of the final check have completed.
 fn is_audited(sim: &SimCluster) -> bool {
     sim.workload.audits.is_empty() && sim.workload.operations.is_empty()
 }

@@ -1,18 +1,18 @@
-//! What a change costs in a large cluster: so many nodes without data become more, and everything that they say and
-//! keep is counted.
+//! Measures the traffic and metadata size of adding nodes to a large cluster that holds no data.
 //!
 //! ```text
-//! nodes       copies  charter  holdings  frames/s  gossip/s   time
-//!  10 -> 11     1117     24 K     103 K   39,074 B     260 B   31 s
-//! 100 -> 101     121     28 K     103 K    3,209 B      72 B    5 s
-//! 100 -> 200    6100     36 K     104 K   38,128 B      74 B    6 s
+//! nodes       copies  metadata  configs  frames/s  gossip/s   time
+//!  10 -> 11     1117      24 K    103 K  39,074 B     260 B   31 s
+//! 100 -> 101     121      28 K    103 K   3,209 B      72 B    5 s
+//! 100 -> 200    6100      36 K    104 K  38,128 B      74 B    6 s
 //! ```
 //!
-//! (4,096 partitions, 3 copies, 2026-12-25;
-//! `cargo test --release -p quorate-sim -- --ignored --nocapture large_clusters`.)
-//! What a node sends and keeps does not grow with the cluster: partitions are agreed among their own owners, and the
-//! rest is one charter. With a tenth of the nodes each has ten times the partitions, and says ten times as much; so
-//! does each one when half of all copies move.
+//! Measured on 2026-12-25 with 4,096 partitions and N = 3, using `cargo test --release -p quorate-sim -- --ignored
+//! --nocapture large_clusters`.
+//!
+//! The traffic and state per node barely depend on the cluster size, because only a partition's owners coordinate its
+//! move, and everything else is in one cluster metadata record. With a tenth of the nodes, each has ten times the
+//! partitions and sends ten times as much. Traffic is similarly high when half of all replicas move.
 
 use quorate_protocol::ring::{LayoutNode, MemberRegistry};
 
@@ -22,41 +22,41 @@ use crate::process;
 use crate::run::Simulation;
 
 const SECOND: u64 = 1_000_000_000;
-/// By then everybody is linked to everybody, and has compared what it has once.
+/// The time for all nodes to connect to each other and complete one round of anti-entropy.
 const WARMUP: u64 = 60 * SECOND;
-/// A change that takes longer than this hangs.
+/// The time after which a rebalance is considered stuck.
 const GROWTH_TIMEOUT: u64 = 7_200 * SECOND;
 
-/// What a change has cost.
+/// The measured cost of adding nodes to a simulated cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GrowthCost {
-    /// Nodes before and after.
+    /// The number of nodes before and after the layout change.
     pub nodes: (u16, u16),
-    /// Copies that moved.
+    /// The number of partition replicas that moved.
     pub copies: usize,
-    /// Bytes of what every node knows of the cluster.
+    /// The size of the encoded cluster metadata, in bytes.
     pub metadata_bytes: usize,
-    /// Bytes of who owns the partitions, on each node.
+    /// The total size of the replica configurations that each node stores, in bytes.
     pub replica_config_bytes: usize,
-    /// Bytes of frames that a node sent in a second while partitions moved, on average.
+    /// The average data frame traffic per node during the rebalance, in bytes per second.
     pub frame_bytes: u64,
-    /// The same of gossip.
+    /// The average gossip traffic per node during the rebalance, in bytes per second.
     pub gossip_bytes: u64,
-    /// Virtual seconds until every copy was where it should be.
+    /// The duration of the rebalance, in virtual seconds.
     pub seconds: u64,
 }
 
-/// Lets a calm cluster of `from` nodes become one of `to`.
+/// Grows a fault-free cluster from `from` to `to` nodes and returns the cost.
 ///
 /// # Panics
-/// It does not end within two virtual hours, or breaks a promise.
+/// Panics if the rebalance takes more than two virtual hours or a checker reports a violation.
 #[must_use]
 pub fn measure_growth(from: u16, to: u16, partitions: u32) -> GrowthCost {
     let overrides = Overrides { nodes: Some(to), operations: Some(0), calm: true, ..Overrides::default() };
     let mut options = SimOptions::generate(1, &overrides);
     (options.initial_nodes, options.partitions, options.shards) = (from, partitions, vec![1; usize::from(to)]);
     (options.n, options.r, options.w) = (3, 2, 2);
-    // Layouts are other ones now and then; nobody strikes here.
+    // This only enables rebalancing. The nemesis is never scheduled.
     options.nemesis.kinds = vec![Fault::Change];
     let mut run = Simulation::new(options);
     (0..to).for_each(|node_idx| process::start(&mut run.sim, node_idx));

@@ -1,7 +1,7 @@
-//! Worlds in which a broken rule matters: small clusters that meet again and again what the rule is for.
+//! Scenarios that expose injected bugs: small clusters that repeatedly meet the condition that triggers each bug.
 //!
-//! A seed draws most of its world whatever is broken. What is fixed here is the little without which the rule may be
-//! broken for a thousand seeds and hurt nobody: it makes the net no finer, only the fish more frequent.
+//! Most options still come from the seed. A scenario fixes only those without which the bug could stay harmless for a
+//! thousand seeds. It makes violations more frequent and does not make the checkers stricter.
 
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::replica::LOG_BYTES_MAX;
@@ -11,28 +11,28 @@ use quorate_shard::InjectedBug;
 use crate::mutation::SimBug;
 use crate::options::{Fault, SimOptions};
 
-/// Changes what was drawn for the mutation's sake.
+/// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
 pub(crate) fn apply_scenario(options: &mut SimOptions) {
     let Some(bug) = options.bug else { return };
     match bug {
-        // Without retries every merge of nothing new is a read's: the mutation then breaks that rule and no other.
+        // Without retries, every merge that has no new version comes from a read, so the bug affects only write-backs.
         SimBug::SkipWriteBack => {
             options.load.attempts_max = 1;
             options.network.duplicate = 0;
             options.load.late_retries = 0;
         }
-        // Where a disk was turned back or torn, and before exchanges have restored it.
+        // These bugs matter after a disk was rolled back or lost writes, and before anti-entropy has repaired it.
         SimBug::TrustLostDisk => with_faults(options, &[Fault::RestoreBackup, Fault::Partition], Durability::Os),
         SimBug::JudgeByNewDurability => with_faults(options, &[Fault::PowerLoss, Fault::Partition], Durability::Os),
         SimBug::OverlookCopies => {
             with_faults(options, &[Fault::RestoreBackup, Fault::CloneDisk, Fault::Partition], Durability::Os);
         }
-        // A link that comes up again is heard of without gossip: only what leaves links alone needs the rule.
+        // A reconnect is noticed without gossip, so use faults that can leave the links up.
         SimBug::ForgetUnreachable => {
             with_faults(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
         }
-        // Owners that are cut off for longer than a writer that is gone is waited for.
+        // Owners are cut off for longer than the grace period for an abandoned upload.
         SimBug::CollectByMajority => {
             with_faults(options, &[Fault::Partition], options.durability);
             (options.n, options.r, options.w) = (3, 2, 2);
@@ -52,7 +52,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions) {
     }
 }
 
-/// The same for rules that the shards themselves break.
+/// Adjusts the options for a bug in the shard code.
 fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         InjectedBug::CompareBeforeFsync => {
@@ -60,14 +60,13 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.disk.sync_us_max, options.load.budget_ms_min, options.load.budget_ms_max) =
                 (1_000_000, 2_000, 4_000);
         }
-        // Writes whose contexts a coordinator does not know have it look twice.
+        // A coordinator reads twice for a write whose context it does not know.
         InjectedBug::PassLatch => {
             with_faults(options, &[Fault::Partition, Fault::Reset], options.durability);
             (options.disk.async_read, options.disk.read_us_max) = (600_000, 20_000);
             (options.load.keys, options.load.blind_writers, options.load.chain_writers) = (3, 4, 4);
         }
-        // Owners that lack what the others have, where nothing else is wrong; and writes that come again when something
-        // else stands in their place.
+        // Some owners miss writes in an otherwise healthy cluster, and retries arrive after their write was replaced.
         InjectedBug::ReplaceOwnCopy | InjectedBug::ForgetWrites => {
             with_faults(options, &[], options.durability);
             options.gossip.disable_faults();
@@ -76,7 +75,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.load.keys, options.load.blind_writers, options.load.late_retries) = (10, 4, 500_000);
             (options.load.overwrite, options.load.sloppy, options.load.retries_need_log) = (1_000_000, 0, true);
         }
-        // Tables that change all the time, under writes that do not know of each other.
+        // Conflict policies change frequently during concurrent writes.
         InjectedBug::JoinByNewPolicy => {
             with_faults(options, &[Fault::Table, Fault::OneWayCut], options.durability);
             (options.load.keys, options.load.blind_writers, options.load.overwrite) = (10, 4, 0);
@@ -104,7 +103,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (load.keys, load.blind_writers, load.overwrite, load.think_us_max) = (3, 20, 1_000_000, 100_000);
             (load.attempts_max, load.late_retries, load.batch_max) = (1, 0, 1);
         }
-        // Writes that wait for their last copy for longer than it takes to notice that the holder of another is gone.
+        // Writes wait for their last acknowledgment long enough to notice that an earlier replica has disconnected.
         InjectedBug::CountGoneCopies => {
             with_stragglers(options, &[Fault::LoseDisk], 500_000);
             (options.nodes, options.initial_nodes, options.shards) = (5, 5, vec![1; 5]);
@@ -142,10 +141,10 @@ fn purge_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     }
 }
 
-/// The same for rules of partitions on the move.
+/// Adjusts the options for a bug in rebalancing.
 fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
-        // Partitions that move all the time, under writes and deletes of few items.
+        // Partitions move constantly while a few items are written and deleted.
         InjectedBug::AnswerUnderAnyName
         | InjectedBug::CountOldCrewOnly
         | InjectedBug::SettleUncompared
@@ -153,14 +152,14 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_rebalancing(options, &[Fault::Change, Fault::OneWayCut, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);
         }
-        // An owner of before hears late that the new ones have settled, and is a read quorum by itself.
+        // A former owner learns late that the new replica set was promoted, and forms a read quorum alone.
         InjectedBug::ReadOldCrewOnly => {
             with_rebalancing(options, &[Fault::Change, Fault::Partition, Fault::Clog]);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max, options.partitions) = (100, 300, 8);
             (options.n, options.r, options.w) = (2, 1, 2);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (3, 0, 100_000);
         }
-        // With one copy no two crews have an owner in common, who would make up for what the others lack.
+        // With N = 1, different replica sets have no common owner that could mask the missing write-back.
         InjectedBug::StoreMergeOnOldCrewOnly => {
             options.disable_faults();
             with_single_replica_rebalancing(options, &[Fault::Change]);
@@ -168,7 +167,8 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.load.keys, options.load.readers, options.load.blind_writers) = (3, 30, 10);
             (options.load.attempts_max, options.load.late_retries, options.load.operations) = (1, 0, 5_000);
         }
-        // One newcomer is cut off while it waits for its fsync, settles and takes writes; the next one is not told.
+        // A joining owner is cut off while it waits for its fsync, is promoted and accepts writes. The next joining
+        // owner does not learn of that.
         InjectedBug::CompareSettledCrewOnly => {
             options.disable_faults();
             with_single_replica_rebalancing(options, &[Fault::Change, Fault::Change, Fault::Partition]);
@@ -180,11 +180,11 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::KeepActorOnMove => {
             with_rebalancing(options, &[Fault::Change, Fault::Partition, Fault::OneWayCut, Fault::Crash]);
             (options.nemesis.interval_ms, options.load.keys, options.load.sloppy) = (200, 3, 1_000_000);
-            // A stand-in coordinates when no owner answers: with one owner that is often.
+            // A fallback coordinates when no owner is reachable, which is frequent with N = 1.
             (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
             (options.nemesis.duration_ms_max, options.load.think_us_max) = (1_500, 300_000);
         }
-        // Writes that one owner confirms alone, while the others move on without it.
+        // One owner acknowledges writes alone while the others complete the move without it.
         InjectedBug::DropBeforeLastExchange => {
             with_rebalancing(options, &[Fault::Change, Fault::Partition]);
             (options.r, options.w, options.absent_ms) = (1, 1, 0);
@@ -210,20 +210,20 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     }
 }
 
-/// Six nodes, of which some own everything, and then others.
+/// Configures six nodes between which partitions can move, with only the given faults.
 fn with_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
     (options.nodes, options.shards) = (6, vec![1; 6]);
     with_faults(options, kinds, options.durability);
 }
 
-/// The same with one copy of each of few partitions, under strict requests that come for half a minute.
+/// Configures rebalancing with N = 1, few partitions and about half a minute of strict requests.
 fn with_single_replica_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
     with_rebalancing(options, kinds);
     (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
 }
 
-/// Three nodes whose horizon advances under a light load of writes and deletes, with these faults only.
+/// Configures three nodes whose purge horizon advances under light writes and deletes, with only the given faults.
 fn with_purging(options: &mut SimOptions, kinds: &[Fault]) {
     options.disable_faults();
     (options.nodes, options.initial_nodes, options.shards) = (3, 3, vec![1; 3]);
@@ -233,7 +233,7 @@ fn with_purging(options: &mut SimOptions, kinds: &[Fault]) {
     (options.load.keys, options.load.expiring) = (3, 0);
 }
 
-/// A fast network on which some frames straggle, and clients that wait for those.
+/// Configures a fast network that delays some frames by seconds, and clients that wait long enough for those frames.
 fn with_stragglers(options: &mut SimOptions, kinds: &[Fault], chance: u32) {
     options.disable_faults();
     with_faults(options, kinds, options.durability);
@@ -241,7 +241,7 @@ fn with_stragglers(options: &mut SimOptions, kinds: &[Fault], chance: u32) {
     (options.load.budget_ms_min, options.load.budget_ms_max, options.load.sloppy) = (8_000, 8_000, 0);
 }
 
-/// Two of three copies, and these faults only.
+/// Enables only the given faults, and sets N = 3 and R = W = 2 if there are enough nodes.
 fn with_faults(options: &mut SimOptions, kinds: &[Fault], durability: Durability) {
     if options.nodes >= 3 {
         (options.n, options.r, options.w) = (3, 2, 2);

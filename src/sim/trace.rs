@@ -1,14 +1,14 @@
-//! The whole story of a run, for whoever has to find out why a seed fails: `quorate-sim --seed N --trace`.
+//! Formats the frames and writes that `quorate-sim --seed N --trace` prints for a failing seed.
 //!
-//! Each line names its nodes, and its partition and item where it has one, so that grep cuts out what matters. An
-//! answer has the number of its question.
+//! Each line names its nodes and, if it has them, its partition and item, so that the trace can be filtered with grep.
+//! A reply has the correlation ID of its request.
 
 use quorate_protocol::replica::{ItemKey, KeyKind, Mutation};
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, Frame, Kind, MergeRequest, ReadRequest, decode_control};
 
-/// What a node writes, unless it only follows from other writes.
+/// Formats a write of an item, hint or replica configuration. Returns `None` for rows that are derived from those.
 pub(crate) fn format_write(Mutation { partition, key, value }: &Mutation) -> Option<String> {
     let record = value.clone().unwrap_or_default();
     let copy = || Siblings::decode(&record).map_or_else(|_| "nothing".to_owned(), |item| format_item(&item));
@@ -33,7 +33,7 @@ pub(crate) fn format_write(Mutation { partition, key, value }: &Mutation) -> Opt
     Some(format!("{partition} {description}"))
 }
 
-/// What a frame says, in short.
+/// Returns a one-line summary of a frame.
 pub(crate) fn format_frame(frame: &Frame) -> String {
     let Some(kind) = frame.kind() else { return "garbage".to_owned() };
     let body = frame.body.clone();

@@ -1,20 +1,20 @@
-//! A boot: a process takes over a data directory.
+//! The startup checks of a data directory, and the boot generation.
 //!
-//! Each boot gets a number above all earlier ones, on the disk before anybody hears it: peers tell two processes with
-//! one node id apart by it. And each boot learns how the one before it ended, because what may be missing depends on
-//! that:
+//! Each boot gets a higher generation than all earlier ones, and persists it before sending it to any peer. Peers use
+//! it to distinguish two processes with the same node ID. A boot also determines how the previous process ended, which
+//! decides what may have been lost:
 //!
 //! ```text
-//!   stopped clean                        nothing
-//!   killed, the kernel stayed up         nothing: the log was with the operating system
-//!   ended by an fsync that failed        the same
-//!   killed, the kernel restarted too     what was not synced; with `sync` nothing that was acknowledged
-//!   the directory lies elsewhere now     whatever was written after the copy was made
-//!   the write-ahead log is damaged       whatever was written after the damage (see `sync_watermark`)
+//!   clean shutdown                     nothing
+//!   crash, kernel kept running         nothing, because the log was in the page cache
+//!   crash, kernel restarted            unsynced writes; with `sync` durability, no acknowledged write
+//!   failed fsync                       unsynced writes; with `sync` durability, no acknowledged write
+//!   the directory is a copy            all writes after the copy was taken
+//!   the write-ahead log is corrupt     all writes after the corrupt record (see `sync_watermark`)
 //! ```
 //!
-//! What the ended process did before it acknowledged a write is kept beside the kernel's boot id: the configuration of
-//! this one may say something else. What follows from all that, `protocol::epoch` decides.
+//! The durability setting is stored with the kernel's boot ID, because the next process may be configured differently.
+//! `quorate_protocol::epoch` decides from these facts whether the node is unverified.
 
 use std::fs;
 use std::path::PathBuf;
@@ -25,70 +25,70 @@ use crate::database::Database;
 use crate::meta;
 use crate::meta::{DiskIdentity, MetaError, MetaStore};
 
-/// How this process comes to its data directory.
+/// The state in which this process found its data directory, including how the previous process ended.
 #[expect(clippy::struct_excessive_bools, reason = "things to find out, each of which may be so or not")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BootInfo {
-    /// This boot's number, on the disk.
+    /// This process's boot generation, which is already persisted.
     pub generation: BootGeneration,
-    /// The directory's name.
+    /// The ID of the data directory.
     pub disk: DiskId,
-    /// The directory had no identity before: a new node, or a known one that lost its disk.
+    /// Whether the directory had no identity yet, because the node is new or its disk was replaced.
     pub fresh: bool,
-    /// The boot before closed the store. True for a fresh directory: nothing is missing from it.
+    /// Whether the previous process closed the store cleanly. Also true for a fresh directory.
     pub clean: bool,
-    /// The operating system has been up since the boot before. False when that cannot be found out.
+    /// Whether the operating system has kept running since the previous process started. False if that is unknown.
     pub same_kernel_boot: bool,
-    /// An fsync has failed during the boot before.
+    /// Whether an fsync failed in the previous process.
     pub unsynced: bool,
-    /// The directory may be an older state of itself: it is a copy, or recovery did not reach the sync watermark.
+    /// Whether the directory may have been rolled back: it is a copy, or recovery did not reach the sync watermark.
     pub moved: bool,
-    /// The durability that the node had during the boot before.
+    /// The durability setting of the previous process.
     pub previous_durability: Durability,
 }
 
-/// The data directory is not this node's to use. Nothing in it changed, unless it says that the disk failed.
+/// An error from claiming a data directory at startup. The directory is unchanged unless the disk failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum BootError {
-    /// The configuration or the certificate belongs to another node than the directory.
+    /// The directory belongs to a different node than the one in the certificate.
     #[error(
         "{} belongs to node {found}, and this is node {expected}; start it with the certificate of {found}, or give \
          {expected} a directory of its own", path.display()
     )]
     ForeignNode { path: PathBuf, found: NodeId, expected: NodeId },
-    /// The data is another cluster's.
+    /// The directory belongs to a different cluster than the one in the certificate.
     #[error(
         "{} has data of cluster {found}, and this node's certificate is of cluster {expected}; use that cluster's \
          certificates, or give this node a directory of its own", path.display()
     )]
     ForeignCluster { path: PathBuf, found: ClusterId, expected: ClusterId },
-    /// A record of the boot could not be read or written.
+    /// A startup record in the `meta` column family could not be read or written.
     #[error("the boot records in {} are out of reach: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
-    /// The file system does not say where the directory is, or keeps a file that is to go.
+    /// The directory's file metadata could not be read, or its `unsynced` marker could not be removed.
     #[error("the files of {} are out of reach: {message}", path.display())]
     Directory { path: PathBuf, message: String },
 }
 
-/// Who wants the directory.
+/// The inputs to the startup checks of a data directory: the node's identity and the markers found on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BootParams {
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
-    /// The name that the directory gets when it has none.
+    /// The ID to assign if the directory has none yet.
     pub(crate) fresh_disk: DiskId,
-    /// The clean marker was there when the store was opened.
+    /// Whether the clean-shutdown marker existed when the store was opened.
     pub(crate) clean: bool,
-    /// An fsync has failed.
+    /// Whether the marker of a failed fsync exists.
     pub(crate) unsynced: bool,
-    /// What it will do before it acknowledges a write.
+    /// The durability setting of this process.
     pub(crate) durability: Durability,
-    /// Where the directory is.
+    /// The directory's current file system identity, from `dir_identity`.
     pub(crate) dir_identity: Vec<u8>,
 }
 
-/// Checks whose directory it is, and counts the boot.
+/// Checks that the directory belongs to this node and cluster, and persists the next boot generation.
 pub(crate) fn start(
     database: &Database,
     path: &std::path::Path,
@@ -109,7 +109,7 @@ pub(crate) fn start(
         Some(found) => found,
     };
     let last = meta.generation().map_err(failed)?.map_or(0, BootGeneration::as_u64);
-    // Only a damaged record is so high; nothing above it is left.
+    // Only a corrupt record can hold the maximum generation.
     let exhausted = MetaError::Malformed { record: meta::GENERATION, found: size_of::<u64>() };
     let generation = last.checked_add(1).ok_or_else(|| failed(exhausted))?;
     let boot_id = kernel_boot_id().into_bytes();
@@ -144,8 +144,10 @@ pub(crate) fn start(
     Ok((boot, boot_state))
 }
 
-/// What the next boot judges this one by. It takes the place of what this one has judged by, and so may be written only
-/// when that judgement is on the disk.
+/// The records from which the next process detects a power loss or a copied directory.
+///
+/// They overwrite the evidence about the previous process, so write them only after the conclusions from it are
+/// durable.
 #[derive(Debug)]
 pub(crate) struct BootState([meta::MetaChange; 3]);
 
@@ -155,13 +157,13 @@ impl BootState {
     }
 }
 
-/// The durability of a record. One that is not there, or says something else, promises the least.
+/// Decodes a stored durability setting. A missing or invalid record yields the weakest setting, `Os`.
 fn parse_durability(record: Option<&[u8]>) -> Durability {
     let matches_record = |durability: &Durability| record == Some(durability.as_str().as_bytes());
     [Durability::Sync, Durability::Interval].into_iter().find(matches_record).unwrap_or(Durability::Os)
 }
 
-/// The kernel's id of its own boot; empty when there is none to read.
+/// Returns the kernel's boot ID, or an empty string if it cannot be read.
 fn kernel_boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! What other threads tell a shard about its disk.
+//! Callbacks through which the storage threads notify a shard.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,15 +7,16 @@ use bytes::Bytes;
 use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
 use quorate_protocol::types::PartitionId;
 
-/// How a shard hears of what other threads did for it. They run on those threads and must only pass the news on: a
-/// callback that waits holds up the reads or the fsyncs of all shards.
+/// The callbacks that notify a shard of completed reads, completed fsyncs and disk failure.
+///
+/// They run on the storage threads and must not block, because that would delay the reads or fsyncs of all shards.
 #[derive(Clone)]
 pub struct ShardCallbacks {
-    /// A read that was pending, or a scan, is done.
+    /// Called when a pending read, a scan or the creation of a partition completes.
     pub completed: Arc<dyn Fn(ReadCompletion) + Send + Sync>,
-    /// Every commit up to this sequence number is on the disk. Numbers rise from call to call.
+    /// Called when all commits up to the given sequence number are fsynced. The numbers increase with each call.
     pub durable: Arc<dyn Fn(u64) + Send + Sync>,
-    /// The disk failed, for this reason. Called once; nothing becomes durable after it.
+    /// Called once, with the reason, when the disk fails. Nothing becomes durable afterward.
     pub failed: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
@@ -25,44 +26,44 @@ impl fmt::Debug for ShardCallbacks {
     }
 }
 
-/// What became of a read that was `Pending`, of a scan, or of a place for a partition.
+/// The result of an asynchronous storage operation: a read, a scan or the creation of a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadCompletion {
-    /// There is an empty place for a partition that was asked for.
+    /// The column family that the shard requested for a partition now exists.
     PartitionCreated(PartitionId),
-    /// A lookup: the item's record, `None` when there is none, or an error, which is never "none".
+    /// The result of a point lookup.
     Read {
-        /// The shard's name for it.
+        /// The ID that the shard assigned to the read.
         id: ReadId,
-        /// What was found.
+        /// The item record, or `None` if the item does not exist. An error never means that the item is absent.
         result: Result<Option<Bytes>, ReadError>,
     },
     /// A page of items with their hashes.
     Items {
-        /// The shard's name for it.
+        /// The ID that the shard assigned to the read.
         id: ReadId,
-        /// What was found.
+        /// The page of items, or the read error.
         result: Result<ItemPage, ReadError>,
     },
     /// A page of the items of one key.
     Range {
-        /// The shard's name for it.
+        /// The ID that the shard assigned to the read.
         id: ReadId,
-        /// What was found.
+        /// The page of the range, or the read error.
         result: Result<RangePage, ReadError>,
     },
     /// A page of hints.
     Hints {
-        /// The shard's name for it.
+        /// The ID that the shard assigned to the read.
         id: ReadId,
-        /// What was found.
+        /// The page of hints, or the read error.
         result: Result<HintPage, ReadError>,
     },
-    /// A scan: a page that is empty only at the end of its range.
+    /// A page of item keys from a scan. It is empty only at the end of the range.
     Scan {
-        /// The shard's name for it.
+        /// The ID that the shard assigned to the scan.
         id: ReadId,
-        /// What was found.
+        /// The page of keys, or the read error.
         result: Result<ScanPage, ReadError>,
     },
 }

@@ -1,13 +1,17 @@
-//! A column family as a shard writes to it.
+//! A shard's writes to one column family, with batched trimming of the change log.
 //!
-//! **Change logs are trimmed a stretch at a time.** A full log loses an entry for each that it gets, and a tombstone
-//! for each was a third of all rows that went through memtables and flushes. So trimmed entries stay for a while, and
-//! one range tombstone takes them all. A process that finds some trims them again.
+//! A full change log drops one entry for each new one. With a tombstone per entry, these deletes were a third of all
+//! rows in memtables and flushes. Trimmed entries therefore stay on disk until one range tombstone deletes many of
+//! them. A process that finds such entries at startup trims them again.
 //!
-//! *Invariant.* The rows of a log follow each other without a hole. Beside the log there are trimmed ones for about
-//! [`LOG_TRIM_INTERVAL_BYTES`] at most, however often the process ends.
+//! # Invariants
 //!
-//! *Caveats.* Iterators leap over what a range tombstone covers, and meet no damage there (`corruption_monitor`).
+//! The rows of a change log have consecutive sequence numbers. Trimmed entries take at most about
+//! [`LOG_TRIM_INTERVAL_BYTES`], however often the process restarts.
+//!
+//! # Limitations
+//!
+//! Iterators skip the rows under a range tombstone, so they do not detect corruption there; see `corruption_monitor`.
 
 use std::sync::Arc;
 
@@ -17,32 +21,33 @@ use rocksdb::{BoundColumnFamily, WriteBatch};
 use crate::column_family::{CfName, ColumnFamily};
 use crate::database::Database;
 
-/// Bytes of new entries before trimmed ones are deleted: a thousand small writes, and a dozen range tombstones in a
-/// memtable. Each lookup there goes through those.
+/// Bytes of new change log entries between two deletions of trimmed entries, about 1,000 small writes. This leaves
+/// about a dozen range tombstones in a memtable, which every lookup in it must check.
 pub(crate) const LOG_TRIM_INTERVAL_BYTES: usize = LOG_BYTES_MAX / 8;
 
-/// A column family, resolved.
+/// A shard's write handle for one RocksDB column family, with the state for trimming its change log.
 pub(crate) struct CfWriter<'db> {
     pub(crate) handle: Arc<BoundColumnFamily<'db>>,
     pub(crate) family: Arc<ColumnFamily>,
-    /// The change log has no row before this sequence. Tombstones that overlapped would be cut into many.
+    /// The sequence number below which the change log has no rows. The next range tombstone starts here, because
+    /// RocksDB would split overlapping ones into many fragments.
     log_start: u64,
-    /// Bytes of entries since rows were deleted last.
+    /// Bytes of change log entries written since the last range deletion.
     logged_bytes: usize,
-    /// At how many they are deleted next: as many as this process had logged by then, up to the bound. So one that
-    /// lives shortly deletes more than it leaves behind.
+    /// The value of `logged_bytes` that triggers the next range deletion. It grows with the bytes that this process has
+    /// logged, up to `LOG_TRIM_INTERVAL_BYTES`, so that even a short-lived process deletes more than it leaves.
     trim_threshold: usize,
 }
 
 impl<'db> CfWriter<'db> {
-    /// None where there is no such family.
+    /// Returns a writer for the column family `name`, or `None` if it does not exist.
     pub(crate) fn resolve(database: &'db Database, name: CfName) -> Option<Self> {
         let family = database.family(name)?;
         let handle = database.db().cf_handle(family.as_str())?;
         Some(Self { handle, family, log_start: 0, logged_bytes: 0, trim_threshold: 0 })
     }
 
-    /// Adds a mutation to a batch.
+    /// Adds a mutation to `batch`. Deletes of change log entries are deferred and combined into range deletions.
     pub(crate) fn write(&mut self, Mutation { key, value, .. }: &Mutation, batch: &mut WriteBatch) {
         match (change_sequence(key), value) {
             (sequence, Some(value)) => {
@@ -52,7 +57,7 @@ impl<'db> CfWriter<'db> {
             (None, None) => batch.delete_cf(&self.handle, key),
             (Some(trimmed), None) if self.logged_bytes >= self.trim_threshold => {
                 let until = trimmed.saturating_add(1);
-                // RocksDB refuses a range that ends before it begins, and the node would end of that.
+                // RocksDB rejects a range whose end precedes its start, and a failed commit would stop the node.
                 batch.delete_range_cf(&self.handle, change_key(self.log_start.min(trimmed)), change_key(until));
                 self.trim_threshold =
                     self.trim_threshold.saturating_add(self.logged_bytes).min(LOG_TRIM_INTERVAL_BYTES);

@@ -1,30 +1,30 @@
-//! Column families: their names, and the format that each says it is written in.
+//! Names, flush state and format versions of column families.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use quorate_protocol::types::PartitionId;
 
-/// Which column family.
+/// The name of a RocksDB column family: `meta`, `hints` or a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CfName {
-    /// Identity, boot generation, the cluster's creation.
+    /// The node's identity, boot generation and cluster metadata.
     Meta,
-    /// Writes kept for unreachable owners.
+    /// Writes stored for unreachable owners, and the replica configurations.
     Hints,
-    /// A partition that lives here.
+    /// The data of one local partition.
     Partition(PartitionId),
 }
 
 impl CfName {
-    /// The family with this name; `None` for one that no quorate known to us makes.
+    /// Parses a column family name. Returns `None` for a name that this version never creates.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         match name {
             "meta" => Some(Self::Meta),
             "hints" => Some(Self::Hints),
             _ => {
                 let partition = PartitionId::new(name.strip_prefix('p')?.parse().ok()?);
-                // Only the one spelling: p12 and p00012 are not p0012.
+                // Accept only the canonical form: p0012, but not p12 or p00012.
                 (partition.to_string() == name).then_some(Self::Partition(partition))
             }
         }
@@ -41,14 +41,14 @@ impl fmt::Display for CfName {
     }
 }
 
-/// One column family of the open database, shared by all who write to it.
+/// The name and flush state of one RocksDB column family, shared by all threads that write to it.
 #[derive(Debug)]
 pub(crate) struct ColumnFamily {
     name: CfName,
     text: String,
-    /// The flusher's tick at the first write since the last flush; 0 when there was none.
+    /// The flusher tick of the first write since the last flush, or 0 if there was none.
     first_unflushed: AtomicU32,
-    /// Entries of memtables that listings have sorted since a flush was last asked for.
+    /// The number of memtable entries that scans have sorted since the last flush was requested.
     sorted_entries: AtomicU64,
 }
 
@@ -61,13 +61,15 @@ impl ColumnFamily {
         self.name
     }
 
-    /// Its name as RocksDB has it.
+    /// Returns the column family's name in RocksDB.
     pub(crate) fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Notes a write at `tick`. Called AFTER the write: a mark made before it could be taken by a flush that does not
-    /// contain it, and the write would then pin the log for ever.
+    /// Records an unflushed write at `tick`.
+    ///
+    /// Call this *after* the write. Otherwise a flush that does not contain the write could clear the mark, and the
+    /// write would pin the write-ahead log forever.
     pub(crate) fn mark_dirty(&self, tick: u32) {
         assert!(tick > 0, "tick 0 means that nothing is unflushed");
         if self.first_unflushed.load(Ordering::Relaxed) == 0 {
@@ -75,30 +77,31 @@ impl ColumnFamily {
         }
     }
 
-    /// The tick of the oldest unflushed write.
+    /// Returns the flusher tick of the oldest unflushed write, if there is one.
     pub(crate) fn unflushed_since(&self) -> Option<u32> {
         let tick = self.first_unflushed.load(Ordering::Acquire);
         (tick > 0).then_some(tick)
     }
 
-    /// A listing sorts so many entries. How many that makes in all.
+    /// Adds `entries` to the number of memtable entries that scans have sorted, and returns the new total.
     pub(crate) fn add_sorted_entries(&self, entries: u64) -> u64 {
         self.sorted_entries.fetch_add(entries, Ordering::Relaxed) + entries
     }
 
-    /// Forgets the mark. Called BEFORE the flush begins, so that a write during it marks the family again.
+    /// Marks the column family as flushed. Call this *before* the flush starts, so that a concurrent write marks it
+    /// dirty again.
     pub(crate) fn clear_dirty(&self) {
         self.sorted_entries.store(0, Ordering::Relaxed);
         self.first_unflushed.store(0, Ordering::Release);
     }
 }
 
-/// The key of the format record: kind 0, before every other kind.
+/// The key of a column family's format version record. It sorts before all other keys.
 pub(crate) const FORMAT_KEY: &[u8] = &[0];
-/// The format that this version writes, and the only one that it reads.
+/// The storage format version that this build writes, and the only one that it reads.
 pub(crate) const FORMAT: u16 = 2;
 
-/// The format in a format record; `None` when the record is none.
+/// Decodes a format version record, or returns `None` if it is malformed.
 pub(crate) fn parse_format(record: &[u8]) -> Option<u16> {
     record.try_into().ok().map(u16::from_be_bytes)
 }

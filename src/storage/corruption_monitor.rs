@@ -1,8 +1,8 @@
-//! Watching for damage: what reads have noted is written down and contained, and what a compaction has met is looked
-//! for. Runs on the flusher's thread, a step each tick.
+//! Detection and containment of corruption. It runs on the flusher thread, one step per tick.
 //!
-//! RocksDB tells that something failed in the background, but not what: so every family is read from one end to the
-//! other, a slice each tick, until the damaged one has noted itself.
+//! When a read finds a corrupt column family, the monitor persists its name and disables its compactions. For a failed
+//! flush or compaction, RocksDB reports only a count of background errors. The monitor then reads every column family,
+//! one slice per tick, to find the corrupt one.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -15,13 +15,13 @@ use crate::meta;
 use crate::meta::MetaStore;
 use crate::rebuild::encode_names;
 
-/// What is known so far.
+/// A background task that locates corrupt column families and records them for a rebuild at the next start.
 #[derive(Debug, Default)]
 pub(crate) struct CorruptionMonitor {
     recorded: BTreeSet<CfName>,
-    /// Background errors that were looked into.
+    /// The number of RocksDB background errors that have already triggered a search.
     errors: u64,
-    /// Families that are still to be read, the first from this key on.
+    /// The column families that remain to be scanned, each with the key at which to resume.
     scan_queue: VecDeque<(CfName, Vec<u8>)>,
 }
 
@@ -34,7 +34,7 @@ impl CorruptionMonitor {
         self.record_corrupt_families(database);
     }
 
-    /// Begins a search when something has failed in the background.
+    /// Starts a search for corruption if RocksDB reports a new background error.
     fn poll_background_errors(&mut self, database: &Database) {
         let errors = database.db().property_int_value(BACKGROUND_ERRORS).ok().flatten().unwrap_or_default();
         if errors <= self.errors {
@@ -47,13 +47,13 @@ impl CorruptionMonitor {
         self.scan_queue = names.filter(|name| !corrupt.contains(name)).map(|name| (name, Vec::new())).collect();
     }
 
-    /// Reads a slice of the family that is being searched.
+    /// Reads up to `SLICE_BYTES` of the first column family in the scan queue.
     fn scan_slice(&mut self, database: &Database) {
         let Some((name, from)) = self.scan_queue.pop_front() else { return };
         let Some(handle) = database.cf_handle(name) else { return };
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        // Else the iterator leaps over trimmed entries of a change log (`cf_writer`), which a compaction does not.
+        // Otherwise the iterator would skip trimmed change log entries (see `cf_writer`), which a compaction does read.
         #[expect(deprecated, reason = "as a means to read faster; there is no other to read every block")]
         options.set_ignore_range_deletions(true);
         let mut iter = database.iter_total_order(&handle, options);
@@ -68,13 +68,13 @@ impl CorruptionMonitor {
             iter.next();
         }
         if let Err(error) = iter.status() {
-            // Noted, if it is damage; said in any case.
+            // `read_error` records the column family if the error is corruption.
             let error = database.read_error(name, error);
             tracing::warn!(family = %name, %error, "cannot be read to its end");
         }
     }
 
-    /// Writes down what was noted since the last time, and stops its compactions.
+    /// Persists the set of corrupt column families if it changed, and disables compactions for the new ones.
     fn record_corrupt_families(&mut self, database: &Database) {
         let corrupt = database.corrupt_families();
         if corrupt == self.recorded {
@@ -94,7 +94,7 @@ impl CorruptionMonitor {
     }
 }
 
-/// Once a second.
+/// Flusher ticks between two checks for background errors (one second).
 const ROUNDS_PER_POLL: u32 = 4;
-/// Bytes of a slice: a few milliseconds of a disk, four times a second.
+/// Bytes scanned for corruption per tick: a few milliseconds of disk time, four times per second.
 const SLICE_BYTES: usize = 4 * 1024 * 1024;

@@ -1,20 +1,19 @@
-//! The open database, as all threads of a node share it: the commit sequence, the one failure, the one fsync.
+//! The open database that all threads of a node share, with its commit sequence, fsync and failure state.
 //!
-//! **The order that makes acknowledgements true.** A commit writes its batch and *then* takes the next sequence
-//! number. An fsync reads the last number taken and *then* syncs the log. So each commit with a number up to the one
-//! read had its bytes in the log before the fsync began, whichever shard made it. Taken the other way round, a number
-//! could be covered by an fsync that began before its bytes were written, and a write be acknowledged that a power
-//! loss takes back.
+//! **Ordering of commits and fsyncs.** A commit writes its batch and *then* takes the next sequence number. An fsync
+//! reads the latest number and *then* syncs the log. Every commit up to that number, from any shard, was therefore in
+//! the log before the fsync started. In the opposite order, an fsync could cover a number whose bytes were not yet
+//! written, and a power loss could undo an acknowledged write.
 //!
-//! **The failure is written once.** An fsync that failed may have dropped the dirty pages and marked them clean, so a
-//! second one would succeed without the data being anywhere ("fsyncgate", 2018). Whoever fails first leaves
-//! the reason here, and every later commit and fsync gets it.
+//! **Failure is permanent.** A failed fsync may have discarded the dirty pages and marked them clean, so a second one
+//! would succeed although the data is lost ("fsyncgate", 2018). The first failure is stored, and every later commit and
+//! fsync returns it: I6 (fsync errors are fatal).
 //!
-//! **No commit begins before the last one is known to have succeeded.** Set up as it is here (`tuning`), RocksDB goes
-//! on in the log behind a record of which it could write only half, and the next start reads up to there: what another
-//! shard commits behind it would be acknowledged, and gone. So commits take turns here, as they do in RocksDB. There
-//! those that wait become one record, which saves each a write to the page cache, about a microsecond, and copies them;
-//! fsyncs are apart, and shared as ever.
+//! **Commits are serialized.** With the options in `tuning`, RocksDB keeps appending to the log after a partially
+//! written record, but recovery stops at that record. A later commit of another shard would be acknowledged and then
+//! lost. No commit therefore starts until the previous one is known to have succeeded. RocksDB serializes writes
+//! anyway. The lock only prevents it from copying waiting batches into one record, which would save each a page cache
+//! write of about a microsecond. Fsyncs do not take the lock, and are still shared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -34,35 +33,35 @@ use crate::sync_queue::SyncQueue;
 use crate::sync_watermark::SyncWatermark;
 use crate::tuning::CfOptions;
 
-/// How the log is made durable: RocksDB's `SyncWAL`, or a test's idea of a broken disk.
+/// The function that fsyncs the write-ahead log. Tests replace it to simulate a failing disk.
 pub(crate) type SyncFn = Arc<dyn Fn(&DB) -> Result<(), String> + Send + Sync>;
 
-/// The open database.
+/// The open RocksDB instance, with the commit, fsync and failure state that all storage threads share.
 pub(crate) struct Database {
     db: DB,
     families: RwLock<BTreeMap<CfName, Arc<ColumnFamily>>>,
     family_options: CfOptions,
     sync: SyncFn,
     watermark: SyncWatermark,
-    /// Held by the commit that is under way.
+    /// Held for the duration of each commit.
     commit_lock: Mutex<()>,
-    /// The number of the last commit; 0 before the first.
+    /// The sequence number of the latest commit, or 0 before the first.
     committed: AtomicU64,
     failure: OnceLock<String>,
     sync_queue: SyncQueue,
-    /// The flusher's time; it starts at 1.
+    /// The flusher's clock, which starts at 1.
     tick: AtomicU32,
-    /// Column families in which a read has met a damaged block.
+    /// The column families in which a read has found a corrupt block.
     corrupt_families: Mutex<BTreeSet<CfName>>,
     stats: Arc<SharedStats>,
 }
 
-/// Why nothing is committed or synced any more.
+/// The message of a fatal write or fsync error, after which the database accepts no more commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DiskFailure(pub(crate) String);
 
 impl Database {
-    /// The database that was opened with these column families.
+    /// Wraps a RocksDB instance that was opened with the column families `names`.
     pub(crate) fn new(
         db: DB,
         names: Vec<CfName>,
@@ -88,42 +87,42 @@ impl Database {
         }
     }
 
-    /// RocksDB itself.
+    /// Returns the underlying RocksDB instance.
     pub(crate) fn db(&self) -> &DB {
         &self.db
     }
 
-    /// How the log is synced, for the database that is opened after this one.
+    /// Returns the fsync function, for reuse when the database is reopened.
     pub(crate) fn sync_fn(&self) -> SyncFn {
         Arc::clone(&self.sync)
     }
 
-    /// How a column family is set up.
+    /// Returns the RocksDB options for the column family `name`.
     pub(crate) fn family_options(&self, name: CfName) -> &Options {
         self.family_options.get(name)
     }
 
-    /// Where requests to the syncer go.
+    /// Returns the queue of requests for the fsync thread.
     pub(crate) fn sync_queue(&self) -> &SyncQueue {
         &self.sync_queue
     }
 
-    /// The handle of a column family, looked up by name: a lock, a search among strings and a reference count. For
-    /// threads that touch the disk anyway; shards resolve theirs once.
+    /// Looks up a column family handle by name, which costs a lock, a string search and a reference count update. Meant
+    /// for threads that access the disk anyway; shards cache their handles.
     pub(crate) fn cf_handle(&self, name: CfName) -> Option<Arc<BoundColumnFamily<'_>>> {
         let family = self.family(name)?;
         self.db.cf_handle(family.as_str())
     }
 
-    /// Rows that have kind and hash in common with the first that is sought, in key order, and forwards only: see
-    /// `range` for what is lost backwards.
+    /// Returns an iterator over the rows that share the kind and hash prefix of the seek key. Use it only forward:
+    /// reverse iteration silently misses rows, as `range` explains.
     pub(crate) fn iter_prefix(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
         options.set_prefix_same_as_start(true);
         self.db.raw_iterator_cf_opt(handle, options)
     }
 
-    /// Rows of a column family in key order. The only way to get those of several keys: see `tuning` for what an
-    /// iterator that did not ask for the total order would show of a partition.
+    /// Returns an iterator over all rows of a column family in key order. Any iteration across keys must use this,
+    /// because other iterators see only one bucket of a partition's hash memtable (see `tuning`).
     pub(crate) fn iter_total_order(
         &self,
         handle: &impl AsColumnFamilyRef,
@@ -133,17 +132,17 @@ impl Database {
         self.db.raw_iterator_cf_opt(handle, options)
     }
 
-    /// What all writers of a column family share.
+    /// Returns the shared flush state of the column family `name`, if it exists.
     pub(crate) fn family(&self, name: CfName) -> Option<Arc<ColumnFamily>> {
         self.families.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned()
     }
 
-    /// Every column family, in name order.
+    /// Returns all column families in name order.
     pub(crate) fn families(&self) -> Vec<Arc<ColumnFamily>> {
         self.families.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// The partitions that live here, in order.
+    /// Returns the partitions stored on this node, in ascending order.
     pub(crate) fn partitions(&self) -> Vec<PartitionId> {
         let partition = |family: &Arc<ColumnFamily>| match family.name() {
             CfName::Partition(partition) => Some(partition),
@@ -152,7 +151,7 @@ impl Database {
         self.families().iter().filter_map(partition).collect()
     }
 
-    /// Adds one column family to the open database, format record and all, durably.
+    /// Durably creates a column family with its format record, unless it already exists.
     pub(crate) fn create_family(&self, name: CfName) -> Result<(), DiskFailure> {
         if self.family(name).is_some() {
             return Ok(());
@@ -162,19 +161,19 @@ impl Database {
         self.sync().map(|_| ())
     }
 
-    /// Adds one column family with nothing in it, not even its format.
+    /// Creates an empty column family without a format record.
     pub(crate) fn add_family(&self, name: CfName) -> Result<(), rocksdb::Error> {
         self.db.create_cf(name.to_string(), self.family_options.get(name))?;
         self.families.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::new(ColumnFamily::new(name)));
         Ok(())
     }
 
-    /// Removes a column family with everything in it. Its files go with the last handle.
+    /// Drops a column family and all of its data. RocksDB deletes the files when the last handle is released.
     pub(crate) fn drop_family(&self, name: CfName) -> Result<(), DiskFailure> {
         if self.families.write().unwrap_or_else(PoisonError::into_inner).remove(&name).is_none() {
             return Ok(());
         }
-        // What was damaged of it is gone, too.
+        // A dropped column family needs no rebuild.
         let mut corrupt = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
         corrupt.remove(&name);
         self.stats.set_corrupt_families(corrupt.len());
@@ -186,38 +185,38 @@ impl Database {
         self.db.drop_cf(&name.to_string()).map_err(|error| DiskFailure(error.into_string()))
     }
 
-    /// Writes a batch and gives it the next sequence number. See the head of this file for the order.
+    /// Commits `batch` and returns its sequence number. The module documentation explains the ordering.
     pub(crate) fn write(&self, batch: WriteBatch, options: &WriteOptions) -> Result<u64, DiskFailure> {
         self.commit(|| self.db.write_opt(batch, options).map_err(rocksdb::Error::into_string))
     }
 
-    /// The same with another way to write, as a test has one.
+    /// Runs `write` under the commit lock and returns the commit's sequence number. An error is permanent.
     pub(crate) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, DiskFailure> {
         let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_failure()?;
-        // Disk full and input/output errors leave the log in a state that only a restart sorts out.
+        // After a full disk or an I/O error, only a restart brings the log back to a known state.
         write().map_err(|message| self.fail(message))?;
         Ok(self.committed.fetch_add(1, Ordering::AcqRel) + 1)
     }
 
-    /// The number of the last commit.
+    /// Returns the sequence number of the latest commit.
     pub(crate) fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
 
-    /// Makes everything durable that was committed when it began; the number of the last commit that is covered.
+    /// Fsyncs the write-ahead log, and returns the sequence number up to which all commits are now durable.
     pub(crate) fn sync(&self) -> Result<u64, DiskFailure> {
         self.check_failure()?;
         let covered = self.committed();
         let sequence = self.db.latest_sequence_number();
         let start_time = std::time::Instant::now();
         (self.sync)(&self.db).map_err(|message| {
-            // What was acknowledged without an fsync may be gone: the next process has to know.
+            // Writes that were acknowledged without an fsync may be lost, which the next process must know.
             mark_unsynced(self.db.path().parent().unwrap_or(self.db.path()));
             self.fail(message)
         })?;
         self.stats.record_fsync(start_time.elapsed());
-        // Another thread may have failed meanwhile, and taken dirty pages with it.
+        // A concurrent fsync may have failed and discarded dirty pages.
         self.check_failure()?;
         self.watermark
             .advance(sequence)
@@ -225,12 +224,12 @@ impl Database {
         Ok(covered)
     }
 
-    /// Makes the sync watermark survive a power loss.
+    /// Fsyncs the sync watermark file, so that its value survives a power loss.
     pub(crate) fn sync_watermark(&self) -> Result<(), DiskFailure> {
         self.watermark.sync().map_err(|error| self.fail(format!("failed to fsync the sync watermark: {error}")))
     }
 
-    /// The failure, once there is one.
+    /// Returns an error if any commit or fsync has failed.
     pub(crate) fn check_failure(&self) -> Result<(), DiskFailure> {
         match self.failure.get() {
             Some(message) => Err(DiskFailure(message.clone())),
@@ -238,25 +237,25 @@ impl Database {
         }
     }
 
-    /// Writes the failure down, the first one for good, and has every shard told.
+    /// Records a permanent disk failure and has all shards notified. Returns the first failure that was recorded.
     fn fail(&self, message: String) -> DiskFailure {
         let first = DiskFailure(self.failure.get_or_init(|| message).clone());
         self.sync_queue.report_failure();
         first
     }
 
-    /// A number that RocksDB has for a column family; 0 for one that is gone.
+    /// Returns an integer RocksDB property of a column family, or 0 if it is unavailable.
     pub(crate) fn int_property(&self, name: CfName, property: &PropName) -> u64 {
         let read_property = |handle| self.db.property_int_value_cf(&handle, property).ok().flatten();
         self.cf_handle(name).and_then(read_property).unwrap_or_default()
     }
 
-    /// The flusher's time.
+    /// Returns the current tick of the flusher's clock.
     pub(crate) fn tick(&self) -> u32 {
         self.tick.load(Ordering::Relaxed)
     }
 
-    /// A read failed: notes the family if that is because a block of it is damaged. What the reader is told.
+    /// Converts a RocksDB error into a `ReadError`, and marks the column family as corrupt if that was the cause.
     pub(crate) fn read_error(&self, name: CfName, error: rocksdb::Error) -> ReadError {
         let is_corrupt = is_corruption(&error);
         let message = error.into_string();
@@ -266,7 +265,7 @@ impl Database {
         ReadError(message)
     }
 
-    /// Notes that a family has a damaged block. The first time it is said aloud; the flusher does the rest.
+    /// Marks a column family as corrupt, and logs an error the first time. The flusher thread persists the mark.
     pub(crate) fn record_corruption(&self, name: CfName, message: &str) {
         let mut names = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
         let first = names.insert(name);
@@ -282,22 +281,22 @@ impl Database {
         }
     }
 
-    /// What operators are told.
+    /// Returns the storage stats from which metrics are produced.
     pub(crate) fn stats(&self) -> &Arc<SharedStats> {
         &self.stats
     }
 
-    /// The damaged families.
+    /// Returns the column families in which corruption was detected.
     pub(crate) fn corrupt_families(&self) -> BTreeSet<CfName> {
         self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Moves the flusher's time on. At four a second it lasts for 34 years.
+    /// Advances the flusher's clock. At four ticks per second, it wraps after 34 years.
     pub(crate) fn advance_tick(&self) {
         self.tick.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Says of new column families in which format they are.
+    /// Writes the format version record of each column family in `names`.
     pub(crate) fn write_formats(&self, names: &[CfName]) -> Result<(), DiskFailure> {
         let mut batch = WriteBatch::default();
         for name in names {
@@ -323,19 +322,19 @@ impl std::fmt::Debug for Database {
     }
 }
 
-/// Syncs the log with the operating system and the disk.
+/// Flushes and fsyncs the write-ahead log.
 pub(crate) fn sync_wal(db: &DB) -> Result<(), String> {
     db.flush_wal(true).map_err(rocksdb::Error::into_string)
 }
 
-/// Whether a read failed because of what lies on the disk. A table file that is gone is as damaged as one can be; other
-/// input/output errors may pass.
+/// Returns whether `error` indicates corrupt data on disk. A missing table file counts as corruption, whereas other I/O
+/// errors may be transient.
 pub(crate) fn is_corruption(error: &rocksdb::Error) -> bool {
     let kind = error.kind();
     kind == ErrorKind::Corruption || (kind == ErrorKind::IOError && error.to_string().contains("No such file"))
 }
 
-/// Whether a lookup in memory only gave up because the answer is on the disk.
+/// Returns whether a cache-only lookup failed because it would have needed a disk read.
 pub(crate) fn is_cache_miss(error: &rocksdb::Error) -> bool {
     error.kind() == ErrorKind::Incomplete
 }

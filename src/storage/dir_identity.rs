@@ -1,11 +1,13 @@
-//! Where a data directory lies, as its file system tells: a copy of it lies elsewhere, whatever it is called.
+//! The file system identity of a data directory, which distinguishes it from any copy, regardless of its path.
 //!
-//! A copy is made of new files. They may get the numbers (inodes) of files that were removed, but each has the time of
-//! its own birth, which no copying tool can set. Two are looked at, which nobody makes anew while a node uses a
-//! directory: the lock, and RocksDB's directory; so it does not matter which of the two a backup leaves out.
+//! A copy consists of new files. They may reuse the inode numbers of deleted files, but each has its own birth time,
+//! which no copy tool can set. The identity covers two entries that are never recreated while a node uses the
+//! directory: the lock file and RocksDB's directory. A restore is thus detected even if the backup omits one of them.
 //!
-//! *Caveats.* A snapshot of a volume that is put back has the very same files. A file system that tells no birth times
-//! (few do not: ext4, XFS, Btrfs, ZFS and tmpfs tell them) leaves the numbers alone.
+//! # Limitations
+//!
+//! A restored volume snapshot has the same identity. On a file system without birth times, only the inode numbers are
+//! compared; ext4, XFS, Btrfs, ZFS and tmpfs all provide birth times.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -14,7 +16,7 @@ use std::time::UNIX_EPOCH;
 
 use crate::directory::DataDirectory;
 
-/// The place of a directory, to be compared with what was kept in it.
+/// Returns the inode numbers and birth times that identify `directory`, for comparison with the stored identity.
 pub(crate) fn dir_identity(directory: &DataDirectory) -> io::Result<Vec<u8>> {
     let identities = [fs::metadata(directory.lock_path())?, fs::metadata(directory.database_path())?]
         .map(|file| file_identity(&file));

@@ -1,11 +1,11 @@
-//! The data directory, and the lock that keeps it to one process.
+//! The data directory, its permissions and the lock that restricts it to one process.
 //!
-//! Two processes on one RocksDB destroy it. RocksDB has a lock of its own, but its message names neither the owner nor
-//! the way out, and it lets go while partitions are created (the database is closed and opened again). Ours is a
-//! flock(2) on `<path>/lock`: the kernel drops it when the process dies, however it dies, so there is no stale lock.
+//! Two processes would corrupt a RocksDB database. RocksDB has its own lock, but its error names neither the holder nor
+//! a remedy, and it is released when the database is reopened to create partitions. This module uses flock(2) on
+//! `<path>/lock`. The kernel releases that lock however the process exits, so it cannot become stale.
 //!
-//! The directory is its owner's alone, mode 0700: the keys of context tokens and everybody's values are in it, and
-//! RocksDB makes files that all may read.
+//! The directory has mode 0700, because it contains all stored values and the keys for context tokens, and RocksDB
+//! creates world-readable files.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
@@ -14,20 +14,20 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::Mode;
 
-/// The data directory is not this process's to use. Nothing in it changed.
+/// An error from creating or locking the data directory. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum DirectoryError {
-    /// The directory cannot be made, read or locked.
+    /// The directory cannot be created, read or locked.
     #[error("the data directory {} cannot be used: {source}", path.display())]
     Unusable { path: PathBuf, source: std::io::Error },
-    /// Others may look into it, and it has things in it that are not a node's.
+    /// Other users can access the directory, and it either contains unrelated files or its mode cannot be changed.
     #[error(
         "the data directory {} is open to others (mode {mode:04o}), and holds everybody's values and keys; give this \
          node a directory of its own, or close this one: {chown}chmod 700 {}", path.display(), path.display()
     )]
     OpenToOthers { path: PathBuf, mode: u32, chown: String },
-    /// Another process has it. Retry when that one has ended.
+    /// Another process holds the directory's lock. A retry is safe once that process has exited.
     #[error(
         "the data directory {} is in use by {holder}, another quorate; stop that one (`fuser {}/lock` finds it) or \
          give this one a directory of its own", path.display(), path.display()
@@ -35,16 +35,16 @@ pub enum DirectoryError {
     InUse { path: PathBuf, holder: String },
 }
 
-/// A data directory that this process has to itself.
+/// A data directory that this process has locked for exclusive use.
 #[derive(Debug)]
 pub(crate) struct DataDirectory {
     path: PathBuf,
-    /// Dropping it unlocks; a field for that only.
+    /// The locked file. Dropping it releases the lock.
     _lock: File,
 }
 
 impl DataDirectory {
-    /// Creates the directory when there is none, readable by its owner only (token keys are in it), and locks it.
+    /// Creates the directory if needed, restricts it to its owner and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, DirectoryError> {
         let failed = |source| DirectoryError::Unusable { path: path.to_owned(), source };
         let created = !path.exists();
@@ -72,22 +72,22 @@ impl DataDirectory {
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
 
-    /// The data directory.
+    /// Returns the path of the data directory.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The file that is locked. It is made with the directory, and never again.
+    /// Returns the path of the lock file, which is created once and never replaced.
     pub(crate) fn lock_path(&self) -> PathBuf {
         self.path.join(LOCK_FILE)
     }
 
-    /// Whether an fsync failed here, and nobody has taken note of what that may have cost.
+    /// Returns whether an fsync failed in this directory and the possible data loss has not been recorded yet.
     pub(crate) fn is_unsynced(&self) -> bool {
         self.path.join(UNSYNCED_FILE).exists()
     }
 
-    /// Somebody has taken note.
+    /// Durably removes the marker of a failed fsync, once the possible data loss has been recorded.
     pub(crate) fn clear_unsynced(&self) -> io::Result<()> {
         match fs::remove_file(self.path.join(UNSYNCED_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -95,18 +95,19 @@ impl DataDirectory {
         }
     }
 
-    /// RocksDB's directory inside it.
+    /// Returns the path of the RocksDB subdirectory.
     pub(crate) fn database_path(&self) -> PathBuf {
         self.path.join("rocksdb")
     }
 }
 
-/// Files that this process makes from now on are its user's alone, whatever mode they are asked for with.
+/// Sets the umask so that only this process's user can access the files that it creates from now on.
 pub fn set_private_umask() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Takes a directory that others may look into from them. Not one with other things in it: it may be everybody's.
+/// Removes group and other permissions from the data directory. Fails instead if it contains unrelated files, because
+/// it may then be a shared directory.
 fn restrict_permissions(path: &Path) -> Result<(), DirectoryError> {
     let failed = |source| DirectoryError::Unusable { path: path.to_owned(), source };
     let metadata = fs::metadata(path).map_err(failed)?;
@@ -115,7 +116,7 @@ fn restrict_permissions(path: &Path) -> Result<(), DirectoryError> {
         return Ok(());
     }
     let user = rustix::process::geteuid().as_raw();
-    // Who is not its owner cannot close it, and `chmod` by its owner would close it to this node.
+    // Only the owner can change the mode, and mode 0700 under another owner would lock this node out.
     let chown = if metadata.uid() == user { String::new() } else { format!("chown {user} {} && ", path.display()) };
     let open_to_others = || DirectoryError::OpenToOthers { path: path.to_owned(), mode, chown: chown.clone() };
     if !path.join(LOCK_FILE).exists() && !is_empty(path).map_err(failed)? {
@@ -127,7 +128,7 @@ fn restrict_permissions(path: &Path) -> Result<(), DirectoryError> {
     Ok(())
 }
 
-/// Whether nothing is in a directory but what `mkfs` puts into a new volume.
+/// Returns whether a directory is empty, ignoring the `lost+found` that `mkfs` creates.
 fn is_empty(path: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(path)? {
         if entry?.file_name() != "lost+found" {
@@ -137,21 +138,21 @@ fn is_empty(path: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// An fsync failed in the data directory. A file beside the database says so, for the database takes nothing more; a
-/// disk that does not take this either is doubted for other reasons soon.
+/// Creates the marker file that reports a failed fsync to the next process, because the database accepts no more
+/// writes. An error is only logged: a disk that fails this write too will soon fail other checks.
 pub(crate) fn mark_unsynced(path: &Path) {
     if let Err(error) = File::create(path.join(UNSYNCED_FILE)).and_then(|file| file.sync_all()) {
         tracing::error!(%error, "it could not be noted that an fsync failed");
     }
 }
 
-/// Writes our process id into the lock file, for whoever meets the lock.
+/// Writes this process's ID into the lock file, for the error message of a competing process.
 fn write_pid(lock: &mut File) -> io::Result<()> {
     lock.set_len(0)?;
     writeln!(lock, "{}", std::process::id())
 }
 
-/// Who has the lock, as far as the lock file tells.
+/// Returns a description of the process that holds the lock, based on the lock file.
 fn lock_holder(lock: &mut File) -> String {
     let mut text = String::new();
     let read = lock.take(HOLDER_BYTES_MAX).read_to_string(&mut text);
@@ -161,7 +162,7 @@ fn lock_holder(lock: &mut File) -> String {
     }
 }
 
-/// Makes a new directory's own entry durable: an fsync of a file does not cover the name of its directory.
+/// Fsyncs a new directory and its parent, because an fsync of a file does not persist directory entries.
 fn sync_dir_entry(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()?;
     match path.parent() {
@@ -170,9 +171,9 @@ fn sync_dir_entry(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Its owner may do everything, nobody else anything.
+/// Permissions of the data directory: full access for the owner only.
 const DIRECTORY_MODE: u32 = 0o700;
 const LOCK_FILE: &str = "lock";
 const UNSYNCED_FILE: &str = "unsynced";
-/// A process id has at most ten digits; whatever else is in the file is not ours.
+/// Maximum number of bytes read from the lock file. A process ID has at most ten digits.
 const HOLDER_BYTES_MAX: u64 = 16;

@@ -1,14 +1,14 @@
-//! The flusher: writes old memtables to table files, so that the log can be forgotten.
+//! The flusher thread, which flushes old memtables so that RocksDB can delete write-ahead log files.
 //!
-//! A log file is kept until every column family has flushed what it has in it. Each flush of ANY family begins a new
-//! log file, so one family that was written once and never again pins them all: 1.37 million of them in one report
-//! (rocksdb #14169). RocksDB's own limit on the log's size answers that late and all at once, with a flush of every
-//! family of the oldest file. This thread goes ahead of it: oldest first, a few a second, and faster when the number
-//! of log files says that it is needed.
+//! A log file is kept until every column family has flushed its writes in that file. Every flush of *any* column family
+//! starts a new log file, so one idle column family can pin them all: 1.37 million files in one report (rocksdb
+//! #14169). RocksDB's own limit on the log size reacts late, and then flushes all column families of the oldest file
+//! together. This thread acts earlier. It flushes a few column families per second, oldest first, and more when log
+//! files accumulate.
 //!
-//! Between its ticks it makes and removes the column families of partitions that move, which a shard must not wait for:
-//! each takes RocksDB tens of milliseconds. One thread does them in the order in which they were asked for, so that a
-//! partition that comes back finds nothing of before.
+//! Between ticks, the thread creates and drops the column families of moving partitions. Each such call takes tens of
+//! milliseconds, which is too long for a shard. The tasks run in request order, so a partition that returns to this
+//! node starts empty.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -26,19 +26,19 @@ use crate::database::{Database, DiskFailure};
 use crate::sampling::{sample, wal_file_count};
 use crate::tuning::MEMTABLES_MAX;
 
-/// The flusher's thread.
+/// A handle to the background thread that flushes old memtables and creates and drops column families.
 #[derive(Debug)]
 pub(crate) struct Flusher {
     tasks: Sender<FlusherTask>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the thread does between its ticks.
+/// A request to the flusher thread to create or drop a partition's column family, or to stop.
 #[derive(Debug)]
 pub(crate) enum FlusherTask {
-    /// Makes a place for a partition, and says so.
+    /// Creates a partition's column family and notifies the shard.
     CreatePartition(PartitionId, Arc<ShardCallbacks>),
-    /// Gives the place of a partition back. Nobody uses it any more.
+    /// Drops the column family of a partition that is no longer in use.
     DropPartition(PartitionId, Arc<ShardCallbacks>),
     Stop,
 }
@@ -75,7 +75,7 @@ impl Flusher {
                     Err(RecvTimeoutError::Disconnected) | Ok(FlusherTask::Stop) => return,
                     Ok(task) => task.run(&database),
                 }
-                // Also between errands: a node that is given a thousand partitions has them for minutes.
+                // Tick between tasks too, because creating a thousand partitions takes minutes.
                 if Instant::now() < next_tick {
                     continue;
                 }
@@ -97,14 +97,14 @@ impl Flusher {
         Ok(Self { tasks, thread: Some(thread) })
     }
 
-    /// Where to send errands.
+    /// Returns a sender for submitting tasks to the flusher thread.
     pub(crate) fn task_sender(&self) -> Sender<FlusherTask> {
         self.tasks.clone()
     }
 
-    /// Ends the thread.
+    /// Stops the flusher thread and waits for it to exit.
     pub(crate) fn stop(&mut self) {
-        // A thread that has ended needs no telling.
+        // The send fails only if the thread has already exited.
         drop(self.tasks.send(FlusherTask::Stop));
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the flusher does not panic");
@@ -118,13 +118,13 @@ impl Drop for Flusher {
     }
 }
 
-/// What a tick may flush: one old family, or a few of whatever age when there are many log files.
+/// Starts the flushes of one tick: one old column family, or several of any age if there are too many log files.
 fn flush_round(database: &Database, round: u32) {
-    // Before anything is flushed, whose memtable would wait for a moment.
+    // Check before flushing, because a flush that has just started would look stalled.
     if round.is_multiple_of(ROUNDS_PER_STALL_CHECK) {
         mark_stalled_flushes(database);
     }
-    // Counting log files reads the directory: once a second.
+    // Counting log files reads the directory, so do it only once per second.
     let wal_pressure = round.is_multiple_of(ROUNDS_PER_WAL_COUNT)
         && wal_file_count(database) > database.families().len() + WAL_FILES_SLACK;
     let now = database.tick();
@@ -134,7 +134,7 @@ fn flush_round(database: &Database, round: u32) {
     }
 }
 
-/// The families whose oldest unflushed write is at least `age` ticks old, oldest first.
+/// Returns the column families whose oldest unflushed write is at least `age` ticks old, oldest first.
 pub(crate) fn oldest_unflushed(database: &Database, now: u32, age: u32) -> Vec<Arc<ColumnFamily>> {
     let mut dirty: Vec<_> =
         database.families().into_iter().filter_map(|family| Some((family.unflushed_since()?, family))).collect();
@@ -143,8 +143,8 @@ pub(crate) fn oldest_unflushed(database: &Database, now: u32, age: u32) -> Vec<A
     dirty.into_iter().map(|(_, family)| family).collect()
 }
 
-/// Marks families that have memtables waiting to be flushed. RocksDB forgets a flush that has failed, and they would
-/// pin the log until somebody fills another one.
+/// Marks column families with immutable memtables as dirty. RocksDB does not retry a failed flush, so they would
+/// otherwise pin the log until their next memtable fills up.
 fn mark_stalled_flushes(database: &Database) {
     for family in database.families() {
         if database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) > 0 {
@@ -153,15 +153,15 @@ fn mark_stalled_flushes(database: &Database) {
     }
 }
 
-/// Whether RocksDB would not begin a flush before others of the family are done (`WaitUntilFlushWouldNotStallWrites`).
-/// If they have failed, nobody does them, and whoever asked would wait for ever.
+/// Returns whether RocksDB would block a new flush until earlier ones finish (`WaitUntilFlushWouldNotStallWrites`). If
+/// those have failed, they are not retried, and the caller would block forever.
 fn would_stall(database: &Database, family: &ColumnFamily) -> bool {
     let active = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE).min(1);
     let waiting = database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE);
     active + waiting >= u64::from(MEMTABLES_MAX) - 1
 }
 
-/// Begins to flush a family, and waits for the end if asked to.
+/// Starts a flush of `family`, and waits for it to finish if `wait` is set.
 pub(crate) fn flush(database: &Database, family: &ColumnFamily, wait: bool) {
     let Some(handle) = database.cf_handle(family.name()) else {
         return;
@@ -174,15 +174,15 @@ pub(crate) fn flush(database: &Database, family: &ColumnFamily, wait: bool) {
         return;
     }
     if let Err(error) = database.db().flush_cf_opt(&handle, &options) {
-        // It could not even begin. What fails later is found by `mark_stalled_flushes`; the memtable is kept in both
+        // The flush could not start. `mark_stalled_flushes` detects later failures. RocksDB keeps the memtable in both
         // cases.
         tracing::warn!(family = family.as_str(), error = %error.into_string(), "a flush failed");
         family.mark_dirty(database.tick());
     }
 }
 
-/// Flushes every family that has something to flush. On a disk that fails that has no end, so nobody waits for it
-/// longer than the log would take to read.
+/// Flushes all dirty column families and waits for up to `FLUSH_TIMEOUT`. On a failing disk the flushes never finish,
+/// and waiting longer than a log replay would take gains nothing.
 pub(crate) fn flush_all(database: &Database) {
     let unflushed = oldest_unflushed(database, database.tick(), 0);
     for family in &unflushed {
@@ -200,25 +200,28 @@ pub(crate) fn flush_all(database: &Database) {
     }
 }
 
-/// How long the end of a store waits for its memtables.
+/// Maximum time that closing the store waits for memtable flushes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two looks at them.
+/// Interval at which `flush_all` checks whether the flushes have finished.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The clock of the marks. Commits read it instead of asking the operating system for the time.
+/// Period of the flusher's clock. Commits read that clock instead of the system time.
 const TICK: Duration = Duration::from_millis(250);
-/// A minute: short enough that a quiet family pins little of the log, long enough that its files are not tiny.
+/// Age at which unflushed writes are flushed (one minute). It is short enough that an idle column family pins little of
+/// the log, and long enough to avoid tiny table files.
 const FLUSH_AGE_TICKS: u32 = 240;
-/// Log files are counted once a second.
+/// Ticks between two counts of the write-ahead log files (one second).
 const ROUNDS_PER_WAL_COUNT: u32 = 4;
 /// The sync watermark is fsynced once per second, which is negligible next to the fsyncs of the log.
 const ROUNDS_PER_WATERMARK_SYNC: u32 = 4;
-/// Memtables that wait are looked for every two seconds. Their flush is due a minute later.
+/// Ticks between two checks for failed flushes (two seconds). Such a flush is retried a minute later.
 const ROUNDS_PER_STALL_CHECK: u32 = 8;
-/// Numbers for operators are sampled every two seconds.
+/// Ticks between two samples of the storage stats (two seconds).
 const ROUNDS_PER_SAMPLE: u32 = 8;
-/// More log files than column families and these are in the way: restart time, open files. Each flush of any family
-/// makes one, and where all are written alike and flushed in turn, there are as many as families: that is no crowd, and
-/// to flush for it makes more of them than it removes.
+/// Number of write-ahead log files, beyond one per column family, above which flushes are accelerated.
+///
+/// Excess files cost restart time and file descriptors. One file per column family is normal under even load, because
+/// every flush starts a new one; flushing at that level would create more files than it removes.
 const WAL_FILES_SLACK: usize = 32;
-/// Flushes begun at once when there are too many log files. RocksDB does one at a time; more only wait in its queue.
+/// Number of flushes started in one tick when there are too many log files. RocksDB runs one at a time, so more would
+/// only wait in its queue.
 const FLUSHES_UNDER_WAL_PRESSURE: usize = 8;

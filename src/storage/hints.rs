@@ -1,4 +1,4 @@
-//! Hints on the disk: one column family for all homes and partitions, in key order.
+//! Reads of the `hints` column family, which stores the hints for all targets and partitions in key order.
 
 use bytes::Bytes;
 use quorate_protocol::replica::{HintPage, HintRange, ItemKey, KeyKind, ReadError, hint_prefix};
@@ -7,7 +7,7 @@ use rocksdb::{AsColumnFamilyRef, ReadOptions};
 use crate::column_family::CfName;
 use crate::database::Database;
 
-/// Shows every hint's key and the bytes of its record.
+/// Calls `visit` with the key and the record size in bytes of every hint.
 pub(crate) fn visit_hints(
     database: &Database,
     handle: &impl AsColumnFamilyRef,
@@ -22,8 +22,8 @@ pub(crate) fn visit_hints(
     iter.status().map_err(|error| database.read_error(CfName::Hints, error))
 }
 
-/// Reads a page: what lies before the first damaged block of its range, as long as there is something. Touches the
-/// disk.
+/// Reads a page of hints, and may block on the disk. A corrupt block ends the page early, and is an error only if no
+/// hint precedes it.
 pub(crate) fn read_hint_page(database: &Database, range: &HintRange) -> Result<HintPage, ReadError> {
     let missing_cf = || ReadError("the column family of hints is gone".to_owned());
     let handle = database.cf_handle(CfName::Hints).ok_or_else(missing_cf)?;
@@ -52,7 +52,7 @@ pub(crate) fn read_hint_page(database: &Database, range: &HintRange) -> Result<H
         page.hints.push((parse_hint_key(key)?, Bytes::copy_from_slice(record)));
         iter.next();
     }
-    // An iterator that meets a broken block becomes invalid, just as at the end.
+    // A corrupt block invalidates the iterator just like the end of the range, so check the status.
     if let Err(error) = iter.status() {
         let error = database.read_error(CfName::Hints, error);
         if page.hints.is_empty() {
@@ -63,7 +63,7 @@ pub(crate) fn read_hint_page(database: &Database, range: &HintRange) -> Result<H
     Ok(page)
 }
 
-/// Hints are read once, on their way out: they would push what is read often out of the cache.
+/// Returns read options that do not fill the block cache. Hints are read once, for handoff, and would evict hot blocks.
 fn read_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);

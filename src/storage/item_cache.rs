@@ -1,25 +1,27 @@
-//! The items that a shard read or wrote last, in memory: the heads of many, the values of some.
+//! A per-shard cache of recently used items, with the headers of many items and the values of some.
 //!
 //! ```text
-//!   fronts   a small item whole; of a large one its head         all that was read or written
-//!   large    a large item whole                                  what was read whole, or coordinated here
+//!   front table   small records, and the headers of large ones    every item that was read or written
+//!   large table   complete large records                          items read in full or coordinated here
 //!
-//!   read: here, else RocksDB's memtables and block cache, else the read pool and the disk
-//!   commit: no older record is here when the commit returns
+//!   read:     this cache, then RocksDB's memtables and block cache, then the read pool and the disk
+//!   commit:   when it returns, the cache holds no older record
 //! ```
 //!
-//! RocksDB finds an item by a search through a memtable of all that was written lately, a cache miss a step: a
-//! fifth of what a node spent on a write, and a third of what it spent on a read, when this was measured. A hash table
-//! finds it in one step. A shard is the only writer of its partitions, so what is here is what a lookup would find.
+//! RocksDB finds an item by searching a memtable, with a CPU cache miss per step. When measured, that was a fifth of a
+//! node's time per write and a third of its time per read. A hash table needs one step. A shard is the only writer of
+//! its partitions, so its cache is always consistent with RocksDB.
 //!
-//! Clients ask the first owner of an item. The others are sent writes and asked for heads, and need its value for
-//! neither: so each node has the heads of all its items in the room that their values would not fit into.
+//! Clients send requests to an item's first owner. The other owners receive writes and header reads, and need the value
+//! for neither. A node can therefore cache the headers of all its items even if their values would not fit.
 //!
-//! Fronts come first, but a table of small items that nobody reads any more must not keep its room for ever: the
-//! border between the shelves follows what each of them misses.
+//! The front table has priority for memory. The split between the tables adapts to their misses, so that small items
+//! that are no longer read do not keep their memory forever.
 //!
-//! *Caveats.* What is found here says nothing of the disk. Verifying reads the disk itself, and when that differs from
-//! what was written everything here is dropped ([`ItemCache::clear`]), so that reads meet the damage.
+//! # Limitations
+//!
+//! A cache hit proves nothing about the disk. The scrub reads the disk directly. If it finds a difference, the cache is
+//! emptied ([`ItemCache::clear`]) so that reads detect the corruption.
 
 use bytes::Bytes;
 use quick_cache::Weighter;
@@ -31,41 +33,43 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::ItemCacheStats;
 
-/// What an entry costs beside its buffer: its place in the table and in a queue, and what the allocator rounds up.
+/// Memory used by a cache entry in addition to its buffer: hash table slot, eviction queue and allocator rounding.
 const ENTRY_OVERHEAD_BYTES: usize = 112;
-/// A shelf remembers what it has dropped of about as many entries as it holds of this size.
+/// Assumed entry size, which determines how many evicted keys a cache table remembers.
 const TYPICAL_ENTRY_BYTES: usize = 1024;
-/// Longer records are not kept, bytes. To look one up costs little beside what is done with it; and a stream of chunks
-/// of objects would drive all others out.
+/// Maximum size in bytes of a cached record. For larger records the lookup is a small part of the cost, and a stream of
+/// object chunks would evict everything else.
 const RECORD_BYTES_MAX: usize = 64 * 1024;
-/// The memory is shared out in so many parts ..
+/// Number of equal shares into which the cache's memory is divided.
 const SHARES: u64 = 32;
-/// .. of which fronts take as many as they need, up to these.
+/// Maximum number of memory shares for the table of headers and small records.
 const FRONT_SHARES_MAX: u64 = 24;
-/// .. and give way to values that are missed, down to these.
+/// Minimum number of memory shares that the table of headers and small records keeps when large values miss.
 const FRONT_SHARES_MIN: u64 = 4;
-/// Bytes that fronts lose for a value that was missed ..
+/// Bytes that the front table gives up for each cache miss of a large value.
 const RESIZE_STEP_BYTES: u64 = 2048;
-/// .. and how many times as much they get back for one of their own. The border rests where one miss in so many is
-/// theirs: that is the most that giving way costs where the values will never fit.
+/// Weight of a miss in the front table, relative to a miss of a large value.
+///
+/// The split settles where about one miss in this many is in the front table. That bounds the cost of adapting when the
+/// values can never fit.
 const FRONT_MISS_WEIGHT: u64 = 16;
 
-/// Items of one shard, the least useful leaving first when a bound of bytes is reached.
+/// A size-bounded in-memory cache of one shard's item records and headers, in front of RocksDB.
 pub(crate) struct ItemCache {
     front: CacheTable,
     large: CacheTable,
-    /// Bytes of one part.
+    /// The size in bytes of one of the `SHARES` of the cache's memory.
     share_bytes: u64,
-    /// Bytes that fronts are due, by what was missed. Their shelf follows by whole parts.
+    /// The target size of the front table, derived from misses. Its capacity follows in steps of one share.
     front_target_bytes: u64,
     hits: u64,
     misses: u64,
 }
 
-/// Entries by the hash of their place. Of two places with one hash it has one at most.
+/// One table of the item cache, indexed by key hash. Entries with colliding hashes replace each other.
 struct CacheTable(Cache<u64, CacheEntry, EntryWeighter>);
 
-/// Which item.
+/// The partition and storage key that identify a cached item, with their precomputed hash.
 #[derive(Clone, Copy)]
 struct CacheKey<'a> {
     partition: PartitionId,
@@ -76,10 +80,10 @@ struct CacheKey<'a> {
 struct CacheEntry {
     partition: PartitionId,
     key_bytes: usize,
-    /// The key, then the record or its head. Each block of memory that a lookup touches is a miss of the processor's
-    /// caches, so this is one, and whoever finds it gets a copy: to count its readers would take another.
+    /// The key, followed by the record or its header. A single allocation minimizes CPU cache misses. Readers get a
+    /// copy, because a reference count would need a second allocation.
     buffer: Vec<u8>,
-    /// Beside a head.
+    /// The digest of the full record. It is present only if `buffer` holds a header.
     digest: Option<RecordDigest>,
 }
 
@@ -93,7 +97,7 @@ impl Weighter<u64, CacheEntry> for EntryWeighter {
 }
 
 impl ItemCache {
-    /// Nothing yet, and never more than so many bytes.
+    /// Creates an empty cache that uses at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> Self {
         let share_bytes = bytes_max as u64 / SHARES;
         let table = |shares: u64| {
@@ -110,8 +114,8 @@ impl ItemCache {
         }
     }
 
-    /// The item's record, if it is here. If not, its head is forgotten: the disk is asked, and may say that the record
-    /// is damaged.
+    /// Returns the cached record of an item. A miss also evicts the item's header, because the following disk read may
+    /// find the record corrupt.
     pub(crate) fn get(&mut self, partition: PartitionId, key: &[u8]) -> Option<Bytes> {
         let cache_key = CacheKey::new(partition, key)?;
         let Some((record, None)) = self.large.get(cache_key).or_else(|| self.front.get(cache_key)) else {
@@ -124,20 +128,20 @@ impl ItemCache {
         Some(Bytes::copy_from_slice(record))
     }
 
-    /// The head of a large item, if it is here.
+    /// Returns the cached header and record digest of a large item.
     pub(crate) fn header(&mut self, partition: PartitionId, key: &[u8]) -> Option<(Bytes, RecordDigest)> {
         let (header, Some(digest)) = self.front.get(CacheKey::new(partition, key)?)? else { return None };
         self.hits += 1;
         Some((Bytes::copy_from_slice(header), digest))
     }
 
-    /// How much is here, and how often it helped.
+    /// Returns the cache's size, capacity, hits and misses.
     pub(crate) fn stats(&self) -> ItemCacheStats {
         let (bytes, capacity_bytes) = (self.front.0.weight() + self.large.0.weight(), self.share_bytes * SHARES);
         ItemCacheStats { bytes, capacity_bytes, hits: self.hits, misses: self.misses }
     }
 
-    /// Keeps what was read.
+    /// Caches a record that was read from RocksDB.
     pub(crate) fn insert(&mut self, partition: PartitionId, key: &[u8], record: &Bytes) {
         let Some(cache_key) = CacheKey::new(partition, key).filter(|_| record.len() <= RECORD_BYTES_MAX) else {
             return;
@@ -145,15 +149,17 @@ impl ItemCache {
         if header_if_large(record).is_none() {
             self.put_front(cache_key, record, None);
         } else if let Some(header) = verified_header(key, record) {
-            // Who is given a record verifies it. Who is given a head cannot.
+            // The reader of a record verifies its checksums, but the reader of a header cannot.
             self.put_front(cache_key, &header, Some(RecordDigest::of(key, record)));
             self.large.put(cache_key, record, None);
         }
-        // This read counts as a use. A full shelf is slow to let in what has none, however idle all that it holds.
+        // Count this read as an access. A full table is slow to admit unreferenced entries, even if all others are
+        // idle.
         self.front.get(cache_key);
     }
 
-    /// Keeps, or forgets, what was committed. `keep_value`: its readers are going to ask this node.
+    /// Updates the cache for a committed mutation. Set `keep_value` if clients will read the item from this node, so
+    /// that a large value is cached too.
     pub(crate) fn apply(&mut self, mutation: &Mutation, keep_value: bool) {
         let Some(cache_key) = CacheKey::new(mutation.partition, &mutation.key) else { return };
         let Some(record) = mutation.value.as_ref().filter(|record| record.len() <= RECORD_BYTES_MAX) else {
@@ -172,7 +178,7 @@ impl ItemCache {
         }
     }
 
-    /// Forgets the items of a partition.
+    /// Evicts all items of `partition`.
     pub(crate) fn remove_partition(&mut self, partition: PartitionId) {
         for table in [&mut self.front, &mut self.large] {
             table.0.retain(|_, entry| entry.partition != partition);
@@ -184,7 +190,8 @@ impl ItemCache {
         self.large.0.clear();
     }
 
-    /// Gives room to the shelf that has just missed an item: to that of values if its head was here.
+    /// Shifts memory to the table that just missed: the large table if the item's header was cached, and otherwise the
+    /// front table.
     fn adjust_split(&mut self, had_header: bool) {
         if !had_header {
             self.front_target_bytes = (self.front_target_bytes + FRONT_MISS_WEIGHT * RESIZE_STEP_BYTES)
@@ -198,12 +205,12 @@ impl ItemCache {
         }
     }
 
-    /// Large items have the room that fronts leave.
+    /// Inserts an entry into the front table, and resizes the large table to the remaining memory.
     fn put_front(&mut self, cache_key: CacheKey<'_>, front: &[u8], digest: Option<RecordDigest>) {
         self.front.put(cache_key, front, digest);
         let taken = self.front.0.weight().div_ceil(self.share_bytes.max(1));
         let left = SHARES.saturating_sub(taken) * self.share_bytes;
-        // With a part to spare before it is given back, or a weight at the border would move it to and fro.
+        // Grow only when a full share is spare, so that a size near the boundary does not cause oscillation.
         if left < self.large.0.capacity() || left > self.large.0.capacity() + self.share_bytes {
             self.large.0.set_capacity(left);
         }
@@ -217,8 +224,8 @@ impl CacheTable {
         (entry.partition == cache_key.partition && key == cache_key.key).then_some((front, entry.digest))
     }
 
-    /// Writes over the buffer of what was here: a block of memory that was touched lately, in place of one that was
-    /// given back long ago. Not over one that is much too large.
+    /// Inserts or replaces an entry. Reuses the old entry's buffer, which is more likely to be in the CPU cache than a
+    /// new allocation, unless it is too small or more than twice as large as needed.
     fn put(&mut self, cache_key: CacheKey<'_>, front: &[u8], digest: Option<RecordDigest>) {
         let CacheKey { partition, key, hash } = cache_key;
         let bytes = key.len() + front.len();
@@ -228,7 +235,7 @@ impl CacheTable {
             buffer.extend_from_slice(front);
             CacheEntry { partition, key_bytes: key.len(), buffer, digest }
         };
-        // A write is no sign that anybody reads it.
+        // Use `peek_mut`, because a write must not count as an access.
         if let Some(mut entry) = self.0.peek_mut(&hash)
             && (bytes..=bytes * 2).contains(&entry.buffer.capacity())
         {
@@ -238,21 +245,22 @@ impl CacheTable {
         self.0.insert(hash, entry_in(Vec::with_capacity(bytes)));
     }
 
-    /// Says whether something was there.
+    /// Removes the entry for `cache_key`, and returns whether one existed.
     fn remove(&mut self, cache_key: CacheKey<'_>) -> bool {
         self.0.remove(&cache_key.hash).is_some()
     }
 }
 
 impl<'a> CacheKey<'a> {
-    /// Of an item. Hints are read once, on their way home, and the rest is not read by key.
+    /// Returns the cache key of an item, or `None` for any other kind of row. Hints are read only once, for handoff,
+    /// and other rows are not read by key.
     fn new(partition: PartitionId, key: &'a [u8]) -> Option<Self> {
         let cache_key = || Self { partition, key, hash: xxh3_64_with_seed(key, u64::from(partition.as_u16())) };
         (key.first() == Some(&(KeyKind::Item as u8))).then(cache_key)
     }
 }
 
-/// The head of a record whose values are worth leaving out.
+/// Returns the header of `record` if its values are large enough to be cached separately.
 fn header_if_large(record: &Bytes) -> Option<Bytes> {
     if record.len() <= HEADER_THRESHOLD_BYTES {
         return None;
@@ -267,14 +275,14 @@ mod tests {
 
     const ZERO: PartitionId = PartitionId::new(0);
 
-    /// The write of an item with a value of so many bytes.
+    /// Returns a mutation that writes item `number` with a value of `bytes` bytes.
     fn write(number: u64, bytes: usize) -> Mutation {
         let key = item_key("t", number, b"");
         Mutation { partition: ZERO, value: Some(record_of(&key, 1, bytes)), key: key.as_bytes().clone() }
     }
 
     #[test]
-    fn value_is_kept_where_it_is_coordinated_or_read_and_the_head_everywhere() {
+    fn large_value_is_cached_only_if_coordinated_or_read() {
         let mut items = ItemCache::new(1 << 20);
         let (ours, theirs, small) = (write(1, 1_000), write(2, 1_000), write(3, HEADER_THRESHOLD_BYTES));
         items.apply(&ours, true);
@@ -293,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn long_record_is_not_kept_and_neither_is_the_one_before_it() {
+    fn oversized_record_is_not_cached_and_evicts_the_old_one() {
         let mut items = ItemCache::new(8 << 20);
         let (long, other) = (write(1, RECORD_BYTES_MAX), write(2, RECORD_BYTES_MAX));
         items.apply(&write(1, 1_000), true);
@@ -303,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn record_that_has_no_room_takes_the_one_before_it_along() {
+    fn record_above_cache_capacity_evicts_the_old_one() {
         let mut items = ItemCache::new(10_000);
         items.apply(&write(1, 1_000), true);
         items.apply(&write(1, 20_000), true);
@@ -311,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn buffer_is_written_again_when_it_fits() {
+    fn buffer_is_reused_when_the_new_record_fits() {
         let mut items = ItemCache::new(1 << 20);
         let mut buffer_after = |bytes: usize| {
             let write = write(1, bytes);
@@ -324,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn items_whose_hashes_collide_are_not_taken_for_each_other() {
+    fn hash_collision_never_returns_the_wrong_item() {
         let mut table = ItemCache::new(1 << 20).front;
         let [a, b] = [b"a", b"b"].map(|key| CacheKey { partition: ZERO, key, hash: 7 });
         table.put(a, b"1", None);
@@ -334,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn items_of_a_partition_are_forgotten_with_it() {
+    fn remove_partition_evicts_only_its_items() {
         let mut items = ItemCache::new(1 << 20);
         let partitions = [0, 1, 256].map(PartitionId::new);
         for partition in partitions {
@@ -347,14 +355,14 @@ mod tests {
     }
 
     #[test]
-    fn only_items_are_kept() {
+    fn rows_other_than_items_are_not_cached() {
         let mut items = ItemCache::new(1 << 20);
         items.apply(&Mutation { key: Bytes::from_static(b"\x03change"), ..write(1, 10) }, true);
         assert_eq!(items.stats().bytes, 0);
     }
 
     #[test]
-    fn bytes_are_bounded_and_heads_stay_when_values_go() {
+    fn size_is_bounded_and_headers_outlast_values() {
         let mut items = ItemCache::new(320_000);
         for number in 0..3_000 {
             items.apply(&write(number, 1_000), true);
@@ -365,8 +373,8 @@ mod tests {
         assert_eq!(items.stats().bytes, 0);
     }
 
-    /// Reads items in no order, as a node does that coordinates every third. Says how many heads or small items it
-    /// missed, and how many values.
+    /// Reads random items like a node that coordinates a third of them. Returns the misses of headers or small items,
+    /// and the misses of large values.
     fn read(items: &mut ItemCache, written: &[Mutation], round: u64) -> (usize, usize) {
         let (mut fronts, mut values) = (0, 0);
         for step in 0..written.len() {
@@ -381,7 +389,7 @@ mod tests {
         (fronts, values)
     }
 
-    /// The misses of the last of so many rounds of reads.
+    /// Runs `rounds` rounds of reads and returns the misses of the last.
     fn misses_after(items: &mut ItemCache, written: &[Mutation], rounds: u64) -> (usize, usize) {
         (1..rounds).for_each(|round| _ = read(items, written, round));
         read(items, written, rounds)
@@ -392,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn small_items_that_nobody_reads_any_more_give_way() {
+    fn cold_small_items_yield_memory_to_a_new_working_set() {
         for (bytes, rounds) in [(1_000, 30), (128, 10)] {
             let mut items = ItemCache::new(4 << 20);
             misses_after(&mut items, &writes(0..9_000, 128), 5);
@@ -402,13 +410,13 @@ mod tests {
     }
 
     #[test]
-    fn heads_do_not_give_way_to_values_that_will_never_fit() {
+    fn headers_are_not_evicted_for_values_that_cannot_fit() {
         let (fronts, values) = misses_after(&mut ItemCache::new(4 << 20), &writes(0..9_000, 3_000), 20);
         assert!(fronts * 8 < values, "{fronts} heads and {values} values are missed");
     }
 
     #[test]
-    fn stream_of_new_items_does_not_drive_out_those_that_are_read() {
+    fn stream_of_new_items_does_not_evict_hot_items() {
         let (mut items, read_often) = (ItemCache::new(1 << 20), writes(0..1_000, 128));
         misses_after(&mut items, &read_often, 20);
         for new in writes(1_000..20_000, 128) {
@@ -419,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn without_room_nothing_is_kept() {
+    fn zero_capacity_caches_nothing() {
         let mut items = ItemCache::new(0);
         assert_eq!(misses_after(&mut items, &writes(0..10, 1_000), 2), (10, 0));
     }

@@ -1,23 +1,22 @@
-//! The `meta` column family: what a node must know before it may speak to anyone.
+//! The `meta` column family, which holds the state that a node needs before it contacts any peer.
 //!
 //! ```text
-//!   identity      format u8 | disk u128 | node u128 | cluster u128
-//!   generation    u64, the number of the last boot
-//!   kernel-boot   the kernel's boot id during it
-//!   durability    what the node did during it before it acknowledged a write
-//!   place         where the directory lay
-//!   clean         empty; there after a clean close until the next open
-//!   damaged       names of column families that need a rebuild, one a line
-//!   rebuilt       those that had one which nobody has taken note of: name, items kept, gaps
-//!   verification, lives, members-lives, reset-secret    the control thread's own: `server::node`, `protocol::epoch`
-//!   purge-epoch   opaque: the record of `protocol::purge`
-//!   access-keys   opaque: who may use the S3 door
-//!   creation      opaque: how the cluster was created
-//!   charter       opaque: who is a member, and who is to own what, `server::node::bootstrap`
+//!   identity        format u8 | disk u128 | node u128 | cluster u128
+//!   generation      u64, the latest boot generation
+//!   kernel-boot     the kernel's boot ID during the latest boot
+//!   durability      the durability setting during the latest boot
+//!   place           the directory's file system identity
+//!   clean           empty; present from a clean close until the next open
+//!   corrupt         column families that need a rebuild, one per line
+//!   rebuilt         rebuilds that the server has not handled yet: name, items kept, gaps
+//!   creation        opaque: the cluster spec
 //! ```
 //!
-//! Every write is on the disk when it returns, whatever durability the node has: these records are few, and each one
-//! is a promise.
+//! The server stores further opaque records here: the cluster metadata, the verification state, the disk epochs of this
+//! node and its peers, the purge epoch, the S3 access keys and the reset secret.
+//!
+//! Every write is fsynced before it returns, regardless of the durability setting, because these records are rarely
+//! written and must not be lost.
 
 use std::sync::Arc;
 
@@ -28,39 +27,39 @@ use rocksdb::{WriteBatch, WriteOptions};
 use crate::column_family::CfName;
 use crate::database::{Database, DiskFailure};
 
-/// A record could not be read or written.
+/// An error from reading or writing a record of the node's local metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum MetaError {
-    /// The write is not on the disk, or may be; the node commits nothing more until it is restarted.
+    /// The write may or may not have reached the disk. The node commits nothing more until it is restarted.
     #[error("the disk failed while {record} was written: {message}; see to the disk and restart this node")]
     Failed { record: &'static str, message: String },
-    /// The record cannot be read. Nothing changed.
+    /// RocksDB failed to read the record. No state has changed.
     #[error("{record} cannot be read: {message}")]
     Unreadable { record: &'static str, message: String },
-    /// The record is not what this version writes. Nothing changed.
+    /// The record cannot be decoded by this version. No state has changed.
     #[error("{record} has {found} bytes that are no such record; the disk is damaged or a newer quorate wrote it")]
     Malformed { record: &'static str, found: usize },
 }
 
-/// Whose data directory this is.
+/// The ID of a data directory, with the node and the cluster that it belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskIdentity {
-    /// The directory's own name; a copy of it has the same.
+    /// The directory's ID. A copy of the directory has the same ID.
     pub disk: DiskId,
-    /// The node that it belongs to.
+    /// The node that owns the directory.
     pub node: NodeId,
-    /// The cluster whose data is in it.
+    /// The cluster whose data the directory holds.
     pub cluster: ClusterId,
 }
 
-/// Typed access to the `meta` column family.
+/// Typed access to the `meta` column family, which holds the node's identity and cluster metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct MetaStore<'store> {
     database: &'store Database,
 }
 
-/// Keeps opaque records from another thread than the store's. The database stays open for as long as there is one.
+/// An owned handle for writing node metadata records from another thread. It keeps the database open.
 #[derive(Debug)]
 pub struct MetaWriter(Arc<Database>);
 
@@ -69,23 +68,23 @@ impl MetaWriter {
         Self(database)
     }
 
-    /// Keeps all of the records or none, with one fsync.
+    /// Writes all `records` atomically, with one fsync.
     ///
     /// # Panics
-    /// As [`MetaStore::put_record`].
+    /// Panics if a name does not start with a lowercase ASCII letter.
     pub fn put_records(self, records: Vec<(&'static str, Bytes)>) -> Result<(), MetaError> {
         let changes: Vec<MetaChange> = records.into_iter().map(|(name, value)| opaque_change(name, &value)).collect();
         MetaStore::new(&self.0).apply(&changes)
     }
 }
 
-/// A change to an opaque record.
+/// Returns the change that sets the opaque record `name` to `value`.
 fn opaque_change(name: &'static str, value: &[u8]) -> MetaChange {
     assert!(name.starts_with(|first: char| first.is_ascii_lowercase()), "a record's name begins with a letter");
     (name, Some(value.to_vec()))
 }
 
-/// One change to `meta`: a record's name, and what it gets (`None` deletes it).
+/// One change to the `meta` column family: a record name and its new value, or `None` to delete it.
 pub(crate) type MetaChange = (&'static str, Option<Vec<u8>>);
 
 impl<'store> MetaStore<'store> {
@@ -93,7 +92,7 @@ impl<'store> MetaStore<'store> {
         Self { database }
     }
 
-    /// Whose data directory this is; `None` before the first boot.
+    /// Returns the directory's disk, node and cluster IDs, or `None` before the first boot.
     pub fn identity(&self) -> Result<Option<DiskIdentity>, MetaError> {
         let Some(record) = self.record(IDENTITY)? else {
             return Ok(None);
@@ -104,7 +103,7 @@ impl<'store> MetaStore<'store> {
         }
     }
 
-    /// The last boot's number; `None` before the first.
+    /// Returns the latest boot generation, or `None` before the first boot.
     pub fn generation(&self) -> Result<Option<BootGeneration>, MetaError> {
         let Some(record) = self.record(GENERATION)? else {
             return Ok(None);
@@ -115,17 +114,17 @@ impl<'store> MetaStore<'store> {
         }
     }
 
-    /// How the cluster was created, as it was put.
+    /// Returns the encoded cluster spec, or `None` if none was stored.
     pub fn cluster_spec(&self) -> Result<Option<Bytes>, MetaError> {
         self.record(CLUSTER_SPEC)
     }
 
-    /// Keeps how the cluster was created.
+    /// Durably stores the encoded cluster spec.
     pub fn put_cluster_spec(&self, spec: &[u8]) -> Result<(), MetaError> {
         self.put_record(CLUSTER_SPEC, spec)
     }
 
-    /// An opaque record of the control thread's, by its name in lower case.
+    /// Returns the opaque metadata record `name`, or `None` if it does not exist.
     pub fn record(&self, name: &'static str) -> Result<Option<Bytes>, MetaError> {
         let unreadable = |message| MetaError::Unreadable { record: name, message };
         let handle = self.database.cf_handle(CfName::Meta).ok_or_else(|| unreadable(MISSING_CF_MESSAGE.to_owned()))?;
@@ -134,15 +133,16 @@ impl<'store> MetaStore<'store> {
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// Keeps an opaque record.
+    /// Durably stores an opaque metadata record.
     ///
     /// # Panics
-    /// When the name does not begin with a letter a to z: the kinds are control characters.
+    /// Panics if `name` does not start with a lowercase ASCII letter. This keeps names distinct from the key kinds,
+    /// which are control characters.
     pub fn put_record(&self, name: &'static str, value: &[u8]) -> Result<(), MetaError> {
         self.apply(&[opaque_change(name, value)])
     }
 
-    /// Writes all of the changes or none, and syncs.
+    /// Applies all `changes` atomically and fsyncs them.
     pub(crate) fn apply(self, changes: &[MetaChange]) -> Result<(), MetaError> {
         let Some((record, _)) = changes.first() else {
             return Ok(());
@@ -167,7 +167,7 @@ impl<'store> MetaStore<'store> {
     }
 }
 
-/// The bytes of an identity record.
+/// Encodes the `identity` record.
 pub(crate) fn encode_identity(identity: DiskIdentity) -> Vec<u8> {
     let mut out = vec![IDENTITY_FORMAT];
     for id in [identity.disk.as_u128(), identity.node.as_u128(), identity.cluster.as_u128()] {

@@ -1,4 +1,4 @@
-//! Opening the database: its log replayed, its damage repaired, its formats checked, all before anybody uses it.
+//! Opens the database: replays the write-ahead log, rebuilds corrupt column families and checks format versions.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,23 +16,23 @@ use crate::stats::SharedStats;
 use crate::sync_watermark::{SyncWatermark, WATERMARK_FILE};
 use crate::tuning::Tuning;
 
-/// The data directory could not be opened. Nothing of the data changed; whose fault is in the text.
+/// An error from opening the database in a data directory. The stored data is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum OpenError {
-    /// The directory itself.
+    /// The data directory cannot be created or locked.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// Shards of this process still hold it. Programmer's fault.
+    /// Shards of this process still hold the database, which is a bug in the caller.
     #[error("{shards} shards of this process still have {} open; end them first", path.display())]
     ShardsRunning { path: PathBuf, shards: usize },
-    /// RocksDB refuses to open it.
+    /// RocksDB failed to open the database, for a reason other than corruption.
     #[error("RocksDB cannot open {}: {message}", path.display())]
     RocksDb { path: PathBuf, message: String },
-    /// Files that RocksDB cannot do without are damaged or gone. What was in them is on the other nodes.
+    /// Essential RocksDB files are corrupt or missing. The data must be restored from the other replicas.
     #[error("the files of RocksDB in {} are damaged: {message}; {}", path.display(), recovery_advice(path))]
     Corrupt { path: PathBuf, message: String },
-    /// Written by a version that we do not understand.
+    /// A column family has a newer format version than this build supports.
     #[error(
         "column family {family} in {} has format {found}, and this quorate knows format {FORMAT}; a newer quorate \
          wrote it: use that version or a later one", path.display()
@@ -44,19 +44,19 @@ pub enum OpenError {
          with the version that wrote it, and import it into a new cluster", path.display()
     )]
     FormatOutdated { path: PathBuf, found: u16 },
-    /// There is data, and nothing says in which format.
+    /// A column family contains data but no valid format version record.
     #[error(
         "column family {family} in {} has no valid format record, so it is damaged or not quorate's; {}",
         path.display(), recovery_advice(path)
     )]
     FormatMissing { path: PathBuf, family: String },
-    /// The disk is damaged where the format is written, so what the rest means is a guess.
+    /// The format version record is unreadable, so the column family's data cannot be interpreted.
     #[error(
         "the format record of column family {family} in {} cannot be read: {message}; {}",
         path.display(), recovery_advice(path)
     )]
     FormatUnreadable { path: PathBuf, family: String, message: String },
-    /// A column family that quorate does not make.
+    /// The database contains a column family that this version never creates.
     #[error(
         "{} has a column family {family:?} that this quorate does not know; it is not quorate's, or a newer quorate \
          made it", path.display()
@@ -71,19 +71,19 @@ pub enum OpenError {
     /// The records of how the last process ended could not be read or written.
     #[error("cannot access the boot records in {}: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
-    /// A damaged column family could not be rebuilt. Nothing that could be read is lost; opening again goes on.
+    /// A corrupt column family could not be rebuilt. No readable data is lost, and the next open resumes the rebuild.
     #[error(
         "a damaged column family in {} cannot be rebuilt: {source}; see to the disk and start this node again", 
         path.display()
     )]
     Rebuild { path: PathBuf, source: RebuildError },
-    /// A thread could not be started.
+    /// A storage thread could not be started.
     #[error("no thread for the store in {}: {source}", path.display())]
     Thread { path: PathBuf, source: std::io::Error },
 }
 
 impl OpenError {
-    /// Why RocksDB did not open its directory.
+    /// Classifies an error from opening RocksDB as corruption or as another failure.
     fn from_rocksdb(path: &Path, error: rocksdb::Error) -> Self {
         let is_corrupt = is_corruption(&error);
         let (path, message) = (path.to_owned(), error.into_string());
@@ -94,7 +94,7 @@ impl OpenError {
     }
 }
 
-/// What to type when a node's disk cannot be used any more: the way of a node that lost it.
+/// Returns the instructions for replacing an unusable data directory, for use in error messages.
 fn recovery_advice(database: &Path) -> String {
     let data_dir = database.parent().unwrap_or(database).display();
     format!(
@@ -104,8 +104,8 @@ fn recovery_advice(database: &Path) -> String {
     )
 }
 
-/// Opens what is there, with `meta`, `hints` and `partitions` added when they are missing, rebuilds what is damaged,
-/// and checks the format of every column family.
+/// Opens the database, creating `meta`, `hints` and `partitions` if they are missing. Rebuilds corrupt column families
+/// and checks all format versions.
 pub(crate) fn open_database(
     path: &Path,
     tuning: &Tuning,
@@ -120,7 +120,8 @@ pub(crate) fn open_database(
     names.sort_unstable();
     names.dedup();
 
-    // In bulk: one by one RocksDB rewrites and re-parses the options of all of them for each (rocksdb #5117).
+    // Create missing column families in bulk at open. Creating them one by one makes RocksDB rewrite and reparse the
+    // options of all of them each time (rocksdb #5117).
     replay_wal_strictly(tuning, path, &names)?;
     let family_options = tuning.cf_options();
     let descriptor = |name: &CfName| ColumnFamilyDescriptor::new(name.to_string(), family_options.get(*name).clone());
@@ -158,10 +159,10 @@ fn check_watermark(database: &Database, synced: Option<u64>) -> Result<(), OpenE
     reset.map_err(|DiskFailure(message)| OpenError::RocksDb { path: path.to_owned(), message })
 }
 
-/// Rebuilds what needs it, now that nobody uses anything yet.
+/// Rebuilds all corrupt column families. This must run before any shard uses the database.
 fn rebuild_corrupt_families(database: &Database) -> Result<(), OpenError> {
     let path = database.db().path();
-    // Another format has other keys: nothing is rebuilt of a database that this version does not understand.
+    // Another format has different keys, so never rebuild a database that this version does not understand.
     let format = format_record(database, CfName::Meta).ok().and_then(|(record, _)| parse_format(&record?));
     if format != Some(FORMAT) {
         return Ok(());
@@ -175,9 +176,10 @@ fn rebuild_corrupt_families(database: &Database) -> Result<(), OpenError> {
     rebuild.run(&unreadable).map_err(|source| OpenError::Rebuild { path: data_dir.to_owned(), source })
 }
 
-/// Whether everything can be read that a shard wants to know of a family before it serves: a partition's
-/// change log, and all hints. It is read twice at a start for this, the second time from memory; a shard that met
-/// the damage itself could only end the node.
+/// Returns whether the rows that a shard loads at startup are readable: a partition's change log, or all hints.
+///
+/// The shard then reads them a second time, from memory. If it found the corruption itself, it could only stop the
+/// node.
 fn is_startup_state_readable(database: &Database, name: CfName) -> bool {
     let (from, until) = match name {
         CfName::Meta => return true,
@@ -216,7 +218,8 @@ fn check_formats(database: &Database) -> Result<(), OpenError> {
     database.sync().map(|_| ()).map_err(failed)
 }
 
-/// Whether the family has a format record, which is ours. One without is new: it must be empty.
+/// Returns `true` if the column family has the supported format version, and `false` if it is new and empty. Anything
+/// else is an error.
 fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
     let (path, family) = (database.db().path().to_owned(), name.to_string());
     let (record, empty) = match format_record(database, name) {
@@ -232,7 +235,7 @@ fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
     }
 }
 
-/// A family's format record, and whether there is nothing at all in the family.
+/// Returns a column family's format record, and whether the column family is completely empty.
 fn format_record(database: &Database, name: CfName) -> Result<(Option<Vec<u8>>, bool), String> {
     let handle = database.cf_handle(name).ok_or("it is gone")?;
     let record = database.db().get_cf(&handle, FORMAT_KEY).map_err(rocksdb::Error::into_string)?;
@@ -245,10 +248,10 @@ fn format_record(database: &Database, name: CfName) -> Result<(Option<Vec<u8>>, 
     Ok((None, !iter.valid()))
 }
 
-/// The column families on the disk; none when there is no database yet.
+/// Lists the column families on disk. The list is empty if no database exists yet.
 fn existing_families(options: &Options, path: &Path) -> Result<Vec<CfName>, OpenError> {
     if !path.join("CURRENT").exists() {
-        // RocksDB would begin anew and remove them: it has no other way to tell a new directory.
+        // Without `CURRENT`, RocksDB would treat the directory as new and delete the table files.
         return match has_files(path, "sst") {
             true => Err(OpenError::Corrupt { path: path.to_owned(), message: "its file CURRENT is gone".to_owned() }),
             false => Ok(Vec::new()),
@@ -263,12 +266,12 @@ fn existing_families(options: &Options, path: &Path) -> Result<Vec<CfName>, Open
     .collect()
 }
 
-/// Replays the log of an unclean stop, up to its first damaged record, into table files.
+/// Replays the write-ahead log into table files after a crash, stopping at the first corrupt record.
 ///
-/// The database that is opened after this one runs without `paranoid_checks`, so that a compaction which meets a
-/// damaged block fails alone instead of stopping all writes (see `tuning`). But without them RocksDB also skips damaged
-/// records of the log and goes on behind them, and what it finds there could lack a write that it builds on. So the log
-/// is replayed by a database that has them, and the other one finds none.
+/// The database normally runs without `paranoid_checks`, so that a compaction that hits a corrupt block does not stop
+/// all writes (see `tuning`). In that mode, however, RocksDB skips corrupt log records and continues, so it could
+/// recover a write without an earlier one that it depends on. This function therefore opens the database once with
+/// `paranoid_checks`, which leaves no log for the regular open.
 fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result<(), OpenError> {
     if !has_files(path, "log") {
         return Ok(());
@@ -286,8 +289,8 @@ fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result
             drop(db);
             Ok(())
         }
-        // A table file whose end is damaged cannot even be opened, and strictly that is the end. The other database
-        // opens without it, and it is then rebuilt.
+        // A table file with a corrupt footer fails the strict open. The regular open tolerates it, and its column
+        // family is then rebuilt.
         Err(error) if error.kind() == ErrorKind::Corruption && error.to_string().contains(".sst") => {
             tracing::error!(error = error.into_string(), "a table file cannot be opened");
             Ok(())
@@ -296,7 +299,7 @@ fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result
     }
 }
 
-/// Whether there are files of this kind with something in them.
+/// Returns whether `path` contains a non-empty file with the given extension.
 fn has_files(path: &Path, extension: &str) -> bool {
     let entries = std::fs::read_dir(path).into_iter().flatten().filter_map(Result::ok);
     let mut files = entries.filter(|entry| entry.path().extension().is_some_and(|found| found == extension));

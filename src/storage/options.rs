@@ -1,30 +1,32 @@
-//! What an operator decides about a store.
+//! The configurable options of a store.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_protocol::types::Durability;
 
-/// Where a store is, and what it may use.
+/// The path, memory limits and durability settings of a node's storage engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreOptions {
-    /// The data directory; created when it is missing.
+    /// The data directory. It is created if it does not exist.
     pub path: PathBuf,
-    /// Most bytes of blocks, filters and indexes kept in memory, for all partitions. More: fewer reads of the disk.
+    /// Size in bytes of the cache for blocks, filters and indexes, shared by all partitions. A larger cache saves disk
+    /// reads.
     pub block_cache_bytes: usize,
-    /// Most bytes of items that one shard keeps in memory. More: fewer lookups in RocksDB.
+    /// Size in bytes of each shard's item cache. A larger cache saves RocksDB lookups.
     pub item_cache_bytes: usize,
-    /// Most bytes of writes kept in memory before the oldest are flushed. More: fewer and larger table files, and a
-    /// longer log to read after an unclean stop (up to twice this). Shared by all partitions; 4 MiB for each busy one
-    /// is a good measure.
+    /// Total size in bytes of all memtables, above which the oldest is flushed.
+    ///
+    /// A larger buffer gives fewer and larger table files, but a longer log to replay after a crash (up to twice this
+    /// size). About 4 MiB per busy partition works well.
     pub write_buffer_bytes: usize,
-    /// When a write counts as safe.
+    /// The policy for fsyncing writes.
     pub durability: Durability,
-    /// With `interval` durability: the most that a power loss takes.
+    /// Time between fsyncs with `interval` durability, which bounds the writes that a power loss can destroy.
     pub interval: Duration,
-    /// Threads that wait for the disk in the shards' place. More: more reads of the disk at a time.
+    /// Number of threads that perform blocking reads for the shards, which limits the concurrent disk reads.
     pub read_threads: usize,
-    /// Most table files that stay open; `None` for all of them. Fewer: some reads open their file first. The process's
-    /// limit has to have room for them and for a few dozen others.
+    /// Maximum number of open table files, or `None` for no limit. With a limit, some reads must reopen their file. The
+    /// process's file descriptor limit must allow this many, plus a few dozen.
     pub table_files_max: Option<usize>,
 }

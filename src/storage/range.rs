@@ -1,15 +1,15 @@
-//! Reading the items of one key in sort-key order.
+//! Reads the items of one key in sort-key order.
 //!
-//! Memtables of partitions are hash tables, with a bucket for each key (`tuning`). An iterator that stays within one
-//! key reads its bucket and nothing else: some 10 us for a hundred items, where the one for all keys first copies and
-//! sorts the memtable, for milliseconds. That is why this is not done with `Database::iter_total_order`.
+//! A partition's memtables are hash tables with one bucket per key (see `tuning`). A prefix iterator reads only that
+//! bucket, which takes about 10 us for 100 items. `Database::iter_total_order` would first copy and sort the entire
+//! memtable, which takes milliseconds.
 //!
-//! **It must never go backwards.** A bucket has no way back: RocksDB's iterator then becomes invalid as at the end, and
-//! says that all is well, so the items of the memtable would be missing without a word. A range in falling order is
-//! read forwards, and what is wanted of it kept; only a stretch that is too long for that is read in the total order.
+//! **A prefix iterator must never move backward.** Buckets do not support that: the iterator becomes invalid without an
+//! error, and the memtable's items would be silently missing. A descending range is therefore read forward, keeping
+//! only the last items. Only a range that is too long for this uses a total-order iterator.
 //!
 //! ```text
-//!   until d, 2 items, reverse:   a b [c d]    a and b have passed through, c and d are kept, and turned round
+//!   until d, 2 items, reverse:   a b [c d]    a and b are discarded; c and d are kept and reversed
 //! ```
 
 use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadError};
@@ -20,7 +20,7 @@ use crate::column_family::CfName;
 use crate::database::Database;
 use crate::scan::missing_partition;
 
-/// Reads a page. Touches the disk.
+/// Reads one page of the items in `range`. May block on the disk.
 pub(crate) fn read_range_page(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
     let name = CfName::Partition(range.partition);
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
@@ -43,7 +43,7 @@ pub(crate) fn read_range_page(database: &Database, range: &KeyRange) -> Result<R
         }
         iter.next();
     }
-    // An iterator that meets a broken block becomes invalid, just as at the end.
+    // A corrupt block invalidates the iterator just like the end of the range, so check the status.
     iter.status().map_err(|error| database.read_error(name, error))?;
     if range.reverse {
         builder.page.reverse();
@@ -51,7 +51,7 @@ pub(crate) fn read_range_page(database: &Database, range: &KeyRange) -> Result<R
     Ok(builder.page)
 }
 
-/// The same from the upper bound down, in the total order.
+/// Reads one page of `range` backward from its upper bound, with a total-order iterator.
 fn read_reverse_page(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
     let name = CfName::Partition(range.partition);
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
@@ -77,14 +77,14 @@ fn bounded_options(range: &KeyRange) -> ReadOptions {
     options
 }
 
-/// A page in the order in which its rows are met, within its bounds.
+/// A builder that collects the rows of a range read into one page, within the item and byte limits.
 struct PageBuilder<'a> {
     range: &'a KeyRange,
     page: RangePage,
     size: PageSize,
 }
 
-/// What counts for the bounds of a page.
+/// The number of live items and of bytes in a page of a range read, which count toward the page's limits.
 #[derive(Clone, Copy, Default)]
 struct PageSize {
     visible: usize,
@@ -92,7 +92,7 @@ struct PageSize {
 }
 
 impl PageSize {
-    /// Of a row. Where hashes are enough there is nothing to be shown.
+    /// Returns the size of one row. Rows of a hash-only read do not count.
     fn of(range: &KeyRange, record: &[u8]) -> Self {
         match range.only_hashes {
             true => Self::default(),
@@ -117,7 +117,7 @@ impl<'a> PageBuilder<'a> {
         self.page.push(key, record, self.range.only_hashes);
     }
 
-    /// Drops the first rows that the page has no room for any more.
+    /// Drops rows from the front for as long as the remaining rows still fill the page.
     fn trim_front(&mut self) {
         loop {
             let first = self.page.rows().next().map(|first| PageSize::of(self.range, first.record));
@@ -133,7 +133,7 @@ impl<'a> PageBuilder<'a> {
     }
 }
 
-/// Whether a page with so much in it takes nothing more. The first item always fits.
+/// Returns whether a page has reached the item, row or byte limit. The byte limit never excludes the first row.
 fn is_full(range: &KeyRange, rows: usize, PageSize { visible, bytes }: PageSize) -> bool {
     visible >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && bytes >= range.bytes
 }

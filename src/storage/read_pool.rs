@@ -1,8 +1,8 @@
-//! The read pool: a few threads that may wait for the disk, so that no shard does.
+//! The read pool: threads that perform blocking disk reads on behalf of the shards.
 //!
-//! A shard hands over what its caches cannot answer, and gets the result through the callback that it gave. The queue
-//! is bounded. A shard never waits for room in it: a full queue means that the disk is behind by a thousand reads, and
-//! the answer is then the honest one, "this copy cannot be read", which sends the coordinator to another replica.
+//! A shard submits the reads that miss its caches, and receives the results through its callback. The queue is bounded,
+//! and a shard never waits for it. A full queue means that the disk is about 1,000 reads behind. The read then fails as
+//! unreadable, so the coordinator uses another replica.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,7 @@ use crate::hints::read_hint_page;
 use crate::range::read_range_page;
 use crate::scan::{KeyScan, ScanStep, missing_partition, read_item_page};
 
-/// Work for the pool.
+/// A disk read queued for the read pool, with the callback that receives its result.
 #[derive(Debug)]
 pub(crate) struct ReadJob {
     pub(crate) id: ReadId,
@@ -36,14 +36,14 @@ pub(crate) enum ReadTask {
     Range(KeyRange),
 }
 
-/// The pool's threads.
+/// A pool of threads that perform blocking disk reads on behalf of the shards.
 #[derive(Debug)]
 pub(crate) struct ReadPool {
     queue: Arc<ReadQueue>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Jobs that wait for a thread.
+/// The bounded queue of disk reads that wait for a read pool thread.
 #[derive(Debug, Default)]
 pub(crate) struct ReadQueue {
     state: Mutex<ReadQueueState>,
@@ -57,7 +57,7 @@ struct ReadQueueState {
 }
 
 impl ReadPool {
-    /// Starts `threads` threads, at least one.
+    /// Starts a pool of `threads` threads, clamped to `1..=THREADS_MAX`.
     pub(crate) fn spawn(database: &Arc<Database>, threads: usize) -> Result<Self, std::io::Error> {
         let mut pool = Self { queue: Arc::default(), threads: Vec::new() };
         for index in 0..threads.clamp(1, THREADS_MAX) {
@@ -76,7 +76,7 @@ impl ReadPool {
         &self.queue
     }
 
-    /// Ends the threads. Jobs that wait are answered with an error, those under way are finished.
+    /// Stops and joins the threads. Running jobs finish, and queued jobs complete with an error.
     pub(crate) fn stop(&mut self) {
         let abandoned = {
             let mut state = self.queue.lock();
@@ -100,7 +100,7 @@ impl Drop for ReadPool {
 }
 
 impl ReadQueue {
-    /// Puts a job at the end, or says why not.
+    /// Appends a job to the queue. Fails if the queue is full or the pool is stopping.
     pub(crate) fn push(&self, job: ReadJob) -> Result<(), ReadError> {
         let mut state = self.lock();
         if state.stopping {
@@ -115,7 +115,7 @@ impl ReadQueue {
         Ok(())
     }
 
-    /// Puts back the rest of a job that a thread has just taken. Over the bound by the number of threads at most.
+    /// Appends the continuation of a running job. This can exceed `JOBS_MAX` by at most the number of threads.
     fn requeue(&self, job: ReadJob) {
         let mut state = self.lock();
         if state.stopping {
@@ -128,7 +128,7 @@ impl ReadQueue {
         self.not_empty.notify_one();
     }
 
-    /// The next job; `None` when the pool stops.
+    /// Waits for the next job. Returns `None` when the pool stops.
     fn pop(&self) -> Option<ReadJob> {
         let mut state = self.lock();
         loop {
@@ -175,7 +175,7 @@ impl ReadJob {
         }
     }
 
-    /// Answers with an error instead of running.
+    /// Completes the job with `error` without running it.
     pub(crate) fn reject(self, error: &ReadError) {
         let (id, error) = (self.id, error.clone());
         let completion = match self.task {
@@ -189,7 +189,7 @@ impl ReadJob {
     }
 }
 
-/// Reads an item, from the disk if need be.
+/// Reads the record of an item or hint. May block on the disk.
 fn lookup(database: &Database, partition: PartitionId, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
     let name = if key.is_hint() { CfName::Hints } else { CfName::Partition(partition) };
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(partition))?;
@@ -202,7 +202,7 @@ fn stopped_error() -> ReadError {
     ReadError("the store is closing".to_owned())
 }
 
-/// Reads that wait. At 0.1 ms each and four threads, the last of them waits for 25 ms.
+/// Maximum number of queued reads. With four threads and 0.1 ms per read, the last one waits for 25 ms.
 pub(crate) const JOBS_MAX: usize = 1024;
-/// More threads than this do not make a disk faster.
+/// Maximum number of read threads. More would not increase a disk's throughput.
 const THREADS_MAX: usize = 64;

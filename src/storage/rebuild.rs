@@ -1,43 +1,48 @@
-//! Rot: a column family some of whose blocks cannot be read is rebuilt from those that can.
+//! Rebuilds a corrupt column family from its readable blocks.
 //!
-//! **While the node runs**, a block whose checksum is wrong is an error of each read that needs it, and nothing else:
-//! the item is "unreadable", never "absent" (I4). Whoever meets it notes the family (`Database::record_corruption`);
-//! the flusher writes that down, durably, and stops the family's compactions, which would fail on the block for ever.
-//! The others go on: see `tuning` for why a failed compaction does not stop the writes of all.
+//! While the node runs, a block with a bad checksum fails only the reads that need it: I4 (unknown is not absent). The
+//! reader marks the column family (`Database::record_corruption`). The flusher thread persists the mark and disables
+//! that column family's compactions, which would fail on the block forever. Other column families are unaffected; see
+//! `tuning` for why a failed compaction does not stop writes.
 //!
-//! **When the store is opened next**, before anything is served, each family that was noted is rebuilt, and each in
-//! which something cannot be read without which its shard would not start (see `open`):
+//! # Steps
+//!
+//! The next open rebuilds every marked column family before serving requests. It also rebuilds those that are
+//! unreadable where a shard needs them at startup (see `open`).
 //!
 //! ```text
-//!   1 find     the stretches of keys that can be read
-//!   2 stage    them as table files in <data>/rebuild/p0007.part/, synced, then renamed to p0007/
-//!   3 set aside  hard links of the damaged files in <data>/quarantine/p0007/
-//!   4 swap     drop the family, create it empty, ingest copies of the staged files, index the items
-//!   5 record   "damaged" without it and "rebuilt" with it, one synced batch
-//!   6 retire   p0007/ renamed back to p0007.part/, synced, then removed
+//!   1 find         the readable key ranges
+//!   2 stage        copy them to table files in <data>/rebuild/p0007.part/, fsync, and rename to p0007/
+//!   3 quarantine   hard-link the corrupt files into <data>/quarantine/p0007/
+//!   4 swap         drop and recreate the column family, ingest copies of the staged files, index the items
+//!   5 record       move it from the list of corrupt families to the rebuild reports, in one fsynced batch
+//!   6 retire       rename p0007/ back to p0007.part/, fsync, and remove it
 //! ```
 //!
-//! A crash before the rename of 2 leaves the damaged family as it was; after it, the next open goes on at 4, as often
-//! as need be, because nothing writes to the family before the rename of 6. What is called `.part` is never swapped in.
-//! The record `rebuilt` stays until the caller has noted, on the disk, that these partitions are incomplete
-//! ([`crate::Store::clear_rebuild_reports`]).
+//! A crash before the rename in step 2 leaves the corrupt column family unchanged. After that rename, the next open
+//! resumes at step 4. This can be repeated safely, because nothing else writes to the column family before the rename
+//! in step 6. A `.part` directory is never swapped in. The report stays until the caller has durably recorded that the
+//! partition is incomplete ([`crate::Store::clear_rebuild_reports`]).
 //!
-//! Why not under running shards: they hold the family's handle, have reads in flight, and trust the Merkle tree in
-//! memory, which a rebuilt partition must not have. A restart of the node drops all of that by the one way that is
-//! tested every day; until then the damaged part is answered as unreadable, which other replicas make up for.
+//! A rebuild needs a restart because running shards hold the column family's handle, have reads in flight and trust
+//! their in-memory Merkle tree. A restart discards all of that through a well-tested path. Until then, other replicas
+//! serve the unreadable items.
 //!
-//! **What a stretch is.** A damaged block hides every key of its range, in all levels: below it may lie an older one
-//! of the same key, and showing that one would undo an acknowledged write. RocksDB's iterator does it right by itself,
-//! because each position is the merge of a position in *every* level, and it is invalid if any of them is. So a stretch
-//! is what can be walked, forwards from a key until it breaks and backwards from another; and the gap that is left
-//! between the two is halved, probed in its middle, and halved again, a bounded number of times.
+//! # Readable ranges
 //!
-//! **Only items are kept** of a partition with gaps. Its change log and Merkle tree describe writes that are gone, so
-//! it starts as a new replica with some items, which the exchanges complete. The expiry and purge indexes are derived
-//! from the items again, because a tombstone without an index row would never be purged.
+//! A corrupt block hides its entire key range in all levels. A lower level may hold an older record of the same key,
+//! and exposing it would undo an acknowledged write. RocksDB's iterator handles this correctly: it merges a position in
+//! *every* level, and is invalid if any of them fails. The search therefore iterates forward and backward until the
+//! iterator fails. It then bisects the remaining gap and probes both halves, a bounded number of times.
 //!
-//! *Caveats.* `meta` is not rebuilt: it is who the node is, and without it the directory is lost. Hints are taken over
-//! as they are, and those that are missing are gone; their writes have other copies, as many as were acknowledged.
+//! Only the items of a partition with gaps are kept. Its change log and Merkle tree describe lost writes, so it starts
+//! as a new replica that anti-entropy completes. The expiry and purge indexes are derived from the items again, because
+//! a tombstone without an index row would never be purged.
+//!
+//! # Limitations
+//!
+//! `meta` is not rebuilt: it holds the node's identity, and the directory is unusable without it. Readable hints are
+//! kept and the others are lost, so their writes survive only in the other acknowledged copies.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -54,28 +59,30 @@ use crate::database::{Database, DiskFailure};
 use crate::meta;
 use crate::meta::{MetaError, MetaStore};
 
-/// What a rebuild kept of a family.
+/// The outcome of rebuilding a corrupt column family: the number of items kept and of key ranges lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RebuildReport {
-    /// Which partition; none for the hints.
+    /// The rebuilt partition, or `None` for the `hints` column family.
     pub partition: Option<PartitionId>,
-    /// Items, or hints, that could be read.
+    /// The number of items or hints that were recovered.
     pub kept: u64,
-    /// Ranges of keys that could not be read: what was in them is gone from this disk. 0 when nothing is missing.
+    /// The number of unreadable key ranges, whose data is lost from this disk. Zero means that nothing was lost.
     pub gaps: u64,
 }
 
-/// Why a family was not rebuilt. The damaged one is as it was, or its staged copy is complete: opening again goes on.
+/// An error from rebuilding a corrupt column family.
+///
+/// Either the column family is unchanged or its staged copy is complete, so the next open resumes the rebuild.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum RebuildError {
-    /// The files beside the database.
+    /// A file in the staging or quarantine directory could not be accessed.
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    /// RocksDB refuses what the rebuild needs.
+    /// A RocksDB operation failed.
     #[error("RocksDB: {0}")]
     RocksDb(String),
-    /// The node's own records.
+    /// The list of corrupt column families or the rebuild reports could not be read or written.
     #[error(transparent)]
     Meta(#[from] MetaError),
 }
@@ -86,34 +93,34 @@ impl From<rocksdb::Error> for RebuildError {
     }
 }
 
-/// A family that can be rebuilt, and the places for it.
+/// The startup procedure that rebuilds corrupt column families from their readable blocks.
 pub(crate) struct Rebuilder<'a> {
     database: &'a Database,
     data_dir: &'a Path,
 }
 
-/// Keys from the first to the last, both included, that were read.
+/// An inclusive range of keys that can be read from a corrupt column family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ReadableRange {
     first: Vec<u8>,
     last: Vec<u8>,
 }
 
-/// Keys from `from`, below `to`.
+/// A half-open key range `from..to` of a corrupt column family that has not been read successfully.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Gap {
     from: Vec<u8>,
     to: Vec<u8>,
 }
 
-/// Where a walk goes.
+/// The direction in which a RocksDB iterator moves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ScanDirection {
     Forward,
     Backward,
 }
 
-/// What is to be found of a family.
+/// The readable and unreadable key ranges of a corrupt column family, with the read errors encountered.
 #[derive(Debug, Default)]
 pub(crate) struct ProbeResult {
     readable: Vec<ReadableRange>,
@@ -126,13 +133,13 @@ impl<'a> Rebuilder<'a> {
         Self { database, data_dir }
     }
 
-    /// Finishes what an earlier open began, and rebuilds what was noted as damaged. `unreadable` are those that no
-    /// shard could start with.
+    /// Finishes interrupted rebuilds, and then rebuilds the column families that are recorded as corrupt or listed in
+    /// `unreadable`.
     pub(crate) fn run(&self, unreadable: &[CfName]) -> Result<(), RebuildError> {
         let meta = MetaStore::new(self.database);
         let mut corrupt = parse_names(meta.record(meta::CORRUPT_FAMILIES)?.as_deref().unwrap_or_default());
         corrupt.extend(unreadable);
-        // Who the node is is nothing that could be half there.
+        // `meta` holds the node's identity, so a partial copy would be unusable.
         corrupt.remove(&CfName::Meta);
         for name in self.staged_families()? {
             corrupt.remove(&name);
@@ -153,7 +160,7 @@ impl<'a> Rebuilder<'a> {
         Ok(())
     }
 
-    /// Families whose staged copy is complete. What else a crash has left is removed.
+    /// Returns the column families that have a complete staged copy, and removes partial copies left by a crash.
     fn staged_families(&self) -> Result<Vec<CfName>, RebuildError> {
         let dir = self.data_dir.join(REBUILD_DIR);
         let entries = match fs::read_dir(&dir) {
@@ -175,13 +182,15 @@ impl<'a> Rebuilder<'a> {
         Ok(names)
     }
 
-    /// Steps 1 to 3.
+    /// Finds the readable data of a column family, stages a copy and quarantines the corrupt files (steps 1 to 3).
     pub(crate) fn stage(&self, name: CfName) -> Result<RebuildReport, RebuildError> {
         self.stage_probed(name, self.find_readable(name)?)
     }
 
-    /// Steps 2 and 3. What can no longer be read when it is copied is looked for again: else everything after it would
-    /// be left out.
+    /// Stages a copy of the ranges in `probed` and quarantines the corrupt files (steps 2 and 3).
+    ///
+    /// If a range fails while it is copied, the column family is probed again. Otherwise the rest of that range would
+    /// be lost.
     pub(crate) fn stage_probed(&self, name: CfName, mut probed: ProbeResult) -> Result<RebuildReport, RebuildError> {
         let partial_dir = self.partial_dir(name);
         let io_error = |path: &Path| {
@@ -203,7 +212,8 @@ impl<'a> Rebuilder<'a> {
             let again = self.find_readable(name)?;
             probed.readable = again.readable;
             probed.errors.extend(again.errors);
-            // If all can be read this time, the gap stays: such a disk is trusted for its items only.
+            // Keep the gap even if everything is readable now, so that only the items are taken from an unreliable
+            // disk.
             if !again.gaps.is_empty() {
                 probed.gaps = again.gaps;
             }
@@ -231,10 +241,10 @@ impl<'a> Rebuilder<'a> {
         Ok(RebuildReport { partition: partition_of(name), kept, gaps })
     }
 
-    /// Step 1: the stretches of keys that can be read.
+    /// Finds the readable key ranges of a column family (step 1).
     pub(crate) fn find_readable(&self, name: CfName) -> Result<ProbeResult, RebuildError> {
         let mut result = ProbeResult::default();
-        // All but the format record, which is written anew.
+        // Skip the format record, which is rewritten.
         let all = Gap { from: vec![1], to: KEY_MAX.to_vec() };
         let mut gaps = VecDeque::from([all]);
         let mut probes = 0;
@@ -248,7 +258,7 @@ impl<'a> Rebuilder<'a> {
         }
         result.readable.sort_by(|a, b| a.first.cmp(&b.first));
         result.gaps.sort_by(|a, b| a.from.cmp(&b.from));
-        // Halves that were given up meet where nothing was ever found.
+        // Merge adjacent gaps that bisection split without finding readable keys.
         result.gaps.dedup_by(|next, gap| {
             let adjacent = gap.to == next.from;
             if adjacent {
@@ -259,7 +269,7 @@ impl<'a> Rebuilder<'a> {
         Ok(result)
     }
 
-    /// Walks into a gap from both ends; what is left of it, unless nothing is.
+    /// Reads into `gap` from both ends, adding readable ranges to `probed`. Returns the unreadable remainder, if any.
     fn probe(&self, name: CfName, gap: Gap, probed: &mut ProbeResult) -> Result<Option<Gap>, RebuildError> {
         let Gap { mut from, mut to } = gap;
         let mut iter = self.iter_range(name, &from, &to)?;
@@ -296,7 +306,8 @@ impl<'a> Rebuilder<'a> {
         Ok(self.database.iter_total_order(&handle, options))
     }
 
-    /// Step 2: the stretches in order, as table files. How many items they have.
+    /// Copies the readable ranges to table files in `partial_dir` (step 2). Returns the number of items or hints
+    /// copied.
     fn write_sst_files(&self, name: CfName, partial_dir: &Path, probed: &mut ProbeResult) -> Result<u64, RebuildError> {
         let mut kept = 0;
         let mut files = 0_u32;
@@ -306,7 +317,7 @@ impl<'a> Rebuilder<'a> {
             Ok(writer)
         };
         let mut writer = new_writer(files)?;
-        // Before every other key; the old one may have been in a damaged block.
+        // The format record sorts first. The old one may have been in a corrupt block.
         writer.put(FORMAT_KEY, FORMAT.to_be_bytes())?;
         let limit = copy_limit(name, &probed.gaps);
         for range in &probed.readable {
@@ -329,7 +340,7 @@ impl<'a> Rebuilder<'a> {
                 iter.next();
             }
             if let Err(error) = iter.status() {
-                // It could be read a moment ago: the disk goes on failing.
+                // The range was readable when it was probed, so the disk is still degrading.
                 probed.errors.insert(error.into_string());
                 probed.gaps.push(Gap { from: range.first.clone(), to: end.clone() });
             }
@@ -338,7 +349,8 @@ impl<'a> Rebuilder<'a> {
         Ok(kept)
     }
 
-    /// Step 3: links the files that the errors name; all of the family's when they name none.
+    /// Hard-links the table files named in `errors` into the quarantine directory (step 3). If the errors name no file,
+    /// links all files of the column family.
     fn quarantine(&self, name: CfName, errors: &BTreeSet<String>) -> Result<(), RebuildError> {
         if errors.is_empty() {
             return Ok(());
@@ -365,7 +377,7 @@ impl<'a> Rebuilder<'a> {
             let link = dir.join(file);
             match fs::hard_link(self.database.db().path().join(file), &link) {
                 Ok(()) => {}
-                // An attempt before this one has set it aside already; or the damage is that the file is gone.
+                // Either an earlier attempt linked the file, or the missing file is the corruption.
                 Err(error) if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {}
                 Err(source) => return Err(RebuildError::Io { path: link, source }),
             }
@@ -375,7 +387,7 @@ impl<'a> Rebuilder<'a> {
         fs::write(&reasons, lines).map_err(io_error(&reasons))
     }
 
-    /// Step 4. May be repeated.
+    /// Replaces a column family with its staged copy (step 4). Idempotent.
     pub(crate) fn swap(&self, name: CfName) -> Result<(), RebuildError> {
         let (db, text) = (self.database.db(), name.to_string());
         let dir = self.data_dir.join(REBUILD_DIR).join(&text);
@@ -389,7 +401,7 @@ impl<'a> Rebuilder<'a> {
         self.database.add_family(name)?;
         let handle = db.cf_handle(&text).ok_or_else(|| RebuildError::RocksDb(format!("{text} was not created")))?;
         let mut options = IngestExternalFileOptions::default();
-        // Copies: the staged files are what a repetition starts from.
+        // Keep the staged files, because a retry after a crash needs them.
         options.set_move_files(false);
         db.ingest_external_file_cf_opts(&handle, &options, files)?;
         self.index_items(name)
@@ -418,14 +430,14 @@ impl<'a> Rebuilder<'a> {
         Ok(iter.status()?)
     }
 
-    /// Steps 5 and 6.
+    /// Records a completed rebuild and removes its staged copy (steps 5 and 6).
     fn finish(&self, name: CfName, report: RebuildReport) -> Result<(), RebuildError> {
         self.record_report(name, report)?;
         let partial_dir = self.retire_staged(name)?;
         fs::remove_dir_all(&partial_dir).map_err(|source| RebuildError::Io { path: partial_dir, source })
     }
 
-    /// Step 5: says on the disk that it is done. May be repeated.
+    /// Durably stores the rebuild report and clears the column family's corruption mark (step 5). Idempotent.
     pub(crate) fn record_report(&self, name: CfName, report: RebuildReport) -> Result<(), RebuildError> {
         let meta = MetaStore::new(self.database);
         let mut corrupt = parse_names(meta.record(meta::CORRUPT_FAMILIES)?.as_deref().unwrap_or_default());
@@ -439,8 +451,8 @@ impl<'a> Rebuilder<'a> {
         Ok(())
     }
 
-    /// The end of a staged copy, at once and for good: after a power loss, too, it must not come back and replace what
-    /// was written since. Where it is to be removed from.
+    /// Atomically and durably renames a staged copy to `.part`, so that it cannot replace later writes after a power
+    /// loss. Returns the directory to remove.
     pub(crate) fn retire_staged(&self, name: CfName) -> Result<PathBuf, RebuildError> {
         let (dir, partial_dir) = (self.data_dir.join(REBUILD_DIR), self.partial_dir(name));
         let renamed = fs::rename(dir.join(name.to_string()), &partial_dir).and_then(|()| sync(&dir));
@@ -448,13 +460,13 @@ impl<'a> Rebuilder<'a> {
         Ok(partial_dir)
     }
 
-    /// Where a copy is that is not complete, or not needed any more.
+    /// Returns the directory for a staged copy that is incomplete or no longer needed.
     fn partial_dir(&self, name: CfName) -> PathBuf {
         self.data_dir.join(REBUILD_DIR).join(format!("{name}.part"))
     }
 }
 
-/// Goes on from a valid position until there is none; the first and the last key passed.
+/// Advances `iter` until it becomes invalid. Returns the first and last key visited, or `None` if there was none.
 fn walk(iter: &mut DBRawIterator<'_>, direction: ScanDirection) -> Option<(Vec<u8>, Vec<u8>)> {
     let first = iter.key()?.to_vec();
     let mut last = first.clone();
@@ -470,8 +482,8 @@ fn walk(iter: &mut DBRawIterator<'_>, direction: ScanDirection) -> Option<(Vec<u
 }
 
 impl Gap {
-    /// Two gaps that meet in the middle: in the middle of the numbers that the 16 bytes after the common beginning are.
-    /// `None` when nothing lies between the ends.
+    /// Splits the gap at its midpoint, treating the 16 bytes after the common prefix as an integer. Returns `None` if
+    /// no such key lies strictly between the ends.
     fn bisect(&self) -> Option<[Self; 2]> {
         let common = self.from.iter().zip(&self.to).take_while(|(a, b)| a == b).count();
         let number = |key: &[u8]| {
@@ -490,16 +502,16 @@ impl Gap {
     }
 }
 
-/// The end of the keys that are taken over of a family with gaps.
+/// Returns the exclusive upper bound of the keys that a rebuild copies.
 fn copy_limit(name: CfName, gaps: &[Gap]) -> Vec<u8> {
     match name {
-        // Items only: see the head of this file.
+        // Keep only the items; see the module documentation.
         CfName::Partition(_) if !gaps.is_empty() => vec![KeyKind::Item as u8 + 1],
         CfName::Partition(_) | CfName::Hints | CfName::Meta => KEY_MAX.to_vec(),
     }
 }
 
-/// Whether a key is one of those that people count.
+/// Returns whether `key` is an item or hint, which counts toward [`RebuildReport::kept`].
 fn is_counted(name: CfName, key: &[u8]) -> bool {
     let counted = if name == CfName::Hints { KeyKind::Hint } else { KeyKind::Item };
     key.first() == Some(&(counted as u8))
@@ -512,17 +524,17 @@ fn partition_of(name: CfName) -> Option<PartitionId> {
     }
 }
 
-/// The names in a record, one a line. A line that is none belongs to another version and is left out.
+/// Parses a list of column family names, one per line. Skips unknown names, which another version may have written.
 pub(crate) fn parse_names(record: &[u8]) -> BTreeSet<CfName> {
     String::from_utf8_lossy(record).lines().filter_map(CfName::parse).collect()
 }
 
-/// The record of some names.
+/// Encodes a list of column family names, one per line.
 pub(crate) fn encode_names(names: &BTreeSet<CfName>) -> Vec<u8> {
     names.iter().flat_map(|name| [name.to_string(), "\n".to_owned()]).collect::<String>().into_bytes()
 }
 
-/// The reports in the record of rebuilt families.
+/// Parses the rebuild reports in the `rebuilt` record, skipping malformed lines.
 pub(crate) fn parse_reports(record: &[u8]) -> Vec<RebuildReport> {
     let report = |line: &str| {
         let mut fields = line.split(' ');
@@ -537,24 +549,24 @@ fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// No key of ours begins with so many FF.
+/// An upper bound for all storage keys.
 const KEY_MAX: [u8; 17] = [0xff; 17];
-/// Staged copies, in the data directory.
+/// The subdirectory of the data directory for staged copies.
 const REBUILD_DIR: &str = "rebuild";
-/// Damaged files, in the data directory. For the operator, who may remove them.
+/// The subdirectory of the data directory for corrupt files, which the operator may inspect or remove.
 const QUARANTINE_DIR: &str = "quarantine";
-/// In a staged copy: how many items, how many gaps.
+/// The file in a staged copy that holds the numbers of items and gaps.
 const REPORT_FILE: &str = "report";
-/// In a quarantine: what RocksDB said.
+/// The file in a quarantine directory that holds RocksDB's error messages.
 const REASONS_FILE: &str = "reasons.txt";
-/// Probes of one family. A damaged block of 8 KiB takes about thirty; a whole file that is lost is found out to be so
-/// to a four-thousandth of its range.
+/// Maximum number of probes per rebuilt column family. A corrupt 8 KiB block takes about 30. The range of a completely
+/// lost file is searched to a resolution of about 1/4,000.
 const PROBES_MAX: u32 = 4096;
-/// Copies of one family that are begun, when blocks that were found readable are not any more.
+/// Maximum number of attempts to copy a column family whose blocks keep becoming unreadable.
 const ATTEMPTS_MAX: u32 = 3;
-/// Index rows per write: a few megabytes with the longest keys.
+/// Number of index rows per write batch, which is a few megabytes with the longest keys.
 const INDEX_BATCH_ROWS: usize = 1024;
-/// A staged file is ended above this: RocksDB handles files of this size every day.
+/// Size in bytes above which a rebuild starts a new table file. This is an ordinary file size for RocksDB.
 const STAGED_FILE_BYTES: u64 = 256 << 20;
 
 #[cfg(test)]
@@ -562,19 +574,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn halves_of_a_gap_meet_and_end() {
+    fn bisection_yields_adjacent_halves_and_terminates() {
         let gap = |from: &[u8], to: &[u8]| Gap { from: from.to_vec(), to: to.to_vec() };
         let [low, high] = gap(&[1], &[2]).bisect().unwrap();
         assert_eq!((low.from, high.to), (vec![1], vec![2]));
         assert_eq!(low.to, high.from);
         assert_eq!(low.to.get(..2).unwrap(), [1, 128]);
-        // Keys that differ late are halved where they differ.
+        // Keys with a long common prefix are split where they differ.
         let (mut from, mut to) = (vec![7; 40], vec![7; 40]);
         from.push(1);
         to.push(3);
         let [low, _] = gap(&from, &to).bisect().unwrap();
         assert_eq!(low.to.get(..41).unwrap(), [&[7; 40][..], &[2]].concat());
-        // Nothing fits between a key and the next one, and halving ends.
+        // No key lies between a key and its successor.
         assert_eq!(gap(&[5], &[5, 0]).bisect(), None);
         let mut rest = gap(&[1], &[2]);
         let mut steps = 0;
@@ -586,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_names_and_reports_are_read_back() {
+    fn name_and_report_records_parse_and_skip_invalid_lines() {
         let names = BTreeSet::from([CfName::Hints, CfName::Partition(PartitionId::new(7))]);
         assert_eq!(parse_names(&encode_names(&names)), names);
         assert_eq!(parse_names(b"p0007\nwhat is this\n"), BTreeSet::from([CfName::Partition(PartitionId::new(7))]));

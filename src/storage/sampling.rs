@@ -1,4 +1,4 @@
-//! Sampling: what RocksDB, its log and its disk say of themselves, in numbers for operators.
+//! Samples stats of RocksDB, its write-ahead log and its file system for metrics.
 
 use std::fs::{self, DirEntry};
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::column_family::CfName;
 use crate::database::Database;
 use crate::{DiskStats, StorageStats};
 
-/// Asks the database. Not for a shard's thread.
+/// Collects the current storage stats. This can block, so do not call it on a shard thread.
 pub(crate) fn sample(database: &Database) -> StorageStats {
     let db = database.db();
     let db_property = |name| db.property_int_value(name).ok().flatten().unwrap_or_default();
@@ -44,20 +44,21 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
         if let CfName::Partition(partition) = name {
             stats.partitions.push((partition, tables + memtables));
         }
-        // One cache for all of them: any family tells.
+        // All column families share one block cache, so each reports the same values.
         stats.cache_bytes = cf_property(BLOCK_CACHE_USAGE);
         stats.cache_capacity_bytes = cf_property(BLOCK_CACHE_CAPACITY);
     }
     stats
 }
 
-/// How often a family's writes were slowed down, and stopped, since the database was opened.
+/// Returns the numbers of write delays and write stops of a column family since the database was opened.
 fn stalls(database: &Database, handle: &Arc<BoundColumnFamily<'_>>) -> (u64, u64) {
     let text = database.db().property_value_cf(handle, WRITE_STALLS).ok().flatten().unwrap_or_default();
     parse_stalls(&text)
 }
 
-/// `Write Stall (count): cf-l0-file-count-limit-delays-with-ongoing-compaction: 0, .., total-delays: 3, total-stops: 1`
+/// Parses the totals from RocksDB's write stall stats, such as `Write Stall (count): .., total-delays: 3, total-stops:
+/// 1`.
 fn parse_stalls(text: &str) -> (u64, u64) {
     let number = |name: &str| {
         let rest = text.split(name).nth(1)?;
@@ -66,12 +67,12 @@ fn parse_stalls(text: &str) -> (u64, u64) {
     (number("total-delays").unwrap_or(0), number("total-stops").unwrap_or(0))
 }
 
-/// Log files on the disk, live or about to go.
+/// Returns the number of write-ahead log files on disk, including obsolete ones that are not deleted yet.
 pub(crate) fn wal_file_count(database: &Database) -> usize {
     wal_entries(database).count()
 }
 
-/// Log files, and their bytes.
+/// Returns the number of write-ahead log files and their total size in bytes.
 fn wal_sizes(database: &Database) -> (usize, u64) {
     let bytes = |entry: DirEntry| entry.metadata().map_or(0, |metadata| metadata.len());
     wal_entries(database).map(bytes).fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes))
@@ -82,15 +83,15 @@ fn wal_entries(database: &Database) -> impl Iterator<Item = DirEntry> {
     fs::read_dir(database.db().path()).into_iter().flatten().filter_map(Result::ok).filter(is_log)
 }
 
-/// The file system that a directory is on.
+/// Returns the size and free space of the file system that contains `path`.
 fn disk_stats(path: &Path) -> Option<DiskStats> {
     let found = rustix::fs::statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-    // What is kept for the superuser is not free for a service.
+    // `f_bavail` excludes the blocks reserved for root, which a service cannot use.
     Some(DiskStats { free_bytes: bytes(found.f_bavail), size_bytes: bytes(found.f_blocks) })
 }
 
-/// Stalls of one column family; the crate has no name for it.
+/// The RocksDB property for a column family's write stalls. The `rocksdb` crate has no constant for it.
 const WRITE_STALLS: &str = "rocksdb.cf-write-stall-stats";
 
 #[cfg(test)]
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rocksdb_knows_the_property_by_this_name() {
+    fn rocksdb_supports_the_write_stall_property() {
         let directory = tempfile::tempdir().unwrap();
         let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn stalls_are_found_in_what_rocksdb_prints() {
+    fn stall_totals_are_parsed_from_rocksdb_output() {
         let text = "Write Stall (count): cf-l0-file-count-limit-delays-with-ongoing-compaction: 0, \
                     l0-file-count-limit-delays: 2, memtable-limit-stops: 1, total-delays: 12, total-stops: 1\n";
         assert_eq!(parse_stalls(text), (12, 1));

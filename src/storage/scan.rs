@@ -1,14 +1,15 @@
-//! Listing item keys, a bounded step at a time.
+//! Lists item keys in bounded steps.
 //!
-//! Items of all tables share a partition in hash order, so the keys of a small table are far apart among those of a
-//! large one. A step of a scan passes at most [`SKIPPED_MAX`] keys of other tables between two of its own. Then
-//! - when it has found keys, the page ends there with `more`: the next page starts after the last of them, passes the
-//!   same foreign keys once more, and from there on it is a page without keys;
-//! - when it has found none, an empty page with `more` would leave the caller where it was, so the scan goes to the
-//!   back of the queue with its own cursor and takes another step later, after the reads that wait.
+//! The items of all tables share a partition in hash order, so the keys of a small table can be far apart. One step of
+//! a scan skips at most [`SKIPPED_MAX`] consecutive keys of other tables. At that limit:
 //!
-//! So a page is empty only at the end of the range, each page brings the caller forward, and nobody waits behind a
-//! scan for longer than a step.
+//! - If the step has found keys, it returns them with `more`. The next page starts after the last of them and skips the
+//!   same keys again, which leads to the second case.
+//! - If it has found none, an empty page would not advance the caller. The scan therefore keeps its own cursor, goes to
+//!   the back of the read queue and continues later.
+//!
+//! A page is thus empty only at the end of the range, every page makes progress, and a scan delays other reads by at
+//! most one step.
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, item_hash};
@@ -21,23 +22,23 @@ use crate::column_family::CfName;
 use crate::database::Database;
 use crate::flusher;
 
-/// A scan that is under way.
+/// The state of an incremental scan over the item keys of one partition.
 #[derive(Debug)]
 pub(crate) struct KeyScan {
     partition: PartitionId,
-    /// Table and its end mark; empty for all tables.
+    /// The table name with its terminator byte, or empty to match all tables.
     table: Vec<u8>,
     limit: usize,
-    /// The first key that has not been looked at.
+    /// The first key that has not been examined.
     cursor: Vec<u8>,
 }
 
-/// What came of a step.
+/// The result of one bounded step of a key scan: a page, or a scan to resume.
 #[derive(Debug)]
 pub(crate) enum ScanStep {
-    /// A page for the caller.
+    /// A page of keys to return to the shard.
     Page(ScanPage),
-    /// Nothing found yet; another step is to be taken from where this one stopped.
+    /// No matching key was found yet, and the scan must continue from its cursor.
     Continue(KeyScan),
 }
 
@@ -51,10 +52,10 @@ impl KeyScan {
         Self { partition, table, limit: range.limit.clamp(1, PAGE_KEYS_MAX), cursor }
     }
 
-    /// Takes a step. Touches the disk.
+    /// Runs one bounded step of the scan. May block on the disk.
     pub(crate) fn step(mut self, database: &Database) -> Result<ScanStep, ReadError> {
         let mut options = ReadOptions::default();
-        // Pages of a scan would push what is read often out of the cache.
+        // A scan would evict hot blocks from the cache.
         options.fill_cache(false);
         options.set_iterate_upper_bound([KeyKind::Item as u8 + 1]);
         let mut iter = iter_partition(database, self.partition, options)?;
@@ -73,7 +74,7 @@ impl KeyScan {
             }
             iter.next();
         }
-        // An iterator that meets a broken block becomes invalid, just as at the end.
+        // A corrupt block invalidates the iterator just like the end of the range, so check the status.
         iter.status().map_err(|error| database.read_error(CfName::Partition(self.partition), error))?;
         match iter.key() {
             Some(next) if keys.is_empty() => {
@@ -84,13 +85,13 @@ impl KeyScan {
         }
     }
 
-    /// Whether an item key belongs to the table.
+    /// Returns whether an item key belongs to the scanned table.
     fn matches_table(&self, key: &[u8]) -> bool {
         key.get(TABLE_OFFSET..).is_some_and(|rest| rest.starts_with(&self.table))
     }
 }
 
-/// Keys and values whose key begins with `kind`, in key order, all of them.
+/// Returns the keys and values of all rows of the given `kind`, in key order.
 pub(crate) fn rows_of_kind(
     database: &Database,
     name: CfName,
@@ -111,8 +112,8 @@ pub(crate) fn rows_of_kind(
     Ok(out)
 }
 
-/// A partition's rows in key order, for a page. They are sorted anew for each page as far as they are in memtables (see
-/// `tuning`), so that one with many is flushed, for the pages after this one.
+/// Returns a total-order iterator over a partition. Every such iterator sorts the memtable (see `tuning`), so this also
+/// starts a flush of a large memtable to speed up later pages.
 fn iter_partition(
     database: &Database,
     partition: PartitionId,
@@ -121,17 +122,17 @@ fn iter_partition(
     let family = database.family(CfName::Partition(partition)).ok_or_else(|| missing_partition(partition))?;
     let handle = database.cf_handle(family.name()).ok_or_else(|| missing_partition(partition))?;
     let entries = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE);
-    // An exchange lists leaf by leaf: what is cheap once is sorted hundreds of times.
+    // An exchange lists one Merkle leaf at a time, so even a small memtable can be sorted hundreds of times.
     let is_expensive = entries > SCAN_MEMTABLE_ENTRIES_MAX
         || entries > SCAN_MEMTABLE_ENTRIES_CHEAP && family.add_sorted_entries(entries) > SORTED_ENTRIES_MAX;
-    // While one waits to be written, a listing that goes on would add a small one every few pages.
+    // Do not flush while a flush is pending, or a long scan would add a small memtable every few pages.
     if is_expensive && database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) == 0 {
         flusher::flush(database, &family, false);
     }
     Ok(database.iter_total_order(&handle, options))
 }
 
-/// A page of items with the hashes of what is stored. Touches the disk.
+/// Reads a page of item keys with the hashes of their records, and optionally the records. May block on the disk.
 pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<ItemPage, ReadError> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -158,28 +159,29 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
         }
         iter.next();
     }
-    // An iterator that meets a broken block becomes invalid, just as at the end.
+    // A corrupt block invalidates the iterator just like the end of the range, so check the status.
     let name = CfName::Partition(range.partition);
     iter.status().map_err(|error| database.read_error(name, error))?;
     Ok(page)
 }
 
-/// What a memtable has at most when it is listed and stays: some 2,000 records, each with its part of the change log.
-/// Their size does not matter, for it is pointers that are sorted.
+/// Number of memtable entries above which a scan triggers a flush: about 2,000 records with their change log entries.
+/// Record size is irrelevant, because only pointers are sorted.
 pub(crate) const SCAN_MEMTABLE_ENTRIES_MAX: u64 = 4000;
-/// Up to here it costs less to sort them than to go through the memtable's buckets, which no flush spares.
+/// Number of memtable entries up to which a scan never triggers a flush. Sorting them costs less than visiting the
+/// memtable's buckets, which a flush would not avoid.
 const SCAN_MEMTABLE_ENTRIES_CHEAP: u64 = 100;
-/// Entries that listings sort in all before their memtable is flushed.
+/// Total number of entries that repeated scans may sort before the memtable is flushed.
 pub(crate) const SORTED_ENTRIES_MAX: u64 = 3 * SCAN_MEMTABLE_ENTRIES_MAX;
-/// Bytes of records that one page of items reads, about: a few milliseconds of a disk.
+/// Approximate limit on the record bytes read for one page of items, a few milliseconds of disk time.
 const ITEM_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// What a read of a partition without a column family says.
+/// Returns the error for a read of a partition that has no column family.
 pub(crate) fn missing_partition(partition: PartitionId) -> ReadError {
     ReadError(format!("partition {partition} has no column family on this node"))
 }
 
-/// The first possible key after `key`.
+/// Returns the smallest key that is greater than `key`.
 fn successor(key: &[u8]) -> Vec<u8> {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
@@ -187,9 +189,9 @@ fn successor(key: &[u8]) -> Vec<u8> {
     next
 }
 
-/// Kind and hash are before the table.
+/// Offset of the table name in an item key, after the kind byte and the hash.
 const TABLE_OFFSET: usize = 1 + 8;
-/// Foreign keys passed between two of ours, or before a step without any ends: a few milliseconds.
+/// Maximum number of consecutive keys of other tables that one scan step skips, which takes a few milliseconds.
 pub(crate) const SKIPPED_MAX: usize = 4096;
-/// Keys of a page: at most 17 MiB of the longest ones.
+/// Maximum number of keys in a scan page, which is 17 MiB with the longest keys.
 pub(crate) const PAGE_KEYS_MAX: usize = 4096;

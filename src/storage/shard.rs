@@ -1,10 +1,9 @@
-//! The disk as one shard sees it.
+//! A shard's access to storage: reads, commits and fsync requests.
 //!
-//! **Handles.** RocksDB finds a column family by a handle, and the crate finds the handle by name: a lock, a search
-//! among strings and a reference count, for every lookup and every key of a batch. A shard resolves its handles once,
-//! into a table by partition. A handle borrows the database, so this table borrows it too: [`ShardHandle`] owns a share
-//! of the database and goes to the shard's thread, [`ShardStorage`] borrows it there. `timing.rs` among the tests
-//! measures what that saves.
+//! Looking up a column family handle by name costs a lock, a string search and a reference count update. To avoid that
+//! for every read and mutation, a shard resolves its handles once into a table indexed by partition; `tests/timing.rs`
+//! measures the saving. Handles borrow the database. [`ShardHandle`] therefore holds a reference-counted pointer to the
+//! database and moves to the shard's thread, where [`ShardStorage`] borrows it.
 //!
 //! ```no_run
 //! # use quorate_storage::{Store, ShardCallbacks};
@@ -12,13 +11,13 @@
 //! let handle = store.shard_handle(callbacks);
 //! std::thread::spawn(move || {
 //!     let mut storage = handle.storage();
-//!     // turns: storage.read(..), storage.commit(&batch), storage.request_sync(sequence)
+//!     // In each turn: storage.read(..), storage.commit(&batch), storage.request_sync(sequence)
 //! });
 //! # }
 //! ```
 //!
-//! **A batch is built afresh for each turn**: the crate takes it by value. Its buffer is asked for in one piece, with
-//! the size of the turn that is about to be written.
+//! Each turn builds a new `WriteBatch`, because the `rocksdb` crate consumes it. Its buffer is allocated once, with the
+//! size of the turn's mutations.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -44,20 +43,23 @@ use crate::item_cache::ItemCache;
 use crate::read_pool::{ReadJob, ReadQueue, ReadTask};
 use crate::scan::{KeyScan, missing_partition, rows_of_kind};
 
-/// A turn was not committed. Nothing of it is in the database for certain, and a restart shows whether any of it is;
-/// no reply that depends on it may leave. Never retry.
+/// An error from committing a shard's write batch to RocksDB.
+///
+/// Whether the batch was stored is unknown until a restart. The shard must not send any reply that depends on it, and
+/// must not retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum CommitError {
-    /// The disk failed, in this commit or before it. Fatal for the node: every later commit gets the same answer.
+    /// The disk failed during or before this commit. This is fatal: every later commit returns the same error.
     #[error("the disk failed: {message}; this node commits nothing more, see to its disk and restart it")]
     Failed { message: String },
-    /// A partition that was not created here. Nothing was written; whose fault: the caller's.
+    /// The batch writes to a partition that does not exist on this node, which is a bug in the caller. Nothing was
+    /// written.
     #[error("partition {0} has no column family on this node; create it before writing to it")]
     PartitionMissing(PartitionId),
 }
 
-/// A shard's share of the database, to be sent to the shard's thread.
+/// An owned handle to the database that can be sent to a shard's thread.
 #[derive(Debug)]
 pub struct ShardHandle {
     database: Arc<Database>,
@@ -65,26 +67,26 @@ pub struct ShardHandle {
     tasks: Sender<FlusherTask>,
     callbacks: Arc<ShardCallbacks>,
     item_cache_bytes: usize,
-    /// The store counts these.
+    /// A reference that lets the store count the live shard handles.
     _token: Arc<()>,
 }
 
-/// The disk, as one shard sees it. Commits and reads on the shard's own thread.
+/// One shard's interface to RocksDB. Commits and cached reads run on the shard's own thread.
 pub struct ShardStorage<'db> {
     database: &'db Database,
     queue: &'db ReadQueue,
     tasks: &'db Sender<FlusherTask>,
     callbacks: &'db Arc<ShardCallbacks>,
-    /// By partition. `None` until the partition is used for the first time.
+    /// The column family writers, indexed by partition. An entry is `None` until the partition is resolved.
     writers: Vec<Option<CfWriter<'db>>>,
-    /// Partitions whose place was given back, or is being made. Until there is a new one a handle would be the old
-    /// one's, and whatever is written there ends the node.
+    /// The partitions whose column family was dropped or is being created. A lookup could still return the old handle,
+    /// and a write to it would stop the node.
     unavailable: BTreeSet<PartitionId>,
-    /// What is kept for other nodes, of all partitions.
+    /// The writer for the `hints` column family, which all partitions share.
     hints: Option<CfWriter<'db>>,
-    /// What was read or written last. Nobody else writes to these partitions, so it is never behind.
+    /// Recently used items. The cache is never stale, because only this shard writes to its partitions.
     item_cache: ItemCache,
-    /// Reads memtables and block cache, and gives up instead of going to the disk.
+    /// Read options that use only memtables and the block cache, and fail instead of reading the disk.
     cache_only: ReadOptions,
     write_options: WriteOptions,
 }
@@ -102,7 +104,7 @@ impl ShardHandle {
         Self { database, queue, tasks, callbacks, item_cache_bytes, _token: token }
     }
 
-    /// The storage, with the handles of all partitions resolved.
+    /// Creates the shard's storage interface, with the column family handles of all partitions resolved.
     #[must_use]
     pub fn storage(&self) -> ShardStorage<'_> {
         let mut cache_only = ReadOptions::default();
@@ -128,14 +130,17 @@ impl ShardHandle {
 }
 
 impl<'db> ShardStorage<'db> {
-    /// Commits a turn, as one: its sequence number, which is above that of every commit that a shard finished before.
-    /// With the operating system when it returns; on the disk when `durable` has said so.
+    /// Commits `batch` atomically and returns its sequence number, which is higher than that of any earlier commit of
+    /// any shard. An empty batch returns the latest sequence number.
+    ///
+    /// On return, the data has reached the operating system. It is durable once [`ShardCallbacks::durable`] reports its
+    /// sequence number.
     pub fn commit(&mut self, batch: &Batch) -> Result<u64, CommitError> {
         if batch.mutations.is_empty() {
             return Ok(self.database.committed());
         }
         let mut write_batch = WriteBatch::with_capacity_bytes(encoded_bytes(batch));
-        // What goes to one column family stands together: its memtable is in the processor's cache the second time.
+        // Group the mutations by column family, so that each memtable stays in the CPU cache.
         let mut mutations: Vec<&Mutation> = batch.mutations.iter().collect();
         mutations.sort_by_key(|mutation| mutation.partition);
         for mutation in mutations {
@@ -154,35 +159,35 @@ impl<'db> ShardStorage<'db> {
         Ok(sequence)
     }
 
-    /// Asks for everything up to `sequence` to become durable; `durable` says when. With durability `interval` that is
-    /// at the end of the interval.
+    /// Requests an fsync of all commits up to `sequence`. [`ShardCallbacks::durable`] reports the completion. With
+    /// `interval` durability, the fsync waits for the end of the interval.
     ///
     /// # Panics
-    /// When no commit has the number yet.
+    /// Panics if `sequence` has not been committed yet.
     pub fn request_sync(&self, sequence: u64) {
         assert!(sequence <= self.database.committed(), "only a commit that was made can become durable");
         self.database.sync_queue().request(sequence);
     }
 
-    /// Has a place made for a partition: [`ReadCompletion::PartitionCreated`] says when, and goes to
-    /// [`ShardStorage::activate_partition`].
+    /// Starts creating a partition's column family in the background. When [`ReadCompletion::PartitionCreated`]
+    /// arrives, call [`ShardStorage::activate_partition`].
     pub fn create_partition(&mut self, partition: PartitionId) {
         self.unavailable.insert(partition);
         self.send_task(FlusherTask::CreatePartition(partition, Arc::clone(self.callbacks)));
     }
 
-    /// There is a place for a partition, and it can be used.
+    /// Makes a partition usable after its column family has been created.
     pub fn activate_partition(&mut self, partition: PartitionId) {
         self.unavailable.remove(&partition);
     }
 
-    /// Gives the place of a partition back, with everything in it.
+    /// Makes a partition unavailable, and drops its column family with all data in the background.
     pub fn drop_partition(&mut self, partition: PartitionId) {
         self.unavailable.insert(partition);
         if let Some(writer) = self.writers.get_mut(partition.as_index()) {
             *writer = None;
         }
-        // What comes back is not what was here.
+        // If the partition returns to this node, it must not see its old items.
         self.item_cache.remove_partition(partition);
         self.send_task(FlusherTask::DropPartition(partition, Arc::clone(self.callbacks)));
     }
@@ -193,13 +198,13 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
-    /// What is kept in memory, and how often it helped.
+    /// Returns the size, capacity, hits and misses of this shard's item cache.
     #[must_use]
     pub fn item_cache_stats(&self) -> ItemCacheStats {
         self.item_cache.stats()
     }
 
-    /// Where a mutation goes.
+    /// Returns the writer for the column family that `mutation` belongs to.
     fn writer_for(&mut self, mutation: &Mutation) -> Option<&mut CfWriter<'db>> {
         match is_in_hints_family(&mutation.key) {
             true => self.hints.as_mut(),
@@ -207,7 +212,7 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
-    /// A partition's column family. Resolved at the first use for a partition that was created meanwhile.
+    /// Returns the writer for a partition, resolving it on first use if the partition is new.
     fn writer(&mut self, partition: PartitionId) -> Option<&mut CfWriter<'db>> {
         let index = partition.as_index();
         if self.writers.get(index).is_none_or(Option::is_none) && !self.unavailable.contains(&partition) {
@@ -273,7 +278,7 @@ impl Storage for ShardStorage<'_> {
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
         if let Err(error) = self.submit_read(id, ReadTask::Scan(KeyScan::new(partition, &range))) {
-            // There is no other way to answer a scan, and the callback only passes the news on.
+            // A scan can only complete through the callback, which is safe to call here because it does not block.
             (self.callbacks.completed)(ReadCompletion::Scan { id, result: Err(error) });
         }
     }
@@ -320,7 +325,7 @@ impl Storage for ShardStorage<'_> {
         let writer = self.writer(partition).ok_or_else(|| missing_partition(partition))?;
         let name = CfName::Partition(partition);
         let tree = database.db().get_pinned_cf(&writer.handle, [KeyKind::Tree as u8]);
-        // A tree that cannot be read is built again; what is beside it is what counts.
+        // An unreadable Merkle tree is not an error, because it can be rebuilt from the items.
         let tree = tree.ok().flatten().map(|record| Bytes::copy_from_slice(&record));
         let rows = rows_of_kind(database, name, &writer.handle, KeyKind::Change)?;
         let sequence = |key: &[u8]| {
@@ -328,7 +333,7 @@ impl Storage for ShardStorage<'_> {
         };
         let log: Result<_, ReadError> = rows.into_iter().map(|(key, entry)| Ok((sequence(&key)?, entry))).collect();
         let transfer_cursor = database.db().get_pinned_cf(&writer.handle, [KeyKind::TransferProgress as u8]);
-        // Without it the partition is copied from the beginning.
+        // Without a cursor, the partition transfer restarts from the beginning.
         let transfer_cursor = transfer_cursor.ok().flatten().map(|key| Bytes::copy_from_slice(&key));
         Ok(PartitionImage { log: log?, tree, transfer_progress: transfer_cursor })
     }
@@ -340,7 +345,7 @@ impl fmt::Debug for ShardStorage<'_> {
     }
 }
 
-/// The size of a batch in RocksDB's encoding, within a few bytes.
+/// Returns the approximate size in bytes of `batch` in RocksDB's encoding.
 fn encoded_bytes(batch: &Batch) -> usize {
     let value = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
     let bytes =
@@ -348,7 +353,7 @@ fn encoded_bytes(batch: &Batch) -> usize {
     BATCH_HEADER_BYTES + bytes.sum::<usize>()
 }
 
-/// Sequence number and count.
+/// Size of a RocksDB write batch header: the sequence number and the entry count.
 const BATCH_HEADER_BYTES: usize = 12;
-/// Tag, column family and two lengths, each as long as a varint gets in practice.
+/// Estimated overhead per write batch entry: a tag, and varints for the column family and two lengths.
 const MUTATION_OVERHEAD_BYTES: usize = 12;

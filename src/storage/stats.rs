@@ -1,9 +1,8 @@
-//! What the store tells operators: sampled in the background, so that a scrape reads memory and waits for nobody.
+//! Storage stats, sampled in the background so that a metrics scrape never waits for RocksDB or the disk.
 //!
-//! RocksDB answers for a property from memory too, but under the lock that flushes and compactions install their
-//! results with, once for each of a hundred column families; and the log's files have to be looked up in their
-//! directory. So the flusher's thread asks every two seconds and leaves a copy here. Fsyncs and damage are noted as
-//! they happen, by the threads to which they happen.
+//! Reading a RocksDB property takes the lock under which flushes and compactions install their results, once for each
+//! of perhaps 100 column families. Counting log files reads a directory. The flusher thread therefore takes a sample
+//! every two seconds and stores it here. Fsyncs and corruption are recorded immediately by the threads involved.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,7 +10,8 @@ use std::time::Duration;
 
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 
-/// The newest sample, and what is counted as it happens. It outlives the database that is opened anew for partitions.
+/// The latest storage stats, shared between the storage threads and the metrics endpoint. They survive a reopening of
+/// the database.
 #[derive(Debug, Default)]
 pub struct SharedStats {
     sample: Mutex<StorageStats>,
@@ -20,33 +20,33 @@ pub struct SharedStats {
 }
 
 impl SharedStats {
-    /// The disk, as it was last sampled.
+    /// Returns the latest sample, with the current fsync histogram and count of corrupt column families.
     #[must_use]
     pub fn snapshot(&self) -> StorageStats {
         let sample = self.sample().clone();
         StorageStats { fsync_times: *self.fsyncs(), corrupt: self.corrupt_families.load(Ordering::Relaxed), ..sample }
     }
 
-    /// Bytes of all partitions.
+    /// Returns the total size in bytes of all partitions, as of the latest sample.
     #[must_use]
     pub fn item_bytes(&self) -> u64 {
         self.sample().partitions.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// An fsync took so long.
+    /// Records the duration of one fsync.
     pub(crate) fn record_fsync(&self, time: Duration) {
         self.fsyncs().record_time(time);
     }
 
-    /// So many column families have a damaged block.
+    /// Sets the number of column families that have a corrupt block.
     pub(crate) fn set_corrupt_families(&self, families: usize) {
         self.corrupt_families.store(families as u64, Ordering::Relaxed);
     }
 
-    /// Takes a new sample.
+    /// Replaces the stored sample with `stats`.
     pub(crate) fn set_sample(&self, mut stats: StorageStats) {
         let mut sample = self.sample();
-        // A counter never goes back, also when RocksDB was opened anew and counts from zero again.
+        // Counters must not decrease, although RocksDB resets them when it is reopened.
         stats.write_delays = stats.write_delays.max(sample.write_delays);
         stats.write_stops = stats.write_stops.max(sample.write_stops);
         stats.background_errors = stats.background_errors.max(sample.background_errors);
@@ -62,11 +62,11 @@ impl SharedStats {
     }
 }
 
-/// The disk, as a background thread has sampled it. Nothing of it is read when somebody scrapes.
+/// A snapshot of RocksDB and disk stats, sampled by a background thread.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
 pub struct StorageStats {
-    /// Bytes of each partition: its table files, and what of it is in memory only.
+    /// The size in bytes of each partition, including table files and memtables.
     pub partitions: Vec<(PartitionId, u64)>,
     pub table_bytes: u64,
     pub memtable_bytes: u64,
@@ -83,20 +83,20 @@ pub struct StorageStats {
     pub log_bytes: u64,
     pub fsync_times: Histogram<Seconds>,
     pub corrupt: u64,
-    /// Bytes of the file system that the data directory is on, once they are known.
+    /// The size and free space of the data directory's file system, if known.
     pub disk: Option<DiskStats>,
 }
 
-/// A file system.
+/// The size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
 pub struct DiskStats {
-    /// Bytes that this process may still write.
+    /// Free bytes available to this process.
     pub free_bytes: u64,
     pub size_bytes: u64,
 }
 
-/// The items that a shard keeps in memory.
+/// The size, capacity, hits and misses of a shard's item cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
 pub struct ItemCacheStats {

@@ -1,12 +1,12 @@
-//! The store: a data directory that is open, and the threads that serve it.
+//! The store: an open data directory and its background threads.
 //!
 //! ```text
-//!   Store::open -> create_partitions -> begin_boot -> shard_seat, one a shard -> .. -> close
+//!   Store::open -> create_partitions -> start_boot -> finish_boot -> shard_handle (per shard) -> .. -> close
 //! ```
 //!
-//! Opening takes the clean marker away, durably, before anything else is written; only `close` puts it back. A store
-//! that is dropped instead stops its threads and lets go of the directory, and the next boot is an unclean one: that
-//! is what the tests do in place of killing a process.
+//! Opening durably removes the clean-shutdown marker before the caller can write, and only `close` restores it.
+//! Dropping a store stops its threads and unlocks the directory, but the next boot sees an unclean shutdown. Tests use
+//! this to simulate a crash.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,45 +33,45 @@ use crate::syncer::Syncer;
 use crate::tuning::Tuning;
 use crate::{boot, flusher, meta};
 
-/// The store was not closed cleanly; the next boot will say so. What was durable stays durable.
+/// An error from closing the store. The next boot reports an unclean shutdown, but no durable data is lost.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum CloseError {
-    /// Shards still hold it, and could write after the clean marker. Programmer's fault.
+    /// Shards still hold the database and could write after the clean-shutdown marker. This is a bug in the caller.
     #[error("{shards} shards still have {} open; end them before closing it", path.display())]
     ShardsRunning { path: PathBuf, shards: usize },
-    /// The disk failed, now or earlier.
+    /// The disk failed during or before the close.
     #[error("{} is not closed cleanly: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
 }
 
-/// An open data directory.
+/// A node's storage engine: a locked data directory, its RocksDB database and the background threads.
 #[derive(Debug)]
 pub struct Store {
-    // Threads first: they are joined before the database and the lock go.
+    // Fields drop in order: the threads must be joined before the database closes and the lock is released.
     pool: ReadPool,
     syncer: Syncer,
     flusher: Flusher,
     pub(crate) database: Arc<Database>,
     options: StoreOptions,
-    /// The clean marker was there at open.
+    /// Whether the clean-shutdown marker existed when the store was opened.
     found_clean: bool,
-    /// This process counted its boot.
+    /// Whether `start_boot` has succeeded in this process.
     booted: bool,
-    /// What the next boot is to find of it, and does not yet.
+    /// The boot state that `finish_boot` has yet to persist.
     boot_state: Option<BootState>,
-    /// Shared with each seat, to count them.
+    /// Cloned into every `ShardHandle`, so that the reference count gives their number.
     handle_token: Arc<()>,
     directory: DataDirectory,
 }
 
 impl Store {
-    /// Opens a data directory with everything that is in it, and creates it when it is missing.
+    /// Opens and locks the data directory, creating it if needed, and starts the storage threads.
     pub fn open(options: StoreOptions) -> Result<Self, OpenError> {
         Self::open_with(options, Arc::new(sync_wal))
     }
 
-    /// Opens with another way to sync the log.
+    /// Opens the store with a custom function for fsyncing the write-ahead log.
     pub(crate) fn open_with(options: StoreOptions, sync: SyncFn) -> Result<Self, OpenError> {
         let directory = DataDirectory::open(&options.path)?;
         let mut store = Self::start(directory, options, &[], sync, Arc::default())?;
@@ -108,20 +108,20 @@ impl Store {
         })
     }
 
-    /// The data directory.
+    /// Returns the path of the data directory.
     #[must_use]
     pub fn path(&self) -> &std::path::Path {
         self.directory.path()
     }
 
-    /// The partitions that live here, in order.
+    /// Returns the partitions stored on this node, in ascending order.
     #[must_use]
     pub fn partitions(&self) -> Vec<PartitionId> {
         self.database.partitions()
     }
 
-    /// Creates the partitions that are missing, all at once, by closing and opening the database: created one by one,
-    /// 400 of them took minutes (rocksdb #5117). Before any shard has its seat.
+    /// Creates all missing `partitions` in bulk by reopening the database. Creating 400 of them one by one took minutes
+    /// (rocksdb #5117). Fails if a partition is missing and any [`ShardHandle`] exists.
     pub fn create_partitions(self, partitions: &[PartitionId]) -> Result<Self, OpenError> {
         let present = self.database.partitions();
         if partitions.iter().all(|partition| present.binary_search(partition).is_ok()) {
@@ -132,7 +132,7 @@ impl Store {
         }
         let Self { pool, syncer, flusher, database, options, found_clean, booted, boot_state, directory, .. } = self;
         let (sync, stats) = (database.sync_fn(), Arc::clone(database.stats()));
-        // The threads end here, and with the last share of it the database is closed.
+        // This joins the threads and drops the last reference to the database, which closes it.
         drop((pool, syncer, flusher, database));
         let reopened = Self::start(directory, options, partitions, sync, stats)?;
         let path = reopened.options.path.clone();
@@ -166,46 +166,53 @@ impl Store {
         self.database.sync().map(|_| ()).map_err(failed)
     }
 
-    /// The column families that were rebuilt because they were damaged, by this open or by earlier ones, and of which
-    /// nobody has taken note. A partition with gaps lacks acknowledged writes: its answers
-    /// do not count toward R until exchanges have completed it (I4).
+    /// Returns the reports of all rebuilds of corrupt column families since the last [`Store::clear_rebuild_reports`],
+    /// including those of earlier processes.
+    ///
+    /// A partition with gaps lacks acknowledged writes. It must not count toward R until anti-entropy has restored
+    /// them: I4 (unknown is not absent).
     pub fn rebuild_reports(&self) -> Result<Vec<RebuildReport>, MetaError> {
         Ok(self.meta().record(meta::REBUILT)?.map(|record| parse_reports(&record)).unwrap_or_default())
     }
 
-    /// Forgets them: whoever has to know does, on the disk.
+    /// Deletes the rebuild reports. Call this only after the data loss that they describe has been durably recorded.
     pub fn clear_rebuild_reports(&self) -> Result<(), MetaError> {
         self.meta().apply(&[(meta::REBUILT, None)])
     }
 
-    /// How many column families have a damaged block, as far as reads have met one. They are rebuilt at the next open.
+    /// Returns the number of column families in which reads have found a corrupt block. The next open rebuilds them.
     #[must_use]
     pub fn corrupt_family_count(&self) -> usize {
         self.database.corrupt_families().len()
     }
 
-    /// What operators are told. It goes on saying it when partitions are created.
+    /// Returns the shared storage stats, which remain valid across [`Store::create_partitions`].
     #[must_use]
     pub fn stats(&self) -> Arc<SharedStats> {
         Arc::clone(self.database.stats())
     }
 
-    /// The node's own records.
+    /// Returns access to the node's metadata records.
     #[must_use]
     pub fn meta(&self) -> MetaStore<'_> {
         MetaStore::new(&self.database)
     }
 
-    /// The same, for a thread that may wait for the disk in this one's place.
+    /// Returns a handle through which another thread can write metadata records, so that the caller does not block on
+    /// the fsync.
     #[must_use]
     pub fn meta_writer(&self) -> MetaWriter {
         MetaWriter::new(Arc::clone(&self.database))
     }
 
-    /// Takes the directory for `node` of `cluster`, under the name `fresh_disk` if it has none, and counts the boot.
+    /// Claims the directory for `node` of `cluster`, increments the boot generation and reports how the previous
+    /// process ended. A new directory gets the ID `fresh_disk`.
+    ///
+    /// # Errors
+    /// Fails if the directory belongs to another node or cluster, or cannot be accessed.
     ///
     /// # Panics
-    /// When this store was booted before.
+    /// Panics if the store was already booted.
     pub fn start_boot(&mut self, node: NodeId, cluster: ClusterId, fresh_disk: DiskId) -> Result<BootInfo, BootError> {
         assert!(!self.booted, "a store is booted once");
         let path = self.directory.path();
@@ -218,8 +225,10 @@ impl Store {
         Ok(boot)
     }
 
-    /// What the boot before may have cost is noted: from here on this one is the boot before. Until then a sudden end
-    /// lets the next process find what this one has found. Due before anything is acknowledged.
+    /// Replaces the records about the previous process with those of this process.
+    ///
+    /// Call this after any possible data loss reported by [`Store::start_boot`] has been durably recorded, and before
+    /// any write is acknowledged. If the process crashes earlier, the next one finds the same evidence.
     pub fn finish_boot(&mut self) -> Result<(), BootError> {
         let path = self.directory.path();
         if let Some(boot_state) = self.boot_state.take() {
@@ -235,13 +244,13 @@ impl Store {
         BootError::Directory { path: self.directory.path().to_owned(), message: error.to_string() }
     }
 
-    /// How much was written so far: a number that rises with every record.
+    /// Returns RocksDB's latest sequence number, which increases with every record written.
     #[must_use]
     pub fn latest_sequence(&self) -> u64 {
         self.database.db().latest_sequence_number()
     }
 
-    /// A share of the store for one shard, to be sent to its thread.
+    /// Creates a handle to the store for one shard, which can be sent to the shard's thread.
     #[must_use]
     pub fn shard_handle(&self, callbacks: ShardCallbacks) -> ShardHandle {
         let token = Arc::clone(&self.handle_token);
@@ -250,8 +259,8 @@ impl Store {
         ShardHandle::new(Arc::clone(&self.database), helpers, callbacks, items, token)
     }
 
-    /// Closes the store: everything that was committed is on the disk, the next boot is a clean one and has no log to
-    /// read. Every shard must have ended.
+    /// Closes the store cleanly. All commits become durable, and memtables are flushed so that the next boot has no log
+    /// to replay. Fails if a [`ShardHandle`] still exists or the disk has failed.
     pub fn close(mut self) -> Result<(), CloseError> {
         let path = self.options.path.clone();
         if let Some(shards) = self.running_shards() {
@@ -260,9 +269,9 @@ impl Store {
         self.pool.stop();
         self.flusher.stop();
         self.syncer.stop();
-        // A tool that opened and closed a directory without booting leaves the verdict on the last boot as it was.
+        // A tool that opens the directory without booting must not hide an earlier unclean shutdown.
         if self.booted || self.found_clean {
-            // Syncs the log: what came before the marker is durable when the marker is.
+            // This fsyncs the log, so all earlier commits are durable whenever the marker is.
             let marked = self.meta().apply(&[(meta::CLEAN, Some(Vec::new()))]);
             marked.map_err(|source| CloseError::Meta { path, source })?;
         } else {
@@ -270,18 +279,18 @@ impl Store {
             let failed = |failed: DiskFailure| MetaError::Failed { record: meta::CLEAN, message: failed.0 };
             synced.map_err(|error| CloseError::Meta { path, source: failed(error) })?;
         }
-        // After the marker: the data is safe in the log already, and this only spares the next boot from reading it.
+        // The data is already durable in the log. Flushing only saves the next boot from replaying it.
         flusher::flush_all(&self.database);
         Ok(())
     }
 
-    /// How many shards hold the database; `None` when none does.
+    /// Returns the number of live shard handles, or `None` if there are none.
     fn running_shards(&self) -> Option<usize> {
         let shards = Arc::strong_count(&self.handle_token) - 1;
         (shards > 0).then_some(shards)
     }
 
-    /// Whether the last close was clean, and forgets it.
+    /// Durably removes the clean-shutdown marker, and returns whether it existed.
     fn take_clean_marker(&self) -> Result<bool, OpenError> {
         let failed = |source| OpenError::Meta { path: self.options.path.clone(), source };
         let clean = self.meta().record(meta::CLEAN).map_err(failed)?.is_some();

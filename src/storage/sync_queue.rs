@@ -1,4 +1,4 @@
-//! The board: where shards leave what they want synced, and whoever meets a failure of the disk reports it.
+//! The sync queue, which carries fsync requests and disk failure reports to the fsync thread.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use quorate_protocol::types::Durability;
 
 use crate::callbacks::ShardCallbacks;
 
-/// Where shards leave what they want, and failures are reported.
+/// The shared state through which shards request an fsync and any thread reports a disk failure.
 #[derive(Debug, Default)]
 pub(crate) struct SyncQueue {
     state: Mutex<SyncState>,
@@ -16,18 +16,18 @@ pub(crate) struct SyncQueue {
 
 #[derive(Debug, Default)]
 struct SyncState {
-    /// The highest sequence that a shard asked for.
+    /// The highest sequence number for which a shard requested an fsync.
     requested: u64,
-    /// Everything up to here is durable.
+    /// The sequence number up to which all commits are durable.
     synced: u64,
-    /// The syncer waits, so a request has to wake it.
+    /// Whether the fsync thread is waiting on the condition variable and needs a notification.
     waiting: bool,
     failed: bool,
     stopping: bool,
     shards: Vec<Weak<ShardCallbacks>>,
 }
 
-/// What the syncer does next.
+/// The next action of the fsync thread: sync the log, report a disk failure, or stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncAction {
     Sync,
@@ -36,38 +36,38 @@ pub(crate) enum SyncAction {
 }
 
 impl SyncQueue {
-    /// A shard that is told what becomes durable, for as long as it lives.
+    /// Registers a shard for durability and failure notifications until its callbacks are dropped.
     pub(crate) fn register(&self, callbacks: &Arc<ShardCallbacks>) {
         let mut state = self.lock();
         state.shards.retain(|shard| shard.strong_count() > 0);
         state.shards.push(Arc::downgrade(callbacks));
     }
 
-    /// Asks for everything up to `sequence` to become durable.
+    /// Requests an fsync of all commits up to `sequence`.
     pub(crate) fn request(&self, sequence: u64) {
         let mut state = self.lock();
         if sequence <= state.requested {
             return;
         }
         state.requested = sequence;
-        // Waking is a system call; a syncer at work looks again before it waits.
+        // A notification costs a system call, and a busy fsync thread checks again before it waits.
         if state.waiting {
             self.changed.notify_one();
         }
     }
 
-    /// The disk failed: every shard has to know.
+    /// Wakes the fsync thread to notify every shard of a disk failure.
     pub(crate) fn report_failure(&self) {
         self.lock().failed = true;
         self.changed.notify_one();
     }
 
-    /// Everything up to `sequence` is on the disk.
+    /// Records that all commits up to `sequence` are durable.
     pub(crate) fn set_synced(&self, sequence: u64) {
         self.lock().synced = sequence;
     }
 
-    /// Has the syncer end.
+    /// Signals the fsync thread to stop.
     pub(crate) fn stop(&self) {
         self.lock().stopping = true;
         self.changed.notify_one();
@@ -77,7 +77,7 @@ impl SyncQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until something is to be done. `committed` tells the number of the last commit.
+    /// Blocks until the fsync thread has work. `committed` returns the sequence number of the latest commit.
     pub(crate) fn wait_for_action(
         &self,
         committed: impl Fn() -> u64,
@@ -99,7 +99,7 @@ impl SyncQueue {
                 Durability::Interval if now >= deadline && committed() > state.synced => return SyncAction::Sync,
                 Durability::Interval if now >= deadline => interval,
                 Durability::Interval => deadline - now,
-                // Woken when there is something; the bound is for nothing in particular.
+                // Any work comes with a notification, so this timeout is arbitrary.
                 Durability::Sync | Durability::Os => Duration::from_secs(60),
             };
             state.waiting = true;
@@ -109,7 +109,8 @@ impl SyncQueue {
         }
     }
 
-    /// The shards that still run. Called without the lock held, because a callback may ask for the next sequence.
+    /// Returns the callbacks of all running shards. They must be invoked without the lock, because a callback may
+    /// request the next fsync.
     pub(crate) fn shards(&self) -> Vec<Arc<ShardCallbacks>> {
         self.lock().shards.iter().filter_map(Weak::upgrade).collect()
     }

@@ -1,17 +1,17 @@
 //! Detects a recovery that dropped fsynced writes.
 //!
-//! RocksDB replays the write-ahead log up to its first damaged record and reports success, because it cannot tell
-//! damage from the torn tail that a power loss leaves. The *sync watermark* is the sequence number up to which the log
-//! is known to be fsynced, kept in a file of its own. A database that opens below it has lost fsynced writes, whether
-//! its log was damaged, truncated or deleted.
+//! RocksDB replays the write-ahead log up to its first corrupt record and reports success, because it cannot
+//! distinguish corruption from the torn tail that a power loss leaves. The *sync watermark* is the sequence number up
+//! to which the log is known to be fsynced, kept in a file of its own. A database that opens below it has lost fsynced
+//! writes, whether its log was corrupted, truncated or deleted.
 //!
-//! Such a database is an older state of itself, including its purge epoch and replica configurations. It is therefore
-//! treated like a restored copy: I4 (unknown is not absent).
+//! Such a database has been rolled back, including its purge epoch and replica configurations. It is therefore treated
+//! like a restored copy: I4 (unknown is not absent).
 //!
 //! # Limitations
 //!
 //! The watermark is written after each fsync of the log, but is itself fsynced only about once per second. It is exact
-//! after a process crash. After a power loss, damage to the last second of the log can pass for a torn tail.
+//! after a process crash. After a power loss, corruption in the last second of the log can be mistaken for a torn tail.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,18 +1,18 @@
-//! The syncer: one fsync for everything that was committed since the last.
+//! The fsync thread, which implements group commit.
 //!
-//! A shard does not wait for the disk. It commits, asks for a sequence number to become durable and goes on; the
-//! syncer's fsync covers whatever all shards committed before it began (group commit: under load the groups grow by
-//! themselves, because the next one gathers while the disk is busy). Then each shard is told the number up to which
-//! its commits are safe, and releases the replies that waited for it.
+//! A shard never waits for an fsync. It commits, requests durability for a sequence number and continues. One fsync
+//! covers everything that any shard committed before it started. Groups grow naturally under load, because commits
+//! accumulate while the disk is busy. Each shard then receives the durable sequence number and releases the replies
+//! that waited for it.
 //!
 //! ```text
-//!   sync       asked > synced  -> fsync -> durable(n) to every shard
-//!   interval   every interval, when something was committed -> fsync -> durable(n)
-//!   os         only for the little that has to be safe all the same: hints that are to be removed elsewhere
+//!   sync       requested > synced                           -> fsync -> durable(n) to every shard
+//!   interval   once per interval, if anything was committed -> fsync -> durable(n) to every shard
+//!   os         like sync, but rarely requested: for example, before a fallback removes a delivered hint
 //! ```
 //!
-//! A failure of an fsync, or of a commit anywhere, is told to every shard once, and the syncer ends. It is never
-//! retried: see `database`.
+//! A failed fsync or commit is reported to every shard once, and the thread exits. The fsync is never retried; see
+//! `database`.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -23,7 +23,7 @@ use quorate_protocol::types::Durability;
 use crate::database::Database;
 use crate::sync_queue::SyncAction;
 
-/// The syncer's thread.
+/// A handle to the thread that fsyncs the write-ahead log for all shards (group commit).
 #[derive(Debug)]
 pub(crate) struct Syncer {
     database: Arc<Database>,
@@ -43,7 +43,7 @@ impl Syncer {
         Ok(Self { database, thread: Some(thread) })
     }
 
-    /// Ends the thread, after the fsync that is under way.
+    /// Stops and joins the fsync thread, after any fsync in progress.
     pub(crate) fn stop(&mut self) {
         self.database.sync_queue().stop();
         if let Some(thread) = self.thread.take() {
@@ -82,5 +82,5 @@ fn run(database: &Database, durability: Durability, interval: Duration) {
     }
 }
 
-/// A shorter interval is a busy loop; who wants less loss wants `sync`.
+/// Minimum fsync interval. A shorter one would be a busy loop; use `sync` durability instead.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);

@@ -1,4 +1,4 @@
-//! How long to wait before the next attempt: longer each time, up to a cap, and never in step with others.
+//! Capped exponential backoff with jitter for reconnect attempts.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use quorate_protocol::types::backoff;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-/// The first wait, before jitter.
+/// Initial reconnect delay, before jitter.
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The longest wait: a node that comes back is used again within this time.
+/// Maximum reconnect delay, which bounds the time until a recovered node is tried again.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// The waits of one link.
+/// The exponential reconnect backoff of one link.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     rng: Xoshiro256PlusPlus,
@@ -23,8 +23,10 @@ impl Backoff {
         Self { rng: Xoshiro256PlusPlus::seed_from_u64(seed), failures: 0 }
     }
 
-    /// The wait after one more failure: 100 ms, doubled each time up to 5 s, of which a random half to whole is taken.
-    /// After a node's restart its peers must not all come back in the same millisecond.
+    /// Records a failure and returns the delay before the next attempt.
+    ///
+    /// The delay starts at 100 ms and doubles up to 5 s. A random 50% to 100% of it is used, so that the peers of a
+    /// restarted node do not all reconnect simultaneously.
     pub(crate) fn next(&mut self) -> Duration {
         let max_delay = backoff(BACKOFF_MIN, self.failures, BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
@@ -33,12 +35,12 @@ impl Backoff {
         half + Duration::from_nanos(self.rng.next_u64() % (span + 1))
     }
 
-    /// A random number, for jitter elsewhere.
+    /// Returns a random number for jittering other timers.
     pub(crate) fn jitter(&mut self) -> u64 {
         self.rng.next_u64()
     }
 
-    /// A session lasted: the next failure is a first one.
+    /// Resets the backoff to its initial delay.
     pub(crate) fn reset(&mut self) {
         self.failures = 0;
     }

@@ -1,15 +1,17 @@
-//! Back-pressure: the owner of an inbox shuts the gate when it is full, and the readers that feed it stand still.
+//! Backpressure from a full inbox to the stream readers that feed it.
 //!
-//! A reader that does not read lets QUIC's flow control fill up, then the peer's lane, whose sender fails at once. So
-//! the pressure reaches whoever makes it, and each buffer on the way has a bound. What a reader has already cut into
-//! frames is still delivered: an inbox has to take one batch (32 chunks of a packet each) after it shut the gate.
+//! The inbox's owner closes a [`ReadGate`], which pauses the readers. The QUIC flow control window then fills, followed
+//! by the peer's send queue, and further sends fail immediately. Every buffer on the way is bounded.
+//!
+//! Frames that were already read are still delivered, so an inbox must accept one more batch (32 chunks of one packet
+//! each) per reader after it closes the gate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::Notify;
 
-/// A gate, open at first. Clones are the same gate.
+/// A shared switch that pauses and resumes stream readers for backpressure. Initially open.
 #[derive(Debug, Clone, Default)]
 pub struct ReadGate(Arc<GateState>);
 
@@ -20,35 +22,35 @@ struct GateState {
 }
 
 impl ReadGate {
-    /// An open gate.
+    /// Creates an open gate.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Readers stand still from their next batch on.
+    /// Pauses the stream readers before their next batch.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::Release);
     }
 
-    /// Readers go on.
+    /// Resumes the paused stream readers.
     pub fn open(&self) {
         if self.0.closed.swap(false, Ordering::AcqRel) {
             self.0.opened.notify_waiters();
         }
     }
 
-    /// Whether readers may read.
+    /// Returns whether the gate is open, so that streams may be read.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.0.closed.load(Ordering::Acquire)
     }
 
-    /// Returns when the gate is open.
+    /// Waits until the gate is open.
     pub async fn wait_open(&self) {
         while !self.is_open() {
             let opened = self.0.opened.notified();
-            // `notified` counts from here, so an opening between these two lines is not missed.
+            // Check again after creating the `Notified` future, so that a concurrent `open` is not missed.
             if self.is_open() {
                 return;
             }

@@ -1,26 +1,28 @@
-//! What each name holds of what all clients share.
+//! Per-client accounting of shared resources.
 //!
-//! A bound for each session is none for its owner, who opens the next one. So what clients share (places at a port,
-//! requests under way, bytes that wait) is counted by the name in the certificate, and one rule divides it:
-//! **a name may hold no more than it leaves free**.
+//! A client could evade a per-session limit by opening more sessions. Shared resources (sessions per port, requests in
+//! flight, queued bytes) are therefore counted per certificate name, and **a client may use at most as much as remains
+//! free**:
 //!
 //! ```text
-//!   of 12:   a a a a a a . . . . . .      alone: half
-//!            a a a a b b b b . . . .      beside another as greedy: a third each, and a third is free for the next
+//!   limit 12:   a a a a a a . . . . . .      one client gets half
+//!               a a a a b b b b . . . .      two clients get a third each, and a third stays free
 //! ```
 //!
-//! That is the dynamic threshold by which ports of a switch share its memory (Choudhury and Hahne, 1998): nothing is
-//! set aside for names that may never come, and the one that comes last finds room.
+//! This is the dynamic threshold scheme of shared-memory switches (Choudhury and Hahne, 1998). It reserves nothing for
+//! specific clients, yet always leaves capacity for a new one.
 //!
-//! *Caveats.* Programs that share a certificate share its part. Threads that take at the same time may go beyond the
-//! rule by what each of them takes.
+//! # Limitations
+//!
+//! Programs that share a certificate share its quota. Concurrent reservations can each overshoot the quota by their own
+//! size.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use quorate_pki::Role;
 
-/// Accounts by name: that of a certificate, unless there is another kind. Clones are the same ones.
+/// A shared map from each client's identity (by default, its certificate role and name) to its resource usage.
 #[derive(Debug)]
 pub struct ClientUsage<A, N = Role>(Arc<Mutex<BTreeMap<N, Weak<A>>>>);
 
@@ -37,15 +39,15 @@ impl<A, N> Default for ClientUsage<A, N> {
 }
 
 impl<A: Default, N: Ord + Clone> ClientUsage<A, N> {
-    /// The account of a name: one and the same for as long as anybody keeps it.
+    /// Returns the usage entry of a client. All callers share one entry for as long as any of them holds it.
     #[must_use]
     pub fn get_or_create(&self, name: &N) -> Arc<A> {
-        // Every change is one insertion or removal, so the map is whole even if a holder panicked.
+        // Every update is a single insertion or removal, so the map is consistent even if the lock is poisoned.
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(existing) = entries.get(name).and_then(Weak::upgrade) {
             return existing;
         }
-        // Those that nobody keeps any more go before another one comes, so there are never many of them.
+        // Remove unused entries before each insertion to keep the map small.
         entries.retain(|_, entry| entry.strong_count() > 0);
         let entry = Arc::new(A::default());
         entries.insert(name.clone(), Arc::downgrade(&entry));
@@ -53,8 +55,9 @@ impl<A: Default, N: Ord + Clone> ClientUsage<A, N> {
     }
 }
 
-/// Whether a name that holds `client_used` of what all together hold `all` of may take more. What it takes may go
-/// beyond.
+/// Returns whether a client may reserve more of a resource, which is the case while it uses less than remains free.
+///
+/// The reservation itself may take the client past that point.
 #[must_use]
 pub const fn within_fair_share(client_used: usize, total_used: usize, limit: usize) -> bool {
     client_used < limit.saturating_sub(total_used)
@@ -67,11 +70,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_comes_last_finds_room_however_many_are_greedy() {
+    fn new_client_finds_capacity_despite_many_greedy_clients() {
         const LIMIT: usize = 1200;
         for greedy in 1..20 {
             let mut used = vec![0; greedy];
-            // They take in turns until nobody may take any more.
+            // The clients reserve in turn until all have reached their quota.
             loop {
                 let before = used.iter().sum::<usize>();
                 for name in 0..greedy {
@@ -88,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn account_lasts_as_long_as_anybody_keeps_it_and_is_forgotten_then() {
+    fn usage_entry_is_shared_until_its_last_holder_drops_it() {
         let entries = ClientUsage::<AtomicUsize>::default();
         let name = |name: &str| Role::client(name).unwrap();
         let first = entries.get_or_create(&name("app"));

@@ -1,4 +1,4 @@
-//! The asking side of a session: two lanes, of which the second may be slow.
+//! The requesting side of a session, which has a normal stream and a lower-priority bulk stream.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::session_lifetime::{SessionLifetime, SessionSide};
 use crate::settings::ConnectionPurpose;
 use crate::stats::{TransportEvent, TransportStats};
 
-/// The sending ends of a session's lanes. When the last clone is dropped, the session ends.
+/// The senders for a session's normal and bulk streams. Dropping the last clone closes the session.
 #[derive(Debug, Clone)]
 pub struct SessionSenders {
     normal: FrameSender,
@@ -28,12 +28,12 @@ pub struct SessionSenders {
 }
 
 impl SessionSenders {
-    /// Queues a frame. Never waits.
+    /// Queues a frame on the given stream without blocking.
     pub fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), SendError> {
         self.sender(class).try_send(frame)
     }
 
-    /// One of the two.
+    /// Returns the sender for the given stream.
     #[must_use]
     pub const fn sender(&self, class: StreamClass) -> &FrameSender {
         match class {
@@ -43,7 +43,7 @@ impl SessionSenders {
     }
 }
 
-/// The other ends of [`SessionSenders`]; has to be run.
+/// The I/O driver of an outgoing session, which writes the frames queued in [`SessionSenders`] and reads the replies.
 #[derive(Debug)]
 pub struct ClientSession {
     peer: Peer,
@@ -53,15 +53,15 @@ pub struct ClientSession {
     lifetime: SessionLifetime,
 }
 
-/// Takes what a peer answers.
+/// A receiver for the replies and datagrams of an outgoing session.
 pub(crate) trait ReplyHandler {
-    /// An answer, or an Error in place of one that this program does not understand.
+    /// Handles a reply. An unsupported reply is delivered as an `Error` frame.
     fn on_frame(&self, frame: Frame);
-    /// A datagram, on control connections.
+    /// Handles a datagram. Only control connections carry datagrams.
     fn on_datagram(&self, datagram: Bytes);
 }
 
-/// One thing that goes on in a conversation.
+/// One of the concurrent activities of an outgoing session, such as reading or writing a stream.
 enum ClientTask {
     Read(quinn::RecvStream),
     Write(quinn::SendStream, SendQueueReceiver),
@@ -69,14 +69,15 @@ enum ClientTask {
     Lifetime(SessionLifetime),
 }
 
-/// Which kind of part has finished.
+/// The kind of stream task that finished without an error in an outgoing session.
 enum ClientTaskOutcome {
     ReaderDone,
     WriterDone,
 }
 
 impl Session {
-    /// Opens the second lane. Frames may be sent at once; they leave when the conversation is run.
+    /// Opens the bulk stream and splits the session into senders and a driver. Queued frames are sent once the driver
+    /// runs.
     pub async fn into_client(self) -> Result<(SessionSenders, ClientSession), SessionError> {
         let frame_bytes_max = self.frame_bytes_max();
         let connection = self.peer.connection();
@@ -96,18 +97,18 @@ impl Session {
 }
 
 impl ClientSession {
-    /// Who is at the other end.
+    /// Returns the session's peer.
     #[must_use]
     pub const fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// When a successor is to be begun. `jitter` is a random number.
+    /// Returns the time at which to open a replacement session. `jitter` is a random number.
     pub(crate) fn renew_at(&self, jitter: u64) -> Instant {
         self.lifetime.renew_at(jitter)
     }
 
-    /// Runs both lanes until the session ends, and says why it did.
+    /// Drives both streams until the session ends, and returns the reason.
     pub(crate) async fn run(
         self,
         gate: Option<ReadGate>,
@@ -145,7 +146,7 @@ impl ClientSession {
         let error = loop {
             match tasks.next().await {
                 Ok(ClientTaskOutcome::WriterDone) if writers > 1 => writers -= 1,
-                // The last writer finishes when nobody can send any more.
+                // The last writer finishes when all senders have been dropped.
                 Ok(ClientTaskOutcome::WriterDone) => break SessionError::Done,
                 Ok(ClientTaskOutcome::ReaderDone) => {
                     break SessionError::ConnectionLost("the peer finished a lane".to_owned());
@@ -157,13 +158,14 @@ impl ClientSession {
             stats.record(TransportEvent::Malformed);
             tracing::warn!(?peer, %error, "a session was ended");
         }
-        // Parts that are dropped close their lanes: whoever sends from here on is told.
+        // Dropping the tasks on return closes the send queues, so later sends fail.
         error.close_connection(peer.connection());
         error
     }
 }
 
-/// Delivers an answer. One that cannot be understood becomes an Error with its correlation, so the asker does not wait.
+/// Delivers a reply. An unsupported one becomes an `Error` frame with the same correlation ID, so that the call fails
+/// immediately.
 fn dispatch_reply(frame: Frame, stats: &TransportStats, handler: &impl ReplyHandler) -> Result<(), SessionError> {
     if let Some(failure) = check_supported(&frame.header) {
         stats.record(TransportEvent::Unsupported);

@@ -1,42 +1,41 @@
-//! Why a connection ended, in words for an operator.
+//! Connection close codes, and descriptions of connection errors for operators.
 //!
-//! QUIC carries a code and a text with the end of a connection. The text is ours and says what was wrong, so the side
-//! that was refused can show it; the codes let a program tell the cases apart. TLS brings only an alert number over;
-//! pki's own verdicts travel beside it as a sentence, and the other alerts are worded here.
+//! A QUIC close frame carries a code for programs and a reason that the other side can display. TLS itself sends only
+//! an alert number. Certificate errors from `quorate-pki` come with their own message; other alerts are described here.
 
 use quinn::{ConnectionError, VarInt};
 use quorate_pki::tls;
 
 use crate::settings::IDLE_TIMEOUT;
 
-/// Longest text that goes with the end of a connection, bytes: it has to fit into a packet of 1,200.
+/// Maximum length of a connection close reason in bytes, so that it fits into a 1,200-byte packet.
 pub const REASON_BYTES_MAX: usize = 900;
 
-/// What kind of end it was.
+/// The application error code with which a QUIC connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u32)]
 pub enum CloseCode {
-    /// The process stops, or has no more use for the connection.
+    /// The process is stopping or no longer needs the connection.
     Done = 0,
-    /// The peer is not believed: not on the roster, removed, or a double.
+    /// The peer is not authorized, for example because it is not a member, was removed or duplicates another node's ID.
     Unauthorized = 1,
-    /// The hellos do not go together: versions, cluster, node.
+    /// The `Hello` frames have incompatible protocol versions, cluster IDs or node IDs.
     HelloMismatch = 2,
-    /// A frame that cannot be understood.
+    /// The peer sent a malformed or unexpected frame.
     Malformed = 3,
-    /// What had to come did not come in time.
+    /// The peer did not send or read data in time.
     TimedOut = 4,
 }
 
 impl CloseCode {
-    /// The code as QUIC says it.
+    /// Returns the code as a QUIC variable-length integer.
     #[must_use]
     pub const fn as_var_int(self) -> VarInt {
         VarInt::from_u32(self as u32)
     }
 }
 
-/// Ends a connection with a code and a text, which the peer's [`describe_close`] will show.
+/// Closes a connection with a code and a reason, which is truncated to [`REASON_BYTES_MAX`] and shown by the peer.
 pub fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
     let mut end = reason.len().min(REASON_BYTES_MAX);
     while !reason.is_char_boundary(end) {
@@ -45,7 +44,7 @@ pub fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
     connection.close(code.as_var_int(), &reason.as_bytes()[..end]);
 }
 
-/// A sentence about the end of a connection: what happened, and where it helps, what to do.
+/// Describes a connection error for an operator, with a remedy where there is one.
 #[must_use]
 pub fn describe_close(error: &ConnectionError) -> String {
     match error {
@@ -80,17 +79,17 @@ pub fn describe_close(error: &ConnectionError) -> String {
     }
 }
 
-/// The TLS alert in a QUIC error code (RFC 9001, 4.8).
+/// Extracts the TLS alert from a QUIC error code (RFC 9001, 4.8).
 fn tls_alert(code: u64) -> Option<u8> {
     code.checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok())
 }
 
-/// Whether pki's own words are in the reason; it knows them again.
+/// Returns whether a close reason contains a certificate error message from `quorate-pki`.
 fn has_pki_message(reason: &[u8]) -> bool {
     String::from_utf8_lossy(reason).contains("other error: ")
 }
 
-/// What a TLS alert means here (RFC 8446, 6.2; RFC 7301 for 120).
+/// Describes a TLS alert (RFC 8446, 6.2; RFC 7301 for alert 120).
 fn describe_alert(alert: u8) -> String {
     let text = match alert {
         40 => "no common TLS settings, or the certificate was not accepted",

@@ -1,14 +1,15 @@
-//! A UDP port, opened with buffers that hold a burst.
+//! Binding of QUIC endpoints, with large socket buffers and stateless resets that work across restarts.
 //!
-//! Linux gives a UDP socket 208 KiB by default. That is thirty packets of 6,500 bytes: the next one is lost, and a lost
-//! last packet waits for a timer. So the buffers are set before quinn takes the socket, which sets none.
+//! The default UDP buffer on Linux is 208 KiB, or about thirty packets of 6,500 bytes. A larger burst loses packets,
+//! and a lost tail packet is only retransmitted after a timeout. quinn does not set buffer sizes, so this module does.
 //!
-//! A process that restarts knows nothing of the connections that its predecessor had. Its peers would find out by their
-//! idle timeout, after 12 s, unless it answers their packets with a *stateless reset* (RFC 9000, 10.3): a token that
-//! only the old process and the new one can make. The key of the token is therefore derived from a secret that outlives
-//! the process, a [`NodeSecret`]. That alone does not do it: quinn's default connection ids are signed with a key that
-//! dies with the process, and a packet for an id with a foreign signature is dropped without a word. So with a secret,
-//! ids are plain random bytes, and every packet for an unknown one is answered, at most one each 20 ms.
+//! A restarted process does not know its predecessor's connections. Peers would notice only after the 12 s idle
+//! timeout, unless it responds to their packets with a *stateless reset* (RFC 9000, 10.3). The reset key must be the
+//! same in both processes, so it is derived from a persistent [`NodeSecret`].
+//!
+//! In addition, quinn's default connection IDs are signed with a per-process key, and packets with an invalid signature
+//! are dropped silently. An endpoint with a secret therefore uses plain random IDs, and sends a reset for any unknown
+//! ID, at most once every 20 ms.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -24,48 +25,48 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::settings::UDP_PAYLOAD_BYTES_MAX;
 use crate::udp_socket::QuicSocket;
 
-/// Bytes of a socket's buffer in each direction: 600 packets of the largest size, or what 10 Gbit/s brings in 3 ms.
+/// Size of a UDP socket's send and receive buffers: about 600 maximum-size packets, or 3 ms at 10 Gbit/s.
 pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// Bytes of a connection id: a restarted process has to tell them from noise by nothing but the token.
+/// Length of a QUIC connection ID in bytes. The ID is entirely random and has no signature.
 const CONNECTION_ID_BYTES: usize = 8;
 
-/// Why no port was opened. Nothing changed. Whose fault: the operator's, as a rule.
+/// An error from binding a UDP port.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum BindError {
-    /// Another process, or another Quorate, has it. Retry once it is gone.
+    /// Another process is using the port. Retry after it has exited.
     #[error(
         "UDP port {port} of {ip} is in use by another process (`ss -lunp 'sport = :{port}'` shows which); \
          stop it, or configure another port",
         port = .0.port(), ip = .0.ip()
     )]
     InUse(SocketAddr),
-    /// No interface has this address.
+    /// No local network interface has the requested address.
     #[error(
         "{ip} is not an address of this machine (`ip address` lists them); configure one that is, or {any} for all",
         ip = .0.ip(), any = if .0.is_ipv4() { "0.0.0.0" } else { "[::]" }
     )]
     NotLocal(SocketAddr),
-    /// A port below 1024, or a sandbox.
+    /// Permission was denied, because the port is below 1024 or the process is sandboxed.
     #[error(
         "this process may not open UDP port {port} of {ip}; use a port from 1024 up, or grant CAP_NET_BIND_SERVICE",
         port = .0.port(), ip = .0.ip()
     )]
     NotPermitted(SocketAddr),
-    /// Called outside of a tokio runtime: a mistake of ours.
+    /// [`bind`] was called outside a tokio runtime, which is a bug in the caller.
     #[error("cannot open UDP {0}: there is no tokio runtime on this thread")]
     NoRuntime(SocketAddr),
-    /// Everything else, in the system's words.
+    /// Any other I/O error.
     #[error("cannot open UDP {address}: {source}")]
     Io { address: SocketAddr, source: io::Error },
 }
 
-/// What outlives the process and lets its successor speak for it: kept in its data directory, never shown.
+/// A secret stored in the data directory that lets a restarted node reset the QUIC connections of its previous process.
 #[derive(Clone)]
 pub struct NodeSecret(Arc<[u8; 32]>);
 
 impl NodeSecret {
-    /// A secret of these bytes. Whoever has them can end connections of this node, and no more.
+    /// Wraps the secret bytes. An attacker who learns them can reset this node's connections, but nothing more.
     #[must_use]
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(Arc::new(bytes))
@@ -78,10 +79,11 @@ impl std::fmt::Debug for NodeSecret {
     }
 }
 
-/// Opens a UDP port for connecting and, with a server configuration, for accepting. Port 0 lets the system choose.
-/// Without a secret, peers learn of a restart by their idle timeout only; clients need none.
+/// Binds a QUIC endpoint, which also accepts connections if `server_config` is given. Port 0 selects a free port.
 ///
-/// Must be called on the tokio runtime that is to drive the endpoint.
+/// Without a secret, peers detect a restart only through their idle timeout. Clients need no secret.
+///
+/// Must be called on the tokio runtime that will drive the endpoint.
 pub fn bind(
     address: SocketAddr,
     server_config: Option<quinn::ServerConfig>,
@@ -116,7 +118,7 @@ fn endpoint_config(secret: Option<&NodeSecret>) -> EndpointConfig {
 fn open_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {
-        // `[::]` means every address, as operators expect, not every IPv6 one.
+        // Operators expect `[::]` to include IPv4.
         socket.set_only_v6(false)?;
     }
     socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
@@ -128,7 +130,8 @@ fn open_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Linux caps a buffer without an error, and reports twice of what it gave (the rest is its own bookkeeping).
+/// Logs a warning if the kernel silently capped a socket buffer. Linux reports twice the usable size, to include its
+/// overhead.
 fn warn_if_buffer_small(which: &str, setting: &str, reported: usize, address: SocketAddr) {
     let given = if cfg!(target_os = "linux") { reported / 2 } else { reported };
     if given < SOCKET_BUFFER_BYTES {
@@ -142,15 +145,15 @@ fn warn_if_buffer_small(which: &str, setting: &str, reported: usize, address: So
     }
 }
 
-/// HMAC-SHA256 under the node's secret, by the provider that TLS uses anyway.
+/// The HMAC-SHA256 key for QUIC stateless reset tokens, derived from the node secret with the TLS crypto provider.
 struct ResetKey {
     key: OkmBlock,
     hkdf: &'static dyn Hkdf,
 }
 
-/// Bytes of an HMAC-SHA256.
+/// Length of an HMAC-SHA256 tag in bytes.
 const SIGNATURE_BYTES: usize = 32;
-/// Keeps the reset key apart from whatever else is made of the same secret.
+/// Domain separation label for deriving the stateless reset key from the node secret.
 const RESET_KEY_LABEL: &[u8] = b"quorate stateless reset";
 
 impl ResetKey {
@@ -174,13 +177,13 @@ impl HmacKey for ResetKey {
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
         let expected = self.hkdf.hmac_sign(&self.key, data);
         let expected = expected.as_ref();
-        // Every byte is looked at, so that the time tells nothing of how many are right.
+        // Compare in constant time to avoid a timing side channel.
         let differing = expected.iter().zip(signature).fold(0, |bits, (a, b)| bits | (a ^ b));
         if differing == 0 && signature.len() == expected.len() { Ok(()) } else { Err(CryptoError) }
     }
 }
 
-/// Connection ids without a signature: any of them could be of the process before this one.
+/// A generator of unsigned random connection IDs, so that IDs from before a restart also trigger a stateless reset.
 #[derive(Debug)]
 struct RandomCidGenerator;
 

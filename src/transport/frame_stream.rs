@@ -1,23 +1,24 @@
-//! A lane: one long-lived stream that carries frames, with a bounded queue before it.
+//! A long-lived QUIC stream of frames, with a bounded send queue.
 //!
 //! ```text
 //!   try_send -> [ frame frame frame .. ]  -> writer: swaps the queue for an empty one,
-//!                 at most 4 MiB, counted     copies runs of small frames together, writes all at once, sleeps
-//!                 until QUIC has taken them
+//!                 at most 4 MiB, counted     coalesces small frames, writes the batch, sleeps
+//!                 until QUIC accepts them
 //! ```
 //!
-//! There is no timer. While the writer or the connection's driver waits for its turn on the thread, frames gather;
-//! under load they share packets by themselves, and alone a frame leaves at once. QUIC keeps what was written as a list
-//! of pieces and walks over it for each packet, so a hundred small frames are better one piece.
+//! Batching needs no timer. Under load, frames accumulate while the writer or the connection driver waits to be
+//! scheduled; on an idle stream, a frame is sent immediately. Small frames are coalesced because quinn keeps written
+//! data as a list of chunks, which it traverses for every packet.
 //!
-//! Sending never waits. A full lane says so at once, and the asker treats the request as *unknown*: that is the only
-//! honest answer, and it keeps a slow peer from becoming everybody's memory.
+//! Sending never blocks. It fails immediately if the queue is full, and the requester treats the result as unknown. A
+//! slow peer therefore cannot exhaust the memory of other nodes.
 //!
-//! The answering side's lanes stop reading questions while half of their queue is answers that nobody reads. What the
-//! lanes of clients hold, answers and frames that are not whole, is paid for ([`memory_budget`](crate::memory_budget)).
+//! The responding side stops reading requests while its reply queue is more than half full. Queued replies and partial
+//! frames of clients also count toward a [`memory_budget`](crate::memory_budget).
 //!
-//! *Invariant.* The bytes that a lane holds never exceed [`SEND_QUEUE_BYTES_MAX`], except for a single frame that is
-//! larger and was accepted by an empty lane.
+//! # Invariants
+//!
+//! A queue never holds more than [`SEND_QUEUE_BYTES_MAX`], except that an empty queue accepts one frame of any size.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -33,33 +34,34 @@ use crate::memory_budget::ClientQuota;
 use crate::partial_frame::PartialFrame;
 use crate::session_error::SessionError;
 
-/// Bytes that may wait in a lane, or be half written: what a gigabit link carries in 32 ms.
+/// Maximum number of unwritten bytes in a stream's send queue: about 32 ms at 1 Gbit/s.
 pub const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// A client that reads nothing of what waits for it for so long is cut off: it holds a part of the purse.
+/// Time after which a client that reads none of its replies is disconnected, to free its share of the memory budget.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Frames up to this size are copied together with their neighbours. Measured with 1,024 in flight: frames of 100 bytes
-/// cost
-/// 0.39 us of CPU there and back instead of 1.17, frames of 1 KiB 1.6 us instead of 2.1; frames of 4 KiB gain nothing.
+/// Maximum size of a frame that is coalesced with adjacent frames.
+///
+/// Measured with 1,024 frames in flight, coalescing reduces the CPU time per round trip from 1.17 us to 0.39 us for 100
+/// bytes, and from 2.1 us to 1.6 us for 1 KiB. Frames of 4 KiB gain nothing.
 const SMALL_FRAME_BYTES: usize = 2048;
-/// Bytes of frames copied together: a piece is kept until its last byte is acknowledged.
+/// Maximum size of a chunk of coalesced frames. A chunk stays in memory until its last byte is acknowledged.
 const COALESCED_BYTES_MAX: usize = 64 * 1024;
-/// Pieces that a reader takes in one call. A piece is a packet's share of the stream, at most 6,500 bytes.
+/// Maximum number of chunks per stream read. A chunk is the stream data of one packet, at most 6,500 bytes.
 const CHUNKS_MAX: usize = 32;
-/// Frames that a reader delivers before others on its thread get a turn: about 100 us of work, so that packets are
-/// acknowledged in time.
+/// Number of frames that a reader delivers before it yields: about 100 us of work, so that packets are acknowledged in
+/// time.
 const FRAMES_PER_TURN: usize = 256;
 
-/// Which lane of a session.
+/// The choice between a session's normal stream and its lower-priority bulk stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StreamClass {
-    /// Requests and their answers.
+    /// The stream for ordinary requests and replies.
     Normal,
-    /// Large values and transfers, which may not delay requests.
+    /// The stream for large values and transfers, which must not delay ordinary requests.
     Bulk,
 }
 
 impl StreamClass {
-    /// The priority of its stream among those of one connection.
+    /// Returns the QUIC stream priority. Higher priorities are sent first.
     pub(crate) const fn priority(self) -> i32 {
         match self {
             Self::Normal => 0,
@@ -68,24 +70,23 @@ impl StreamClass {
     }
 }
 
-/// Why a frame was not taken. Nothing was sent; the same frame may be sent again later, or elsewhere.
+/// An error from queuing a frame. Nothing was sent, so it is safe to retry later or at another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum SendError {
-    /// The peer, or the way to it, is slower than the sender.
+    /// The send queue is full because the peer or the network is slower than the sender.
     #[error("the lane is full: {waiting} bytes wait, the limit is {SEND_QUEUE_BYTES_MAX}; try again, slower")]
     Full { waiting: usize },
-    /// There is no connection, or it is ending.
+    /// The connection is closed or closing.
     #[error("the lane is closed: there is no connection to the peer")]
     Closed,
 }
 
-/// The sending end of a lane. Clones send on the same lane; when the last one is dropped, the lane is finished in
-/// order.
+/// A cloneable handle for queuing frames on one stream. Dropping the last clone flushes and finishes the stream.
 #[derive(Debug, Clone)]
 pub struct FrameSender(Arc<SenderGuard>);
 
-/// Tells the writer when no sender is left.
+/// A drop guard that notifies the stream's writer when the last `FrameSender` is dropped.
 #[derive(Debug)]
 struct SenderGuard(Arc<SendQueue>);
 
@@ -96,19 +97,18 @@ impl Drop for SenderGuard {
 }
 
 impl FrameSender {
-    /// A lane's two ends: one for whoever sends, one for [`write_frames`].
+    /// Creates a send queue and returns its sender and the receiver for [`write_frames`].
     pub(crate) fn new() -> (Self, SendQueueReceiver) {
         Self::with_quota(None)
     }
 
-    /// The same, whose bytes are also paid for.
+    /// Creates a send queue whose bytes also count toward `quota`, if one is given.
     pub(crate) fn with_quota(quota: Option<ClientQuota>) -> (Self, SendQueueReceiver) {
         let queue = Arc::new(SendQueue { quota, ..SendQueue::default() });
         (Self(Arc::new(SenderGuard(queue.clone()))), SendQueueReceiver(queue))
     }
 
-    /// Returns when the peer reads what it is sent: when not more than half of what the lane may hold waits, or when
-    /// nothing is sent any more.
+    /// Waits until the send queue is at most half full or is closed.
     pub(crate) async fn wait_drained(&self) {
         let queue = &self.0.0;
         loop {
@@ -120,7 +120,7 @@ impl FrameSender {
         }
     }
 
-    /// Queues a frame. Never waits.
+    /// Queues a frame without blocking. Fails if the queue is full or closed.
     pub fn try_send(&self, frame: Bytes) -> Result<(), SendError> {
         let queue = &self.0.0;
         let mut backlog = queue.lock();
@@ -133,7 +133,7 @@ impl FrameSender {
             return Err(SendError::Full { waiting });
         }
         backlog.bytes = waiting + frame.len();
-        // The writer takes everything at once, so it sleeps, or is about to look again, only when nothing waits.
+        // The writer always takes the entire queue, so it only needs a wakeup when the queue was empty.
         let was_empty = backlog.frames.is_empty();
         backlog.frames.push(frame);
         drop(backlog);
@@ -143,33 +143,33 @@ impl FrameSender {
         Ok(())
     }
 
-    /// One that leads nowhere.
+    /// Returns a sender without a stream, on which every send fails.
     #[cfg(feature = "test-util")]
     #[must_use]
     pub fn unconnected() -> Self {
         Self::new().0
     }
 
-    /// Whether both send on one lane.
+    /// Returns whether two senders write to the same stream.
     #[must_use]
     pub fn same_stream(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Bytes that wait, or are half written.
+    /// Returns the number of queued bytes that QUIC has not accepted yet.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         self.0.0.lock().bytes
     }
 
-    /// Whether frames are taken at all.
+    /// Returns whether the stream is still open for new frames.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.0.0.lock().phase == QueuePhase::Open
     }
 }
 
-/// The writer's end of a lane. Dropping it closes the lane: senders fail at once.
+/// The writer's end of a stream's send queue. Dropping it closes the queue, so that sends fail immediately.
 #[derive(Debug)]
 pub(crate) struct SendQueueReceiver(Arc<SendQueue>);
 
@@ -183,7 +183,7 @@ impl Drop for SendQueueReceiver {
 struct SendQueue {
     backlog: Mutex<Backlog>,
     filled: Notify,
-    /// Something was written.
+    /// Notified when queued bytes have been written or the queue shuts down.
     drained: Notify,
     quota: Option<ClientQuota>,
 }
@@ -191,7 +191,7 @@ struct SendQueue {
 #[derive(Debug, Default)]
 struct Backlog {
     frames: Vec<Bytes>,
-    /// Of the frames here and of those that the writer has in hand.
+    /// The unwritten bytes of `frames` and of the writer's current batch.
     bytes: usize,
     phase: QueuePhase,
 }
@@ -200,15 +200,15 @@ struct Backlog {
 enum QueuePhase {
     #[default]
     Open,
-    /// No sender is left; what waits is still written.
+    /// All senders have been dropped, but queued frames are still written.
     Finishing,
-    /// The writer is gone.
+    /// The writer has been dropped.
     Closed,
 }
 
 impl SendQueue {
     fn lock(&self) -> MutexGuard<'_, Backlog> {
-        // No code of ours panics with the lock held, and a counter would be right even then.
+        // No code panics while holding the lock, and the byte count would be consistent even then.
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -224,7 +224,7 @@ impl SendQueue {
         let mut dropped_bytes = 0;
         if backlog.phase == QueuePhase::Closed {
             backlog.frames = Vec::new();
-            // Nothing is written any more, and nothing taken.
+            // A closed queue's byte count never changes again, so release it exactly once.
             dropped_bytes = if before == QueuePhase::Closed { 0 } else { backlog.bytes };
         }
         drop(backlog);
@@ -233,7 +233,7 @@ impl SendQueue {
         self.drained.notify_waiters();
     }
 
-    /// Swaps what waits for an empty list, and says whether more may come.
+    /// Swaps the queued frames into the empty `batch` and returns the queue's phase.
     fn take_batch(&self, batch: &mut Vec<Bytes>) -> QueuePhase {
         let mut backlog = self.lock();
         std::mem::swap(&mut backlog.frames, batch);
@@ -256,27 +256,27 @@ impl SendQueue {
     }
 }
 
-/// Writes what is sent until the last sender is dropped, then finishes the stream.
+/// Writes queued frames until the last sender is dropped, then finishes the stream.
 pub(crate) async fn write_frames(queue: SendQueueReceiver, mut stream: quinn::SendStream) -> Result<(), SessionError> {
     let mut batch = Vec::new();
     loop {
         let phase = queue.0.take_batch(&mut batch);
         if batch.is_empty() {
             if phase != QueuePhase::Open {
-                // A stream that the peer has stopped is finished as well.
+                // A stream that the peer has stopped counts as finished.
                 return stream.finish().or(Ok(()));
             }
             queue.0.filled.notified().await;
             continue;
         }
         coalesce(&mut batch);
-        // As `write_all_chunks` does, but each part that QUIC takes makes room in the lane at once.
+        // Like `write_all_chunks`, but frees queue capacity after each partial write.
         let mut rest = batch.as_mut_slice();
         while !rest.is_empty() {
             let write = stream.write_chunks(rest);
             let written = match queue.0.quota {
                 None => write.await,
-                // What it holds, others lack.
+                // A stalled client would hold memory budget that other clients need.
                 Some(_) => tokio::time::timeout(WRITE_STALL_TIMEOUT, write)
                     .await
                     .map_err(|_| SessionError::WriteStalled(WRITE_STALL_TIMEOUT))?,
@@ -289,7 +289,7 @@ pub(crate) async fn write_frames(queue: SendQueueReceiver, mut stream: quinn::Se
     }
 }
 
-/// Replaces each run of small frames by pieces with the same bytes.
+/// Concatenates each run of small frames into chunks of at most `COALESCED_BYTES_MAX`.
 pub(crate) fn coalesce(batch: &mut Vec<Bytes>) {
     let mut kept = 0;
     let mut next = 0;
@@ -312,7 +312,7 @@ pub(crate) fn coalesce(batch: &mut Vec<Bytes>) {
     batch.truncate(kept);
 }
 
-/// How many of the first frames go into one piece.
+/// Returns the number of leading small frames that fit into one coalesced chunk.
 fn small_run_len(frames: &[Bytes]) -> usize {
     let mut bytes = 0;
     let fits = |frame: &&Bytes| {
@@ -336,14 +336,15 @@ fn read_error(error: quinn::ReadError) -> SessionError {
     }
 }
 
-/// What a reader heeds beside its stream.
+/// The backpressure signals and memory limits that apply to a stream reader.
 #[derive(Debug, Default)]
 pub(crate) struct ReadControl<'a> {
-    /// It stands still while this is shut.
+    /// Reading pauses while this gate is closed.
     pub(crate) gate: Option<&'a ReadGate>,
-    /// It stands still while the peer leaves unread what it is sent here: who takes no answers gets nothing more done.
+    /// Reading pauses while this reply queue is more than half full, so a peer that reads no replies cannot start more
+    /// work.
     pub(crate) replies: Option<&'a FrameSender>,
-    /// What a frame that has begun is paid from.
+    /// The memory accounting and deadlines for a partially received frame.
     pub(crate) partial_frame: Option<PartialFrame>,
 }
 
@@ -377,7 +378,7 @@ pub(crate) async fn read_frames(
 }
 
 impl ReadControl<'_> {
-    /// Returns when the reader may go on.
+    /// Waits until backpressure allows the next read.
     async fn wait_ready(&mut self, connection: &quinn::Connection) -> Result<(), SessionError> {
         let mut paused = false;
         if let Some(gate) = self.gate
@@ -398,7 +399,7 @@ impl ReadControl<'_> {
         Ok(())
     }
 
-    /// The next pieces of the stream; none at its end.
+    /// Reads the next chunks and returns their number, or `None` at the end of the stream.
     async fn read(
         &mut self,
         stream: &mut quinn::RecvStream,
@@ -409,7 +410,8 @@ impl ReadControl<'_> {
         {
             match tokio::time::timeout_at(deadline, stream.read_chunks(chunks)).await {
                 Ok(read) => return read.map_err(read_error),
-                // Another lane of the session stands still, and may have the connection's window to itself.
+                // Another paused stream may be using the entire connection window, which would prevent the peer from
+                // sending.
                 Err(_) if self.gate.is_some_and(|gate| !gate.is_open()) => partial_frame.reset_deadline(),
                 Err(_) => return Err(partial_frame.timeout_error()),
             }
@@ -417,18 +419,18 @@ impl ReadControl<'_> {
         stream.read_chunks(chunks).await.map_err(read_error)
     }
 
-    /// Pays for the frame that a batch has left unfinished, or answers that there is no room for it.
+    /// Reserves memory for a partially received frame, or replies with `Overloaded` if the client's quota is exhausted.
     fn update_partial_frame(&mut self, decoder: &mut FrameDecoder, finished: bool) -> Result<(), SessionError> {
         let Some(partial_frame) = &mut self.partial_frame else { return Ok(()) };
         if let (Some((header, failure)), Some(replies)) = (partial_frame.update(decoder, finished)?, self.replies) {
-            // Who leaves no room for the answer reads none.
+            // If the reply queue is full, the peer is not reading replies anyway.
             replies.try_send(failure_frame(header.correlation, &failure)).unwrap_or_default();
         }
         Ok(())
     }
 }
 
-/// Waits for leave to go on, or for the end of the connection, which a reader that stands still would not see.
+/// Waits for `ready`, or fails when the connection closes, which a paused reader would otherwise not notice.
 async fn wait_or_closed(ready: impl Future<Output = ()>, connection: &quinn::Connection) -> Result<(), SessionError> {
     tokio::select! {
         () = ready => Ok(()),
@@ -436,7 +438,7 @@ async fn wait_or_closed(ready: impl Future<Output = ()>, connection: &quinn::Con
     }
 }
 
-/// The failure that answers a frame which was not carried out, as a frame.
+/// Encodes `failure` as an `Error` reply to the request with the given correlation ID.
 #[must_use]
 pub fn failure_frame(correlation: u64, failure: &Failure) -> Bytes {
     Frame::new(Header::new(Kind::Error, correlation, 0, LayoutId::default()), encode_control(failure)).to_bytes()

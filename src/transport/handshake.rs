@@ -1,14 +1,14 @@
-//! What makes a connection a session: TLS, belief, and a hello in each direction.
+//! The handshake that turns a connection into a session: mutual TLS, authorization and an exchange of `Hello` frames.
 //!
 //! ```text
-//!   connecting                         accepting
-//!     TLS 1.3, certificates of both ------ policy: is this identity believed?
-//!     opens the first lane, hello -------> checks versions, cluster, node
-//!     checks the same <------------------- hello
+//!   connecting side                      accepting side
+//!     mutual TLS 1.3 <-------------------> AuthPolicy authorizes the identity
+//!     opens the first stream, Hello -----> checks versions, cluster ID, node ID
+//!     makes the same checks <------------- Hello
 //! ```
 //!
-//! Whoever finds something wrong closes the connection with the reason as text. The other end shows it, so both logs
-//! name the cause. All of it has one deadline: a peer that says nothing costs a connection for 5 s.
+//! The side that detects a problem sends the reason when it closes the connection, so both logs show the cause. One
+//! deadline covers the entire handshake, so an unresponsive peer holds a connection for at most 5 s.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -30,19 +30,19 @@ use crate::session_error::SessionError;
 use crate::settings::enlarge_windows;
 use crate::stats::{TransportEvent, TransportStats};
 
-/// Largest hello, bytes: 1,000 shard ports and 1,000 live layouts would fit. It is read before much is known of the
-/// peer.
+/// Maximum size of a `Hello` frame in bytes. Enough for 1,000 shard ports and 1,000 layouts, yet small because the peer
+/// is not fully authorized when the frame is read.
 const HELLO_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of a frame's length field.
+/// Size of a frame's length prefix in bytes.
 const LENGTH_BYTES: usize = 4;
 
-/// Decides whether a peer is believed. A closure that looks at the identity is one.
+/// A policy that decides whether an authenticated peer may open a session. Implemented for closures over an `Identity`.
 pub trait AuthPolicy {
-    /// Is this identity let in at all, now? An error's text is what the peer is told. Asked before any frame is read.
+    /// Authorizes a peer's identity before any frame is read. An error message is sent to the peer.
     fn authorize(&self, identity: &Identity) -> Result<(), String>;
 
-    /// Is it let in with this hello, from this address? For what the certificate cannot tell: two sessions of one node
-    /// with different disks.
+    /// Authorizes a peer's `Hello` and address. Detects what a certificate cannot show, such as one node ID in use with
+    /// two disks.
     fn authorize_hello(&self, identity: &Identity, hello: &Hello, remote: SocketAddr) -> Result<(), String> {
         let _: (&Identity, &Hello, SocketAddr) = (identity, hello, remote);
         Ok(())
@@ -55,7 +55,7 @@ impl<F: Fn(&Identity) -> Result<(), String>> AuthPolicy for F {
     }
 }
 
-/// Makes an incoming connection a session, or closes it.
+/// Performs the handshake on an incoming connection. Closes the connection on failure.
 pub async fn accept(
     incoming: quinn::Incoming,
     our_hello: &Hello,
@@ -104,8 +104,10 @@ async fn accept_until(
     Ok(Session { peer, options, send, receive, quotas: None, reloads: None })
 }
 
-/// Connects and makes the connection a session, or closes it. The TLS configuration decides whom to believe; `expected`
-/// is compared with certificate and hello once more. The address is in no error: whoever asked knows it.
+/// Connects to `address` and performs the handshake. Closes the connection on failure.
+///
+/// `config` verifies the peer's certificate, and `expected` is additionally checked against the certificate and the
+/// `Hello`. Errors omit the address, which the caller knows.
 pub async fn connect(
     endpoint: &quinn::Endpoint,
     config: quinn::ClientConfig,
@@ -137,7 +139,7 @@ pub async fn connect(
     Ok(Session { peer, options, send, receive, quotas: None, reloads: None })
 }
 
-/// Awaits a greeting until its end; closes the connection with the reason when it fails.
+/// Runs `handshake` until `expires_at`. On failure, closes the connection with the error as the reason.
 async fn await_handshake<T>(
     connection: &Connection,
     expires_at: Instant,
@@ -160,13 +162,13 @@ async fn write_hello(send: &mut SendStream, hello: &Hello) -> Result<(), Session
     })
 }
 
-/// Reads exactly the first frame, so that whoever reads the lane afterwards starts with the second.
+/// Reads the `Hello` frame without consuming any bytes of the next frame.
 async fn read_hello(receive: &mut RecvStream) -> Result<Hello, SessionError> {
     let mut length = [0; LENGTH_BYTES];
     receive.read_exact(&mut length).await.map_err(read_error)?;
     let mut decoder = FrameDecoder::new(HELLO_BYTES_MAX);
     decoder.extend(&length);
-    // Refuses a length over the limit before anything is allocated for it.
+    // Reject an excessive length before allocating the buffer.
     decoder.next_frame()?;
     let bytes = usize::try_from(length.as_slice().get_u32()).unwrap_or(usize::MAX);
     assert!(bytes <= HELLO_BYTES_MAX, "the decoder has refused a longer one");
@@ -192,7 +194,7 @@ fn read_error(error: quinn::ReadExactError) -> SessionError {
     }
 }
 
-/// Whether two hellos go together, and the version that both ends speak.
+/// Validates the peer's `Hello` and returns the highest protocol version that both sides support.
 fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, SessionError> {
     let version = ours.version_max.min(theirs.version_max);
     if version < ours.version_min.max(theirs.version_min) {

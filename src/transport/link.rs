@@ -1,26 +1,26 @@
-//! A link: the asking side to one node, which comes back by itself.
+//! Links: outgoing connections to one node that reconnect automatically.
 //!
 //! ```text
-//!            attempt (5 s)           lost, refused
-//!   waiting -------------> greeted ----------------> waiting: 100 ms, doubled up to 5 s, jittered
-//!      ^                     |  on_up, frames, on_down
-//!      +---- new address, `retry_now`, `greeted`: at once
+//!             attempt (5 s)             lost, rejected
+//!   backoff ---------------> connected ----------------> backoff: 100 ms, doubled up to 5 s, jittered
+//!                            on_up, on_frame, on_down
+//!
+//!   `set_address`, `retry_now` and `on_inbound_session` end the backoff immediately.
 //! ```
 //!
-//! A connection to a process that was killed looks whole until its idle timeout, unless its successor can disown it,
-//! and a successor on another disk cannot. But it greets this node as well: `greeted` ends a session with another
-//! process than that one, and the next attempt is made at once.
+//! A connection to a killed process appears healthy until the idle timeout, unless the new process sends a stateless
+//! reset, which it cannot do after a disk replacement. However, the new process also connects to this node.
+//! [`Link::on_inbound_session`] then closes the session with the old process and reconnects immediately.
 //!
-//! Everything is synchronous for the owner: while the link is down, `send` fails at once, and `on_down` is called in
-//! the same step in which the link goes down, after the last `on_frame`. So the owner fails its requests in flight
-//! there and needs no timer to learn that a node is gone. Between the death of a connection and `on_down`, frames may
-//! still be taken; they are lost, and `on_down` is what says so.
+//! The owner needs no timer to detect a lost connection. `on_down` is called synchronously when the link goes down,
+//! after the last `on_frame`, and the owner fails its requests in flight there. That includes frames accepted between
+//! the loss of the connection and `on_down`. While the link is down, `send` fails immediately.
 //!
-//! A session ends with its tenure (`session_lifetime`). Before that, and soon after this process's credentials were
-//! renewed, the link greets a successor: new frames take it, and the old session is seen out, so the owner notices
-//! nothing.
+//! Before a session reaches the end of its lifetime (`session_lifetime`), and soon after a reload of the credentials,
+//! the link opens a replacement. New frames use the replacement while the old session drains, transparently to the
+//! owner.
 //!
-//! A link retries for ever: that a node is unreachable is no reason to forget it. To end it say `stop`.
+//! A link keeps retrying until [`Link::stop`] is called.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -43,68 +43,70 @@ use crate::session::{Peer, SessionOptions};
 use crate::session_error::SessionError;
 use crate::stats::{TransportEvent, TransportStats};
 
-/// What an attempt connects with. Asked for anew each time, so that renewed certificates and layouts are used.
+/// The parameters of one connection attempt of a link. Requested for each attempt, to pick up new certificates and
+/// layouts.
 #[derive(Debug, Clone)]
 pub struct ConnectOptions {
-    /// The UDP port that it leaves by.
+    /// The local QUIC endpoint to connect from.
     pub endpoint: quinn::Endpoint,
-    /// With which certificate, believing whom.
+    /// The QUIC and TLS configuration, including the certificate and trusted CAs.
     pub config: quinn::ClientConfig,
-    /// What to say first.
+    /// The `Hello` frame to send in the handshake.
     pub hello: Hello,
 }
 
-/// Who uses a link. Called on the link's task; must not block.
+/// The callbacks through which a [`Link`] reports connection events and replies. They run on the link's task and must
+/// not block.
 pub trait LinkOwner {
-    /// For the next attempt.
+    /// Returns the parameters for the next connection attempt.
     fn connect_options(&self) -> ConnectOptions;
-    /// The link is up, and takes frames.
+    /// Called when the link has connected and accepts frames.
     fn on_up(&self, hello: &Hello);
-    /// An answer has come.
+    /// Called for each reply frame.
     fn on_frame(&self, frame: Frame);
-    /// The link is down: what was sent and not answered never will be.
+    /// Called when the link goes down. Requests in flight will never receive a reply.
     fn on_down(&self, reason: &str);
-    /// A datagram, on control connections.
+    /// Called for each datagram. Only control connections carry datagrams.
     fn on_datagram(&self, datagram: Bytes) {
         drop(datagram);
     }
-    /// Renewals of the credentials that the outfit is made of, if there can be any.
+    /// Returns a watch for credential reloads, or `None` if the credentials never change.
     fn reloads(&self) -> Option<CredentialsWatch> {
         None
     }
 }
 
-/// What a link is made with.
+/// The target node and settings of a reconnecting [`Link`].
 #[derive(Debug, Clone)]
 pub struct LinkOptions {
-    /// Where the peer listens.
+    /// The peer's network address.
     pub address: SocketAddr,
-    /// Who must be there.
+    /// The node ID that the peer must have.
     pub node: NodeId,
-    /// Frame limits and the deadline of an attempt.
+    /// The frame size limits and the handshake timeout.
     pub session: SessionOptions,
-    /// For the jitter.
+    /// The random seed for backoff jitter.
     pub seed: u64,
-    /// Back-pressure on answers, if any.
+    /// An optional gate that pauses the reading of replies.
     pub gate: Option<ReadGate>,
-    /// Where to count.
+    /// The transport counters that the link updates.
     pub stats: Arc<TransportStats>,
 }
 
-/// What a status page shows.
+/// A snapshot of a link's connection state, for status reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkStatus {
-    /// Where the node is looked for.
+    /// The address that the link connects to.
     pub address: SocketAddr,
-    /// Who it must be.
+    /// The node ID that the peer must have.
     pub node: NodeId,
-    /// Whether frames are taken.
+    /// Whether the link is connected.
     pub up: bool,
-    /// Why it is down, or was the last time.
+    /// The reason for the most recent disconnect or failed attempt.
     pub last_error: Option<String>,
 }
 
-/// A link. Clones are the same one.
+/// A cloneable handle to an outgoing connection to one node that reconnects automatically.
 #[derive(Debug, Clone)]
 pub struct Link(Arc<LinkShared>);
 
@@ -112,30 +114,32 @@ pub struct Link(Arc<LinkShared>);
 struct LinkShared {
     node: NodeId,
     state: Mutex<LinkState>,
-    /// Something in the state has changed that the link's task has to look at.
+    /// Wakes the link's task after a change of `state` or a request to reconnect.
     notify: Notify,
 }
 
 #[derive(Debug)]
 struct LinkState {
     address: SocketAddr,
-    /// While it is up.
+    /// The senders and the peer of the current session, while the link is up.
     up: Option<(SessionSenders, Peer)>,
     last_error: Option<String>,
-    /// Who has greeted this node from there since the link's task last looked.
+    /// The peer process that has connected to this node since the link's task last checked.
     inbound_process: Option<ProcessId>,
     stopped: bool,
 }
 
 impl LinkShared {
     fn lock(&self) -> MutexGuard<'_, LinkState> {
-        // Every change of the state is one assignment, so it is whole even if a holder panicked.
+        // Every update is a single assignment, so the state is consistent even if the lock is poisoned.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Link {
-    /// A link and the future that keeps it; spawn that where the owner lives. Dropped, it takes the link down silently.
+    /// Creates a link and the future that drives it, which should be spawned on the owner's thread.
+    ///
+    /// Dropping the future takes the link down without calling `on_down`.
     pub fn new<O: LinkOwner>(options: LinkOptions, owner: O) -> (Self, impl Future<Output = ()> + use<O>) {
         let state =
             LinkState { address: options.address, up: None, last_error: None, inbound_process: None, stopped: false };
@@ -144,7 +148,7 @@ impl Link {
         (link, driver.run())
     }
 
-    /// Queues a frame. Never waits; [`SendError::Closed`] while the link is down.
+    /// Queues a frame without blocking. Returns [`SendError::Closed`] while the link is down.
     pub fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), SendError> {
         match &self.0.lock().up {
             Some((senders, _)) => senders.send(class, frame),
@@ -152,24 +156,25 @@ impl Link {
         }
     }
 
-    /// Sends a datagram of at most [`crate::session::DATAGRAM_BYTES_MAX`]; it may be lost. Only on control links.
+    /// Sends an unreliable datagram of at most [`crate::session::DATAGRAM_BYTES_MAX`] bytes. Only control links support
+    /// datagrams.
     pub fn send_datagram(&self, datagram: Bytes) -> Result<(), SendError> {
         self.peer().ok_or(SendError::Closed)?.send_datagram(datagram)
     }
 
-    /// Who is at the other end, while the link is up.
+    /// Returns the connected peer, or `None` while the link is down.
     #[must_use]
     pub fn peer(&self) -> Option<Peer> {
         self.0.lock().up.as_ref().map(|(_, peer)| peer.clone())
     }
 
-    /// Whether frames are taken.
+    /// Returns whether the link is connected.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.0.lock().up.is_some()
     }
 
-    /// For status pages.
+    /// Returns a snapshot of the link's connection state.
     #[must_use]
     pub fn status(&self) -> LinkStatus {
         let state = self.0.lock();
@@ -181,25 +186,26 @@ impl Link {
         }
     }
 
-    /// The node is somewhere else now: a session with the old address ends, and the new one is tried at once.
+    /// Changes the peer's address. Closes any session with the old address and connects to the new one immediately.
     pub fn set_address(&self, address: SocketAddr) {
         self.0.lock().address = address;
         self.0.notify.notify_one();
     }
 
-    /// Does not wait for the back-off: the node was heard of.
+    /// Ends the current backoff delay, for example because the node is known to be reachable again.
     pub fn retry_now(&self) {
         self.0.notify.notify_one();
     }
 
-    /// The node has greeted this one, as this process. A session with an earlier one is dead, whatever it looks like,
-    /// and a new one can be had now.
+    /// Reports that `process` on the peer has connected to this node.
+    ///
+    /// If the link's session is with a different process, the peer has restarted, and the link reconnects immediately.
     pub fn on_inbound_session(&self, process: ProcessId) {
         self.0.lock().inbound_process = Some(process);
         self.0.notify.notify_one();
     }
 
-    /// Takes the link down for good; `on_down` is called if it was up, and the future ends.
+    /// Stops the link permanently. Its future calls `on_down` if the link was up, and then completes.
     pub fn stop(&self) {
         self.0.lock().stopped = true;
         self.0.notify.notify_one();
@@ -211,8 +217,10 @@ impl Link {
         state.last_error = Some(reason.to_owned());
     }
 
-    /// Returns why a session or an attempt at this address has to be given up, once it has. Who greeted this node from
-    /// there decides too. Only one part of the link's task may wait here: a nudge wakes one.
+    /// Waits until the session or attempt at `address` must be abandoned, and returns the reason.
+    ///
+    /// `is_outdated_by` decides whether an inbound session from a given process is such a reason. Only one future may
+    /// wait here at a time, because each notification wakes a single waiter.
     async fn wait_interrupted(&self, address: SocketAddr, is_outdated_by: impl Fn(ProcessId) -> bool) -> Interruption {
         loop {
             {
@@ -232,7 +240,7 @@ impl Link {
     }
 }
 
-/// Why what went on was ended from here. The next attempt is made at once.
+/// The reason that a link abandons its session or connection attempt. Unless stopped, it reconnects without backoff.
 #[derive(Debug, Clone, Copy)]
 enum Interruption {
     Stopped,
@@ -240,7 +248,7 @@ enum Interruption {
     PeerRestarted,
 }
 
-/// The task of a link.
+/// The background task that connects a link and runs its sessions.
 struct LinkDriver<O> {
     link: Link,
     options: LinkOptions,
@@ -248,7 +256,7 @@ struct LinkDriver<O> {
     owner: O,
 }
 
-/// Takes the link down when the task is dropped, whatever it was doing.
+/// A guard that marks the link as down when its task is dropped.
 struct DownOnDrop(Link);
 
 impl Drop for DownOnDrop {
@@ -280,10 +288,10 @@ impl<O: LinkOwner> LinkDriver<O> {
         }
     }
 
-    /// One attempt, or until it is of no use any more.
+    /// Makes one connection attempt, which ends early if the link is interrupted.
     async fn try_connect(&self, address: SocketAddr) -> Result<(SessionSenders, ClientSession), AttemptError> {
         let started = Instant::now();
-        // Whoever greeted before this attempt is who it will find.
+        // Earlier inbound sessions came from the process that this attempt will reach.
         self.link.0.lock().inbound_process = None;
         tokio::select! {
             biased;
@@ -294,7 +302,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         }
     }
 
-    /// A session with the node, within its deadline.
+    /// Opens a session with the node, subject to the handshake timeout.
     async fn open_session(&self, address: SocketAddr) -> Result<(SessionSenders, ClientSession), SessionError> {
         let ConnectOptions { endpoint, config, hello } = self.owner.connect_options();
         let options = self.options.session;
@@ -306,7 +314,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         senders.unwrap_or(Err(SessionError::Unreachable(options.handshake_timeout)))
     }
 
-    /// From `on_up` to `on_down`.
+    /// Calls `on_up`, runs the link until it disconnects, and calls `on_down`.
     async fn run_connected(
         &mut self,
         address: SocketAddr,
@@ -324,15 +332,15 @@ impl<O: LinkOwner> LinkDriver<O> {
         self.link.set_down(&reason);
         tracing::info!(peer = %self.options.node, %address, reason, "link down");
         self.owner.on_down(&reason);
-        // A session that ends right after its greeting counts as a failure, or two nodes that refuse each other's
-        // frames would greet ten times a second.
+        // A short-lived session counts as a failure. Otherwise two nodes that reject each other's frames would
+        // reconnect ten times per second.
         if started.elapsed() >= BACKOFF_MAX {
             self.backoff.reset();
         }
         interruption
     }
 
-    /// Runs a session and its successors, until one of them ends before it has a successor.
+    /// Runs a session and its replacements until one ends without having been replaced.
     async fn run_sessions(
         &self,
         address: SocketAddr,
@@ -368,7 +376,8 @@ impl<O: LinkOwner> LinkDriver<O> {
                         draining =
                             Some(DrainingSession { session: old, peer: old_peer, _senders: old_senders, deadline });
                     }
-                    // What was on its way to the old process is lost: as if the old session had ended first.
+                    // The peer has restarted, so requests in flight are lost. Report this like the end of the old
+                    // session.
                     Ok((_, client_session)) => {
                         SessionError::Done.close_connection(client_session.peer().connection());
                         return Self::close_interrupted(&peer, Interruption::PeerRestarted);
@@ -399,28 +408,30 @@ impl<O: LinkOwner> LinkDriver<O> {
         (reason.to_owned(), Some(interruption))
     }
 
-    /// Until the next attempt is due or was asked for.
+    /// Waits for the backoff delay, or until an immediate retry is requested.
     async fn wait_backoff(&mut self, address: SocketAddr) {
         let wait: Duration = self.backoff.next();
         tracing::trace!(peer = %self.options.node, %address, ?wait, "link waits");
-        // Elapsed or nudged: the next attempt finds out what has changed.
+        // In either case, the next attempt reads the current state.
         if tokio::time::timeout(wait, self.link.0.notify.notified()).await.is_ok() {
             tracing::trace!(peer = %self.options.node, "link was nudged");
         }
     }
 }
 
-/// When the node greets this one, an attempt that has lasted this long begins anew: its packets went to a port that
-/// nobody had, and QUIC repeats them ever more rarely. The next packet of a younger one is due sooner than this.
+/// Minimum age at which a connection attempt is restarted when the peer connects to this node.
+///
+/// An older attempt sent its packets before the peer was listening, and QUIC retransmits them with exponential backoff.
+/// A younger attempt will retransmit within this time anyway.
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(100);
-/// How long an old session may go on beside its successor: longer than a request takes.
+/// Time for which a replaced session stays open to receive outstanding replies. Longer than a typical request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// After a successor could not be greeted.
+/// Delay before retrying after a replacement session could not be opened.
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Within this long after new credentials all links use them.
+/// Maximum random delay between a credential reload and the renewal of a link's session.
 const RELOAD_JITTER_MAX: Duration = Duration::from_secs(5);
 
-/// A session that has a successor. Its lanes are kept, for it ends when nobody could send any more.
+/// A replaced session that still receives outstanding replies. Holds its senders, because dropping them would close it.
 struct DrainingSession<S> {
     session: Pin<Box<S>>,
     peer: Peer,
@@ -428,7 +439,7 @@ struct DrainingSession<S> {
     deadline: Instant,
 }
 
-/// Returns once the old session has ended, by itself or because its time is over. Never if there is none.
+/// Drives the replaced session until it ends or its deadline passes. Never completes if there is none.
 async fn drain<S: Future<Output = SessionError>>(draining: &mut Option<DrainingSession<S>>) {
     let Some(draining) = draining else { return std::future::pending().await };
     if tokio::time::timeout_at(draining.deadline, &mut draining.session).await.is_err() {
@@ -436,12 +447,12 @@ async fn drain<S: Future<Output = SessionError>>(draining: &mut Option<DrainingS
     }
 }
 
-/// No attempt, of the type that attempts have.
+/// Returns `None`, using the closure only to infer the unnameable type of the connection future.
 fn no_attempt<A>(_: impl FnOnce() -> A) -> Option<Pin<Box<A>>> {
     None
 }
 
-/// What became of an attempt, which is gone then. Never returns if there is none.
+/// Awaits and clears a pending connection attempt. Never completes if there is none.
 async fn await_attempt<A: Future>(attempt: &mut Option<Pin<Box<A>>>) -> A::Output {
     let Some(pending) = attempt else { return std::future::pending().await };
     let output = pending.await;
@@ -449,7 +460,7 @@ async fn await_attempt<A: Future>(attempt: &mut Option<Pin<Box<A>>>) -> A::Outpu
     output
 }
 
-/// Returns when credentials were renewed. Never when they cannot be.
+/// Waits for a credential reload. Never completes if the credentials cannot be reloaded.
 async fn wait_reloaded(reloads: &mut Option<CredentialsWatch>) {
     if let Some(receiver) = reloads {
         match receiver.changed().await {
@@ -460,7 +471,7 @@ async fn wait_reloaded(reloads: &mut Option<CredentialsWatch>) {
     std::future::pending::<()>().await;
 }
 
-/// Why there is no conversation.
+/// The reason that a link's connection attempt failed or was abandoned.
 enum AttemptError {
     Error(SessionError),
     Interrupted(Interruption),

@@ -1,10 +1,11 @@
-//! A purse: bytes that the lanes of all clients may hold together.
+//! Node-wide memory budgets for client stream buffers.
 //!
-//! A bound for each lane is no bound for a node: two thousand clients that read no answers, or leave what they send
-//! unfinished, would fill two thousand lanes. So all of them pay from one purse for the answers that wait, and from one
-//! for the frames that are not whole; and each name has an [`ClientQuota`] of it, no more than it leaves free. Where
-//! there is nothing left for it a large frame is refused as by a full lane; a small one, such as the answer that says
-//! so, may still go up to a margin.
+//! Per-stream limits do not bound a node's memory: two thousand clients that read no replies, or never finish their
+//! frames, would fill two thousand buffers. All clients therefore share one budget for queued replies and one for
+//! partial frames. Each client has a [`ClientQuota`] of at most as many bytes as remain free.
+//!
+//! When a quota is exhausted, large frames are rejected as if the queue were full. Small frames, such as the error
+//! reply, may use an additional margin.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,12 +14,12 @@ use quorate_pki::Role;
 
 use crate::client_quota::{ClientUsage, within_fair_share};
 
-/// Frames up to this size may use the margin.
+/// Maximum size of a frame that may use the margin above the memory budget.
 const SMALL_BYTES: usize = 1024;
-/// The margin is this part of the purse.
+/// The margin for small frames is the memory budget divided by this number.
 const MARGIN_DIVISOR: usize = 8;
 
-/// A purse. Clones are the same one.
+/// A limit on the bytes that all clients may buffer together. Clones share the same budget.
 #[derive(Debug, Clone)]
 pub struct MemoryBudget(Arc<BudgetState>);
 
@@ -30,7 +31,7 @@ struct BudgetState {
     rejected: AtomicU64,
 }
 
-/// What a name may take of a purse. Clones, and those that other sessions of the name have, are the same one.
+/// One client's share of a [`MemoryBudget`], used by all sessions with that client's identity.
 #[derive(Debug, Clone)]
 pub struct ClientQuota {
     budget: MemoryBudget,
@@ -38,26 +39,26 @@ pub struct ClientQuota {
 }
 
 impl MemoryBudget {
-    /// A purse of so many bytes.
+    /// Creates a budget of `limit` bytes.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         let (used, rejected) = (AtomicUsize::new(0), AtomicU64::new(0));
         Self(Arc::new(BudgetState { used, limit, clients: ClientUsage::default(), rejected }))
     }
 
-    /// What this name may take of it.
+    /// Returns the quota of the client with the given identity.
     #[must_use]
     pub fn quota(&self, role: &Role) -> ClientQuota {
         ClientQuota { budget: self.clone(), used: self.0.clients.get_or_create(role) }
     }
 
-    /// Bytes that are taken.
+    /// Returns the number of bytes that all clients have reserved.
     #[must_use]
     pub fn used(&self) -> usize {
         self.0.used.load(Ordering::Acquire)
     }
 
-    /// Frames that it did not pay for.
+    /// Returns the number of reservations that were rejected.
     #[must_use]
     pub fn rejected(&self) -> u64 {
         self.0.rejected.load(Ordering::Relaxed)
@@ -65,7 +66,8 @@ impl MemoryBudget {
 }
 
 impl ClientQuota {
-    /// Takes bytes, if there are so many for this name. A single frame may overdraw what is left.
+    /// Reserves `bytes` if the client is below its quota, and returns whether it did. One reservation may overshoot the
+    /// quota.
     #[must_use]
     pub fn try_reserve(&self, bytes: usize) -> bool {
         let budget = &self.budget.0;
@@ -83,13 +85,13 @@ impl ClientQuota {
         reserved
     }
 
-    /// Gives back what was taken.
+    /// Releases previously reserved bytes.
     pub fn release(&self, bytes: usize) {
         self.used.fetch_sub(bytes, Ordering::AcqRel);
         self.budget.0.used.fetch_sub(bytes, Ordering::AcqRel);
     }
 
-    /// How it stands, in words for whoever was refused.
+    /// Describes the current usage for the error message of a rejected client.
     pub(crate) fn describe_usage(&self) -> String {
         let (own, all, limit) = (self.used.load(Ordering::Acquire), self.budget.used(), self.budget.0.limit);
         format!("{all} of {limit} bytes are taken, {own} of them by this name, and nobody may have more than is left")
@@ -103,12 +105,12 @@ mod tests {
     const KIB: usize = 1024;
 
     #[test]
-    fn empty_purse_refuses_large_frames_and_pays_for_small_ones_up_to_a_margin() {
+    fn exhausted_quota_accepts_only_small_frames_up_to_the_margin() {
         let budget = MemoryBudget::new(64 * KIB);
         let app = budget.quota(&Role::client("app").unwrap());
         assert!(app.try_reserve(28 * KIB) && app.try_reserve(8 * KIB), "the last one may overdraw");
         assert!(!app.try_reserve(2 * KIB), "{}", app.describe_usage());
-        // 36 KiB are its own, and the margin ends where it has half of 72.
+        // The client holds 36 KiB, which is half of the 72 KiB limit including the margin.
         assert!(!app.try_reserve(KIB));
         app.release(8 * KIB);
         app.release(28 * KIB);
@@ -118,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn name_that_takes_all_it_can_leaves_something_to_others() {
+    fn greedy_client_leaves_capacity_for_others() {
         let budget = MemoryBudget::new(64 * KIB);
         let greedy = budget.quota(&Role::client("greedy").unwrap());
         while greedy.try_reserve(2 * KIB) {}

@@ -1,12 +1,10 @@
-//! The frame that a client has begun to send: paid for from a purse, and not waited for without end.
+//! Memory and time limits for partially received client frames.
 //!
-//! ```text
-//!   [ header .. half of a value ]      more comes, or the session ends: within 10 s some, within 60 s all of it
-//!        \-- larger than 4 KiB: paid for as a whole, or refused and passed over
-//! ```
+//! A partial frame larger than 4 KiB is charged to the client's quota at its full declared length. The session is
+//! closed if no more of the frame arrives for 10 s, or if it is incomplete after 60 s.
 //!
-//! A frame that is refused is answered like any request that there is no room for, with when to ask again, and the
-//! session goes on. Nothing of this concerns frames that arrive at one go, which are nearly all.
+//! If the quota is exhausted, the frame is discarded, the client receives `Overloaded` with a retry delay, and the
+//! session continues. Most frames arrive in a single read and are not affected.
 
 use std::time::Duration;
 
@@ -17,24 +15,25 @@ use tokio::time::Instant;
 use crate::memory_budget::ClientQuota;
 use crate::session_error::SessionError;
 
-/// Beginnings up to this size are free: a packet's share of a burst. 2,000 clients with four lanes could hold 32 MiB.
+/// Maximum size of a partial frame that is not charged to the quota, since bursts routinely split small frames across
+/// packets. 2,000 clients with four streams each could hold 32 MiB this way.
 const UNCHARGED_BYTES: usize = 4 * 1024;
-/// More of it has to come within this time. A peer that is gone is found out later, by
-/// [`crate::settings::IDLE_TIMEOUT`].
+/// Maximum time without progress on a partial frame. Shorter than [`crate::settings::IDLE_TIMEOUT`], which detects dead
+/// peers.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// All of it has to come within this time: nobody waits longer for an answer.
+/// Maximum time to receive a complete frame. Equal to the longest time budget that a request can have.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(BUDGET_MS_MAX as u64);
-/// When to send it again: frames take some milliseconds each.
+/// Retry delay suggested to a client whose frame was rejected. Other frames normally complete within milliseconds.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// What one lane has begun to take in.
+/// The memory reservation and deadlines for the frame that one stream has partially received.
 #[derive(Debug)]
 pub(crate) struct PartialFrame {
     quota: ClientQuota,
     reservation: Option<FrameReservation>,
 }
 
-/// A frame that is paid for and not whole.
+/// The quota reserved for a partially received frame, with its start and last progress times.
 #[derive(Debug)]
 struct FrameReservation {
     bytes: usize,
@@ -43,13 +42,14 @@ struct FrameReservation {
 }
 
 impl PartialFrame {
-    /// Of a lane whose peer has this allowance.
+    /// Creates the state for a stream whose partial frames are charged to `quota`.
     pub(crate) const fn new(quota: ClientQuota) -> Self {
         Self { quota, reservation: None }
     }
 
-    /// After a batch was taken in and its frames were delivered: pays for the one that it left unfinished. Returns whom
-    /// to tell, and what, if that was refused. `finished` says that the batch has brought the end of a frame.
+    /// Updates the reservation after a read. `finished` indicates that the read completed at least one frame.
+    ///
+    /// If a new partial frame exceeds the quota, discards it and returns its header with the failure to reply with.
     pub(crate) fn update(
         &mut self,
         decoder: &mut FrameDecoder,
@@ -74,21 +74,21 @@ impl PartialFrame {
         Ok(None)
     }
 
-    /// Until when more has to come, if anything has to.
+    /// Returns the time by which more of the partial frame must arrive, or `None` if nothing is reserved.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.reservation.as_ref().map(|reservation| {
             (reservation.progressed_at + PROGRESS_TIMEOUT).min(reservation.started_at + COMPLETION_TIMEOUT)
         })
     }
 
-    /// This end has not read, so its peer could not send: the time begins anew.
+    /// Restarts the partial frame's deadlines after local backpressure prevented the peer from sending.
     pub(crate) fn reset_deadline(&mut self) {
         if let Some(reservation) = &mut self.reservation {
             (reservation.started_at, reservation.progressed_at) = (Instant::now(), Instant::now());
         }
     }
 
-    /// Why the session ends when that time is over.
+    /// Returns the error that closes the session when a partial frame misses its deadline.
     pub(crate) fn timeout_error(&self) -> SessionError {
         let (bytes, since) = self
             .reservation

@@ -1,12 +1,12 @@
-//! Calls in flight on one session or link: a dense table whose places are half of the correlation id.
+//! The table that matches replies to the calls in flight on one session or link.
 //!
 //! ```text
-//!   correlation u64 = serial u32 | place u32
-//!   place: waiting (with the waker of whoever waits) -> answered (the frame) -> taken by the waiter
+//!   correlation u64 = serial u32 | slot index u32
+//!   slot: waiting (holds the caller's waker) -> replied (holds the frame) -> taken by the caller
 //! ```
 //!
-//! A place is the whole cost of a call: no channel, no task. The serial number keeps a late answer to a call that was
-//! given up from being taken for the answer to the next call in the same place.
+//! A call needs only a slot, with no channel or task. The serial number prevents a late reply to a canceled call from
+//! being delivered to the next call in the same slot.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -19,37 +19,37 @@ use slab::Slab;
 
 use crate::frame_stream::SendError;
 
-/// Calls in flight on one session or link: more only make the answers late.
+/// Maximum number of calls in flight on one session or link. More would only increase latency.
 const CALLS_MAX: usize = 16_384;
 
-/// Why a call has no answer.
+/// An error from a remote call to a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The node answered that it did not do it, or not as far as asked. Its code tells whether to retry.
+    /// The node rejected the request or could not complete it. The failure code indicates whether to retry.
     #[error(transparent)]
     Rejected(Failure),
-    /// Nothing came in time. It may have been carried out.
+    /// No reply arrived in time. The request may have been executed.
     #[error("no answer within {} ms", .0.as_millis())]
     TimedOut(Duration),
-    /// The connection ended before the answer. It may have been carried out.
+    /// The connection closed before the reply arrived. The request may have been executed.
     #[error("the connection was lost before the answer: {0}")]
     ConnectionLost(Arc<str>),
-    /// There is no connection, for this reason. Nothing was sent.
+    /// The connection is down, for the given reason. Nothing was sent.
     #[error("there is no connection: {0}")]
     NotConnected(String),
-    /// The lane does not take it. Nothing was sent.
+    /// The stream's send queue is full. Nothing was sent.
     #[error(transparent)]
     QueueFull(SendError),
-    /// Nothing was sent.
+    /// The connection has reached its limit of calls in flight. Nothing was sent.
     #[error("{CALLS_MAX} requests are in flight on one connection; wait for answers")]
     TooManyInFlight,
-    /// An answer that cannot be understood. Whose fault: the node's.
+    /// The node's reply cannot be decoded.
     #[error("the answer cannot be understood: {0}")]
     Malformed(#[from] WireError),
 }
 
 impl CallError {
-    /// A lane did not take the request. `reason` says why the connection is down, if it is.
+    /// Converts an error from queuing a request. `reason` supplies the cause if the connection is down.
     pub fn from_send_error(error: SendError, reason: impl FnOnce() -> String) -> Self {
         match error {
             SendError::Closed => Self::NotConnected(reason()),
@@ -58,7 +58,7 @@ impl CallError {
     }
 }
 
-/// The calls in flight on one session or link.
+/// The table of remote calls that are waiting for a reply on one session or link.
 #[derive(Debug, Default)]
 pub struct PendingCalls(Mutex<CallTable>);
 
@@ -81,7 +81,7 @@ enum CallState {
     Lost(Arc<str>),
 }
 
-/// A call in flight. Await it for the answer; dropped, the call is given up and a late answer is ignored.
+/// A future for the reply to a remote call. Dropping it abandons the call, and a late reply is ignored.
 pub struct PendingCall {
     calls: Arc<PendingCalls>,
     correlation: u64,
@@ -89,11 +89,11 @@ pub struct PendingCall {
 
 impl PendingCalls {
     fn lock(&self) -> MutexGuard<'_, CallTable> {
-        // The table is whole between any two statements that hold the lock.
+        // The table is consistent after every statement, so a poisoned lock is harmless.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a place, if one of `CALLS_MAX` is free.
+    /// Registers a new call. Fails if 16,384 calls are already in flight.
     pub fn register(self: &Arc<Self>) -> Result<PendingCall, CallError> {
         let mut table = self.lock();
         if table.slots.len() >= CALLS_MAX {
@@ -108,7 +108,7 @@ impl PendingCalls {
         Ok(PendingCall { calls: self.clone(), correlation })
     }
 
-    /// Hands an answer to its call.
+    /// Delivers a reply to the call with the same correlation ID, if that call is still waiting.
     pub fn complete(&self, frame: Frame) {
         let mut table = self.lock();
         let Some(slot) = table.slot_mut(frame.header.correlation) else {
@@ -134,7 +134,7 @@ impl PendingCalls {
         wakers.into_iter().for_each(wake);
     }
 
-    /// Calls that wait for their answers.
+    /// Returns the number of registered calls.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.lock().slots.len()
@@ -149,7 +149,7 @@ impl CallTable {
 }
 
 impl PendingCall {
-    /// What the request carries and the answer brings back.
+    /// Returns the correlation ID that matches the request to its reply.
     #[must_use]
     pub const fn correlation(&self) -> u64 {
         self.correlation
@@ -193,7 +193,7 @@ impl Drop for PendingCall {
         {
             let cancelled = table.slots.try_remove(slot);
             drop(table);
-            // A frame that nobody took is freed outside of the lock.
+            // Free any unclaimed reply outside the lock.
             drop(cancelled);
         }
     }

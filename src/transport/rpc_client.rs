@@ -1,7 +1,7 @@
-//! Calls over one session: what the administration tool and a client's first contact use.
+//! Remote calls over a single session, used for administration and for a client's initial connection.
 //!
-//! Any number of tasks call at once; their frames share the lanes and come back in any order. When the session ends,
-//! everything in flight fails with its reason. A session that is to come back by itself is a [`Link`](crate::Link).
+//! Any number of tasks can call concurrently, and replies arrive in any order. When the session closes, all calls in
+//! flight fail with the close reason. Use a [`Link`](crate::Link) for automatic reconnection.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,18 +18,18 @@ use crate::session::{Peer, Session};
 use crate::session_error::SessionError;
 use crate::stats::TransportStats;
 
-/// Calls over one session, which ends when this is dropped.
+/// A request-response client over one session. Dropping it closes the session.
 #[derive(Debug)]
 pub struct RpcClient {
     senders: SessionSenders,
     peer: Peer,
     calls: Arc<PendingCalls>,
-    /// Why the session ended, once it has.
+    /// The reason that the session closed, once it has.
     close_reason: Arc<OnceLock<String>>,
 }
 
 impl RpcClient {
-    /// A caller over a session, and the future that runs it until the session ends.
+    /// Returns a client for `session`, and the future that drives the session until it closes.
     pub async fn open(
         session: Session,
         stats: Arc<TransportStats>,
@@ -46,15 +46,15 @@ impl RpcClient {
         Ok((client, driver))
     }
 
-    /// Who is called.
+    /// Returns the session's peer.
     #[must_use]
     pub const fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Asks, and waits for the answer as long as the budget lasts. Large requests take the bulk lane.
+    /// Sends a request and waits up to `timeout` for the reply. Large requests use the bulk stream.
     pub async fn call(&self, kind: Kind, body: Bytes, timeout: Duration) -> Result<Frame, CallError> {
-        // Given up by a timeout or by a dropped caller, its place becomes free at once.
+        // Dropping `call`, on timeout or cancellation, frees its slot immediately.
         let call = self.calls.register()?;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let class = if body.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
@@ -68,15 +68,16 @@ impl RpcClient {
         self.close_reason.get().cloned().unwrap_or_else(|| "the session is ending".to_owned())
     }
 
-    /// Calls that wait for their answers.
+    /// Returns the number of calls that are waiting for a reply.
     #[cfg(test)]
     pub(crate) fn in_flight(&self) -> usize {
         self.calls.len()
     }
 }
 
-/// Hands each answer to its call. Dropped with the future that runs the session, it fails the calls that are left: by
-/// then the lanes are closed, so that no call begins of which nobody would hear.
+/// A reply handler that completes pending calls, and fails the remaining ones when it is dropped.
+///
+/// It is dropped with the session's future, after the send queues have closed, so no later call can be left waiting.
 struct ReplyRouter {
     calls: Arc<PendingCalls>,
     close_reason: Arc<OnceLock<String>>,

@@ -1,9 +1,9 @@
-//! The answering side of a session: every lane that the peer opens, read and answered.
+//! The responding side of a session, which serves every stream that the peer opens.
 //!
-//! Before a frame's body is looked at, its header is: what this program does not know is answered `Unsupported`, what
-//! the sender's certificate does not allow `NotAllowed`, and neither is delivered. A frame that cannot be cut out of
-//! the stream ends the session with the reason, because nothing after it can be trusted; the process and its other
-//! sessions go on.
+//! Each frame's header is checked before its body is decoded. Unknown kinds and critical flags get an `Unsupported`
+//! reply, and requests that the sender's role does not permit get `NotAllowed`. Neither reaches the handler.
+//!
+//! A framing error closes the session, because the rest of the stream cannot be parsed. Other sessions are unaffected.
 
 use std::sync::Arc;
 
@@ -25,18 +25,19 @@ use crate::stats::{TransportEvent, TransportStats};
 
 pub use crate::frame_stream::failure_frame;
 
-/// Takes what a peer asks. A closure that takes frames is one.
+/// A handler for the requests of an incoming session. Implemented for closures that handle frames.
 pub trait RequestHandler {
-    /// Whether a frame may cost this end anything: asked before it is looked at. Whoever says no has answered.
+    /// Returns whether a request should be processed, before it is validated. An implementation that returns `false`
+    /// must send the rejection itself.
     fn admit(&self, peer: &Peer, sender: &FrameSender, correlation: u64) -> bool {
         let _: (&Peer, &FrameSender, u64) = (peer, sender, correlation);
         true
     }
 
-    /// A frame that its sender may ask. Answers go to the lane that it came by, now or later. Must not block.
+    /// Handles an authorized request without blocking. The reply goes to `sender`, either now or later.
     fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame);
 
-    /// A datagram, on control connections.
+    /// Handles a datagram. Only control connections carry datagrams.
     fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
         let _: (&Peer, Bytes) = (peer, datagram);
     }
@@ -48,7 +49,7 @@ impl<F: Fn(&Peer, &FrameSender, Frame)> RequestHandler for F {
     }
 }
 
-/// What this program cannot understand about a header, if anything.
+/// Returns an `Unsupported` failure if a header has an unknown frame kind or unknown critical flags.
 pub(crate) fn check_supported(header: &Header) -> Option<Failure> {
     let unknown = header.unknown_critical_flags();
     let text = if unknown != 0 {
@@ -64,26 +65,26 @@ pub(crate) fn check_supported(header: &Header) -> Option<Failure> {
     Some(Failure::new(FailureCode::Unsupported, text))
 }
 
-/// One thing that goes on in a session.
+/// One of the concurrent activities of an incoming session, such as reading or writing a stream.
 enum ServerTask {
-    /// Waits for the next lane.
+    /// Waits for the peer to open another stream.
     Accept,
-    /// A lane that is read, and where its answers go.
+    /// Reads requests from a stream. The sender queues their replies.
     Read(quinn::RecvStream, FrameSender),
-    /// A lane that is written.
+    /// Writes queued replies to a stream.
     Write(quinn::SendStream, SendQueueReceiver),
     Datagrams,
-    /// Waits for the end of what the session may last.
+    /// Waits until the session's lifetime ends.
     Lifetime(SessionLifetime),
 }
 
-/// What became of a part.
+/// The result of one task of an incoming session: a stream was accepted or has finished.
 enum ServerTaskOutcome {
     Accepted(quinn::SendStream, quinn::RecvStream),
     Finished,
 }
 
-/// What the parts share.
+/// The state shared by the stream tasks of an incoming session.
 struct ServerSession<H> {
     peer: Peer,
     frame_bytes_max: usize,
@@ -94,8 +95,9 @@ struct ServerSession<H> {
 }
 
 impl Session {
-    /// Runs the session until it ends, and says why it did. At most [`crate::settings::STREAMS_MAX`] lanes are open at
-    /// once: QUIC gives the peer no leave for more.
+    /// Serves requests until the session ends, and returns the reason.
+    ///
+    /// QUIC limits the peer to [`crate::settings::STREAMS_MAX`] concurrent streams.
     pub async fn serve<H: RequestHandler>(
         self,
         gate: Option<ReadGate>,
@@ -133,8 +135,9 @@ impl Session {
 }
 
 impl<H: RequestHandler> ServerSession<H> {
-    /// Adds a lane's reader and writer. `run` is [`ServerSession::run`]: its future has no name that could stand in the
-    /// bundle's type.
+    /// Adds the reader and the writer of a stream to `tasks`.
+    ///
+    /// `run` is always [`ServerSession::run`]. It is a parameter because the type of its future cannot be named.
     fn add_stream<'a, F: Future>(
         &'a self,
         tasks: &mut FutureSet<F>,
@@ -174,11 +177,11 @@ impl<H: RequestHandler> ServerSession<H> {
         }
     }
 
-    /// Delivers a frame, or answers why not.
+    /// Passes a frame to the handler, or replies with the reason for rejecting it.
     fn dispatch(&self, sender: &FrameSender, frame: Frame) -> Result<(), SessionError> {
         let rejection = match frame.kind() {
             Some(Kind::Hello) => return Err(SessionError::DuplicateHello),
-            // Two ends that answer each other's errors would never stop.
+            // Replying to an error with another error could loop forever.
             Some(Kind::Error) => return Ok(()),
             _ if !self.handler.admit(&self.peer, sender, frame.header.correlation) => return Ok(()),
             kind => check_supported(&frame.header).or_else(|| kind.and_then(|kind| self.check_permitted(kind))),
@@ -193,7 +196,7 @@ impl<H: RequestHandler> ServerSession<H> {
         });
         tracing::debug!(peer = ?self.peer, %failure, "a frame was refused");
         match sender.try_send(failure_frame(frame.header.correlation, &failure)) {
-            // Whoever asks what it may not and never reads the answers loses nothing by losing one.
+            // Dropping the rejection is harmless, since the peer is not reading its replies.
             Ok(()) | Err(SendError::Full { .. } | SendError::Closed) => Ok(()),
         }
     }

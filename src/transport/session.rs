@@ -1,4 +1,4 @@
-//! A session: a connection whose peer is known, by certificate and by hello.
+//! Sessions: QUIC connections whose peer has been identified by its certificate and its `Hello`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,28 +19,28 @@ use crate::settings::{ConnectionPurpose, enlarge_windows};
 
 pub use crate::session_error::SessionError;
 
-/// How long TLS and hello may take, each way of connecting.
+/// Default time limit for the TLS handshake and the `Hello` exchange together, on either side.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest datagram that is sent: it fits a packet of 1,200 bytes, the least that every way carries.
+/// Maximum datagram size in bytes. Fits into the 1,200-byte packet that every QUIC path supports.
 pub const DATAGRAM_BYTES_MAX: usize = 1100;
 
-/// What is demanded of a connection before it is a session, and of its frames afterwards.
+/// The handshake timeout of a session, and the purpose that determines its size limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionOptions {
-    /// Decides the limit of frames.
+    /// The connection's purpose, which determines the maximum frame size.
     pub purpose: ConnectionPurpose,
-    /// For TLS and hello together.
+    /// The time limit for the TLS handshake and the `Hello` exchange together.
     pub handshake_timeout: Duration,
 }
 
 impl SessionOptions {
-    /// The usual terms: [`HANDSHAKE_TIMEOUT`].
+    /// Creates options with the default [`HANDSHAKE_TIMEOUT`].
     #[must_use]
     pub const fn new(purpose: ConnectionPurpose) -> Self {
         Self { purpose, handshake_timeout: HANDSHAKE_TIMEOUT }
     }
 
-    /// Largest frame that is taken from this sender.
+    /// Returns the maximum frame size accepted from a sender with the given role.
     pub(crate) const fn frame_bytes_max(self, sender: SenderRole) -> usize {
         match (self.purpose, sender) {
             (ConnectionPurpose::Control, _) => CONTROL_FRAME_BYTES_MAX,
@@ -52,7 +52,7 @@ impl SessionOptions {
     }
 }
 
-/// What the peer of a connection has shown of itself.
+/// A peer's verified certificate chain, with its identity and expiry time.
 pub(crate) struct PeerCertificate {
     chain: Vec<CertificateDer<'static>>,
     pub(crate) identity: Identity,
@@ -60,7 +60,7 @@ pub(crate) struct PeerCertificate {
 }
 
 impl PeerCertificate {
-    /// By this connection's peer; its handshake has verified it.
+    /// Extracts the peer's certificate from a connection whose TLS handshake has verified it.
     pub(crate) fn from_connection(connection: &quinn::Connection) -> Result<Self, PeerError> {
         let chain = peer_chain(connection)?;
         let leaf = chain.first().ok_or(PeerError::NoCertificate)?;
@@ -69,7 +69,7 @@ impl PeerCertificate {
     }
 }
 
-/// Who is at the other end of a session. Clones are the same session.
+/// A cloneable handle to the authenticated remote side of a session.
 #[derive(Clone)]
 pub struct Peer(Arc<PeerInner>);
 
@@ -94,37 +94,37 @@ impl Peer {
         Self(Arc::new(PeerInner { connection, chain, identity, not_after, sender, hello, version }))
     }
 
-    /// The QUIC connection: statistics, round trip time, address.
+    /// Returns the underlying QUIC connection, which provides statistics, the round-trip time and the remote address.
     #[must_use]
     pub fn connection(&self) -> &quinn::Connection {
         &self.0.connection
     }
 
-    /// Who it is, by certificate.
+    /// Returns the identity in the peer's certificate.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.0.identity
     }
 
-    /// The chain that it showed.
+    /// Returns the certificate chain that the peer presented.
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.0.chain
     }
 
-    /// The last second of its certificate.
+    /// Returns the expiry time of the peer's certificate.
     #[must_use]
     pub fn not_after(&self) -> CertTime {
         self.0.not_after
     }
 
-    /// What it is to the rules of frames.
+    /// Returns the peer's role, which determines the frame kinds that it may send.
     #[must_use]
     pub fn sender(&self) -> SenderRole {
         self.0.sender
     }
 
-    /// Which node it is, if it is one.
+    /// Returns the peer's node ID, or `None` for a client or an administrator.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         match self.0.identity.role {
@@ -133,33 +133,33 @@ impl Peer {
         }
     }
 
-    /// Its first frame.
+    /// Returns the `Hello` frame that the peer sent in the handshake.
     #[must_use]
     pub fn hello(&self) -> &Hello {
         &self.0.hello
     }
 
-    /// The newest protocol version that both ends speak.
+    /// Returns the highest protocol version that both sides support.
     #[must_use]
     pub fn version(&self) -> u8 {
         self.0.version
     }
 
-    /// Ends the session; the peer shows the reason. What was on its way is lost.
+    /// Closes the session and sends `reason` to the peer. Frames in flight may be lost.
     pub fn close(&self, code: CloseCode, reason: &str) {
         close(&self.0.connection, code, reason);
     }
 
-    /// Sends a datagram of at most [`DATAGRAM_BYTES_MAX`]; it may be lost. Only on control connections.
+    /// Sends an unreliable datagram. Only control connections support datagrams.
     ///
     /// # Panics
-    /// When it is larger: whoever lays a datagram out knows the bound.
+    /// Panics if the datagram is larger than [`DATAGRAM_BYTES_MAX`].
     pub fn send_datagram(&self, datagram: Bytes) -> Result<(), SendError> {
         assert!(datagram.len() <= DATAGRAM_BYTES_MAX, "a datagram is laid out to fit a packet");
         self.0.connection.send_datagram(datagram).map_err(|_| SendError::Closed)
     }
 
-    /// The next datagram. Only one task of a session may ask.
+    /// Receives the next datagram. Only one task per session may call this.
     pub(crate) async fn read_datagram(&self) -> Result<Bytes, SessionError> {
         self.0.connection.read_datagram().await.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))
     }
@@ -171,24 +171,25 @@ impl fmt::Debug for Peer {
     }
 }
 
-/// What sessions pay from for what their lanes hold. Clones are the same purses.
+/// The memory budgets shared by the stream buffers of all client sessions.
 #[derive(Debug, Clone)]
 pub struct SessionBudgets {
-    /// For answers that wait to be read.
+    /// The budget for queued replies.
     pub replies: MemoryBudget,
-    /// For frames that have begun and are not whole.
+    /// The budget for partially received frames.
     pub partial_frames: MemoryBudget,
 }
 
-/// What one session may take of them.
+/// The client quotas to which a session charges its queued replies and partial frames.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionQuotas {
     pub(crate) replies: ClientQuota,
     pub(crate) partial_frames: ClientQuota,
 }
 
-/// A connection that has been greeted, with the lane that the hellos went over. Run it with [`Session::serve`]
-/// (accepting side) or [`Session::into_client`] (connecting side).
+/// A QUIC connection that has completed the handshake, with its first stream.
+///
+/// Run it with [`Session::serve`] on the accepting side or [`Session::into_client`] on the connecting side.
 #[derive(Debug)]
 pub struct Session {
     pub(crate) peer: Peer,
@@ -200,7 +201,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// The same session, which pays for what its lanes hold when it is served.
+    /// Charges the session's stream buffers to `budgets` while it is served.
     #[must_use]
     pub fn with_budgets(mut self, budgets: &SessionBudgets) -> Self {
         let role = &self.peer.identity().role;
@@ -209,28 +210,30 @@ impl Session {
         self
     }
 
-    /// The same session, with windows for much that is on its way. A node's has them from the start, a client's only
-    /// where there are few others like it: what they give leave for, the peer may have this end hold.
+    /// Enlarges the session's flow control windows for high throughput.
+    ///
+    /// Node sessions always have large windows. A client should get them for only a few sessions, because it can make
+    /// this side buffer a full window.
     #[must_use]
     pub fn with_large_windows(self) -> Self {
         enlarge_windows(self.peer.connection(), self.options.purpose, self.peer.sender());
         self
     }
 
-    /// Who is at the other end.
+    /// Returns the session's peer.
     #[must_use]
     pub const fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Has its peer judged again whenever these credentials are renewed.
+    /// Verifies the peer's certificate again whenever the credentials are reloaded, closing the session on failure.
     #[must_use]
     pub fn reverify_on(mut self, reloads: CredentialsWatch) -> Self {
         self.reloads = Some(reloads);
         self
     }
 
-    /// Largest frame that the peer may send.
+    /// Returns the maximum frame size that the peer may send.
     pub(crate) fn frame_bytes_max(&self) -> usize {
         self.options.frame_bytes_max(self.peer.sender())
     }

@@ -1,16 +1,15 @@
-//! How long a session may last: a day, no longer than the certificate behind it, and no longer than it is believed.
+//! Session lifetimes. A session ends after 24 hours, or when the peer's certificate expires or is no longer trusted.
 //!
-//! A handshake is looked at once, and QUIC has no second one. So without an end a session would outlive its
-//! certificate, a revocation, or the removal of an authority, for as long as both processes run. The end is the same on
-//! both sides:
+//! Certificates are checked only in the handshake, and QUIC has no renegotiation. Without a limit, a session could
+//! outlive an expiry, a revocation or a CA rotation indefinitely. Both sides enforce the limit:
 //!
 //! ```text
-//!   began                         renews (asking side)       ends
+//!   start                         renewal (connecting side)     end
 //!     |-----------------------------------|----------------------|   min(24 h, the peer's notAfter)
-//!                                         \-- a successor is greeted, new frames take it, the old one is seen out
+//!                                         \-- new frames use a replacement session while the old one drains
 //! ```
 //!
-//! When this process's credentials change, every session's peer is judged again by the new ones.
+//! When the local credentials are reloaded, every session verifies its peer again.
 
 use std::time::Duration;
 
@@ -22,28 +21,28 @@ use crate::session_error::SessionError;
 
 pub use crate::settings::SESSION_AGE_MAX;
 
-/// The asking side begins a successor after this many hundredths of what a session may last, and some more ..
+/// Percentage of a session's lifetime after which the connecting side opens a replacement, before jitter.
 const RENEW_PERCENT: u32 = 80;
-/// .. of up to this many, so that a cluster's sessions are not all renewed at once.
+/// Maximum renewal jitter as a percentage of the lifetime, so that a cluster's sessions are not renewed simultaneously.
 const RENEW_SPREAD_PERCENT: u32 = 10;
-/// A session that may not last longer than this is not worth a successor: the certificate is about to end.
+/// Sessions with at most this lifetime are not renewed, because the peer's certificate is about to expire.
 const RENEW_MIN: Duration = Duration::from_secs(1);
 
-/// Which end of its session this is.
+/// The local side of a session: accepting or connecting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionSide {
-    /// It was connected to.
+    /// The local process accepted the connection.
     Server,
-    /// It connected.
+    /// The local process initiated the connection.
     Client,
 }
 
-/// The bounds of one session.
+/// The expiry time of one session, and the state for verifying its peer again after a credential reload.
 #[derive(Debug)]
 pub(crate) struct SessionLifetime {
     side: SessionSide,
     peer: Peer,
-    /// When it ends, and whether that is the certificate's end.
+    /// The time at which the session ends. `limited_by_cert` is set if that is the certificate's expiry.
     expires_at: Instant,
     limited_by_cert: bool,
     duration: Duration,
@@ -51,13 +50,13 @@ pub(crate) struct SessionLifetime {
 }
 
 impl SessionLifetime {
-    /// Of a session that begins now.
+    /// Starts the lifetime of a new session.
     pub(crate) fn start(peer: &Peer, side: SessionSide, reloads: Option<CredentialsWatch>) -> Self {
         let (duration, limited_by_cert) = max_duration(peer.not_after(), CertTime::now());
         Self { side, peer: peer.clone(), expires_at: Instant::now() + duration, limited_by_cert, duration, reloads }
     }
 
-    /// When the asking side is to begin a successor. `jitter` is a random number.
+    /// Returns the time at which the connecting side should open a replacement session. `jitter` is a random number.
     pub(crate) fn renew_at(&self, jitter: u64) -> Instant {
         let spread = u32::try_from(jitter % u64::from(RENEW_SPREAD_PERCENT * 10)).unwrap_or(0);
         let renew_after = self.duration / 1_000 * (RENEW_PERCENT * 10 + spread);
@@ -67,7 +66,7 @@ impl SessionLifetime {
         }
     }
 
-    /// Returns why the session is over, once it is.
+    /// Waits until the session expires or its peer is no longer trusted, and returns the reason.
     pub(crate) async fn wait_expired(mut self) -> SessionError {
         loop {
             let reloaded = async {
@@ -82,7 +81,7 @@ impl SessionLifetime {
                     true => if let Err(error) = self.reverify_peer() {
                         return error;
                     },
-                    // Nobody renews any more: the process is ending.
+                    // The sender was dropped, which means that the process is shutting down.
                     false => self.reloads = None,
                 },
             }
@@ -107,9 +106,9 @@ impl SessionLifetime {
     }
 }
 
-/// How long a session may last from now on, and whether it is the certificate that ends it.
+/// Returns the maximum duration of a session that starts at `now`, and whether the certificate's expiry limits it.
 fn max_duration(not_after: CertTime, now: CertTime) -> (Duration, bool) {
-    // The last second is still valid.
+    // `not_after` is inclusive.
     let remaining = Duration::from_secs((not_after.as_unix() + 1).saturating_sub(now.as_unix()));
     (remaining.min(SESSION_AGE_MAX), remaining < SESSION_AGE_MAX)
 }

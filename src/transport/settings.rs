@@ -1,13 +1,12 @@
-//! The numbers of QUIC, each with its reason.
+//! QUIC transport parameters, with the reason for each value.
 //!
-//! quinn's defaults are made for a few large transfers over the internet. This is a mesh of small frames in one data
-//! centre, with peers that are trusted to be correct only up to a named bound. What was measured, and the traps
-//! (segment offload above an MTU of 6,550, an initial window of eight packets), is in the design notes'
-//! `performance.md`.
+//! quinn's defaults suit a few large transfers over the internet. Quorate sends many small frames within a data center,
+//! and bounds the memory that any peer can use. Two pitfalls are described at their constants: segmentation offload
+//! fails above an MTU of about 6,550 bytes, and the default initial window is only eight packets.
 //!
-//! A receiver's memory for one connection is at most its connection window, whatever the stream windows say, and what
-//! it was once given leave for cannot be taken back. So an accepted connection starts with windows that a hello fits
-//! into, and `enlarge_windows` raises them once it is known who is behind it.
+//! The connection window bounds a receiver's memory regardless of the stream windows, and flow control credit cannot be
+//! revoked. An accepted connection therefore starts with windows just large enough for a `Hello`, and `enlarge_windows`
+//! raises them once the peer is identified.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,92 +16,100 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use quorate_protocol::wire::SenderRole;
 
-/// What a connection is for.
+/// The kind of traffic that a connection carries, which determines its QUIC settings and frame size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ConnectionPurpose {
-    /// Membership between nodes, and administration: small frames, datagrams.
+    /// Gossip and administration, which use small frames and datagrams.
     Control,
-    /// Requests: the shards' ports and the connections to them.
+    /// Data requests, on shard ports and on connections between shards.
     Data,
-    /// A client's own end of its connections to [`ConnectionPurpose::Data`] ports.
+    /// The client side of a connection to a [`ConnectionPurpose::Data`] port.
     Client,
 }
 
-/// Whether the kernel cuts a large send into packets (GSO).
+/// The setting for UDP generic segmentation offload (GSO), in which the kernel splits one send into several packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SegmentationOffload {
-    /// Ten packets a system call.
+    /// Sends up to ten packets per system call.
     #[default]
     On,
-    /// For hosts that promise it and then drop such sends (quinn-rs/quinn#1671).
+    /// Sends packets individually, for hosts that advertise GSO but drop such sends (quinn-rs/quinn#1671).
     Off,
 }
 
-/// Largest UDP payload that is tried, bytes. Ten segments go to the kernel at once, and above 64 KiB in all it refuses
-/// them with an error that quinn takes for a failed probe: every full batch is then lost silently.
+/// Upper bound for MTU discovery, in bytes of UDP payload.
+///
+/// quinn passes ten segments to the kernel per call. Above 64 KiB in total, the kernel returns an error that quinn
+/// treats as a failed MTU probe, so every full batch would be lost silently.
 pub const UDP_PAYLOAD_BYTES_MAX: u16 = 6500;
-/// Segments that quinn gives to the kernel in one call.
+/// Maximum number of GSO segments that quinn passes to the kernel in one call.
 const SEGMENTS_MAX: u32 = 10;
 const _: () = assert!(UDP_PAYLOAD_BYTES_MAX as u32 * SEGMENTS_MAX < 65_536);
-/// Bytes on their way before the first acknowledgement: a burst of a turn's frames goes out at once. quinn's 12,000
-/// would make the ninth packet wait for a round trip.
+/// Initial congestion window, large enough to send a shard's burst of frames immediately. With quinn's default of
+/// 12,000 bytes, the ninth packet would wait for a round trip.
 const INITIAL_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
-/// Packets that may wait for an answer to take their acknowledgement along. With QUIC's one, the second packet of a
-/// turn is acknowledged by a packet of its own just before the answer leaves: three in ten of all that a node sent.
+/// Number of received packets whose acknowledgment may be delayed so that it can be piggybacked on a reply.
+///
+/// With QUIC's default of one, the second packet of a burst triggers a separate acknowledgment just before the reply.
+/// Those made up 30% of the packets that a node sent.
 const UNACKNOWLEDGED_PACKETS_MAX: u32 = 16;
 const _: () = assert!((UNACKNOWLEDGED_PACKETS_MAX + 1) * (UDP_PAYLOAD_BYTES_MAX as u32) < NARROW_WINDOW_BYTES);
-/// How long they may. Where much is lost a sender's window is smaller than that many, and it stands still for so long
-/// each time: QUIC's 25 ms halved the rate of large values there. With 5 ms a timer is always about to be due, which a
-/// turn of one request pays for. A sender's patience goes by it, too: it repeats a last packet sooner.
+/// Maximum delay of a QUIC acknowledgment.
+///
+/// Under heavy loss, the congestion window falls below `UNACKNOWLEDGED_PACKETS_MAX` and the sender stalls for this long
+/// per window; the default of 25 ms halved the throughput of large values. With 5 ms, a timer is always about to fire,
+/// which adds overhead at low load. A shorter delay also makes the sender retransmit a lost tail packet sooner.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(10);
-/// Lanes that a peer may have open on one connection: normal and bulk, twice.
+/// Maximum number of concurrent streams per connection: twice the normal and bulk pair.
 pub const STREAMS_MAX: u32 = 4;
-/// Unread bytes of one lane. Large, so that the credit is renewed rarely; the connection's window is the bound.
+/// Receive window of one data stream. Large so that window updates are rare; the connection window bounds the memory.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// Unread bytes of one lane of a control connection: a frame there is 4 MiB at most, and rare.
+/// Receive window of one control stream. Control frames are infrequent and at most 4 MiB.
 const CONTROL_STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// Unread bytes of a connection from a node: two lanes' worth.
+/// Receive window of a data connection with a node: two stream windows.
 const NODE_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// Unread bytes of a client's connection: what 1 Gbit/s holds on a way of 8 ms.
+/// Receive window of a client's data connection: 8 ms at 1 Gbit/s.
 const CLIENT_WINDOW_BYTES: u32 = 1024 * 1024;
-/// Unread bytes of a connection that was just accepted: twice the largest hello. A client that has many connections
-/// already keeps this window: 1,000 of them could otherwise pin 1 GiB.
+/// Initial receive window of an accepted connection: twice the maximum `Hello` size.
+///
+/// A client that already has many connections keeps this window, since 1,000 connections could otherwise pin 1 GiB.
 const NARROW_WINDOW_BYTES: u32 = 128 * 1024;
-/// Unread bytes of a control connection.
+/// Receive window of a control connection.
 const CONTROL_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// Bytes written and not acknowledged, to a node: what 1 Gbit/s holds on a way of 64 ms.
+/// Maximum unacknowledged bytes sent to a node: 64 ms at 1 Gbit/s.
 const NODE_SEND_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
-/// The same, to a client that may have stopped reading.
+/// Maximum unacknowledged bytes sent to a client. Small because the client may have stopped reading.
 const CLIENT_SEND_WINDOW_BYTES: u64 = 1024 * 1024;
-/// The same, to one that has many connections.
+/// Maximum unacknowledged bytes sent to a new peer, or to a client that already has many connections.
 const NARROW_SEND_WINDOW_BYTES: u64 = 128 * 1024;
-/// An idle connection is kept in the memory of firewalls, and its silent death is found within [`IDLE_TIMEOUT`].
+/// Keep-alive interval. Preserves firewall state for idle connections, and detects dead ones within [`IDLE_TIMEOUT`].
 const KEEP_ALIVE: Duration = Duration::from_secs(4);
-/// Three keep-alives without an answer. Finding dead nodes quickly is membership's work, not this timer's.
+/// QUIC idle timeout: three missed keep-alives. Fast failure detection is the job of gossip, not of this timer.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
-/// A session's greatest age.
+/// Maximum age of a session.
 pub const SESSION_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Before the first measurement. The default of 333 ms would have a lost first packet repeated after a second.
+/// Assumed round-trip time before the first sample. With the default of 333 ms, retransmitting a lost first packet
+/// would take a second.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
-/// Datagrams waiting to be sent: a stale ping is better dropped than sent late.
+/// Size of the datagram send buffer. Small because a stale ping is better dropped than sent late.
 const DATAGRAM_SEND_BYTES: usize = 64 * 1024;
-/// Datagrams waiting to be read.
+/// Size of the datagram receive buffer.
 const DATAGRAM_RECEIVE_BYTES: usize = 256 * 1024;
-/// Handshakes that wait to be accepted.
+/// Maximum number of incoming connections waiting to be accepted.
 const INCOMING_MAX: usize = 1024;
-/// Bytes that one waiting handshake may bring: a certificate chain and a hello.
+/// Maximum bytes buffered for one connection that is not accepted yet: enough for a certificate chain and a `Hello`.
 const INCOMING_BYTES: u64 = 64 * 1024;
-/// Bytes that all of them may bring.
+/// Maximum bytes buffered for all connections that are not accepted yet.
 const INCOMING_BYTES_TOTAL: u64 = 16 * 1024 * 1024;
 
-/// Which end of a connection a configuration is for.
+/// The side of a QUIC connection (server or client) that a configuration applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
     Server,
     Client,
 }
 
-/// Settings for accepting connections.
+/// Builds the QUIC configuration for accepting connections.
 #[must_use]
 pub fn server_config(
     crypto: QuicServerConfig,
@@ -112,7 +119,7 @@ pub fn server_config(
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     config
         .transport_config(Arc::new(transport_config(purpose, Side::Server, offload)))
-        // A node's address is in the roster; a connection that moves is somebody else's packets.
+        // Node addresses are fixed by the roster, so packets from a new address are not from the peer.
         .migration(false)
         .max_incoming(INCOMING_MAX)
         .incoming_buffer_size(INCOMING_BYTES)
@@ -120,7 +127,7 @@ pub fn server_config(
     config
 }
 
-/// Settings for connecting.
+/// Builds the QUIC configuration for outgoing connections.
 #[must_use]
 pub fn client_config(
     crypto: QuicClientConfig,
@@ -132,10 +139,10 @@ pub fn client_config(
     config
 }
 
-/// Gives an accepted connection the windows that its peer needs.
+/// Sets an accepted connection's flow control windows according to its purpose and the peer's role.
 pub(crate) fn enlarge_windows(connection: &quinn::Connection, purpose: ConnectionPurpose, peer: SenderRole) {
     let (receive, send) = match (purpose, peer) {
-        // A client asks there how the cluster is: frames without a body.
+        // Clients send only bodiless status requests to the control port.
         (ConnectionPurpose::Control, SenderRole::Client) => (NARROW_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
         (ConnectionPurpose::Control, SenderRole::Node | SenderRole::Admin) => {
             (CONTROL_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES)
@@ -163,7 +170,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
         .max_ack_delay(Some(ACK_DELAY_MAX));
     config
         .max_concurrent_uni_streams(VarInt::from_u32(0))
-        // Fairness would cut every lane's frames into slices; among the few lanes priority is enough.
+        // Fairness would interleave the frames of all streams. With so few streams, priorities are sufficient.
         .send_fairness(false)
         .keep_alive_interval(Some(KEEP_ALIVE))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
@@ -172,7 +179,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
         .mtu_discovery_config(Some(discovery))
         .congestion_controller_factory(Arc::new(congestion))
         .enable_segmentation_offload(offload == SegmentationOffload::On);
-    // Only the connecting side opens lanes.
+    // Only the connecting side opens streams.
     let streams = match side {
         Side::Server => STREAMS_MAX,
         Side::Client => 0,
@@ -184,7 +191,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
     };
     let (connection, send) = match (purpose, side) {
         (_, Side::Server) => (NARROW_WINDOW_BYTES, NARROW_SEND_WINDOW_BYTES),
-        // Whom we connect to is a node, by certificate.
+        // TLS guarantees that the peer of an outgoing connection is a node.
         (ConnectionPurpose::Control, Side::Client) => (CONTROL_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
         (ConnectionPurpose::Data | ConnectionPurpose::Client, Side::Client) => {
             (NODE_WINDOW_BYTES, NODE_SEND_WINDOW_BYTES)
@@ -201,7 +208,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
     config
 }
 
-/// [`IDLE_TIMEOUT`] as QUIC says it.
+/// [`IDLE_TIMEOUT`] in milliseconds.
 const IDLE_TIMEOUT_MS: u32 = 12_000;
 const _: () = assert!(IDLE_TIMEOUT.as_millis() == IDLE_TIMEOUT_MS as u128);
 const _: () = assert!(KEEP_ALIVE.as_secs() * 3 <= IDLE_TIMEOUT.as_secs());

@@ -1,4 +1,4 @@
-//! Counts for metrics: what peers did that they should not, how sessions come and go, and what their connections carry.
+//! Counters for metrics: sessions, protocol violations and QUIC traffic.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quinn::ConnectionStats;
 
-/// One endpoint's counts, shared by its sessions.
+/// The session, error and traffic counters of one QUIC endpoint.
 #[derive(Debug, Default)]
 pub struct TransportStats {
     sessions: AtomicU64,
@@ -19,16 +19,17 @@ pub struct TransportStats {
     traffic: Mutex<TrafficStats>,
 }
 
-/// What connections have carried. A lock that is taken when a session begins and ends, and by a scrape.
+/// An endpoint's open connections and the traffic totals of its closed ones. Locked only at session start and end, and
+/// for a scrape.
 #[derive(Debug, Default)]
 struct TrafficStats {
     next_id: u64,
     open: BTreeMap<u64, quinn::Connection>,
-    /// Of those that have ended.
+    /// The totals of closed connections.
     closed: QuicStats,
 }
 
-/// One thing that is counted.
+/// A session or frame event that increments a transport counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransportEvent {
     Session,
@@ -50,17 +51,17 @@ impl TransportStats {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A connection that was being greeted made way for another one.
+    /// Counts a pending handshake that was dropped in favor of a newer one.
     pub fn record_rejected(&self) {
         self.record(TransportEvent::Rejected);
     }
 
-    /// Somebody was asked to show first that its address is its own.
+    /// Counts a connection attempt that was challenged to validate its source address.
     pub fn record_challenged(&self) {
         self.challenged.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts what a connection carries, until the enrolment is dropped and for ever after.
+    /// Includes a connection in the traffic stats. When the guard is dropped, its final counts are added to the totals.
     pub(crate) fn track(self: &Arc<Self>, connection: &quinn::Connection) -> TrackedConnection {
         let mut traffic = self.traffic();
         traffic.next_id += 1;
@@ -69,7 +70,7 @@ impl TransportStats {
         TrackedConnection { stats: Arc::clone(self), id }
     }
 
-    /// What it all stands at now; the round trips to members are for others to say.
+    /// Returns the current counter values. `round_trips` is left empty for the caller to fill in.
     #[must_use]
     pub fn snapshot(&self) -> QuicStats {
         let traffic = self.traffic();
@@ -94,7 +95,7 @@ impl TransportStats {
     }
 }
 
-/// A session whose connection is counted.
+/// A guard that counts a connection as open and adds its traffic to the totals when dropped.
 #[derive(Debug)]
 pub(crate) struct TrackedConnection {
     stats: Arc<TransportStats>,
@@ -117,7 +118,7 @@ fn add_connection_stats(totals: &mut QuicStats, stats: &ConnectionStats) {
     totals.lost_packets += stats.path.lost_packets;
 }
 
-/// QUIC connections: those that are open, and those that have ended, together.
+/// A snapshot of QUIC counters, summed over open and closed connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
 pub struct QuicStats {

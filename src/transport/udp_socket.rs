@@ -1,12 +1,14 @@
-//! A UDP socket under quinn that asks the kernel nothing in vain.
+//! A UDP socket for quinn that avoids unnecessary system calls.
 //!
-//! A turn with one request in it is mostly system calls, and quinn's own socket makes two for nothing. It has `epoll`
-//! report room in the send buffer, which is news after every packet that leaves: the thread goes round once more, or is
-//! woken for it. And after a read that did not fill its buffers it reads again, to be told that there is nothing.
+//! At low load, system calls dominate the cost of a request, and quinn's default socket makes two needless ones. It
+//! registers for writability, so `epoll` reports an event after every sent packet. It also reads again after a short
+//! read, only to get `EAGAIN`. This socket does neither.
 //!
-//! *Caveats.* A full send buffer is waited for by the clock, a millisecond or two. One of the size that is asked for
-//! ([`SOCKET_BUFFER_BYTES`](crate::endpoint::SOCKET_BUFFER_BYTES)) holds more than 10 Gbit/s carry meanwhile; Linux's
-//! default, of which the log warns, is worth about two.
+//! # Limitations
+//!
+//! When the send buffer is full, senders sleep for 1-2 ms instead of waiting for writability. A buffer of
+//! [`SOCKET_BUFFER_BYTES`](crate::endpoint::SOCKET_BUFFER_BYTES) sustains more than 10 Gbit/s that way. The Linux
+//! default, which triggers a warning in the log, sustains about 2 Gbit/s.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -22,19 +24,19 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Sleep;
 
-/// How long senders wait when the buffer was full: the least that a timer can.
+/// Time for which senders pause when the socket's send buffer is full. This is the resolution of tokio's timer.
 const BUFFER_FULL_DELAY: Duration = Duration::from_millis(1);
 
-/// A socket that is bound.
+/// A bound UDP socket for quinn that avoids unnecessary system calls.
 #[derive(Debug)]
 pub(crate) struct QuicSocket {
     socket: AsyncFd<UdpSocket>,
     state: UdpSocketState,
-    /// The last packet found no room, and its sender has not begun to wait yet.
+    /// Whether the last send found the buffer full and no sender has paused for it yet.
     is_full: AtomicBool,
 }
 
-/// Holds one connection back while the buffer is full.
+/// A poller that pauses one connection's sends when the socket buffer is full.
 #[derive(Debug)]
 struct SendPoller {
     socket: Arc<QuicSocket>,
@@ -42,7 +44,7 @@ struct SendPoller {
 }
 
 impl QuicSocket {
-    /// Must be called on the tokio runtime that is to drive it.
+    /// Registers the socket with the current tokio runtime, which will drive it.
     #[expect(deprecated, reason = "its successor is unsafe, for a type that changes its descriptor; this does not")]
     pub(crate) fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
@@ -56,7 +58,7 @@ impl AsyncUdpSocket for QuicSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // A full buffer is the only error: all others are lost packets to quinn.
+        // The only possible error is a full buffer. quinn treats all others as packet loss.
         self.state
             .send(self.socket.get_ref().into(), transmit)
             .inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))
@@ -70,11 +72,12 @@ impl AsyncUdpSocket for QuicSocket {
     ) -> Poll<io::Result<usize>> {
         loop {
             let mut readable = ready!(self.socket.poll_read_ready(cx))?;
-            // An error is of one packet, or of one that was sent: an endpoint that heard of it would end.
+            // Ignore errors: each concerns a single packet, but returning one would shut down the endpoint.
             let read = readable.try_io(|socket| self.state.recv(socket.get_ref().into(), buffers, meta));
             let Ok(Ok(received)) = read else { continue };
             if received < buffers.len().min(BATCH_SIZE) {
-                // That was all. tokio forgets only what it knew before the read: a packet that has come since is news.
+                // The socket is drained. tokio clears only the readiness seen before the read, so newer packets are not
+                // missed.
                 readable.clear_ready();
             }
             return Poll::Ready(Ok(received));
@@ -100,7 +103,8 @@ impl AsyncUdpSocket for QuicSocket {
 
 impl UdpPoller for SendPoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // A connection asks here right after its packet found no room. After one of the endpoint's own another waits.
+        // A connection polls this right after its send failed. If the endpoint's own send failed, the next connection
+        // pauses instead.
         if self.socket.is_full.load(Ordering::Relaxed) {
             self.socket.is_full.store(false, Ordering::Relaxed);
             self.pause = Some(Box::pin(tokio::time::sleep(BUFFER_FULL_DELAY)));
@@ -124,7 +128,7 @@ mod tests {
         Arc::new(QuicSocket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap())
     }
 
-    /// The first bytes of the packets that one read gives.
+    /// Performs one read and returns the first byte of each packet.
     async fn receive(socket: &QuicSocket) -> Vec<u8> {
         let (mut storage, mut meta) = ([[0; 8]; BATCH_SIZE], [RecvMeta::default(); BATCH_SIZE]);
         let mut buffers = storage.each_mut().map(|buffer| IoSliceMut::new(buffer));
@@ -133,9 +137,9 @@ mod tests {
         storage[..count].iter().map(|packet| packet[0]).collect()
     }
 
-    /// The kernel tells of packets once. What a read leaves behind would wait until another one comes.
+    /// Readiness is edge-triggered, so packets left unread would be stuck until another one arrives.
     #[tokio::test]
-    async fn burst_is_read_to_its_end_whether_or_not_it_fills_the_buffers() {
+    async fn burst_is_fully_read_whether_or_not_it_fills_the_buffers() {
         let (socket, sender) = (socket(), UdpSocket::bind("127.0.0.1:0").unwrap());
         for count in [1, BATCH_SIZE - 1, BATCH_SIZE, 1, BATCH_SIZE + 1, 2 * BATCH_SIZE, 1] {
             let sent: Vec<u8> = (0..).take(count).collect();
@@ -151,9 +155,10 @@ mod tests {
         }
     }
 
-    /// Loopback is never full. quinn tries again at once when it is told that it may.
+    /// Sets the flag directly, since a loopback buffer never fills. Without the pause, quinn would retry in a busy
+    /// loop.
     #[tokio::test]
-    async fn sender_that_found_no_room_waits_and_goes_on() {
+    async fn sender_pauses_and_resumes_after_a_full_buffer() {
         let socket = socket();
         let mut poller = Arc::clone(&socket).create_io_poller();
         let mut may_send = || poller.as_mut().poll_writable(&mut Context::from_waker(Waker::noop())).is_ready();

@@ -1,16 +1,16 @@
-//! What objects cost: large ones through the native client and through the S3 door, small ones through the door, and
-//! the memory of a node with many uploads under way.
+//! Benchmark of object storage: large objects through the native client and the S3 API, small objects through the S3
+//! API, and a node's memory usage during many concurrent uploads.
 //!
 //! ```text
 //!   cargo bench --bench objects
-//!   cargo bench --bench objects -- --rounds 5 --only door
+//!   cargo bench --bench objects -- --rounds 5 --only S3
 //!   cargo bench --bench objects -- --endpoint 127.0.0.1:3900 --access-key GK.. --secret-key .. --region garage \
-//!                                  --pids 11,12,13        another S3 server on this machine, asked for the same
+//!                                  --pids 11,12,13        the same workload against another local S3 server
 //! ```
 //!
-//! Three server processes and the client share this machine. Rates say what it did, CPU what the work costs: that of
-//! all servers together, and that of the client, by MiB or by request. Kinds take turns, and the medians of the rounds
-//! are shown. Bodies are not signed at the door, as over TLS.
+//! Three server processes and the client share this machine. The output shows throughput and the CPU time of the
+//! servers and of the client, per MiB or per request. Scenarios are interleaved, and the results are medians of the
+//! rounds. S3 bodies are unsigned, as is usual over TLS.
 
 #![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
 
@@ -40,46 +40,46 @@ use tokio::task::JoinSet;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const MIB: usize = 1 << 20;
-/// Bytes of an upload under way while memory is looked at.
+/// Size in MiB of each upload in the memory measurement.
 const UPLOAD_MIB: usize = 8;
 const BUCKET: &str = "bench";
 
 #[derive(Debug, Parser)]
 struct Options {
-    /// MiB of a large object.
+    /// Size of a large object in MiB.
     #[arg(long, default_value_t = 64)]
     mib: usize,
-    /// Large objects of a round.
+    /// Number of large objects per round.
     #[arg(long, default_value_t = 6)]
     objects: usize,
-    /// Large objects on their way at once.
+    /// Number of concurrent transfers of large objects.
     #[arg(long, default_value_t = 2)]
     at_once: usize,
-    /// Bytes of a small object.
+    /// Size of a small object in bytes.
     #[arg(long, default_value_t = 1024)]
     small_bytes: usize,
-    /// Connections that ask for small ones.
+    /// Number of concurrent connections for small objects.
     #[arg(long, default_value_t = 64)]
     connections: usize,
-    /// Measured seconds of a round with small ones.
+    /// Duration of each small-object measurement in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Uploads under way while memory is looked at; 0 for none.
+    /// Number of concurrent uploads in the memory measurement, or 0 to skip it.
     #[arg(long, default_value_t = 64)]
     uploads: usize,
-    /// Rounds.
+    /// Number of times that each scenario is measured.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Only kinds whose names have this word, such as native, door, large, small or in.
+    /// Run only the scenarios whose names contain this word, such as native, S3, large, small or put.
     #[arg(long)]
     only: Option<String>,
-    /// When a write counts as safe: os, interval or sync.
+    /// Durability mode of the nodes: os, interval or sync.
     #[arg(long, default_value = "os")]
     durability: String,
-    /// The program that serves: another build, to be compared with this one.
+    /// Server executable, for measuring another build.
     #[arg(long)]
     server: Option<PathBuf>,
-    /// Another S3 server, which has the bucket `bench`, instead of a cluster of our own.
+    /// Address of an S3 server to measure instead of a local cluster. It must have a bucket named `bench`.
     #[arg(long, requires_all = ["access_key", "secret_key"])]
     endpoint: Option<SocketAddr>,
     #[arg(long, requires = "endpoint")]
@@ -88,15 +88,15 @@ struct Options {
     secret_key: Option<String>,
     #[arg(long, default_value = "us-east-1")]
     region: String,
-    /// Its processes, whose CPU is counted.
+    /// Process IDs of the external S3 server, for CPU accounting.
     #[arg(long, value_delimiter = ',', requires = "endpoint")]
     pids: Vec<u32>,
-    /// What cargo passes to every bench.
+    /// Ignored flag that cargo passes to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// What is measured, in the order of a round.
+/// A workload of the object benchmark. Each round runs the workloads in declaration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scenario {
     NativePut,
@@ -122,14 +122,14 @@ impl Scenario {
     }
 }
 
-/// One round of a kind; in MiB or requests.
+/// The throughput and CPU cost of one measurement, per MiB for large objects and per request for small ones.
 struct Cost {
     per_second: f64,
     servers_us: f64,
     client_us: f64,
 }
 
-/// Who is measured.
+/// The object store under test, with its endpoints, server process IDs and the data to upload.
 struct BenchTarget {
     client: Option<Client>,
     endpoints: Vec<S3Endpoint>,
@@ -144,7 +144,7 @@ fn main() -> anyhow::Result<()> {
 }
 
 async fn bench(options: &Options) -> anyhow::Result<()> {
-    // Bytes that do not compress, as backups and pictures are.
+    // Use incompressible data, like backups and images.
     let mut content = vec![0; options.mib.max(UPLOAD_MIB) * MIB];
     Xoshiro256PlusPlus::seed_from_u64(1).fill_bytes(&mut content);
     let content = Bytes::from(content);
@@ -230,7 +230,7 @@ impl BenchTarget {
         })
     }
 
-    /// Transfers large objects. How many MiB.
+    /// Uploads or downloads large objects and returns the number of MiB transferred.
     async fn transfer_large(&self, scenario: Scenario, options: &Options) -> anyhow::Result<f64> {
         let (next, bytes) = (Arc::new(AtomicUsize::new(0)), options.mib * MIB);
         let mut workers = JoinSet::new();
@@ -258,7 +258,7 @@ impl BenchTarget {
                             read.try_fold(0, async |sum, piece| Ok(sum + piece.len())).await?
                         }
                         (Scenario::S3Put, _) => {
-                            // No MiB is like one before: a server that stores by hash would write nothing.
+                            // Make every MiB unique, so that a content-addressed server cannot deduplicate it.
                             let nonce = UNIX_EPOCH.elapsed()?.as_nanos().to_be_bytes();
                             let chunks = content.chunks(MIB).flat_map(|chunk| [&nonce[..], &chunk[nonce.len()..]]);
                             connection.request("PUT", &other, &chunks.collect::<Vec<_>>()).await?;
@@ -276,7 +276,7 @@ impl BenchTarget {
         Ok((options.objects * options.mib) as f64)
     }
 
-    /// Puts or gets small objects as long as a round lasts. How many.
+    /// Puts or gets small objects for the configured time and returns the number of requests.
     async fn transfer_small(&self, scenario: Scenario, options: &Options) -> anyhow::Result<f64> {
         let until = Instant::now() + Duration::from_secs(options.seconds);
         let mut workers = JoinSet::new();
@@ -286,7 +286,7 @@ impl BenchTarget {
             workers.spawn(async move {
                 let (mut connection, mut count) = (S3Connection::open(&endpoint).await?, 0_u32);
                 while Instant::now() < until {
-                    // As many names as one connection has put in any case.
+                    // Use few enough names that the put scenario has written all of them.
                     let path = format!("/{BUCKET}/small-{worker}-{}", count % 16);
                     if scenario == Scenario::SmallPut {
                         connection.request("PUT", &path, &[&content]).await?;
@@ -306,8 +306,8 @@ impl BenchTarget {
         Ok(count)
     }
 
-    /// Memory of the servers' largest before many uploads to the first of them, and at most while they are under way,
-    /// MiB.
+    /// Sends concurrent uploads to the first server. Returns the largest resident memory of any server before and
+    /// during the uploads, in MiB.
     async fn measure_memory(&self, uploads: usize) -> anyhow::Result<(usize, usize)> {
         let before = self.resident_mib()?;
         let mut workers = JoinSet::new();
@@ -340,12 +340,12 @@ impl BenchTarget {
     }
 }
 
-/// User and system time of processes together, microseconds (Linux).
+/// Returns the total user and system CPU time of the processes in microseconds (Linux only).
 fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
     let of = |pid: &u32| {
         let stat =
             Process::new(i32::try_from(*pid)?).and_then(|process| process.stat()).context("a server has ended")?;
-        // Linux shows 100 ticks a second to programs, whatever it counts inside.
+        // Linux always reports 100 ticks per second to user space.
         anyhow::Ok((stat.utime + stat.stime) as f64 * 10_000.0)
     };
     pids.iter().map(of).sum()

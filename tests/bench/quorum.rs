@@ -1,15 +1,14 @@
-//! Quorum puts and gets per second, and what they cost, with three server processes on this machine.
+//! Benchmark of the throughput and CPU cost of quorum puts and gets, with three server processes on this machine.
 //!
 //! ```text
-//!   cargo bench --bench quorum                     everything, about two minutes
+//!   cargo bench --bench quorum                     all cases, about two minutes
 //!   cargo bench --bench quorum -- --bytes 128 --in-flight 64 --rounds 1 --seconds 5 --durability sync
 //! ```
 //!
-//! Closed loop: each of so many workers sends its next request when the last is answered; so the latencies are those of
-//! a saturated machine, and say nothing about one at rest. Puts carry the context of the item's last write, gets read
-//! what was put. The load generator shares the cores with the servers and is counted apart. A median of rounds is
-//! shown, puts and gets alternating. With `--server` the servers are another build's. Every request must succeed: one
-//! that fails ends the bench.
+//! The load is a closed loop, so the latencies are those of a saturated machine. Puts carry the context of the item's
+//! last write, and gets read the same items. The load generator shares the cores with the servers, and its CPU time is
+//! reported separately. Rounds of puts and gets alternate, and the median round is shown. `--server` selects another
+//! build for the servers. Any failed request aborts the benchmark.
 
 #![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
 
@@ -32,36 +31,36 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Debug, Parser)]
 struct Options {
-    /// Sizes of values, bytes.
+    /// Value sizes in bytes.
     #[arg(long, value_delimiter = ',', default_values_t = [128, 1024])]
     bytes: Vec<usize>,
-    /// Requests in flight.
+    /// Numbers of concurrent requests.
     #[arg(long, value_delimiter = ',', default_values_t = [64, 256])]
     in_flight: Vec<usize>,
-    /// When a write counts as safe: sync, interval or os.
+    /// Durability mode of the nodes: sync, interval or os.
     #[arg(long, default_value = "os")]
     durability: String,
-    /// Keys, spread over all partitions.
+    /// Number of keys, spread over all partitions.
     #[arg(long, default_value_t = 20_000)]
     keys: usize,
-    /// Measured seconds of each round.
+    /// Duration of each round in seconds.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Rounds of each case; the median is shown.
+    /// Number of rounds per case. The median is shown.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// The program that serves: another build, to be compared with this one.
+    /// Server executable, for measuring another build.
     #[arg(long)]
     server: Option<PathBuf>,
-    /// Keep the servers' process ids on the screen and wait: for a profiler.
+    /// Print the process IDs of the servers, for attaching a profiler.
     #[arg(long)]
     show_pids: bool,
-    /// What cargo passes to every bench.
+    /// Ignored flag that cargo passes to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// One measured round.
+/// The throughput, per-operation costs and latencies of one benchmark round.
 #[derive(Clone)]
 struct Round {
     rate: f64,
@@ -99,7 +98,7 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
     );
     println!("|---|---|---|---|---|---|---|---|---|");
     for &bytes in &options.bytes {
-        // Fresh servers per size: what an earlier size left in memtables would be charged to the next.
+        // Start new servers for each size, so that flushing the previous size's memtables is not measured.
         let server = options.server.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_quorate")));
         let durability = options.durability.clone();
         let cluster = LocalCluster::start(&LocalClusterOptions {
@@ -145,7 +144,7 @@ fn address(key: usize) -> anyhow::Result<Address> {
     Ok(Address::new(Bytes::from_static(b"bench"), Bytes::from(format!("key-{key:012}")), Bytes::new())?)
 }
 
-/// The contexts of all keys, in a slot each. A worker has its own share of the keys, so slots are never contended.
+/// The causal context of each key. Workers use disjoint keys, so the locks are never contended.
 type Contexts = Arc<Vec<std::sync::Mutex<Context>>>;
 
 async fn prepare(client: &Client, options: &Options, bytes: usize) -> anyhow::Result<Contexts> {
@@ -239,7 +238,8 @@ async fn work(
     Ok(latency)
 }
 
-/// Bytes that the loopback device has carried, everybody's: run the bench in a network namespace of its own (Linux).
+/// Returns the bytes that all processes have sent over loopback (Linux only). For accurate results, run the benchmark
+/// in its own network namespace.
 fn loopback_bytes() -> anyhow::Result<f64> {
     let devices = fs::read_to_string("/proc/net/dev")?;
     let line =
@@ -247,7 +247,7 @@ fn loopback_bytes() -> anyhow::Result<f64> {
     Ok(line.split_whitespace().next().context("the device counts nothing")?.parse()?)
 }
 
-/// User and system time of processes, microseconds (Linux).
+/// Returns the total user and system CPU time of the processes in microseconds (Linux only).
 fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
     let mut ticks = 0;
     for pid in pids {
@@ -255,6 +255,6 @@ fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
             Process::new(i32::try_from(*pid)?).and_then(|process| process.stat()).context("a server has ended")?;
         ticks += stat.utime + stat.stime;
     }
-    // Linux shows 100 ticks a second to programs, whatever it counts inside.
+    // Linux always reports 100 ticks per second to user space.
     Ok(ticks as f64 * 10_000.0)
 }

@@ -1,15 +1,16 @@
-//! What a range costs: the first 100 items of 200 B of a key that has 100 sort keys, and of one that has 100,000.
+//! Benchmark of range reads: the first 100 items of 200 B from keys with 100 and with 100,000 sort keys.
 //!
 //! ```text
 //!   cargo bench --bench ranges
 //!   cargo bench --bench ranges -- --items 100 --bytes 200 --sort-keys 100,100000 --rounds 5 --seconds 3
 //! ```
 //!
-//! Three server processes on this machine, R = 2: one coordinates and reads its page, one tells whether it has the
-//! same. All ranges are of one key, so the coordinator is the server that works most. Only CPU time is shown, of each
-//! process by itself, for other programs share the machine; keys take turns, and the median of the rounds is shown.
-//! First as the items were written: of few sort keys most are in a memtable, of many most in table files. Then all of
-//! them are in table files.
+//! Three server processes run on this machine with R = 2: the coordinator reads the page, and one replica confirms that
+//! it has the same data. Each round reads a single key, so the busiest server is the coordinator. Only CPU time is
+//! shown, because other programs may share the machine. The keys alternate, and the results are medians of the rounds.
+//!
+//! The first pass runs right after loading, when the small key is mostly in a memtable and the large key mostly in SST
+//! files. In the second pass, all items are in SST files.
 
 #![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
 
@@ -29,33 +30,33 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Debug, Parser)]
 struct Options {
-    /// Items of a page.
+    /// Number of items per page.
     #[arg(long, default_value_t = 100)]
     items: u16,
-    /// Bytes of a value.
+    /// Value size in bytes.
     #[arg(long, default_value_t = 200)]
     bytes: usize,
-    /// How many sort keys the keys have.
+    /// Number of sort keys under each measured key.
     #[arg(long, value_delimiter = ',', default_values_t = [100, 100_000])]
     sort_keys: Vec<usize>,
-    /// Ranges in flight.
+    /// Number of concurrent range reads.
     #[arg(long, default_value_t = 16)]
     in_flight: usize,
-    /// Measured seconds of each round.
+    /// Duration of each round in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Rounds of each key.
+    /// Number of rounds per key.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// The program that serves: another build, to be compared with this one.
+    /// Server executable, for measuring another build.
     #[arg(long)]
     server: Option<PathBuf>,
-    /// What cargo passes to every bench.
+    /// Ignored flag that cargo passes to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// Microseconds of CPU for each range.
+/// The CPU time per range read, in microseconds.
 #[derive(Debug, Clone, Copy)]
 struct Cost {
     coordinator: f64,
@@ -81,7 +82,7 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
     println!("first {} items of {} B, CPU of each process for a range:", options.items, options.bytes);
     println!("| sort keys of the key | items | coordinator | all three servers | client |\n|---|---|---|---|---|");
     measure("as they were written", &client, &cluster, options).await?;
-    // A node that starts writes what its log has to table files.
+    // A restart flushes the contents of the write-ahead log to SST files.
     for node in cluster.names().into_iter().map(str::to_owned).collect::<Vec<_>>() {
         cluster.apply(&node, NodeAction::Kill)?;
         cluster.apply(&node, NodeAction::Restart)?;
@@ -95,7 +96,7 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures all keys in turn, and prints their lines.
+/// Measures range reads of each key in alternating rounds and prints one table row per key.
 async fn measure(state: &str, client: &Client, cluster: &LocalCluster, options: &Options) -> anyhow::Result<()> {
     let pids: Vec<u32> = cluster.monitored_processes().iter().map(|server| server.pid).collect();
     let mut costs = vec![Vec::new(); options.sort_keys.len()];
@@ -120,7 +121,7 @@ async fn measure(state: &str, client: &Client, cluster: &LocalCluster, options: 
     Ok(())
 }
 
-/// An item of the key that has so many.
+/// Returns the address of item `number` under the key that has `sort_keys` items.
 fn address(sort_keys: usize, number: usize) -> anyhow::Result<Address> {
     let (key, sort) = (format!("with {sort_keys}"), format!("{number:06}"));
     Ok(Address::new(Bytes::from_static(b"bench"), key.into(), sort.into())?)
@@ -171,12 +172,12 @@ async fn round(client: &Client, pids: &[u32], sort_keys: usize, options: &Option
     })
 }
 
-/// User and system time of processes, microseconds (Linux).
+/// Returns the user and system CPU time of each process in microseconds (Linux only).
 fn cpu_us(pids: &[u32]) -> anyhow::Result<Vec<f64>> {
     let of = |pid: &u32| {
         let stat =
             Process::new(i32::try_from(*pid)?).and_then(|process| process.stat()).context("a server has ended")?;
-        // Linux shows 100 ticks a second to programs, whatever it counts inside.
+        // Linux always reports 100 ticks per second to user space.
         Ok((stat.utime + stat.stime) as f64 * 10_000.0)
     };
     pids.iter().map(of).collect()

@@ -1,5 +1,5 @@
-//! Peers that are not what they should be: certificates that do not fit, and frames that no correct program sends, over
-//! real QUIC. Each is told why; the process and what it stores go on.
+//! Tests with misbehaving peers over real QUIC: invalid certificates, and frames that no correct program sends. The
+//! peer receives the reason for each rejection, and the node keeps running with its data intact.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::support::raw_frames::{RawConnection, frame, hello_for};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A cluster with items in it, and who can make any certificate for it.
+/// A cluster that holds test items, and its CA, which can issue any certificate.
 struct TargetCluster {
     cluster: TestCluster,
     authority: Authority,
@@ -36,19 +36,19 @@ impl TargetCluster {
         target
     }
 
-    /// Valid credentials of anybody.
+    /// Issues valid credentials for `role`.
     fn issue(&self, role: Role) -> Credentials {
         let leaf = self.authority.issue("stranger", role, HOUR, CertTime::now()).expect("a certificate");
         Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).expect("a certificate that was just made")
     }
 
-    /// Control port and shard port of the first node.
+    /// Returns the control address and the shard address of the first node.
     fn ports(&self) -> [std::net::SocketAddr; 2] {
         let control = self.cluster.ports.control(0);
         [control, (control.ip(), control.port() + 1).into()]
     }
 
-    /// All processes run, without a panic, and everything stored is there.
+    /// Asserts that all nodes are running, that none has panicked and that the test items are unchanged.
     fn assert_healthy(&mut self) {
         self.cluster.assert_running(&[0, 1, 2]);
         for node in &self.cluster.nodes {
@@ -71,7 +71,7 @@ fn get_request(key: &'static str) -> Bytes {
     body.into()
 }
 
-/// What it says when somebody is not let in, by connecting and waiting.
+/// Connects with `hello`, waits for the connection to fail or close, and returns the reason.
 async fn rejection_reason(credentials: &Credentials, address: std::net::SocketAddr, hello: &Hello) -> String {
     match RawConnection::connect_with_hello(credentials, address, hello).await {
         Ok(conn) => conn.closed().await,
@@ -86,14 +86,14 @@ fn assert_contains(reason: &str, needles: &[&str]) {
 }
 
 #[test]
-fn certificates_that_do_not_fit_are_told_why() {
+fn invalid_certificates_and_hellos_are_rejected_with_a_reason() {
     let mut target = TargetCluster::new();
     let runtime = runtime();
     let past = CertTime::now().before(HOUR * 48);
     let role = Role::client("late").expect("a name");
     let leaf = target.authority.issue("late", role, HOUR, past).expect("a certificate of the past");
     let expired = Credentials::from_leaf(&target.authority, &leaf, past).expect("it was valid then");
-    // The cluster's own id, but another key behind it.
+    // A CA with the same cluster ID but a different key.
     let forger = Authority::generate(target.authority.cluster(), HOUR, CertTime::now()).expect("an authority");
     let leaf = forger.issue("app", Role::client("app").expect("a name"), HOUR, CertTime::now()).expect("a certificate");
     let unsigned = Credentials::from_leaf(&target.authority, &leaf, CertTime::now()).is_err();
@@ -115,7 +115,7 @@ fn certificates_that_do_not_fit_are_told_why() {
         let reject_reason =
             |identity: &Credentials, hello: &Hello| runtime.block_on(rejection_reason(identity, address, hello));
         assert_contains(&reject_reason(&expired, &hello_for(&expired)), &["expired"]);
-        // This end refuses first: it does not know the node's authority either.
+        // The client rejects the connection first, because it does not trust the node's CA either.
         let reason = reject_reason(&foreign("app"), &hello_for(&app));
         assert!(reason.contains("authority") || reason.contains("trust domain"), "{reason}");
         assert_contains(&reject_reason(&non_member, &hello_for(&non_member)), &["not on the roster", "administrator"]);
@@ -131,7 +131,7 @@ fn certificates_that_do_not_fit_are_told_why() {
 }
 
 #[test]
-fn client_that_asks_for_what_nodes_do_is_refused() {
+fn node_only_requests_from_a_client_are_rejected() {
     let mut target = TargetCluster::new();
     let [control, shard] = target.ports();
     runtime().block_on(async {
@@ -144,10 +144,10 @@ fn client_that_asks_for_what_nodes_do_is_refused() {
                 assert_eq!(failure.code, FailureCode::NotAllowed, "{kind:?} by {role}: {failure}");
                 assert_contains(&failure.message, &["may not send", "its certificate is of"]);
             }
-            // Answers are nobody's to send to a node.
+            // No role may send a reply frame as a request.
             let failure = conn.expect_failure(&frame(Kind::MergeReply, 8, Bytes::new())).await;
             assert_eq!(failure.code, FailureCode::NotAllowed, "{failure}");
-            // The same session goes on.
+            // The session is still usable.
             conn.send(&frame(Kind::Get, 9, get_request("0"))).await;
             let response = conn.next().await.expect("an answer");
             assert_eq!(response.kind(), Some(Kind::GetReply), "{response:?}");
@@ -164,17 +164,18 @@ fn client_that_asks_for_what_nodes_do_is_refused() {
     target.assert_healthy();
 }
 
-/// A length field with this number, and nothing else.
+/// Encodes the length prefix of a frame.
 fn length(bytes: usize) -> [u8; 4] {
     u32::try_from(bytes).expect("below 4 GiB").to_be_bytes()
 }
 
-/// What can be wrong with a frame, by somebody who is let in. `limit` is the largest that he may send there.
+/// Sends each kind of malformed frame as an authenticated peer and checks the node's reaction. `limit` is the maximum
+/// frame size in bytes for this peer at `address`.
 async fn send_malformed_frames(credentials: &Credentials, address: std::net::SocketAddr, limit: usize) {
     let connect = async || {
         RawConnection::connect(credentials, address).await.unwrap_or_else(|error| panic!("{address}: {error}"))
     };
-    // Frames that can be cut out of the stream are answered, and the session goes on.
+    // If the frame boundaries are intact, the node replies with an error and keeps the session open.
     let mut conn = connect().await;
     let mut unknown = frame(Kind::Ping, 1, Bytes::new());
     unknown.header.kind = 250;
@@ -194,7 +195,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
         }
     }
     drop(conn);
-    // What cannot be ends the session, with the reason.
+    // An invalid length or a second hello closes the session with a reason.
     for (bytes, needles) in [
         (length(limit + 1).to_vec(), vec![(limit + 1).to_string(), limit.to_string()]),
         (length(u32::MAX as usize).to_vec(), vec![limit.to_string()]),
@@ -212,7 +213,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
             assert_contains(&reason, &[&needle]);
         }
     }
-    // Cut short: the end of the lane in the middle of a header and of a body.
+    // Truncated frames: the stream ends inside the header, after the header and inside the body.
     let full_frame = frame(Kind::Get, 1, get_request("0")).to_bytes();
     for cut in [2, HEADER_BYTES, full_frame.len() - 1] {
         let mut conn = connect().await;
@@ -221,7 +222,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
         let reason = conn.closed().await;
         assert_contains(&reason, &["cut short"]);
     }
-    // Before any hello: something else, half of one, and too large a one.
+    // Invalid first frames: another kind, a malformed hello and an oversized frame.
     for (bytes, needles) in [
         (full_frame.to_vec(), ["first frame must be a hello"]),
         (frame(Kind::Hello, 0, vec![0xff; 40]).to_bytes().to_vec(), ["hello"]),
@@ -234,7 +235,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
 }
 
 #[test]
-fn frames_that_a_client_mangles_end_its_session_and_nothing_else() {
+fn malformed_frames_from_a_client_close_only_its_session() {
     let mut target = TargetCluster::new();
     let app = target.cluster.credentials("app");
     let [control, shard] = target.ports();
@@ -247,9 +248,9 @@ fn frames_that_a_client_mangles_end_its_session_and_nothing_else() {
 }
 
 #[test]
-fn frames_that_a_member_mangles_end_its_session_and_nothing_else() {
+fn malformed_frames_from_a_member_close_only_its_session() {
     let mut target = TargetCluster::new();
-    // Somebody has the third node's certificate, and the node itself is down.
+    // Stop n3 and impersonate it with its certificate.
     target.cluster.nodes[2].signal(Signal::TERM);
     target.cluster.nodes[2].wait();
     let member = target.cluster.credentials("n3");
@@ -270,7 +271,7 @@ fn frames_that_a_member_mangles_end_its_session_and_nothing_else() {
                 let request: Frame = frame(kind, 3, body);
                 conn.send(&request).await;
                 let response = conn.next().await.expect("an answer");
-                // It names nobody's owners, so that it is told them.
+                // The request has no valid replica configuration ID, so the node may reply with its configuration.
                 let is_refused = matches!(response.kind(), Some(Kind::Error | Kind::ReplicaConfigReply));
                 let is_read = kind == Kind::Read && response.kind() == Some(Kind::ReadReply);
                 assert!(is_refused || is_read, "{kind:?} {body:?}: {response:?}");

@@ -1,4 +1,4 @@
-//! Bad requests over HTTP: each is refused with its limit and the way out, and what is stored stays as it is.
+//! Tests of invalid HTTP requests. Each error names the limit and the remedy, and the stored data is unchanged.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -6,7 +6,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 
-/// Requests with what is wrong about them; the item stays as it was.
+/// Starts a cluster and writes one item. Returns the cluster, a client of the first node and the item's context.
 fn cluster_with_an_item() -> (TestCluster, HttpClient, String) {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = cluster.http(0);
@@ -14,7 +14,7 @@ fn cluster_with_an_item() -> (TestCluster, HttpClient, String) {
     (cluster, http, context)
 }
 
-/// Fails unless the item has the one value that it had, at every node.
+/// Asserts that every node returns only the value that [`cluster_with_an_item`] wrote.
 fn assert_unchanged(cluster: &TestCluster) {
     for http in cluster.http_clients() {
         let response = http.get(&item_path("t", "key")).expect(200);
@@ -27,7 +27,7 @@ fn assert_unchanged(cluster: &TestCluster) {
 }
 
 #[test]
-fn pages_and_names_from_elsewhere_are_refused() {
+fn cross_origin_requests_and_unknown_hosts_return_403() {
     let (cluster, http, _) = cluster_with_an_item();
     let target = item_path("t", "key");
     let with = |name: &str, value: &str| http.request("GET", &target, &[(name, value)], &[]);
@@ -39,15 +39,15 @@ fn pages_and_names_from_elsewhere_are_refused() {
     let write = [("origin", "https://evil.example")];
     http.request("PUT", &target, &write, b"evil").expect_error(403, "not_allowed", &["evil.example"]);
     http.request("DELETE", &target, &write, &[]).expect_error(403, "not_allowed", &["evil.example"]);
-    // The status is no more theirs than the data.
+    // The status endpoint has the same protection as the data.
     http.request("GET", "/v1/cluster/status", &write, &[]).expect_error(403, "not_allowed", &["evil.example"]);
     assert_unchanged(&cluster);
 }
 
 #[test]
-fn requests_without_the_token_are_refused() {
+fn requests_without_a_valid_token_are_rejected() {
     let (cluster, http, _) = cluster_with_an_item();
-    // Beside the right one, which every request of this door carries.
+    // A wrong token in addition to the correct one, which `HttpClient` sends with every request.
     let doubled = [("authorization", "Bearer 00000000000000000000000000000000")];
     let response = http.request("GET", &item_path("t", "key"), &doubled, &[]);
     assert!([400, 401].contains(&response.status), "{response}");
@@ -63,7 +63,7 @@ fn requests_without_the_token_are_refused() {
 }
 
 #[test]
-fn malformed_paths_and_parameters_are_refused() {
+fn malformed_paths_and_parameters_are_rejected() {
     let (cluster, http, _) = cluster_with_an_item();
     let bad = |target: &str, needles: &[&str]| drop(http.get(target).expect_error(400, "bad_input", needles));
     bad("/v1/kv/t/%zz", &["percent-encoding", "%zz", "%25"]);
@@ -95,7 +95,7 @@ fn malformed_paths_and_parameters_are_refused() {
 }
 
 #[test]
-fn values_and_names_over_their_limits_are_refused() {
+fn requests_over_size_or_sibling_limits_return_413() {
     let (cluster, http, _) = cluster_with_an_item();
     let limit = 1024 * 1024;
     let target = item_path("t", "key");
@@ -109,11 +109,11 @@ fn values_and_names_over_their_limits_are_refused() {
         &["1025", "1024"],
     );
     http.put(&item_path(&"t".repeat(65), "key"), None, b"1").expect_error(413, "too_large", &["65", "64"]);
-    // At the limits it is stored.
+    // A key and a value of exactly the maximum size are accepted.
     let (key, value) = ("k".repeat(1024), vec![7; limit]);
     http.put(&item_path("t", &key), None, &value).expect(200);
     assert!(cluster.http(1).get(&item_path("t", &key)).expect(200).body == value, "the largest value is the same");
-    // The 65th version of one item.
+    // The 65th sibling of an item is rejected.
     let sibling_path = format!("{}?beside=true", item_path("t", "many"));
     for version in 0..64 {
         http.put(&sibling_path, None, version.to_string().as_bytes()).expect(200);
@@ -128,7 +128,7 @@ fn values_and_names_over_their_limits_are_refused() {
 }
 
 #[test]
-fn contexts_that_were_not_given_for_this_item_are_refused() {
+fn malformed_forged_and_foreign_contexts_are_rejected() {
     let (cluster, http, context) = cluster_with_an_item();
     let token = URL_SAFE_NO_PAD.decode(&context).expect("a context is base64url");
     let changed = |at: usize, bits: u8| {
@@ -155,14 +155,14 @@ fn contexts_that_were_not_given_for_this_item_are_refused() {
         }
     }
     assert_unchanged(&cluster);
-    // Another cluster's token, as from a copied script.
+    // A context from another cluster, for example from a copied script.
     let elsewhere = TestCluster::start(ClusterOptions::SMALL);
     let context = elsewhere.http(0).put(&item_path("t", "key"), None, b"1").expect(200).context();
     http.put(&item_path("t", "key"), Some(&context), b"bad").expect_error(400, "bad_input", &["forged or damaged"]);
     assert_unchanged(&cluster);
 }
 
-/// Sends these bytes and reads until the other end closes.
+/// Sends `bytes` on a new TCP connection and reads the response until the server closes the connection.
 fn send_raw(http: &HttpClient, bytes: &str) -> String {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(http.address).expect("a running node");
@@ -174,7 +174,7 @@ fn send_raw(http: &HttpClient, bytes: &str) -> String {
 }
 
 #[test]
-fn bytes_that_are_no_http_end_their_connection_and_nothing_else() {
+fn malformed_http_closes_only_its_connection() {
     let (mut cluster, http, _) = cluster_with_an_item();
     for bytes in [
         "\0\x01\x02\r\n\r\n".to_owned(),

@@ -1,4 +1,4 @@
-//! Batches against real nodes, of which some are gone.
+//! Tests of batch requests against real nodes, including while a node is down.
 
 use serde_json::{Value, json};
 
@@ -9,9 +9,9 @@ fn batch(http: &HttpClient, operations: &Value) -> HttpResponse {
     http.request("POST", "/v1/batch", &[], operations.to_string().as_bytes())
 }
 
-/// One quorum that is not met costs the other operations nothing, and what was refused is repeated as the same write.
+/// An operation that misses its quorum does not affect the others, and a retry with its write ID creates no sibling.
 #[test]
-fn each_operation_of_a_batch_has_its_own_quorum_and_answer() {
+fn each_batch_operation_has_its_own_quorum_and_result() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let put = |n: usize, w: usize| json!({"put": {"table": "t", "key": format!("k{n}"), "value": "eA==", "w": w}});
     let all: Vec<Value> = (0..100).map(|n| put(n, 3)).collect();

@@ -1,4 +1,4 @@
-//! What `quorate bench` says of runs: floor, search, timeline, suite, pages, and what is better than what.
+//! Tests of the reports of `quorate bench`: baseline, search, timeline, suite, HTML pages and comparisons.
 
 use std::fs;
 use std::path::Path;
@@ -12,12 +12,12 @@ use crate::support::command::{CliCommand, CommandOutput};
 use crate::support::process::{Process, Signal};
 use crate::wait_for;
 
-/// The longest of these commands, on two cores that others use as well.
+/// The timeout of one command, long enough for the slowest one on two shared cores.
 const DEADLINE: Duration = Duration::from_secs(120);
-/// A small load.
+/// The arguments for a small workload.
 const SMALL: [&str; 6] = ["--keys", "200", "--value-size", "100", "--warmup", "0s"];
 
-/// A directory of its own, with one inside for local clusters.
+/// A temporary working directory for `quorate bench`, with a `clusters` subdirectory for local clusters.
 struct BenchDir(tempfile::TempDir);
 
 impl BenchDir {
@@ -44,7 +44,7 @@ impl BenchDir {
         fs::read_to_string(self.path().join(name)).expect("a file that was asked for")
     }
 
-    /// Nothing of a local cluster is left: no file, and no process that has its directory in its command line.
+    /// Asserts that the `clusters` directory is empty and that no process has it in its command line.
     fn assert_clean(&self) {
         let clusters = self.path().join("clusters");
         let left: Vec<_> = fs::read_dir(&clusters).expect("our own directory").flatten().collect();
@@ -69,7 +69,7 @@ fn only_run(report: &Report) -> &RunReport {
 }
 
 #[test]
-fn floor_has_parts_that_are_positive_and_add_up() {
+fn baseline_components_are_positive_and_add_up() {
     let dir = BenchDir::new();
     let baseline_args = ["floor", "--value-size", "100", "--in-flight", "12,1", "--time", "50ms", "--dir", "clusters"];
     let output = dir.bench(baseline_args.into_iter().chain(["--json"])).expect_code(0);
@@ -105,7 +105,7 @@ fn local_run_starts_its_cluster_and_removes_it() {
     assert_eq!(measured, ["n1", "n2", "n3", "client"]);
     assert!(is_html_report(&dir.text("run.html")));
     dir.assert_clean();
-    // The same page again from the file.
+    // Rendering the saved report gives the same page.
     dir.bench(["page", "run.json", "--out", "again.html"]).expect_code(0);
     assert_eq!(dir.text("again.html"), dir.text("run.html"));
     for (line, needles) in [
@@ -138,7 +138,7 @@ fn interrupted_run_leaves_nothing_behind() {
 }
 
 #[test]
-fn timeline_shows_what_was_done_and_that_it_is_over() {
+fn timeline_shows_faults_and_recovery() {
     let dir = BenchDir::new();
     let script = ["timeline", "--kill", "n2@3s", "--restart", "n2@6s", "--stop", "n3@9s", "--cont", "n3@10s"];
     let load = ["--duration", "16s", "--rate", "100", "--dir", "clusters", "--timeout", "4s"];
@@ -153,10 +153,10 @@ fn timeline_shows_what_was_done_and_that_it_is_over() {
         assert!(event.at >= planned, "not before its time: {event:?}");
     }
     assert_eq!(run.timeline.len(), 16);
-    // A node before and after its restart is one, and both are charged.
+    // A restarted node has one entry, which covers both of its processes.
     let measured: Vec<&str> = run.processes.iter().map(|process| &*process.name).collect();
     assert_eq!(measured, ["n1", "n2", "n3", "client"]);
-    // Nothing fails at the end: all three are there again.
+    // All three nodes are back in the last second, so no request fails.
     let last = run.timeline.last().expect("sixteen");
     assert!(last.operations > 0 && last.errors == 0, "{output}");
     let page = dir.text("timeline.html");
@@ -166,7 +166,7 @@ fn timeline_shows_what_was_done_and_that_it_is_over() {
 }
 
 #[test]
-fn search_ends_with_a_rate_and_its_steps() {
+fn search_reports_a_rate_and_its_steps() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let out = path_string(&cluster.path("search.json"));
     let search_args = ["bench", "search", "--p99", "2s", "--begin", "200", "--precision", "1", "--duration", "1s"];
@@ -176,7 +176,7 @@ fn search_ends_with_a_rate_and_its_steps() {
     assert!(report.runs.len() >= 2, "one that is served and one that is not, or twice one that is not: {output}");
     let found = report.runs.iter().filter(|run| run.schedule.is_some()).count();
     assert_eq!(found, report.runs.len(), "open loops only");
-    // On a machine that has no time for the generator no rate is offered, and that is said, too.
+    // On a machine that is too busy for the load generator, the search reports that it found no rate.
     match output.code {
         Some(0) => assert!(output.text().contains("operations/s with a p99 of at most 2s"), "{output}"),
         Some(1) => assert!(output.text().contains("no rate with a p99 of at most 2s"), "{output}"),
@@ -185,15 +185,15 @@ fn search_ends_with_a_rate_and_its_steps() {
 }
 
 #[test]
-fn equal_runs_are_called_different_in_none_of_twenty_tries() {
+fn equivalent_runs_show_no_difference_in_twenty_comparisons() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let path = |name: &str| path_string(&cluster.path(name));
     let (all, before, after) = (path("all.json"), path("before.json"), path("after.json"));
     let runs = ["bench", "run", "--repeat", "24", "--duration", "1s", "--in-flight", "8", "--out", &all];
     cluster.quorate().args(runs).args(SMALL).run_with_timeout(DEADLINE).expect_code(0);
     let report = Report::read(Path::new(&all)).expect("a report");
-    // Every second run is one side's, so that both have the same neighbours, who are then left out of the reports: with
-    // them there would be no verdict on a busy machine.
+    // The sides take alternate runs so that both see the same background load. That load is removed from the reports,
+    // because otherwise every verdict on a busy machine would be inconclusive.
     let side = |first: usize| {
         let runs = [0, 2, 4].map(|step| report.runs[(first + step) % report.runs.len()].clone());
         Report { runs: runs.map(|run| RunReport { background_load: None, ..run }).to_vec(), ..report.clone() }
@@ -232,14 +232,14 @@ fn quick_suite_writes_a_report_and_a_page() {
     assert_eq!(baseline.steps.len(), 8, "put and get, two sizes, two depths");
     assert!(is_html_report(&dir.text("new/bench/report.html")));
     dir.assert_clean();
-    // With itself nothing is different.
+    // A report does not differ from itself.
     let twice = ["compare", "new/bench/report.json", "new/bench/report.json"];
     let output = dir.bench(twice).expect_code(0);
     assert!(output.text().contains("\n0 better, 0 worse, "), "{output}");
 }
 
 #[test]
-fn what_is_no_report_is_told_with_its_file_and_a_way_out() {
+fn invalid_report_error_names_the_file_and_a_remedy() {
     let dir = BenchDir::new();
     let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).expect("a file of our own");
     write("newer.json", "{\"format\": 99, \"runs\": {}}");
@@ -259,7 +259,7 @@ fn what_is_no_report_is_told_with_its_file_and_a_way_out() {
 }
 
 #[test]
-fn node_that_ends_by_itself_is_the_reason() {
+fn unexpected_node_exit_fails_the_run_and_is_reported() {
     let dir = BenchDir::new();
     let log = dir.path().join("run.log");
     let line = ["bench", "run", "--local", "--dir", "clusters", "--duration", "4s"].into_iter().chain(SMALL);

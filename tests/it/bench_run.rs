@@ -1,4 +1,5 @@
-//! `quorate bench run` against a real cluster: what it must notice, and what it must not make up.
+//! Tests of `quorate bench run` against a real cluster. It must detect stalls and wrong values, and report no false
+//! positives.
 
 use std::time::Duration;
 use std::{fs, thread};
@@ -13,19 +14,19 @@ use crate::support::command::CliCommand;
 use crate::support::process::{Process, Signal};
 use crate::wait_for;
 
-/// How long all nodes stand still.
+/// The time for which [`stall`] pauses all nodes.
 const STALL: Duration = Duration::from_secs(1);
-/// What a run says when its measured time begins.
+/// The log line that marks the start of a run's measurement phase.
 const MEASUREMENT_START_LOG: &str = "the measured time begins";
 
-/// A run in the background, with its report in a file.
+/// A background `quorate bench run` process and the path of its report.
 struct Bench {
     process: Process,
     report: std::path::PathBuf,
 }
 
 impl Bench {
-    /// Starts `quorate bench run` and waits until its measured time begins.
+    /// Starts `quorate bench run` and waits until it starts measuring.
     fn start(cluster: &TestCluster, name: &str, arguments: &[&str]) -> Self {
         let report = cluster.path(&format!("{name}.json"));
         let (profile, out) = (path_string(&cluster.path("client.toml")), path_string(&report));
@@ -37,7 +38,7 @@ impl Bench {
         Self { process, report }
     }
 
-    /// Waits for its end: the exit code and the report's one run.
+    /// Waits for the process to exit. Returns the exit code and the only run in the report.
     fn wait(&mut self) -> (Option<i32>, RunReport) {
         let code = self.process.wait().code();
         (code, parse_run(&fs::read(&self.report).expect("the report was asked for")))
@@ -54,16 +55,16 @@ fn quantile(latency: &LatencyDistribution, fraction: f64) -> Duration {
     Duration::from_micros(latency.quantile(fraction))
 }
 
-/// All nodes stand still for a while.
+/// Pauses all nodes for [`STALL`].
 fn stall(cluster: &mut TestCluster) {
     cluster.nodes.iter_mut().for_each(|node| node.signal(Signal::STOP));
-    // Not waited for anything: the standstill is what is measured.
+    // This sleep is not for synchronization: it is the stall that the test measures.
     thread::sleep(STALL);
     cluster.nodes.iter_mut().for_each(|node| node.signal(Signal::CONT));
 }
 
 #[test]
-fn standstill_is_in_the_open_loop_s_p99_and_hidden_by_a_closed_loop_s_median() {
+fn stall_raises_open_loop_p99_but_not_closed_loop_median() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let common = ["--keys", "500", "--value-size", "100", "--warmup", "0s", "--duration", "4s", "--timeout", "20s"];
     let mut bench = Bench::start(&cluster, "open", &[&common[..], &["--rate", "200"]].concat());
@@ -71,7 +72,7 @@ fn standstill_is_in_the_open_loop_s_p99_and_hidden_by_a_closed_loop_s_median() {
     let (_, open) = bench.wait();
     let all = open.all().expect("a sum");
     assert!(all.count + open.schedule.expect("an open loop").unsent >= 800, "200/s for four seconds: {all:?}");
-    // A quarter of the requests was meant to be sent in the standstill; the longest waited for all of it.
+    // A quarter of the requests were scheduled during the stall, and the first of them waited for all of it.
     let (p90, p99) = (quantile(&all.latency, 0.9), quantile(&all.latency, 0.99));
     assert!(p99 > STALL / 2 && p90 > STALL / 4, "p90 {p90:?}, p99 {p99:?}");
 
@@ -83,26 +84,26 @@ fn standstill_is_in_the_open_loop_s_p99_and_hidden_by_a_closed_loop_s_median() {
     let (p50, max) = (quantile(&all.latency, 0.5), quantile(&all.latency, 1.0));
     assert!(p50 < STALL / 4, "p50 {p50:?}");
     assert!(max > STALL / 2, "the standstill is one request of each worker: {max:?}");
-    // Second by second it is there to see.
+    // The per-second timeline shows the stall.
     let slow = closed.timeline.iter().map(|second| second.operations).min().expect("a row for each second");
     let fast = closed.timeline.iter().map(|second| second.operations).max().expect("a row for each second");
     assert_eq!(closed.timeline.len(), 4);
     assert!(slow < fast, "{:?}", closed.timeline);
 }
 
-/// A key of the run.
+/// Returns the address that the benchmark uses for key number `key`.
 fn address(key: u64) -> Address {
     Address::new(Bytes::from_static(b"bench"), format!("key-{key:012}").into(), Bytes::new()).expect("a short key")
 }
 
-/// Puts bytes in place of all that is there.
+/// Replaces all versions of benchmark key `key` with `bytes`.
 async fn overwrite(client: &Client, key: u64, bytes: Bytes) {
     let read = client.get(address(key)).send().await.expect("a healthy cluster");
     client.put(address(key), bytes).context(&read.context).send().await.expect("a healthy cluster");
 }
 
 #[test]
-fn planted_values_are_caught_wrong_and_stale() {
+fn verify_detects_planted_wrong_and_stale_values() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let arguments = ["--mix", "get=90,put=10", "--keys", "40", "--value-size", "100", "--in-flight", "4", "--verify"];
     let times = ["--rate", "2000", "--warmup", "0s", "--duration", "5s"];
@@ -118,7 +119,7 @@ fn planted_values_are_caught_wrong_and_stale() {
         "the key is written anew",
         || if value()? == old { Err("it is the old value".to_owned()) } else { Ok(()) },
     );
-    // The run writes these keys too, and so heals them: they are planted until it ends.
+    // The benchmark overwrites these keys too, so keep planting the values until it exits.
     while bench.process.is_running() {
         runtime.block_on(async {
             overwrite(&client, 7, old.clone()).await;
@@ -134,7 +135,7 @@ fn planted_values_are_caught_wrong_and_stale() {
 }
 
 #[test]
-fn healthy_cluster_is_verified_clean_and_its_servers_are_charged() {
+fn healthy_cluster_passes_verification_and_resource_usage_is_reported() {
     let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let out = path_string(&cluster.path("clean.json"));
     let mix =
@@ -174,9 +175,10 @@ fn healthy_cluster_is_verified_clean_and_its_servers_are_charged() {
     }
     assert!(output.text().contains("durability os"), "{output}");
 
-    // What is there is taken over: values, numbers, inserted keys; and the next run inserts beyond them.
+    // With `--keep`, a run adopts the existing values, sequence numbers and inserted keys, and inserts after them.
     command().arg("--keep").run().expect_code(0).expect_stderr(&["reading 300 keys"]);
-    // A run that does not check has other values; they are refused, not called wrong.
+    // A run without `--verify` writes untagged values. A later `--keep --verify` fails with an error instead of
+    // counting them as wrong.
     let plain = ["bench", "run", "--workload", "e", "--keys", "300", "--duration", "1s", "--warmup", "0s", "--json"];
     let ranges = parse_run(&cluster.quorate().args(plain).run().expect_code(0).stdout);
     assert!(ranges.operations["range"].count > 0 && ranges.operations["insert"].count > 0, "{ranges:?}");
@@ -213,7 +215,8 @@ fn open_loop_keeps_its_rate_and_several_processes_share_it() {
         let (all, schedule) = (run.all().expect("a sum"), run.schedule.expect("an open loop"));
         assert!((schedule.offered - 300.0).abs() < 1e-6, "{schedule:?}");
         let intended = all.count + schedule.unsent;
-        // Even intervals are exact to a request for each process; Poisson's 900 are within six deviations of 30.
+        // A constant rate is exact to one request per process. A Poisson count with mean 900 has a standard deviation
+        // of 30, and six deviations are allowed.
         let off = if more.len() > 2 { 180 } else { 3 };
         assert!(intended.abs_diff(900) <= off, "{intended} of 900, {more:?}");
         assert!(all.latency.max() >= all.service.max() / 2, "{all:?}");
@@ -221,7 +224,7 @@ fn open_loop_keeps_its_rate_and_several_processes_share_it() {
 }
 
 #[test]
-fn redis_is_asked_for_the_same_in_turn_and_all_servers_are_charged() {
+fn versus_redis_measures_both_systems_in_every_round() {
     let nowhere = tempfile::tempdir().expect("a temporary directory");
     let versus = |line: &str| {
         let command = CliCommand::new().current_dir(nowhere.path()).args(["bench", "versus", "redis"]);
@@ -247,7 +250,7 @@ fn redis_is_asked_for_the_same_in_turn_and_all_servers_are_charged() {
 }
 
 #[test]
-fn two_builds_are_asked_in_turn() {
+fn two_builds_are_compared_in_alternating_rounds() {
     let nowhere = tempfile::tempdir().expect("a temporary directory");
     let report = nowhere.path().join("report.json");
     std::fs::write(&report, "{}").expect("a file");
@@ -255,7 +258,7 @@ fn two_builds_are_asked_in_turn() {
     let compare = |arguments: &[&str]| {
         CliCommand::new().current_dir(nowhere.path()).args(["bench", "compare"]).args(arguments.iter().copied()).run()
     };
-    // Two rounds prove no difference, so that equal programs are never called worse.
+    // Two rounds are too few for a significant difference, so identical executables are never reported as worse.
     let output = compare(&[program, program, "--rounds", "2", "--value-size", "100", "--keys", "2000"]).expect_code(0);
     let stdout = String::from_utf8(output.stdout).expect("text");
     for needles in ["put 100 B, 64 in flight (2 runs and 2 runs)", "get 100 B", "server CPU/op, us", "0 worse"] {
@@ -270,7 +273,7 @@ fn two_builds_are_asked_in_turn() {
 }
 
 #[test]
-fn mistakes_are_told_before_anything_is_contacted() {
+fn invalid_arguments_are_rejected_before_connecting() {
     let nowhere = tempfile::tempdir().expect("a temporary directory");
     for (line, needles) in [
         ("--keys 10 --in-flight 10", ["--keys: 10 keys are too few", "--blind"]),
@@ -297,7 +300,7 @@ fn mistakes_are_told_before_anything_is_contacted() {
         .run()
         .expect_code(1)
         .expect_stderr(&["no/such/directory"]);
-    // Another client process without a first one ends.
+    // A worker process that receives no assignment from a parent exits.
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.quorate().args(["bench", "assist"]).run().expect_code(1).expect_stderr(&["the assignment"]);
 }

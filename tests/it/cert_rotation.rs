@@ -1,4 +1,4 @@
-//! Certificates that end, are renewed, revoked, replaced with their authority, or turn bad, under a running cluster.
+//! Tests of certificate expiry, renewal, revocation, CA rotation and invalid certificate files in a running cluster.
 
 use std::fs;
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use crate::support::command::CliCommand;
 use crate::support::process::Signal;
 use crate::wait_for;
 
-/// What the tests' certificates last.
+/// The lifetime of the certificates that expire during the renewal test.
 const SHORT_LIFETIME: Duration = Duration::from_secs(60);
 
-/// `quorate cert` in the cluster's directory.
+/// Runs `quorate cert` on the cluster's certificate directory and asserts that it succeeds.
 fn cert(cluster: &TestCluster, line: &str) -> crate::support::command::CommandOutput {
     let certs = path_string(&cluster.path("certs"));
     let output = CliCommand::new().args(["cert", "--dir", &certs]).args(line.split_whitespace()).run();
     output.expect_code(0)
 }
 
-/// A client that writes all the time and remembers every failure.
+/// A background client that writes continuously and records every failure.
 struct Writer {
     stop: Arc<AtomicBool>,
     written: Arc<AtomicU64>,
@@ -43,14 +43,14 @@ impl Writer {
             while !shared.load(Ordering::Relaxed) {
                 let number = count.load(Ordering::Relaxed);
                 started += 1;
-                // Each its own: without a context a key takes 64 versions and no more.
+                // Use a new key for each write to stay clear of the limit of 64 siblings.
                 let key = format!("key {number} of {started}");
                 let address = Address::new("renewed".into(), key.into_bytes().into(), "".into()).expect("small");
                 match runtime.block_on(client.put(address, number.to_string()).send()) {
                     Ok(_) => drop(count.fetch_add(1, Ordering::Relaxed)),
                     Err(error) => failures.push(error.to_string()),
                 }
-                // A pace, not a wait: ten thousand writes would prove no more than a thousand.
+                // This sleep only limits the write rate, since more writes would not strengthen the test.
                 thread::sleep(Duration::from_millis(5));
             }
             failures
@@ -62,7 +62,7 @@ impl Writer {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// Waits for some more writes, so that what was done before is behind them.
+    /// Waits for more than 20 further writes to succeed, so that writes have run after the test's previous step.
     fn wait_for_progress(&self) {
         let before = self.written();
         wait_for("more writes", || {
@@ -78,17 +78,17 @@ impl Writer {
     }
 }
 
-/// Every node says so, since its start.
+/// Waits until every node has logged `needles` since its last start.
 fn wait_for_log_on_all(cluster: &mut TestCluster, needles: &str) {
     for node in &mut cluster.nodes {
         node.wait_for_log(needles);
     }
 }
 
-/// Certificates of 60 seconds: renewed while the cluster runs, no write fails, not even when the first ones end; a
-/// client whose certificate is not renewed is let in no more, and is told why.
+/// Node certificates with a lifetime of 60 seconds are renewed while the cluster runs. No write fails, even when the
+/// original certificates expire. A client whose certificate was not renewed gets an error that names the expiry.
 #[test]
-fn certificates_of_60_seconds_are_renewed_under_load() {
+fn short_lived_certificates_are_renewed_under_load() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     for name in NAMES {
         cert(&cluster, &format!("renew {name} --lifetime 60s"));
@@ -109,9 +109,9 @@ fn certificates_of_60_seconds_are_renewed_under_load() {
     for name in NAMES {
         cert(&cluster, &format!("renew {name} --lifetime 1h"));
     }
-    // By themselves: nobody sends a signal.
+    // The nodes detect the new files without a signal.
     wait_for_log_on_all(&mut cluster, "renewed the certificate");
-    // The first certificates end here. A session that stood on one of them would end, and a write with it.
+    // Wait until the original certificates have expired. A session that still used one would close and fail a write.
     let left = (SHORT_LIFETIME + Duration::from_secs(5)).saturating_sub(made.elapsed());
     thread::sleep(left);
     writer.wait_for_progress();
@@ -123,7 +123,7 @@ fn certificates_of_60_seconds_are_renewed_under_load() {
 }
 
 #[test]
-fn bad_certificate_files_are_told_and_change_nothing() {
+fn invalid_certificate_files_are_logged_and_ignored() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let writer = Writer::start(&cluster);
     let path = cluster.path("certs/n1.crt");
@@ -142,10 +142,11 @@ fn bad_certificate_files_are_told_and_change_nothing() {
     writer.assert_no_failures();
 }
 
-/// A running cluster that goes by this revocation list, and a client's certificate that is still believed.
+/// Starts a cluster that uses the revocation list `certs/{list}`, and issues the client certificate `stolen`, which is
+/// not revoked yet.
 fn cluster_with_crl(list: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    // The list has to be there when a node starts; somebody who left long ago is on it.
+    // The list must exist when a node starts, so revoke an unrelated certificate first.
     cert(&cluster, "client gone");
     cert(&cluster, &format!("revoke {}", path_string(&cluster.path("certs/gone.crt"))));
     if list != "ca.crl" {
@@ -162,7 +163,7 @@ fn cluster_with_crl(list: &str) -> TestCluster {
     cluster
 }
 
-/// A client with the certificate that will be revoked, which has written.
+/// Connects with the `stolen` certificate, checks that a write succeeds and returns the client.
 fn client_to_revoke(cluster: &TestCluster, runtime: &tokio::runtime::Runtime) -> Client {
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials("stolen"));
     let revoked_client = runtime.block_on(Client::connect(options)).expect("not revoked yet");
@@ -171,7 +172,7 @@ fn client_to_revoke(cluster: &TestCluster, runtime: &tokio::runtime::Runtime) ->
     revoked_client
 }
 
-/// Its open sessions end, and it gets no new ones.
+/// Asserts that the revoked client loses its open sessions and cannot open new ones.
 fn assert_disconnected(revoked_client: &Client, cluster: &TestCluster, runtime: &tokio::runtime::Runtime) {
     let mut number = 0;
     wait_for("the revoked client is refused", || {
@@ -179,7 +180,7 @@ fn assert_disconnected(revoked_client: &Client, cluster: &TestCluster, runtime: 
         let address = Address::new("renewed".into(), format!("x {number}").into_bytes().into(), "".into());
         match runtime.block_on(revoked_client.put(address.expect("small"), "2").send()) {
             Ok(_) => Err("it still writes".to_owned()),
-            // Between the end of a session and the refusal of the next one there is just no connection.
+            // Between the close of a session and the rejection of the next, the error is only a missing connection.
             Err(error) if !error.to_string().contains("revoked") => Err(error.to_string()),
             Err(_) => Ok(()),
         }
@@ -190,7 +191,7 @@ fn assert_disconnected(revoked_client: &Client, cluster: &TestCluster, runtime: 
 }
 
 #[test]
-fn revoked_client_is_cut_off_within_seconds_and_nobody_else() {
+fn revocation_disconnects_only_the_revoked_client() {
     let cluster = cluster_with_crl("ca.crl");
     let runtime = runtime();
     let revoked_client = client_to_revoke(&cluster, &runtime);
@@ -203,7 +204,7 @@ fn revoked_client_is_cut_off_within_seconds_and_nobody_else() {
 }
 
 #[test]
-fn revoked_client_is_cut_off_where_the_new_list_was_appended_to_the_old_one() {
+fn revocation_list_appended_to_the_old_one_takes_effect() {
     let cluster = cluster_with_crl("all.crl");
     let runtime = runtime();
     let revoked_client = client_to_revoke(&cluster, &runtime);
@@ -213,9 +214,9 @@ fn revoked_client_is_cut_off_where_the_new_list_was_appended_to_the_old_one() {
     assert_disconnected(&revoked_client, &cluster, &runtime);
 }
 
-/// The three steps of certs/README.md, under load.
+/// Follows the CA rotation procedure in certs/README.md while a client writes.
 #[test]
-fn authority_is_replaced_in_three_steps_under_load() {
+fn ca_is_rotated_in_three_steps_under_load() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let writer = Writer::start(&cluster);
     writer.wait_for_progress();
@@ -227,12 +228,12 @@ fn authority_is_replaced_in_three_steps_under_load() {
     let read = |path: &std::path::Path| fs::read(path).expect("a file of our own");
     let put = |from: &std::path::Path, to: &str| fs::copy(from, old.join(to)).map(drop).expect("files of our own");
 
-    // 1. Trust both.
+    // 1. Trust both CAs.
     make(&format!("ca --cluster {id}"));
     let both = [read(&new.join("ca.crt")), read(&old.join("ca.crt"))].concat();
     fs::write(old.join("ca.crt"), both).expect("a file of our own");
     wait_for_log_on_all(&mut cluster, "renewed the certificate");
-    // 2. Issue all again.
+    // 2. Reissue all certificates under the new CA.
     for name in NAMES.into_iter().chain(["app", "ops"]) {
         make(&format!("renew {name} --from {}", path_string(&old.join(format!("{name}.crt")))));
     }
@@ -245,7 +246,7 @@ fn authority_is_replaced_in_three_steps_under_load() {
             |node: &crate::support::process::Process| node.log().matches("renewed the certificate").count() >= 2;
         if cluster.nodes.iter().all(twice) { Ok(()) } else { Err("not yet".to_owned()) }
     });
-    // The client's turn: a new one with a new certificate, beside the one that still has its old one.
+    // Install the new client certificate. The running writer keeps the old one, and the next writer uses the new one.
     put(&new.join("app.key"), "app.key");
     put(&new.join("app.crt"), "app.crt");
     writer.wait_for_progress();
@@ -253,7 +254,7 @@ fn authority_is_replaced_in_three_steps_under_load() {
     let writer = Writer::start(&cluster);
     writer.wait_for_progress();
     writer.assert_no_failures();
-    // 3. Forget the old one.
+    // 3. Stop trusting the old CA.
     put(&new.join("ca.crt"), "ca.crt");
     wait_for("all nodes have renewed three times", || {
         let thrice =

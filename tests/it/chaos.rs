@@ -1,17 +1,17 @@
-//! Five real processes behind the fault proxy, under load, through what happens to clusters: a sudden end, a process
-//! that stands still, a cut, a cut in one direction, a restart of all.
+//! Chaos tests with five real processes under load behind the fault proxy. The faults are a crash, a process pause, a
+//! network partition, a one-way network partition and a restart of all nodes.
 //!
-//! Clients are on two sides, west with n1 n2 n3 and east with n4 n5 (`workload`). After each fault:
+//! The clients (`workload`) are on two sides: west with n1, n2 and n3, and east with n4 and n5. After each fault:
 //!
-//! - within 30 s of its end all owners of an item hold the same copy, compared one by one (`audit`), and no node keeps
-//!   a hint;
-//! - nothing that was acknowledged is lost: it is in what a strict quorum read shows, once;
-//! - nothing is there that nobody tried to write;
-//! - the black-box checker accepts every strict read of the shared keys (`strict_workload`), during the fault too;
-//! - of the writes of each side, from the fault's beginning to the end of the load, more than 99.9 % succeeded. Each
-//!   side reaches two nodes at least, whatever happens; while all nodes are down there is no such client.
+//! - Within 30 s, all owners of each item hold the same copy (compared one by one in `audit`), and no hints remain.
+//! - A strict read returns every acknowledged write exactly once.
+//! - No read returns a value that no client tried to write.
+//! - The black-box checker accepts every strict read of the shared keys (`strict_workload`), including reads during the
+//!   fault.
+//! - On each side, more than 99.9 % of the writes between the start of the fault and the end of the load succeeded.
+//!   Each side always reaches at least two nodes, except during the restart of all nodes, which is exempt.
 //!
-//! The time that a fault lasts is the only time that is waited for.
+//! The duration of a fault is the only fixed wait.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -31,21 +31,21 @@ use crate::support::replica_audit::audit;
 use crate::support::strict_workload::StrictWorkload;
 use crate::support::workload::{CARTS, EAST, SIDES, TABLE, WEST, Workload, WriteAttempt, WriteHistory, address, union};
 
-/// By then all owners are equal and hints are gone.
+/// The time after a fault within which all replicas must converge and all hints must be delivered.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two looks at whether they are: one reads every copy of every item.
+/// The pause between convergence checks, each of which reads every copy of every item.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Percent of writes that have to succeed.
+/// The percentage of successful writes that each side must exceed.
 const AVAILABILITY: f64 = 99.9;
-/// Shorter than the 12 s in which a silent connection ends, and than the time in which members agree that one of them
-/// does not answer: nobody but the requests notices.
+/// The duration of a fault that only requests notice. It is shorter than the 12 s idle timeout of a connection and than
+/// the time that the failure detector needs to declare a member unreachable.
 const SHORT_FAULT: Duration = Duration::from_secs(4);
-/// How long a process stands still.
+/// The duration of a process pause.
 const STOP_DURATION: Duration = Duration::from_secs(20);
-/// How long a cut lasts.
+/// The duration of a long network partition.
 const PARTITION_DURATION: Duration = Duration::from_secs(60);
 
-/// Whether clients are served during a fault.
+/// The availability that a test expects during a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExpectedService {
     Available,
@@ -58,7 +58,8 @@ fn start_cluster() -> ProxiedCluster {
     ProxiedCluster::start_with(|cluster| cluster.set_purge_after("2s"))
 }
 
-/// A fault under load, and what is demanded after it. `fault` returns when it has ended.
+/// Injects a fault under load and checks the guarantees listed in the module comment. `fault` returns when the fault
+/// has ended.
 fn run_fault(
     cluster: &mut ProxiedCluster,
     strict: &Arc<StrictWorkload>,
@@ -94,11 +95,11 @@ fn run_fault(
     );
 }
 
-/// Waits until owners are equal and hints gone, counted from the end of the fault.
+/// Waits until all replicas are equal and no hints remain. The timeout starts at `healed`, the end of the fault.
 fn wait_for_convergence(cluster: &ProxiedCluster, runtime: &Runtime, healed: Instant) {
     loop {
         let result = check_no_hints(cluster).and_then(|()| audit(cluster, runtime)?.check_converged());
-        // A hint that was on its way between two nodes while they were asked is at one of them now.
+        // Check again, because the first check can miss a hint that was in transit between two nodes.
         let result = result.and_then(|items| check_no_hints(cluster).map(|()| items));
         let after = healed.elapsed();
         match result {
@@ -118,13 +119,14 @@ fn wait_for_convergence(cluster: &ProxiedCluster, runtime: &Runtime, healed: Ins
     }
 }
 
-/// No node keeps a hint.
+/// Returns an error if any node has pending hints.
 fn check_no_hints(cluster: &ProxiedCluster) -> Result<(), String> {
     let pending: Vec<f64> = (0..NAMES.len()).map(|node| cluster.http(node).metric("quorate_hints_pending")).collect();
     if pending.iter().all(|pending| *pending == 0.0) { Ok(()) } else { Err(format!("hints pending: {pending:?}")) }
 }
 
-/// Every acknowledged write is shown by a strict quorum read, once; and whatever is shown was tried.
+/// Asserts that strict reads return every acknowledged write exactly once, and only values that a client tried to
+/// write.
 fn assert_no_lost_or_phantom_writes(
     cluster: &ProxiedCluster,
     client: &Client,
@@ -156,7 +158,7 @@ fn assert_no_lost_or_phantom_writes(
 async fn find_mismatches(client: &Client, history: &WriteHistory) -> Vec<String> {
     let mut mismatches = Vec::new();
     let items: Vec<_> = history.attempted_items.iter().collect();
-    // Some reads at once; each keeps a node busy for less than a millisecond.
+    // Read concurrently. Each read occupies a node for less than a millisecond.
     for some in items.chunks(64) {
         let mut tasks = JoinSet::new();
         for (key, value) in some {
@@ -177,20 +179,20 @@ async fn find_mismatches(client: &Client, history: &WriteHistory) -> Vec<String>
     mismatches
 }
 
-/// Reads one item, again and again until a strict quorum answers.
+/// Returns an item's values from a strict read, which is retried up to eight times.
 async fn read(client: &Client, table: &str, key: &str) -> Vec<Bytes> {
     let mut tries = 0;
     loop {
         match client.get(address(table, key)).strict().timeout(Duration::from_secs(5)).send().await {
             Ok(versions) => return versions.values.into_iter().map(|value| value.bytes).collect(),
-            // Connections that were cut are being made again.
+            // Reads can fail while connections are being reestablished after a network partition.
             Err(error) if tries >= 8 => panic!("{table} {key}: {error}"),
             Err(_) => tries += 1,
         }
     }
 }
 
-/// The share of writes that succeeded, side by side.
+/// Prints each side's percentage of successful writes, and returns an error unless both exceed [`AVAILABILITY`].
 fn check_availability<'a>(attempts: &(impl Iterator<Item = &'a WriteAttempt> + Clone)) -> Result<(), String> {
     let mut text = String::new();
     let mut is_enough = true;
@@ -214,7 +216,7 @@ fn check_availability<'a>(attempts: &(impl Iterator<Item = &'a WriteAttempt> + C
     if is_enough { Ok(()) } else { Err(format!("availability must be above {AVAILABILITY} %:\n{text}")) }
 }
 
-/// The only waiting for a time: a fault has to last.
+/// Sleeps for the duration of a fault.
 fn hold_fault(time: Duration) {
     thread::sleep(time);
 }
@@ -231,7 +233,7 @@ fn stop_one(cluster: &mut ProxiedCluster, time: Duration) {
     cluster.nodes[2].signal(Signal::CONT);
 }
 
-/// West and east do not reach each other, nodes or clients.
+/// Partitions the network between west and east for `time`, separating both nodes and clients.
 fn cut_two_ways(cluster: &ProxiedCluster, time: Duration) {
     let mut west = ProxiedCluster::peers(&WEST);
     let mut east = ProxiedCluster::peers(&EAST);
@@ -242,7 +244,7 @@ fn cut_two_ways(cluster: &ProxiedCluster, time: Duration) {
     cluster.proxy.heal();
 }
 
-/// What east's nodes send does not arrive at the west's; clients reach everybody.
+/// Drops the packets from east nodes to west nodes for `time`. Clients still reach all nodes.
 fn cut_one_way(cluster: &ProxiedCluster, time: Duration) {
     cluster.proxy.cut_one_way(&ProxiedCluster::peers(&EAST), &ProxiedCluster::peers(&WEST));
     hold_fault(time);
@@ -258,7 +260,7 @@ fn restart_all(cluster: &mut ProxiedCluster) {
 }
 
 #[test]
-fn cluster_is_whole_after_a_kill_a_stop_and_a_restart_of_all() {
+fn cluster_converges_after_crash_pause_and_full_restart() {
     let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
     run_fault(&mut cluster, &strict, "kill", ExpectedService::Available, |cluster| kill_one(cluster, SHORT_FAULT));
     run_fault(&mut cluster, &strict, "stop", ExpectedService::Available, |cluster| stop_one(cluster, STOP_DURATION));
@@ -266,7 +268,7 @@ fn cluster_is_whole_after_a_kill_a_stop_and_a_restart_of_all() {
 }
 
 #[test]
-fn cluster_is_whole_after_a_cut_and_both_sides_are_served() {
+fn network_partition_keeps_both_sides_available_and_converges() {
     let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
     run_fault(&mut cluster, &strict, "short cut", ExpectedService::Available, |cluster| {
         cut_two_ways(cluster, SHORT_FAULT);
@@ -277,7 +279,7 @@ fn cluster_is_whole_after_a_cut_and_both_sides_are_served() {
 }
 
 #[test]
-fn cluster_is_whole_after_a_cut_in_one_direction_and_all_are_served() {
+fn network_partition_in_one_direction_keeps_availability_and_converges() {
     let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
     run_fault(&mut cluster, &strict, "short one-way cut", ExpectedService::Available, |cluster| {
         cut_one_way(cluster, SHORT_FAULT);

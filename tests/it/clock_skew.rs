@@ -1,4 +1,4 @@
-//! Wrong clocks, with last-writer-wins tables and TTLs.
+//! Tests of clock skew with last-writer-wins tables and TTLs.
 
 use std::process::Command;
 use std::time::SystemTime;
@@ -8,10 +8,10 @@ use crate::support::http::item_path;
 use crate::wait_for;
 
 const TABLE: &str = "latest";
-/// Seconds; far beyond the five minutes that a clock may be off.
+/// A clock skew in seconds that is far beyond the five minutes that nodes tolerate.
 const SKEW_SECS: i64 = 3_600;
 
-/// From its next start on a node's wall clock is so many seconds ahead.
+/// Sets a node's wall clock `ahead` seconds ahead, effective from its next start.
 pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
     let shim = cluster.path("wall_clock.so");
     if !shim.exists() {
@@ -24,7 +24,7 @@ pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
     cluster.nodes[node].set_env("WALL_CLOCK_AHEAD", ahead.to_string());
 }
 
-/// A cluster with a table that keeps the last write, and these clocks.
+/// Starts a cluster with a last-writer-wins table and the given clock offsets in seconds.
 fn with_clocks(ahead: [i64; 3]) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     for (node, ahead) in ahead.into_iter().enumerate() {
@@ -41,7 +41,7 @@ fn with_clocks(ahead: [i64; 3]) -> TestCluster {
     cluster
 }
 
-/// What nodes say of their own clocks, in seconds.
+/// Returns the clock skew that each node reports for itself, in seconds.
 fn clock_errors(cluster: &TestCluster) -> [i64; 3] {
     [0, 1, 2].map(|node| {
         let status = cluster.status(node);
@@ -50,7 +50,7 @@ fn clock_errors(cluster: &TestCluster) -> [i64; 3] {
     })
 }
 
-/// Waits until each node finds its own clock so far off, give or take a few seconds.
+/// Waits until each node reports its `expected` clock skew, with a tolerance of 30 seconds.
 fn wait_for_skew(cluster: &TestCluster, expected: [i64; 3]) {
     wait_for("each node knows whether its clock is right", || {
         let found = clock_errors(cluster);
@@ -59,7 +59,7 @@ fn wait_for_skew(cluster: &TestCluster, expected: [i64; 3]) {
     });
 }
 
-/// Stops all nodes, and starts them with right clocks.
+/// Restarts each node with a correct clock.
 fn correct_clocks(cluster: &mut TestCluster) {
     for node in 0..3 {
         cluster.nodes[node].kill();
@@ -69,10 +69,10 @@ fn correct_clocks(cluster: &mut TestCluster) {
     cluster.wait_all_ready();
 }
 
-/// Two of three clocks were an hour ahead, so nobody could know. Then they are corrected, and for an hour nobody could
-/// write over what had been written, nor delete it: 409, "correct the clocks", which were right.
+/// Two of three clocks are an hour ahead, so the majority is wrong and the cluster accepts its timestamps. Regression
+/// test: after the clocks were corrected, overwrites and deletes of those items failed with 409 for an hour.
 #[test]
-fn what_a_wrong_clock_has_stamped_stays_writable_and_deletable() {
+fn item_with_a_future_timestamp_stays_writable_and_deletable() {
     let mut cluster = with_clocks([SKEW_SECS, SKEW_SECS, 0]);
     let keys: Vec<String> = (0..12).map(|key| format!("key {key}")).collect();
     for key in &keys {
@@ -87,11 +87,11 @@ fn what_a_wrong_clock_has_stamped_stays_writable_and_deletable() {
         }
     };
     for (at, key) in keys.iter().enumerate() {
-        // All three have each write before the next one comes.
+        // With W = 3, all replicas have each write before the next one starts.
         let target = format!("{}?w=3", item_path(TABLE, key));
         let read = item_path(TABLE, key);
         assert_value(key, b"of the future");
-        // With a context and without, at every node: the later write is the one that stays.
+        // The later write wins through any node, with or without a context.
         let context = cluster.http(at % 3).get(&read).context();
         cluster.http((at + 1) % 3).put(&target, Some(&context), b"seen").expect(200);
         assert_value(key, b"seen");
@@ -109,16 +109,16 @@ fn what_a_wrong_clock_has_stamped_stays_writable_and_deletable() {
     }
 }
 
-/// One of three clocks is an hour ahead: everybody's writes go on, none of them is stamped by it, and whoever looks is
-/// told which clock it is.
+/// One of three clocks is an hour ahead. Writes still succeed, but none gets its timestamp from that clock. The log,
+/// the status and the metrics identify the node.
 #[test]
-fn node_with_a_wrong_clock_stamps_no_write_and_is_named() {
+fn skewed_node_timestamps_no_write_and_is_reported() {
     let mut cluster = with_clocks([0, SKEW_SECS, 0]);
     wait_for_skew(&cluster, [0, SKEW_SECS, 0]);
     cluster.nodes[1].wait_for_log("the clock of this node is not that of most members");
     for key in 0..12 {
         let target = item_path(TABLE, &format!("key {key}"));
-        // Through the door of the wrong node, whoever owns the item first.
+        // Write through the skewed node, regardless of which node is the item's first owner.
         cluster.http(1).put(&target, None, b"1").expect(200);
         let json = cluster.http(0).request("GET", &target, &[("accept", "application/json")], &[]).expect(200).json();
         let written = json["versions"][0]["written_at"].as_str().expect("a time");
@@ -127,13 +127,13 @@ fn node_with_a_wrong_clock_stamps_no_write_and_is_named() {
         assert!(ahead.as_secs() < 60, "key {key} was written at {written}, {ahead:?} from now");
     }
     let status = cluster.quorate().args(["status"]).run().expect_code(0);
-    // An hour, less half of a round trip perhaps.
+    // The measured skew can be up to half a round trip less than an hour.
     let named = |ahead: &str| format!("the clock of n2 is {ahead} ahead of those of most members");
     assert!(["59m", "1h"].iter().any(|ahead| status.text().contains(&named(ahead))), "{status}");
     assert!((cluster.http(1).metric("quorate_clock_error_seconds") - SKEW_SECS as f64).abs() < 30.0);
     assert!(cluster.http(0).metric("quorate_clock_error_seconds").abs() < 30.0);
 
-    // Where it is the only one left to ask, it says what is wrong with it. W = 1, so that only the stamp is missing.
+    // With no other owner left, the skewed node reports its clock in the error. W = 1 rules out a quorum failure.
     cluster.nodes[0].kill();
     cluster.nodes[2].kill();
     let target = format!("{}?w=1&timeout_ms=2000", item_path(TABLE, "alone"));
@@ -146,7 +146,7 @@ fn node_with_a_wrong_clock_stamps_no_write_and_is_named() {
             Err(response.to_string())
         }
     });
-    // Other tables order nothing by it.
+    // Tables that keep siblings do not order writes by the clock.
     cluster.http(1).put(&format!("{}?w=1", item_path("t", "alone")), None, b"1").expect(200);
 }
 

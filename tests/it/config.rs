@@ -1,4 +1,4 @@
-//! What is configured, and what the program tells of itself: `quorate config`, the environment, man pages, completions.
+//! Tests of `quorate config`, environment overrides, man pages and shell completions.
 
 use std::fs;
 use std::path::Path;
@@ -8,14 +8,14 @@ use crate::support::command::{CliCommand, shell};
 use crate::support::process::PROGRAM;
 
 #[test]
-fn reference_is_the_example_that_is_installed() {
+fn config_reference_matches_the_installed_example() {
     let printed = CliCommand::new().args(["config", "reference"]).run().expect_code(0).text();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/quorate.toml");
     assert_eq!(printed, fs::read_to_string(example).expect("a file of the project"));
 }
 
 #[test]
-fn configuration_is_checked_without_starting_anything() {
+fn config_check_validates_without_starting_a_node() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let file = path_string(&cluster.path("n1.toml"));
     let check = |more: &[&str]| CliCommand::new().args(["config", "check", &file]).args(more).run();
@@ -36,7 +36,7 @@ fn configuration_is_checked_without_starting_anything() {
 }
 
 #[test]
-fn environment_overrides_the_file_of_a_running_node() {
+fn environment_variables_override_the_configuration_file() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     cluster.nodes[0].set_env("QUORATE_NAME", "renamed");
     cluster.nodes[0].set_env("QUORATE_SERVICE_HOST", "10.96.0.1");
@@ -71,9 +71,9 @@ fn every_subcommand_has_a_man_page_with_examples() {
     }
 }
 
-/// bash is asked as it asks itself when somebody presses Tab.
+/// Calls the bash completion function the way bash does when the user presses Tab.
 #[test]
-fn completions_complete() {
+fn shell_completions_cover_subcommands_and_options() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     for shell_name in ["bash", "zsh", "fish"] {
         let script = CliCommand::new().args(["completions", shell_name]).run().expect_code(0).text();

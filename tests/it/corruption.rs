@@ -1,4 +1,4 @@
-//! A disk that rots: a hundred bytes of some table files of one node are overwritten.
+//! Tests of disk corruption. They overwrite parts of the items, change logs or hints in a stopped node's database.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,22 +13,23 @@ use crate::support::process::Signal;
 use crate::wait_for;
 
 const ITEMS: usize = 400;
-/// A file of a partition has about 25 KiB; `meta` and the empty ones are far below this.
+/// The size above which an SST file is assumed to hold items. A partition's file has about 25 KiB; the files of `meta`
+/// and of empty partitions are far smaller.
 const FILE_BYTES_MIN: u64 = 12_000;
-/// Files that rot.
+/// The number of SST files to corrupt.
 const CORRUPT_FILES: usize = 8;
 
 fn value(key: usize) -> Vec<u8> {
-    // Different bytes that compress little.
+    // The bytes depend on the key and compress poorly.
     (0..4000_usize).map(|at| u8::try_from((at * at * (key + 7) / 13) % 251).expect("a remainder of 251")).collect()
 }
 
-/// Every item is what it was, through every node.
+/// Asserts that reads through every node return the original value of every item.
 fn assert_intact(cluster: &TestCluster) {
     cluster.http_clients().iter().for_each(assert_intact_via);
 }
 
-/// Every item is what it was, through one node.
+/// Asserts that reads through one node return the original value of every item.
 fn assert_intact_via(http: &HttpClient) {
     for key in 0..ITEMS {
         let response = http.get(&item_path("rot", &key.to_string())).expect(200);
@@ -43,7 +44,7 @@ pub(crate) fn stop(cluster: &mut TestCluster, node: usize) {
 }
 
 #[test]
-fn rot_of_one_node_is_never_shown_and_is_rebuilt_around_at_its_next_start() {
+fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     for key in 0..ITEMS {
         cluster
@@ -66,7 +67,7 @@ fn rot_of_one_node_is_never_shown_and_is_rebuilt_around_at_its_next_start() {
         fs::write(path, content).expect("a file of our own");
     }
 
-    // It serves, and is right: what it cannot read itself, the others have.
+    // The node returns correct values, because the other replicas have the items that it cannot read.
     cluster.start_node(1);
     cluster.wait_all_ready();
     assert_intact(&cluster);
@@ -75,7 +76,7 @@ fn rot_of_one_node_is_never_shown_and_is_rebuilt_around_at_its_next_start() {
     for http in [cluster.http(0), cluster.http(2)] {
         assert_eq!(http.metric("quorate_damaged_families").to_bits(), 0.0_f64.to_bits(), "it does not spread");
     }
-    // Writes go on, and so does the node.
+    // The node keeps running and accepts writes.
     for key in 0..20 {
         cluster.http(1).put(&item_path("rot", &format!("after {key}")), None, b"after").expect(200);
     }
@@ -86,13 +87,13 @@ fn rot_of_one_node_is_never_shown_and_is_rebuilt_around_at_its_next_start() {
     cluster.wait_connected(&[0, 1, 2]);
     let log = cluster.nodes[1].log();
     assert!(log.contains("was rebuilt from what can be read"), "{log}");
-    // Its answers do not count until exchanges have brought back what is missing. That may be soon.
+    // The node is unverified until anti-entropy has restored the missing items. That can be brief, so check the log.
     assert!(log.contains("this node may have lost acknowledged writes"), "{log}");
     assert!(cluster.path("n2/quarantine").is_dir(), "the damaged files are set aside");
     assert_eq!(cluster.http(1).metric("quorate_damaged_families").to_bits(), 0.0_f64.to_bits());
     assert_intact(&cluster);
 
-    // It is repaired: what was missing is back, and another node may go.
+    // After the repair, n2 has all items again, so the cluster tolerates the loss of another node.
     wait_for("n2 is believed again", || {
         let status = cluster.status(1);
         if status["node"]["unverified"] == false { Ok(()) } else { Err(status.to_string()) }
@@ -104,19 +105,19 @@ fn rot_of_one_node_is_never_shown_and_is_rebuilt_around_at_its_next_start() {
     }
 }
 
-/// The table files of a node that is stopped.
+/// Returns the paths of a stopped node's SST files.
 fn tables(cluster: &TestCluster, node: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(cluster.path(&format!("{node}/rocksdb"))).expect("the node's data");
     let files = files.map(|entry| entry.expect("a file").path());
     files.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect()
 }
 
-/// Where these bytes begin in a file, from the front.
+/// Returns the offsets of all occurrences of `bytes` in `content`, in ascending order.
 fn find_offsets(content: &[u8], bytes: &[u8]) -> Vec<usize> {
     content.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes).map(|(at, _)| at).collect()
 }
 
-/// The name of a write, so that it is found again on the disk.
+/// Returns a deterministic write ID for `key`, which tests can search for on disk.
 fn write_id(key: usize) -> [u8; 16] {
     let mut id = [0xc5; 16];
     for (at, byte) in id.iter_mut().enumerate() {
@@ -131,20 +132,20 @@ fn put_with_write_id(http: &HttpClient, target: &str, key: usize) {
     written.expect(200);
 }
 
-/// A node whose change log was damaged did not start. systemd's second attempt went well, because the first had noted
-/// the damage; whoever starts nodes by hand was told to see to the disk.
+/// Regression test: a node with a corrupt change log failed its first start with a disk error. Only a second start,
+/// such as systemd's restart, succeeded, because the first had recorded the corruption.
 #[test]
-fn damaged_change_log_does_not_end_the_first_start() {
+fn node_with_a_corrupt_change_log_starts_on_the_first_attempt() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let items = 0..200;
     for key in items.clone() {
         put_with_write_id(&cluster.http(key % 3), &format!("{}?w=3", item_path("rot", &key.to_string())), key);
     }
     stop(&mut cluster, 1);
-    // A write's name is in its item, and behind all items in the change log.
+    // A write ID occurs in its item record and again in the change log, which sorts after all items.
     let mut corrupted = 0;
     for path in tables(&cluster, "n2") {
-        // Each is rebuilt before the node serves, and a busy disk needs seconds for one.
+        // Limit the count: each file is rebuilt before the node serves, which can take seconds on a busy disk.
         if corrupted == 12 {
             break;
         }
@@ -175,19 +176,19 @@ fn damaged_change_log_does_not_end_the_first_start() {
     }
 }
 
-/// What is done to the hints of a node that is stopped.
+/// The kind of corruption to apply to a stopped node's hints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HintCorruption {
-    /// One record has a flipped bit, another one is for a node that nobody knows.
+    /// One hint record has a flipped bit, and another targets an unknown node.
     Records,
-    /// A block of the table file cannot be read.
+    /// A block of the SST file is unreadable.
     Block,
 }
 
 /// Opens the database of a stopped node. Also returns the names of its column families.
 pub(crate) fn open_database(path: &Path) -> (DB, Vec<String>) {
     let mut options = Options::default();
-    // As the node has it.
+    // Match the option that the node uses.
     options.set_track_and_verify_wals_in_manifest(true);
     let names = DB::list_cf(&options, path).expect("a database");
     let families = names.iter().map(|name| ColumnFamilyDescriptor::new(name, Options::default()));
@@ -195,7 +196,7 @@ pub(crate) fn open_database(path: &Path) -> (DB, Vec<String>) {
     (db, names)
 }
 
-/// Changes the records of hints, as a program that has the database open. How many there are.
+/// Applies [`HintCorruption::Records`] through the RocksDB API and returns the total number of hints.
 fn corrupt_hint_records(path: &Path) -> usize {
     let (db, _) = open_database(path);
     let hints = db.cf_handle("hints").expect("every node has hints");
@@ -213,7 +214,8 @@ fn corrupt_hint_records(path: &Path) -> usize {
     rows.len()
 }
 
-/// The table files of hints. By chance others have the same bytes: a list of members has their ids, behind any byte.
+/// Returns the SST files of the hints column family. Other files can contain the prefix of a hint key by chance,
+/// because the member list stores node IDs after arbitrary bytes.
 fn hint_table_files(path: &Path) -> Vec<PathBuf> {
     let db = DB::open_cf_for_read_only(&Options::default(), path, ["hints"], false).expect("a database");
     let files = db.live_files().expect("its files").into_iter().filter(|file| file.column_family_name == "hints");
@@ -224,8 +226,8 @@ fn sum(http_clients: &[HttpClient], name: &str) -> f64 {
     http_clients.iter().map(|http| http.metric(name)).sum()
 }
 
-/// One hint that cannot go home kept the tombstones of its partition on all disks for ever, and one that could not be
-/// read at a start ended the node, every time.
+/// Checks that the cluster recovers from corrupt hints. Regression test: an undeliverable hint blocked the purge of its
+/// partition's tombstones on all nodes forever, and an unreadable hint made every start of the node fail.
 fn check_undeliverable_hint(corruption: HintCorruption) {
     const ITEMS: usize = 60;
     let mut cluster = TestCluster::prepare(ClusterOptions::FIVE_NODES);
@@ -283,7 +285,7 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
         }
         HintCorruption::Block => assert!(log.contains("was rebuilt from what can be read"), "{log}"),
     }
-    // Their writes are all there, at their homes too.
+    // All hinted writes are readable from all owners, including the hint targets.
     wait_for("all three copies of every item agree", || {
         for key in 0..ITEMS {
             let response = cluster
@@ -295,7 +297,7 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
         }
         Ok(())
     });
-    // And what is deleted goes, in every partition.
+    // Tombstones are purged in every partition.
     let before = sum(&http_clients, "quorate_tombstones_purged_total");
     for key in 0..ITEMS {
         cluster.http(key % 5).request("DELETE", &item_path("kept", &key.to_string()), &[], &[]).expect(200);
@@ -307,11 +309,11 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
 }
 
 #[test]
-fn hint_that_rotted_or_has_no_home_blocks_no_purging() {
+fn corrupt_or_orphaned_hint_does_not_block_purging() {
     check_undeliverable_hint(HintCorruption::Records);
 }
 
 #[test]
-fn damaged_block_of_hints_neither_ends_a_start_nor_blocks_purging() {
+fn corrupt_hint_block_prevents_neither_startup_nor_purging() {
     check_undeliverable_hint(HintCorruption::Block);
 }

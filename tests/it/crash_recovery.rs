@@ -1,4 +1,4 @@
-//! Processes die and come back: what was acknowledged is there, and what cannot be promised is not.
+//! Tests of crashes and restarts. Acknowledged writes survive, and requests that miss their quorum report a failure.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -16,13 +16,12 @@ use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
 use crate::wait_for;
 
-/// The table of all these tests.
 const TABLE: &str = "kept";
 
-/// What was acknowledged: key to value.
+/// The acknowledged writes, as a map from key to value.
 type Acknowledged = BTreeMap<String, String>;
 
-/// Writes items through one node; all must be acknowledged.
+/// Writes items through one node, asserts that each is acknowledged and records it in `acked`.
 fn write(http: &HttpClient, keys: impl Iterator<Item = usize>, acked: &mut Acknowledged) {
     for key in keys {
         let (key, value) = (format!("key {key}"), format!("value {key} by {}", http.address));
@@ -31,7 +30,7 @@ fn write(http: &HttpClient, keys: impl Iterator<Item = usize>, acked: &mut Ackno
     }
 }
 
-/// Reads all of it through one node: each item has its one value.
+/// Asserts that reads through one node return every acknowledged value without siblings.
 fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
     for (key, value) in acked {
         let response = http.get(&item_path(TABLE, key)).expect(200);
@@ -41,13 +40,13 @@ fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
 }
 
 #[test]
-fn quorums_go_on_without_one_node_and_fail_honestly_without_two() {
+fn quorums_succeed_with_one_node_down_and_fail_with_two() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..20, &mut acked);
 
     cluster.nodes[2].kill();
-    // R = W = 2 goes on, at once and by every way.
+    // Requests with R = W = 2 succeed immediately, through both remaining nodes and through the CLI.
     for node in [0, 1] {
         write(&cluster.http(node), node * 100 + 100..node * 100 + 120, &mut acked);
         assert_all_readable(&cluster.http(node), &acked);
@@ -55,7 +54,7 @@ fn quorums_go_on_without_one_node_and_fail_honestly_without_two() {
     cluster.quorate().args(["put", "by hand", "1"]).run().expect_code(0);
     assert_eq!(cluster.quorate().args(["get", "by hand"]).run().expect_code(0).text(), "1");
 
-    // W = 3 does not, and says what there is.
+    // A write with W = 3 fails, and the error lists the copies that were stored.
     let target = format!("{}?quorum=strict&w=3&timeout_ms=700", item_path(TABLE, "wide"));
     let rejected = cluster.http(0).put(&target, None, b"wide").expect_error(503, "quorum_not_met", &["2 of 3", "n3"]);
     let error = &rejected.json()["error"];
@@ -70,7 +69,7 @@ fn quorums_go_on_without_one_node_and_fail_honestly_without_two() {
     let put = ["put", "wide by hand", "1", "--strict", "-w", "3", "--timeout", "700ms"];
     cluster.quorate().args(put).run().expect_code(5).expect_stderr(&["2 of 3"]);
     cluster.quorate().args(["get", "by hand", "--strict", "-r", "3", "--timeout", "700ms"]).run().expect_code(5);
-    // The write that was refused had two copies, as the answer said, and surfaces.
+    // The failed write was stored on two replicas, as the error reported, so it takes effect.
     assert_eq!(cluster.http(1).get(&item_path(TABLE, "wide")).expect(200).body, b"wide");
 
     cluster.nodes[1].kill();
@@ -80,7 +79,7 @@ fn quorums_go_on_without_one_node_and_fail_honestly_without_two() {
     let target = format!("{}?timeout_ms=500", item_path(TABLE, "key 0"));
     cluster.http(0).get(&target).expect_error(503, "quorum_not_met", &["1 of 2"]);
     cluster.quorate().args(["put", "alone by hand", "1", "--timeout", "700ms"]).run().expect_code(5);
-    // Two that are gone are missed once their connections have been silent for long enough.
+    // n1 detects the loss of the other two nodes when their connections time out.
     wait_for("n1 is not ready", || {
         let ready = cluster.http(0).get("/readyz");
         if ready.status == 503 { Ok(ready) } else { Err(ready.to_string()) }
@@ -88,7 +87,7 @@ fn quorums_go_on_without_one_node_and_fail_honestly_without_two() {
     .expect_error(503, "not_ready", &["1 members", "quorum is 2"]);
     assert_eq!(cluster.http(0).get("/healthz").expect(200).body, b"ok\n");
 
-    // Both come back, find the others by themselves, and nothing that was acknowledged is lost.
+    // Both nodes restart and reconnect automatically, and no acknowledged write is lost.
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_all_ready();
@@ -98,11 +97,11 @@ fn quorums_go_on_without_one_node_and_fail_honestly_without_two() {
 }
 
 #[test]
-fn restarted_node_reconnects_and_serves_by_itself() {
+fn restarted_node_reconnects_automatically_and_serves_requests() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..20, &mut acked);
-    // Once at once, before anybody has missed it, and once after that.
+    // Restart n2 once before its peers have detected the crash, and once after.
     for (round, is_missed) in [false, true].into_iter().enumerate() {
         let before = cluster.status(1)["node"]["generation"].as_u64().expect("a generation");
         cluster.nodes[1].kill();
@@ -120,17 +119,17 @@ fn restarted_node_reconnects_and_serves_by_itself() {
         let after = cluster.status(1)["node"]["generation"].as_u64().expect("a generation");
         assert_eq!(after, before + 1, "every start counts");
         assert_all_readable(&cluster.http(1), &acked);
-        // It is a full member again: all three copies are made.
+        // n2 takes part in replication again, so writes reach all three replicas.
         cluster.wait_all_writable();
     }
 }
 
-/// Writers at once: enough that every group commit has several.
+/// The number of concurrent writers, enough for every group commit to contain several writes.
 const WRITERS: usize = 32;
-/// Writes that are acknowledged before the load is broken off.
+/// The number of acknowledged writes after which the nodes are killed.
 const WRITES_BEFORE_KILL: usize = 600;
 
-/// One writer: unique items, one after the other, until it is told to stop. What it was told is kept, is.
+/// Writes distinct items sequentially until `stop` is set, and returns the acknowledged writes.
 async fn write_until(client: Client, writer: usize, stop: &AtomicBool, count: &AtomicUsize) -> Acknowledged {
     let mut acked = Acknowledged::new();
     for turn in 0.. {
@@ -149,13 +148,13 @@ async fn write_until(client: Client, writer: usize, stop: &AtomicBool, count: &A
 }
 
 #[test]
-fn every_acknowledged_write_survives_the_sudden_end_of_all_nodes() {
+fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let runtime = runtime();
     let client = cluster.client(&runtime);
     let (stop, count): (&AtomicBool, &AtomicUsize) = (Box::leak(Box::default()), Box::leak(Box::default()));
     let mut acked = Acknowledged::new();
-    // Twice: the second time it happens to data that has survived once.
+    // The second round crashes nodes whose data has already been recovered once.
     for round in 0..2 {
         stop.store(false, Ordering::Relaxed);
         count.store(0, Ordering::Relaxed);
@@ -188,7 +187,7 @@ fn every_acknowledged_write_survives_the_sudden_end_of_all_nodes() {
     }
 }
 
-/// What a writer over HTTP was told while its node stopped.
+/// The acknowledgments and errors that an HTTP writer received while its node shut down.
 #[derive(Debug, Default)]
 struct WriterOutcome {
     acked: Acknowledged,
@@ -196,7 +195,7 @@ struct WriterOutcome {
     disconnected: Vec<String>,
 }
 
-/// Puts to one node until its door is closed.
+/// Writes through one node until the connection to its HTTP listener fails.
 fn put_until_closed(http: &HttpClient, writer: usize) -> WriterOutcome {
     let mut outcome = WriterOutcome::default();
     for turn in 0.. {
@@ -218,7 +217,7 @@ fn put_until_closed(http: &HttpClient, writer: usize) -> WriterOutcome {
 }
 
 #[test]
-fn terminated_node_answers_what_is_in_flight_and_exits_cleanly() {
+fn sigterm_completes_in_flight_requests_and_exits_cleanly() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let http = cluster.http(0);
     let outcome: Vec<WriterOutcome> = thread::scope(|scope| {
@@ -248,13 +247,13 @@ fn terminated_node_answers_what_is_in_flight_and_exits_cleanly() {
         acked.len(),
         outcome.iter().map(|outcome| &outcome.rejected).collect::<Vec<_>>()
     );
-    // After the order a connection is closed between two requests or refused; none is cut off within one.
+    // After SIGTERM, a connection is refused or closed between requests, never in the middle of one.
     for error in outcome.iter().flat_map(|outcome| &outcome.disconnected) {
         let is_between =
             ["refused", "closed", "reset", "disconnected"].iter().any(|needle| error.to_lowercase().contains(needle));
         assert!(is_between, "{error}");
     }
-    // The others have every write that was acknowledged, and the node has too once it is back.
+    // Every acknowledged write is readable through the other nodes, and through n1 after its restart.
     assert_all_readable(&cluster.http(1), &acked);
     cluster.start_node(0);
     cluster.wait_all_ready();
@@ -268,11 +267,11 @@ fn terminated_node_answers_what_is_in_flight_and_exits_cleanly() {
 }
 
 #[test]
-fn node_that_lost_its_disk_hides_nothing_and_is_restored_by_the_others() {
+fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..20, &mut acked);
-    // These are on n1 and n3 only: with n3's disk gone, every answer that counts n3's "not found" would be wrong.
+    // These writes reach only n1 and n3. After n3 loses its disk, a read that counted its "not found" would be wrong.
     cluster.nodes[1].kill();
     write(&cluster.http(0), 20..60, &mut acked);
     cluster.start_node(1);
@@ -285,13 +284,13 @@ fn node_that_lost_its_disk_hides_nothing_and_is_restored_by_the_others() {
     cluster.http(2).get("/readyz").expect_error(503, "not_ready", &["quorate cluster create"]);
     cluster.http(2).get(&item_path(TABLE, "key 0")).expect_error(503, "uninitialised", &["quorate cluster create"]);
 
-    // The same command completes the cluster again, with the same record.
+    // Repeating `cluster create` makes n3 a member again, with the same layout.
     let layout = cluster.status(0)["layout"].clone();
     let output = cluster.create().expect_code(0);
     assert!(output.text().contains("is a member now"), "{output}");
     assert_eq!(cluster.status(2)["layout"], layout);
     cluster.wait_connected(&[0, 1, 2]);
-    // Its answers do not count until it was compared with the others; then it has everything, and they do.
+    // n3 counts toward read quorums only after anti-entropy has restored its data from the other owners.
     wait_for("n3 is restored", || {
         let status = cluster.status(2);
         if status["node"]["unverified"] == false { Ok(()) } else { Err(status.to_string()) }
@@ -299,12 +298,12 @@ fn node_that_lost_its_disk_hides_nothing_and_is_restored_by_the_others() {
     for http in cluster.http_clients() {
         assert_all_readable(&http, &acked);
     }
-    // What was on n1 and n3 only is on n2 and n3 now: n1 may go.
+    // The writes that reached only n1 and n3 are now on n2 and n3, so they are readable without n1.
     cluster.nodes[0].kill();
     for node in [1, 2] {
         assert_all_readable(&cluster.http(node), &acked);
     }
-    // Its standing outlives a restart.
+    // n3 remains verified after a restart.
     cluster.start_node(0);
     cluster.nodes[2].kill();
     cluster.start_node(2);
@@ -316,10 +315,10 @@ fn node_that_lost_its_disk_hides_nothing_and_is_restored_by_the_others() {
     }
 }
 
-/// A process on a new disk cannot disown the connections of the one that was killed. Its members refused it as a
-/// double, and went on asking the old one, until those had been silent for 12 s.
+/// A process with a new disk cannot reset the connections of its killed predecessor. Regression test: the other members
+/// rejected the new process as a duplicate and kept using the old connections until the 12 s idle timeout.
 #[test]
-fn node_with_a_new_disk_is_reached_before_the_connections_to_the_old_one_time_out() {
+fn node_with_a_new_disk_connects_before_old_connections_time_out() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let killed = Instant::now();
     cluster.nodes[2].kill();
@@ -333,7 +332,7 @@ fn node_with_a_new_disk_is_reached_before_the_connections_to_the_old_one_time_ou
     for node in [0, 1] {
         let log = cluster.nodes[node].log();
         let timed_out = log.contains("nothing was heard from the peer");
-        // Where the commands alone take as long as a timeout there is nothing left to see.
+        // If the restart alone took much of the idle timeout, a timeout proves nothing.
         assert!(!timed_out || started > IDLE_TIMEOUT / 2, "a member again after {started:?}, but\n{log}");
     }
 }

@@ -1,7 +1,7 @@
-//! The files under `grafana/`, as they are: every panel can be read by a person in trouble, and shows something that
-//! exists; every metric is on a dashboard; every alert says what to type.
+//! Static checks of the files in `grafana/`. Every panel is documented and queries existing metrics, every metric is on
+//! a dashboard, and every alert has a runbook with a command.
 //!
-//! Whether their expressions are right is for `prometheus`, which asks the real Prometheus.
+//! The `prometheus` module tests the expressions against a real Prometheus.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use quorate_server::metrics::{MetricKind, catalog};
 use serde_json::Value as Json;
 
-/// The dashboards, in the order in which they are read.
+/// The names of the dashboards, in reading order.
 const DASHBOARDS: [&str; 3] = ["cluster", "node", "quorum"];
-/// Units that panels use, as Grafana names them.
+/// The Grafana unit IDs that panels may use.
 const UNITS: [&str; 8] = ["short", "s", "bytes", "Bps", "percentunit", "reqps", "cps", "dateTimeAsIso"];
 
-/// A file or directory of `grafana/`.
+/// Returns the path of a file or directory in `grafana/`.
 pub(crate) fn grafana(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("grafana").join(name)
 }
@@ -25,41 +25,41 @@ pub(crate) fn read(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// A dashboard, by its name.
+/// Reads and parses the dashboard `name`.
 pub(crate) fn dashboard(name: &str) -> Json {
     let text = read(&format!("dashboards/{name}.json"));
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{name}.json is no JSON: {error}"))
 }
 
-/// All dashboards, with their names.
+/// Returns all dashboards with their names.
 pub(crate) fn dashboards() -> Vec<(&'static str, Json)> {
     DASHBOARDS.iter().map(|name| (*name, dashboard(name))).collect()
 }
 
-/// The panels of a dashboard that show something.
+/// Returns a dashboard's panels, including those in collapsed rows but not the rows themselves.
 pub(crate) fn panels(dashboard: &Json) -> Vec<&Json> {
     let panels = dashboard["panels"].as_array().expect("a dashboard has panels");
     panels.iter().filter(|panel| panel["type"] != "row").collect()
 }
 
-/// A panel's title.
+/// Returns a panel's title, or an empty string if it has none.
 pub(crate) fn title(panel: &Json) -> &str {
     panel["title"].as_str().unwrap_or_default()
 }
 
-/// A panel's expressions.
+/// Returns the query expressions of a panel.
 pub(crate) fn expressions(panel: &Json) -> Vec<&str> {
     let targets = panel["targets"].as_array().map(Vec::as_slice).unwrap_or_default();
     targets.iter().filter_map(|target| target["expr"].as_str()).collect()
 }
 
-/// The names of our metrics in an expression.
+/// Returns the names of the `quorate_*` and `process_*` metrics in a query expression.
 pub(crate) fn metrics_in(expression: &str) -> BTreeSet<&str> {
     let needles = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
     needles.filter(|needle| needle.starts_with("quorate_") || needle.starts_with("process_")).collect()
 }
 
-/// The row of the catalogue that a name in an expression belongs to.
+/// Returns the name of the catalog metric to which the time series `name` belongs.
 fn catalog_entry(name: &str) -> Option<&'static str> {
     let of = |metric: &quorate_server::metrics::Metric| {
         let part = |suffix| name.strip_suffix(suffix) == Some(metric.name);
@@ -71,7 +71,7 @@ fn catalog_entry(name: &str) -> Option<&'static str> {
     catalog().find(of).map(|metric| metric.name)
 }
 
-/// The lines of the rule files that are expressions or belong to one: everything but labels and annotations.
+/// Returns the lines of the rule files that can be part of an expression, omitting names, labels and annotations.
 fn rule_lines() -> Vec<String> {
     let lines = |name| read(name).lines().map(str::trim).map(str::to_owned).collect::<Vec<_>>();
     let annotations = ["summary:", "description:", "runbook:", "#", "- alert:", "- name:", "labels:"];
@@ -80,7 +80,7 @@ fn rule_lines() -> Vec<String> {
 }
 
 #[test]
-fn every_metric_is_on_a_dashboard_and_no_panel_shows_one_that_does_not_exist() {
+fn dashboards_show_exactly_the_metrics_in_the_catalog() {
     let dashboards = dashboards();
     let mut charted = BTreeSet::new();
     for (file, dashboard) in &dashboards {
@@ -97,7 +97,7 @@ fn every_metric_is_on_a_dashboard_and_no_panel_shows_one_that_does_not_exist() {
 }
 
 #[test]
-fn a_metric_that_does_not_exist_is_noticed() {
+fn unknown_metric_in_an_expression_is_detected() {
     let names = |expression| metrics_in(expression).into_iter().map(catalog_entry).collect::<Vec<_>>();
     assert_eq!(names("rate(quorate_no_such_total{cluster=\"$cluster\"}[5m])"), [None]);
     assert_eq!(names("rate(quorate_fsync_seconds{node=~\"n1\"}[5m])"), [None], "a histogram has parts only");
@@ -115,7 +115,7 @@ fn every_rule_names_metrics_that_exist() {
 }
 
 #[test]
-fn every_panel_has_a_unit_a_description_and_the_data_source_of_the_dashboard() {
+fn every_panel_has_a_unit_description_and_selectable_data_source() {
     for (file, dashboard) in dashboards() {
         let mut titles = BTreeSet::new();
         for panel in panels(&dashboard) {
@@ -145,7 +145,8 @@ fn every_panel_has_a_unit_a_description_and_the_data_source_of_the_dashboard() {
     }
 }
 
-/// What is measured in seconds or bytes is shown so, unless it is compared or counted.
+/// Asserts that a metric in seconds or bytes is not displayed as a plain number, unless the expression is a ratio or a
+/// count.
 fn check_unit(location: &str, unit: &str, expression: &str) {
     let derived = expression.contains('/') || expression.contains("_count{") || expression.contains("count(");
     if derived || !matches!(unit, "short" | "cps" | "reqps") {
@@ -159,7 +160,7 @@ fn check_unit(location: &str, unit: &str, expression: &str) {
 }
 
 #[test]
-fn every_dashboard_begins_with_whether_it_is_well_and_then_why() {
+fn every_dashboard_starts_with_an_overview_and_uses_its_variables() {
     for (file, dashboard) in dashboards() {
         let rows: Vec<&str> =
             dashboard["panels"].as_array().expect("panels").iter().filter(|p| p["type"] == "row").map(title).collect();
@@ -181,7 +182,7 @@ fn every_dashboard_begins_with_whether_it_is_well_and_then_why() {
 }
 
 #[test]
-fn panels_lie_beside_each_other_and_not_on_top() {
+fn panels_fit_the_grid_and_do_not_overlap() {
     for (file, dashboard) in dashboards() {
         let mut taken = BTreeSet::new();
         for panel in dashboard["panels"].as_array().expect("panels") {
@@ -195,7 +196,7 @@ fn panels_lie_beside_each_other_and_not_on_top() {
     }
 }
 
-/// Alerts, each with its lines.
+/// Returns the name and the YAML lines of each alert.
 fn alerts() -> Vec<(String, Vec<String>)> {
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for line in read("alerts.yml").lines().map(str::trim) {
@@ -212,11 +213,11 @@ fn alerts() -> Vec<(String, Vec<String>)> {
 }
 
 #[test]
-fn every_alert_says_what_to_type_and_is_tested() {
+fn every_alert_has_a_runbook_command_and_a_test() {
     let cases = read("tests/alerts.yml");
     let alerts = alerts();
     assert!(alerts.len() > 10, "the alerts were not understood: {alerts:?}");
-    // Annotations that several alerts share stand at the first of them.
+    // Shared annotations are defined by a YAML anchor at the first alert that uses them.
     let shared = read("alerts.yml");
     for (alert, lines) in alerts {
         let refers = lines.iter().find_map(|line| line.strip_prefix("annotations: *"));

@@ -67,7 +67,7 @@ fn wait_until_zero(cluster: &TestCluster, node: usize, metric: &str) {
     });
 }
 
-/// Returns the first conclusive answer to a strict read of [`ITEM`] from `r` owners.
+/// Repeats a strict read of [`ITEM`] from `r` owners until the status is not 5xx, and returns that response.
 fn read(cluster: &TestCluster, node: usize, r: usize) -> HttpResponse {
     wait_for("the owners answer", || {
         let response = cluster.http(node).get(&format!("{STRICT_ITEM}&r={r}"));
@@ -86,9 +86,9 @@ fn expire_change_logs(cluster: &mut TestCluster, owners: &[usize]) {
     }
 }
 
-/// The first put is forwarded to an owner that does not answer, and then to another one. The first owner gets its copy
-/// of the request after the second put, when the change logs have forgotten the write. A pause of that owner has the
-/// same effect, but only if it reads its connections in a certain order.
+/// The first put is forwarded to an owner that does not reply, and then to another one. The first owner receives its
+/// copy of the request after the second put, when the change logs no longer contain the write. A pause of that owner
+/// has the same effect, but only if it reads its connections in a certain order.
 #[test]
 fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
     let mut cluster = ProxiedCluster::start_with(|cluster| (0..5).for_each(|node| set_clock(cluster, node, 0)));
@@ -115,7 +115,7 @@ fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
 }
 
 #[test]
-fn attempts_that_the_change_log_forgot_undo_no_delete_and_no_put() {
+fn attempts_older_than_the_change_log_undo_no_delete_or_put() {
     let mut cluster = start(3, "1h");
     let write_id = [("quorate-write-id", "000000000000000000000000000000a1")];
     // The first attempt is stranded on n1.

@@ -1,4 +1,4 @@
-//! `quorate dev`, as a newcomer meets it: it starts, says what to type, takes it, and stops on Ctrl-C.
+//! Tests of `quorate dev` from a new user's point of view: it starts, suggests commands that work, and stops on Ctrl-C.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use crate::wait_for;
 #[path = "../../src/client/examples/shopping_cart.rs"]
 mod shopping_cart;
 
-/// A development cluster and its directory.
+/// A `quorate dev` process with its working directory and ports.
 struct DevProcess {
     process: Process,
     dir: TempDir,
@@ -31,13 +31,13 @@ impl DevProcess {
         Self { process, dir, ports }
     }
 
-    /// Starts it; all that it says before it waits.
+    /// Starts the process and returns its startup banner.
     fn start(&mut self) -> String {
         self.process.start();
         self.process.wait_for_log("Ctrl-C stops it")
     }
 
-    /// Ctrl-C; fails unless that is no failure.
+    /// Sends SIGINT, as Ctrl-C does, and asserts that the process exits cleanly.
     fn stop(&mut self) {
         self.process.signal(Signal::INT);
         let status = self.process.wait();
@@ -51,14 +51,14 @@ impl DevProcess {
     }
 }
 
-/// The commands that it offers to try.
+/// Returns the commands that the startup banner suggests.
 fn suggested_commands(banner: &str) -> Vec<String> {
     let after = banner.split("try, in another terminal:").nth(1).unwrap_or_else(|| panic!("{banner}"));
     let lines = after.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("Ctrl-C"));
     lines.map(str::to_owned).collect()
 }
 
-/// A fourth node comes and goes again, and a fifth one is not the fourth once more.
+/// Adds and removes a fourth node, and checks that the next added node does not reuse its name.
 fn check_add_and_remove(dev: &DevProcess, add: &str, directory: &Path) {
     let added = dev.run(add).expect_code(0).text();
     assert!(added.contains("48 of 192 copies move") && added.contains("n4 is a member now"), "{added}");
@@ -80,14 +80,14 @@ fn check_add_and_remove(dev: &DevProcess, add: &str, directory: &Path) {
     unknown.expect_stderr(&["there is no member n9; the members are n1 n2 n3 n5"]);
 }
 
-/// The directory that a greeting names.
+/// Returns the cluster directory named in the startup banner.
 fn data_directory(banner: &str) -> PathBuf {
     let named = banner.lines().find_map(|line| line.strip_prefix("starting a cluster in "));
     Path::new(named.unwrap_or_else(|| panic!("{banner}")).trim_end_matches(" ..")).to_owned()
 }
 
 #[test]
-fn ephemeral_cluster_takes_the_commands_that_it_names_and_leaves_nothing() {
+fn ephemeral_cluster_runs_its_suggested_commands_and_leaves_no_files() {
     let mut dev = DevProcess::new(&["--ephemeral"]);
     let banner = dev.start();
     for node in 0..3 {
@@ -105,7 +105,7 @@ fn ephemeral_cluster_takes_the_commands_that_it_names_and_leaves_nothing() {
     assert!(response.to_lowercase().contains("quorate-context: "), "{response}");
     let response = dev.run(write).expect_code(0).json();
     assert_eq!(response["stored"]["fallbacks"], 0, "{response}");
-    // Nobody wrote at the same time: the last one is what get shows.
+    // The writes were not concurrent, so `get` returns only the last one.
     assert_eq!(dev.run(get).expect_code(0).text(), "from curl");
 
     let directory = data_directory(&banner);
@@ -139,7 +139,7 @@ fn cluster_in_a_directory_keeps_its_data_between_runs() {
         let response = http.get(&item_path("default", &format!("key {node}"))).expect(200);
         assert_eq!(String::from_utf8_lossy(&response.body), format!("value {node}"));
     }
-    // A second one on the same directory or ports is told so, and the first goes on.
+    // A second process on the same directory and ports fails with an error, and the first keeps running.
     let port = dev.ports.first();
     let line = format!("{} dev --dir kept --base-port {port}", crate::support::process::PROGRAM);
     let second = dev.run(&line);

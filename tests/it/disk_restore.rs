@@ -1,5 +1,5 @@
-//! A disk that comes back as it once was, after a backup, a power cut or a snapshot, and one that is there twice. All
-//! of them look whole.
+//! Tests of data directories that were rolled back (by a restored backup, a power loss or a volume snapshot) or cloned.
+//! Such a directory looks intact but may lack acknowledged writes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,16 +17,16 @@ use crate::wait_for;
 
 const TABLE: &str = "disks";
 
-/// Key to value.
+/// The acknowledged writes, as a map from key to value.
 type Acknowledged = BTreeMap<String, String>;
 
-/// Writes items whose three copies are all acknowledged.
+/// Writes items with W = 3 and records them in `acked`.
 fn write(http: &HttpClient, keys: std::ops::Range<usize>, acked: &mut Acknowledged) {
     keys.for_each(|key| write_one(http, key, 3, acked));
 }
 
-/// Writes an item until so many copies are acknowledged. A node that has just been stopped, or is just coming back,
-/// does not confirm at once; a retry with the same id is the same write.
+/// Writes an item, retrying with the same write ID until `copies` owners acknowledge it. A node that was just paused or
+/// restarted may not acknowledge the first attempt.
 fn write_one(http: &HttpClient, key: usize, copies: usize, acked: &mut Acknowledged) {
     let (key, value) = (format!("key {key}"), format!("value {key} by {}", http.address));
     let target = format!("{}?quorum=strict&w={copies}", item_path(TABLE, &key));
@@ -51,7 +51,7 @@ fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
     }
 }
 
-/// Copies a directory of files and directories, but for the lock of the process that has it.
+/// Copies a directory recursively. File locks held on the source do not apply to the copy.
 pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory of our own");
     for entry in fs::read_dir(from).expect("a data directory") {
@@ -64,14 +64,15 @@ pub(crate) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What a snapshot of the volume would be: the process stands still meanwhile.
+/// Simulates a volume snapshot by copying a node's data directory while its process is paused.
 fn snapshot(cluster: &mut TestCluster, node: usize, from: &str, to: &str) {
     cluster.nodes[node].signal(Signal::STOP);
     copy(&cluster.path(from), &cluster.path(to));
     cluster.nodes[node].signal(Signal::CONT);
 }
 
-/// With n3's copies gone and its word believed, R = 2 of n1 (which was down) and n3 would say "not found".
+/// Restores n3 from `n3.old` and asserts that the rollback is detected and repaired. If it went undetected, n3 and a
+/// replica that missed a write could form a read quorum that returns "not found".
 fn assert_detected_and_repaired(cluster: &mut TestCluster, acked: &Acknowledged) {
     cluster.nodes[2].kill();
     fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
@@ -84,14 +85,14 @@ fn assert_detected_and_repaired(cluster: &mut TestCluster, acked: &Acknowledged)
         if verified { Ok(()) } else { Err(status.to_string()) }
     });
     cluster.wait_all_ready();
-    // It has all that it had acknowledged since: any other may go.
+    // n3 has recovered the writes that it acknowledged after the snapshot, so another node can fail.
     cluster.nodes[0].kill();
     for node in [1, 2] {
         assert_all_readable(&cluster.http(node), acked);
     }
     cluster.start_node(0);
     cluster.wait_all_ready();
-    // And that is over: the next start is one like any other.
+    // The repair is persistent: the next start reports no rollback.
     cluster.nodes[2].kill();
     cluster.start_node(2);
     cluster.wait_all_ready();
@@ -100,19 +101,19 @@ fn assert_detected_and_repaired(cluster: &mut TestCluster, acked: &Acknowledged)
 }
 
 #[test]
-fn older_copy_of_a_disk_is_noticed_and_made_whole_before_it_counts() {
+fn rolled_back_disk_is_detected_and_repaired_before_it_counts() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..20, &mut acked);
     snapshot(&mut cluster, 2, "n3", "n3.old");
     cluster.wait_all_ready();
 
-    // From the very process that ended.
+    // First case: the snapshot was taken during the node's most recent process.
     let mut keys = 20..;
     advance_disk_epoch_of_n3(&cluster, || write_one(&cluster.http(0), keys.next().expect("no end"), 3, &mut acked));
     assert_detected_and_repaired(&mut cluster, &acked);
 
-    // And from an earlier start, by a copy that has been noticed once itself.
+    // Second case: the snapshot is from an earlier process, and the directory has been rolled back once before.
     fs::remove_dir_all(cluster.path("n3.old")).expect("a directory of our own");
     snapshot(&mut cluster, 2, "n3", "n3.old");
     cluster.wait_all_ready();
@@ -124,11 +125,11 @@ fn older_copy_of_a_disk_is_noticed_and_made_whole_before_it_counts() {
 }
 
 #[test]
-fn second_process_on_a_clone_of_a_disk_is_refused_and_told_why() {
+fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..20, &mut acked);
-    // Both processes begin at the same state, and so have the same boot generation.
+    // Both processes start from the same state, so they have the same boot generation.
     cluster.nodes[1].signal(Signal::TERM);
     assert_eq!(cluster.nodes[1].wait().code(), Some(0), "{}", cluster.nodes[1].log());
     copy(&cluster.path("n2"), &cluster.path("clone"));
@@ -155,17 +156,17 @@ fn second_process_on_a_clone_of_a_disk_is_refused_and_told_why() {
     });
     let status = http_client.get("/v1/cluster/status").json();
     assert_eq!(generation(&status), generation(&cluster.status(1)), "only the process tells them apart");
-    // It sees that its files are copies, so it does not believe them either.
+    // The clone detects that its directory was copied, so it does not trust its data.
     http_client.get("/readyz").expect_error(503, "not_ready", &["restored data directory"]);
-    // No member tells it the purge epoch, so it takes no part.
+    // No member sends the purge epoch to the clone, so it serves no requests.
     let target = item_path(TABLE, "key 0");
     http_client.put(&target, None, b"x").expect_error(503, "unreadable", &["purge epoch"]);
     http_client.get(&target).expect_error(503, "unreadable", &["purge epoch"]);
-    // The others and the first process go on.
+    // The original process and the other nodes are unaffected.
     write(&cluster.http(1), 100..140, &mut acked);
     cluster.wait_all_ready();
 
-    // Without the first the clone is let in: it has missed writes, so it is made whole before it counts.
+    // Once the original is gone, the peers accept the clone. It has missed writes, so it is unverified until repaired.
     cluster.nodes[1].kill();
     wait_for("the clone says that it may lack writes", || {
         let log = clone.log();
@@ -179,7 +180,7 @@ fn second_process_on_a_clone_of_a_disk_is_refused_and_told_why() {
     }
 }
 
-/// Writes that n2 and n3 acknowledge while n1 is down.
+/// Kills n1 and writes items that only n2 and n3 acknowledge.
 fn write_without_n1(cluster: &mut TestCluster, keys: std::ops::Range<usize>, acked: &mut Acknowledged) {
     cluster.nodes[0].kill();
     keys.for_each(|key| write_one(&cluster.http(2), key, 2, acked));
@@ -197,8 +198,8 @@ fn advance_disk_epoch_of_n3(cluster: &TestCluster, mut write: impl FnMut()) {
     }
 }
 
-/// Takes the files of a directory away and puts those of another in their place. The directory itself stays, as after a
-/// power cut, or when a snapshot of the volume is put back: nothing there says that it was changed.
+/// Replaces the RocksDB files of `node` with those of the snapshot `to`. The directory itself stays in place, as after
+/// a power loss or a restored volume snapshot, so nothing on the disk reveals the rollback.
 fn roll_back(cluster: &TestCluster, node: &str, to: &str) {
     let (database, older) = (cluster.path(node).join("rocksdb"), cluster.path(to).join("rocksdb"));
     for entry in fs::read_dir(&database).expect("the database of a dead node") {
@@ -207,13 +208,14 @@ fn roll_back(cluster: &TestCluster, node: &str, to: &str) {
     copy(&older, &database);
 }
 
-/// How many of these a strict read through a node does not find. An honest "I cannot know" is no such answer.
+/// Counts the acknowledged items for which a strict read through one node returns 404. Failed reads are not counted.
 fn count_missing(http: &HttpClient, acked: &Acknowledged) -> usize {
     let read = |key: &String| http.get(&format!("{}?quorum=strict&r=2&timeout_ms=500", item_path(TABLE, key)));
     acked.keys().map(read).filter(|response| response.status == 404).count()
 }
 
-/// With the one node down that has the writes, a strict read of the two others must not say "not found".
+/// Asserts that strict reads through n1 and n3 fail instead of returning "not found" while n2, the only node with the
+/// writes, is down. Then starts n2 and asserts that the writes are readable.
 fn assert_no_false_misses_until_n2_returns(cluster: &mut TestCluster, acked: &Acknowledged) {
     cluster.start_node(0);
     cluster.start_node(2);
@@ -239,7 +241,8 @@ fn assert_no_false_misses_until_n2_returns(cluster: &mut TestCluster, acked: &Ac
     }
 }
 
-/// No node runs, n2 alone has writes that were acknowledged, and n3 has the disk that it had before them.
+/// Returns a stopped cluster and acknowledged writes that only n2 has: n1 missed them, and n3 was restored from an
+/// earlier snapshot.
 fn all_down_and_n3_restored() -> (TestCluster, Acknowledged) {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     write(&cluster.http(0), 0..5, &mut Acknowledged::new());
@@ -255,13 +258,13 @@ fn all_down_and_n3_restored() -> (TestCluster, Acknowledged) {
 }
 
 #[test]
-fn restored_disk_hides_nothing_while_the_one_node_that_knows_more_is_down() {
+fn restored_disk_hides_no_writes_while_the_current_replica_is_down() {
     let (mut cluster, acked) = all_down_and_n3_restored();
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
 }
 
 #[test]
-fn removing_a_dead_owner_beside_an_unverified_one_needs_accept_loss() {
+fn removing_a_dead_owner_while_another_is_unverified_needs_accept_loss() {
     let (mut cluster, _) = all_down_and_n3_restored();
     cluster.start_node(0);
     cluster.start_node(2);
@@ -279,7 +282,7 @@ fn removing_a_dead_owner_beside_an_unverified_one_needs_accept_loss() {
 }
 
 #[test]
-fn restored_disk_hides_nothing_after_starts_that_reached_nobody() {
+fn restored_disk_hides_no_writes_after_isolated_restarts() {
     let (mut cluster, acked) = all_down_and_n3_restored();
     for _ in 0..2 {
         cluster.start_node(2);
@@ -314,9 +317,10 @@ fn flipped_bit_in_the_write_ahead_log_leaves_the_node_unverified() {
     assert_all_readable(&http, &acked);
 }
 
-/// Nothing in the directory tells it: only n2 can, and it must, however often n3 was started meanwhile.
+/// The directory shows no sign of the rollback. Only n2 can detect it, and must do so however often n3 has restarted in
+/// the meantime.
 #[test]
-fn snapshot_of_a_volume_is_told_from_the_present_after_starts_that_reached_nobody() {
+fn volume_rollback_is_detected_after_isolated_restarts() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..5, &mut acked);
@@ -337,16 +341,16 @@ fn snapshot_of_a_volume_is_told_from_the_present_after_starts_that_reached_nobod
     cluster.nodes[2].wait_for_log("an older copy of it: until its copies are restored");
     cluster.start_node(0);
     cluster.wait_all_ready();
-    // It has all that it had acknowledged: n2 may go.
+    // n3 has recovered all writes that it had acknowledged, so they are readable without n2.
     cluster.nodes[1].kill();
     assert_all_readable(&cluster.http(2), &acked);
 }
 
 #[test]
-fn power_cut_without_sync_is_noticed_though_the_next_process_is_told_to_sync() {
+fn power_loss_without_fsync_is_detected_after_switching_to_sync() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     write(&cluster.http(0), 0..5, &mut Acknowledged::new());
-    // What has reached the disk by the time of the power cut.
+    // The snapshot represents the data that reached the disk before the power loss.
     snapshot(&mut cluster, 2, "n3", "n3.old");
     cluster.wait_all_ready();
     let mut acked = Acknowledged::new();
@@ -360,7 +364,7 @@ fn power_cut_without_sync_is_noticed_though_the_next_process_is_told_to_sync() {
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
 }
 
-/// The machine has started again since the node's last process.
+/// Simulates a reboot of the machine by overwriting the kernel boot ID stored in a stopped node's data directory.
 fn forget_kernel_boot(directory: &Path) {
     let options = StoreOptions {
         path: directory.to_owned(),
@@ -378,12 +382,12 @@ fn forget_kernel_boot(directory: &Path) {
 }
 
 #[test]
-fn nodes_that_start_again_do_not_wait_for_one_that_is_gone() {
+fn restarted_nodes_do_not_wait_for_a_dead_node() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..20, &mut acked);
     cluster.nodes[1].kill();
-    // One alone, cleanly and not.
+    // Restart one node, after a clean shutdown and after a crash.
     cluster.nodes[2].signal(Signal::TERM);
     assert_eq!(cluster.nodes[2].wait().code(), Some(0), "{}", cluster.nodes[2].log());
     cluster.start_node(2);
@@ -393,7 +397,7 @@ fn nodes_that_start_again_do_not_wait_for_one_that_is_gone() {
     cluster.start_node(2);
     cluster.wait_ready(&[0, 2]);
     assert_all_readable(&cluster.http(0), &acked);
-    // And all that are left.
+    // Restart both remaining nodes together.
     cluster.nodes[0].kill();
     cluster.nodes[2].kill();
     cluster.start_node(0);

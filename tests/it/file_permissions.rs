@@ -1,5 +1,5 @@
-//! Whose files are believed, who may read ours, and what a terminal is shown: what else is on the machine is not
-//! trusted.
+//! Protection against other users of the machine: file ownership and modes, and escaping of terminal output. Also
+//! covers recovery from a corrupt database, the control port's rate limit and the rotation of token keys.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +20,7 @@ fn mode_of(path: &Path) -> u32 {
 }
 
 #[test]
-fn profile_that_somebody_else_could_have_written_sends_no_data_anywhere() {
+fn world_writable_profile_is_used_only_if_named_explicitly() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let here = cluster.path("somewhere");
     let profile = here.join(".quorate/client.toml");
@@ -37,9 +37,9 @@ fn profile_that_somebody_else_could_have_written_sends_no_data_anywhere() {
 }
 
 #[test]
-fn data_of_a_node_can_be_read_by_its_user_only() {
+fn data_directory_is_readable_only_by_its_owner() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    // As `mkdir` leaves it.
+    // An empty directory with the default mode of `mkdir`.
     fs::create_dir(cluster.path("n1")).expect("a directory of our own");
     change_mode(&cluster.path("n1"), 0o755);
     cluster.start_node(0);
@@ -48,7 +48,7 @@ fn data_of_a_node_can_be_read_by_its_user_only() {
         let path = entry.expect("a file").path();
         assert_eq!(mode_of(&path) & 0o077, 0, "{}", path.display());
     }
-    // One with other things in it is not ours to change.
+    // The node must not change the mode of a directory that contains unrelated files.
     fs::create_dir(cluster.path("n2")).expect("a directory of our own");
     change_mode(&cluster.path("n2"), 0o755);
     fs::write(cluster.path("n2/letter"), b"dear").expect("a file of our own");
@@ -58,7 +58,7 @@ fn data_of_a_node_can_be_read_by_its_user_only() {
 }
 
 #[test]
-fn value_gives_no_orders_to_the_terminal_that_shows_it_and_is_whole_in_a_file() {
+fn get_escapes_control_characters_only_on_a_terminal() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let value = b"\x1b]0;owned\x07plain\x1b[2J";
     cluster.http(0).put(&item_path("default", "key"), None, value).expect(200);
@@ -79,7 +79,7 @@ fn value_gives_no_orders_to_the_terminal_that_shows_it_and_is_whole_in_a_file() 
 }
 
 #[test]
-fn node_with_a_damaged_database_says_how_it_is_restored_and_that_is_true() {
+fn corrupt_database_error_gives_recovery_steps_that_work() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     for key in 0..50 {
         cluster.http(1).put(&format!("{}?w=3", item_path("kept", &key.to_string())), None, b"value").expect(200);
@@ -92,12 +92,12 @@ fn node_with_a_damaged_database_says_how_it_is_restored_and_that_is_true() {
     let advice = ["n1/rocksdb", "damaged", "move", "away", "quorate cluster create", "the other nodes have"];
     fs::write(&current, b"MANIFEST-999999\n").expect("a file of our own");
     start().expect_code(1).expect_stderr(&advice);
-    // Without that file RocksDB would take the directory for a new one, and remove what is there.
+    // Without CURRENT, RocksDB would treat the directory as a new database and delete the existing files.
     fs::remove_file(&current).expect("a file of our own");
     start().expect_code(1).expect_stderr(&advice);
     fs::write(&current, &original).expect("a file of our own");
 
-    // As it says.
+    // Follow the steps in the error message.
     fs::rename(cluster.path("n1"), cluster.path("n1.damaged")).expect("a directory of our own");
     cluster.start_node(0);
     cluster.create().expect_code(0);
@@ -114,13 +114,14 @@ fn node_with_a_damaged_database_says_how_it_is_restored_and_that_is_true() {
     });
 }
 
-/// The control thread that answers them is the one that tells the other members that this node lives.
+/// The control thread serves these requests and also runs gossip, so an unlimited flood would make the node appear
+/// unreachable.
 #[test]
-fn client_that_asks_how_a_node_is_without_end_is_told_to_ask_slower_and_others_are_answered() {
+fn control_port_flood_is_rate_limited_while_others_are_served() {
     const REQUESTS: u64 = 5_000;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (runtime, app, at) = (runtime(), cluster.credentials("app"), cluster.ports.control(0));
-    // What it may not ask at all costs as much to refuse.
+    // Clients may not send `Read`, but rejecting it costs as much as serving `Status`.
     let eager = [Kind::Status, Kind::Read].map(|kind| {
         let mut eager = runtime.block_on(RawConnection::connect(&app, at)).expect("a client");
         let flood: Vec<u8> = (0..REQUESTS).flat_map(|n| frame(kind, n, Vec::new()).to_bytes()).collect();
@@ -153,9 +154,9 @@ fn client_that_asks_how_a_node_is_without_end_is_told_to_ask_slower_and_others_a
     cluster.wait_all_ready();
 }
 
-/// A key that leaked with a disk lets its finder forge contexts, and with them drop what others wrote.
+/// A token key from a stolen disk lets an attacker forge contexts, and use them to discard other clients' writes.
 #[test]
-fn token_keys_are_replaced_on_all_members_and_no_client_is_refused_for_a_context_of_before() {
+fn token_key_rotation_keeps_only_the_previous_key_valid() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let target = item_path("t", "key");
     let first = cluster.http(0).put(&target, None, b"1").expect(200).context();
@@ -168,7 +169,7 @@ fn token_keys_are_replaced_on_all_members_and_no_client_is_refused_for_a_context
     };
     let rotated = rotate(&cluster).expect_code(0).text();
     assert_eq!(rotated.matches("with key 2").count(), 3, "{rotated}");
-    // What was read before is good at every member, and what each of them makes now at the others.
+    // Every member accepts contexts from before the rotation, and the new contexts of the other members.
     for ((http, other), context) in cluster.http_clients().iter().zip(&others).zip(&before) {
         assert_eq!(http.put(other, Some(context), b"2").expect(200).json()["versions"], 1);
     }
@@ -177,18 +178,18 @@ fn token_keys_are_replaced_on_all_members_and_no_client_is_refused_for_a_context
         context = http.put(&target, Some(&context), number.to_string().as_bytes()).expect(200).context();
     }
     assert_eq!(cluster.http(0).get(&target).expect(200).header("quorate-versions"), Some("1"));
-    // With a member away nothing is changed.
+    // A rotation changes nothing while a member is down.
     cluster.nodes[2].kill();
     rotate(&cluster).expect_code(1).expect_stderr(&["nothing was changed", "n3"]);
     cluster.start_node(2);
     cluster.wait_all_ready();
-    // The keys outlive a restart, and the second rotation ends the first key.
+    // The keys survive a restart, and the second rotation invalidates the first key.
     cluster.http(2).put(&target, Some(&context), b"restarted").expect(200);
     assert_eq!(rotate(&cluster).expect_code(0).text().matches("with key 3").count(), 3);
     for http in cluster.http_clients() {
         http.put(&target, Some(&first), b"forged").expect_error(400, "bad_input", &["key 1", "read the item again"]);
     }
-    // A client may not.
+    // A client certificate is not allowed to rotate keys.
     let output = CliCommand::new().current_dir(&cluster.path("")).args(["cluster", "rotate-tokens"]);
     let output =
         output.arg(cluster.ports.control(0).to_string()).args(["--admin-dir", "certs", "--admin", "app"]).run();

@@ -1,6 +1,6 @@
-//! A small disk fills up: what is refused and by whom, what goes on, and that a node comes back in the middle of it.
+//! Behavior of a node whose disk fills up: rejected writes, requests that still succeed, restarts and recovery.
 //!
-//! The disk is a tmpfs that the test mounts, which takes root, as CI has it.
+//! The tests mount a small tmpfs, which requires root. CI runs as root.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -14,19 +14,19 @@ use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
 use crate::support::http::item_path;
 use crate::wait_for;
 
-/// The disk. RocksDB takes about 30 MiB of it at first.
+/// Size of the disk. A new RocksDB database uses about 30 MiB.
 const DISK_MIB: usize = 224;
-/// What is in the way until somebody frees it.
+/// Size of the file that the test deletes to free disk space.
 const BALLAST_MIB: usize = 72;
 const VALUE_BYTES: usize = 512 * 1024;
 
-/// A file system of its own, unmounted when dropped.
+/// A small tmpfs that is unmounted on drop.
 struct SmallDisk {
     dir: TempDir,
 }
 
 impl SmallDisk {
-    /// Mounts it; none where this process may not, which is said aloud.
+    /// Mounts the file system. Prints a notice and returns `None` if this process cannot mount.
     fn mount() -> Option<Self> {
         let dir = tempfile::Builder::new().prefix("quorate-disk-").tempdir().expect("a temporary directory");
         let size = format!("size={DISK_MIB}m");
@@ -44,7 +44,7 @@ impl SmallDisk {
         self.dir.path().join(name)
     }
 
-    /// Writes a file of so many bytes, or as many as there is room for.
+    /// Writes a file of `bytes` bytes, stopping early if the disk is full.
     fn write_ballast(&self, name: &str, bytes: usize) {
         let mut file = File::create(self.path(name)).expect("a file on the small disk");
         let block = vec![7; 64 * 1024];
@@ -58,13 +58,13 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a process that a failed test left behind may still have a file open.
+        // Unmount lazily, because a process left by a failed test may still have a file open.
         let unmounted = Command::new("umount").arg("-l").arg(self.dir.path()).status();
         assert!(unmounted.is_ok_and(|status| status.success()), "{} stays mounted", self.dir.path().display());
     }
 }
 
-/// Bytes that do not compress, different for each key.
+/// Returns an incompressible value that starts with `key`.
 fn value(key: usize) -> Vec<u8> {
     let mut bytes = vec![0; VALUE_BYTES];
     let random = File::open("/dev/urandom").expect("there is entropy");
@@ -73,13 +73,13 @@ fn value(key: usize) -> Vec<u8> {
     bytes
 }
 
-/// A cluster whose first node lives on the small disk.
+/// Starts a cluster whose first node stores its data on `disk`.
 fn cluster_on(disk: &SmallDisk) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
     let config =
         cluster.config(0).replace("data_dir = \"n1\"", &format!("data_dir = {:?}", path_string(&disk.path("n1"))));
-    // A start writes what the log has into table files before the log goes: the reserve, an eighth of this disk, has to
-    // hold what is not flushed yet.
+    // At startup, RocksDB flushes the write-ahead log to table files before deleting it. All unflushed data must
+    // therefore fit in the reserve, which is an eighth of this disk.
     assert!(config.contains("write_buffers = \"64 MiB\""), "{config}");
     let config = config.replace("write_buffers = \"64 MiB\"", "write_buffers = \"16 MiB\"");
     fs::write(cluster.path("n1.toml"), config).expect("a configuration");
@@ -90,14 +90,14 @@ fn cluster_on(disk: &SmallDisk) -> TestCluster {
 }
 
 #[test]
-fn full_disk_refuses_values_keeps_deletes_and_takes_values_again_when_there_is_room() {
+fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&disk);
     let (full, other) = (cluster.http(0), cluster.http(1));
     full.put(&format!("{}?w=3", item_path("full", "early")), None, b"early").expect(200);
     disk.write_ballast("ballast", BALLAST_MIB * 1024 * 1024);
 
-    // Puts fill the rest, until they are refused: long before the disk is full.
+    // Write until puts are rejected, which happens well before the disk is completely full.
     let mut stored = 0;
     let rejected = loop {
         let response = full.put(&item_path("full", &stored.to_string()), None, &value(stored));
@@ -118,20 +118,20 @@ fn full_disk_refuses_values_keeps_deletes_and_takes_values_again_when_there_is_r
     let lines = String::from_utf8_lossy(&lines.stdout).into_owned();
     assert!(lines.contains("the disk of n1 is nearly full"), "{lines}");
 
-    // Reads and deletes go on, and so do writes through the others.
+    // Reads and deletes still succeed, as do writes through other nodes.
     assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
     full.request("DELETE", &item_path("full", "0"), &[], &[]).expect(200);
     full.get(&item_path("full", "0")).expect(404);
     other.put(&item_path("full", "through another"), None, b"fine").expect(200);
 
-    // A restart in this state is a start like any other.
+    // The node restarts normally with a nearly full disk.
     cluster.nodes[0].kill();
     cluster.start_node(0);
     cluster.wait_connected(&[0, 1, 2]);
     full.put(&item_path("full", "more"), None, b"more").expect_error(507, "disk_full", &["the disk of n1"]);
     assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
 
-    // Room is made, and it takes values again.
+    // The node accepts puts again after space is freed.
     fs::remove_file(disk.path("ballast")).expect("the ballast");
     wait_for("n1 takes values again", || {
         let response = full.try_request("PUT", &item_path("full", "again"), &[], b"again")?;
@@ -148,7 +148,7 @@ fn full_disk_refuses_values_keeps_deletes_and_takes_values_again_when_there_is_r
 }
 
 #[test]
-fn node_that_cannot_start_for_want_of_room_says_so_and_starts_when_there_is_some() {
+fn startup_on_a_full_disk_fails_until_space_is_freed() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&disk);
     cluster.http(0).put(&format!("{}?w=3", item_path("full", "kept")), None, b"kept").expect(200);

@@ -1,4 +1,5 @@
-//! Two of five nodes die without a word: writes go on with stand-ins, and what they keep gets home.
+//! Hinted handoff: writes succeed on fallback nodes while two of five nodes are down, and the hints are delivered when
+//! those nodes return.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use crate::wait_for;
 
 const TABLE: &str = "stood-for";
 
-/// A number of a node, without labels.
+/// Returns the value of the metric series `name`, which must include any labels.
 fn metric_value(http: &HttpClient, name: &str) -> Option<f64> {
     let page = http.get("/metrics").expect(200);
     let page = String::from_utf8_lossy(&page.body).into_owned();
@@ -19,7 +20,7 @@ fn sum(cluster: &TestCluster, nodes: &[usize], name: &str) -> f64 {
     nodes.iter().map(|node| metric_value(&cluster.http(*node), name).expect("a number that each node has")).sum()
 }
 
-/// What n1 believes of n2 to n5.
+/// Returns the member states of n2 to n5 as seen by n1.
 fn member_states(cluster: &TestCluster) -> [String; 4] {
     let status = cluster.status(0);
     let members = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -38,13 +39,13 @@ fn write(http: &HttpClient, keys: std::ops::Range<usize>, acked: &mut BTreeMap<S
 }
 
 #[test]
-fn writes_go_on_without_two_of_five_and_every_copy_gets_home() {
+fn writes_survive_two_crashes_and_all_hints_are_delivered() {
     let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);
     let mut acked = BTreeMap::new();
     write(&cluster.http(0), 0..50, &mut acked);
     assert!(metric_value(&cluster.http(0), "quorate_hints_pending").is_some_and(|pending| pending == 0.0));
 
-    // Both owners of W = 2 may be gone: every one of these needs at most a stand-in, and none may fail.
+    // Some partitions lose two of three owners. One fallback then completes W = 2, so no write may fail.
     cluster.nodes[3].kill();
     cluster.nodes[4].kill();
     for node in [0, 1, 2] {
@@ -56,14 +57,14 @@ fn writes_go_on_without_two_of_five_and_every_copy_gets_home() {
         let found = member_states(&cluster);
         if found == ["alive", "alive", "unreachable", "unreachable"] { Ok(()) } else { Err(format!("{found:?}")) }
     });
-    // A strict write to such a partition fails, and says what it left behind. An overwrite, or an attempt that
-    // was first forwarded to a dead owner, would fail at its pre-read and leave nothing.
+    // A strict write to such a partition fails and reports the copies that it stored. An overwrite, or an attempt that
+    // was first forwarded to a crashed owner, would fail at its pre-read and store nothing.
     let strict = (0..40).map(|key| {
         let target = format!("{}?quorum=strict&beside=true&timeout_ms=700", item_path(TABLE, &format!("strict {key}")));
         cluster.http(0).put(&target, None, b"strict")
     });
     let rejected: Vec<_> = strict.filter(|response| response.status != 200).collect();
-    // 504: the owner that was asked first is one of the dead, and the time was over before another could say more.
+    // 504 means that the request was forwarded to a crashed owner and timed out before another owner could reply.
     assert!(rejected.iter().all(|response| matches!(response.status, 503 | 504)), "{rejected:?}");
     let honest = rejected
         .iter()
@@ -90,8 +91,8 @@ fn writes_go_on_without_two_of_five_and_every_copy_gets_home() {
     });
     let delivered = sum(&cluster, &[0, 1, 2], "quorate_hints_delivered_total");
     assert!(delivered > 0.0, "they went home");
-    // Those that nobody stood in for, because the owner was only silent, come by exchanges: all three copies of every
-    // item answer, and agree.
+    // A write has no hint if it reached its quorum before the crash was detected, so anti-entropy delivers it.
+    // Eventually a read of all three replicas returns every item.
     wait_for("all copies agree", || {
         for (key, value) in &acked {
             let target = format!("{}?quorum=strict&r=3&timeout_ms=1000", item_path(TABLE, key));
@@ -110,9 +111,9 @@ fn writes_go_on_without_two_of_five_and_every_copy_gets_home() {
     });
 }
 
-/// A backup that may lack acknowledged writes must not pass for a whole one.
+/// An export that may be missing acknowledged writes must not look like a complete backup.
 #[test]
-fn export_goes_on_without_a_node_and_warns_of_what_stand_ins_keep() {
+fn export_with_a_node_down_warns_about_pending_hints() {
     let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);
     cluster.nodes[4].kill();
     wait_for("somebody has stood in", || {

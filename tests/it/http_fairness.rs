@@ -1,5 +1,5 @@
-//! Crowds at the HTTP door: strangers who connect and say nothing, and clients who stop in the middle of a sentence.
-//! They keep nobody out, and no node falls over them.
+//! Fairness of the HTTP listener: idle unauthenticated connections, request floods and stalled uploads neither lock out
+//! other clients nor crash the node.
 
 use std::io::ErrorKind::WouldBlock;
 use std::io::{Read as _, Write as _};
@@ -19,28 +19,28 @@ use crate::support::http::item_path;
 use crate::support::process::{Process, Signal};
 use crate::{wait_for, wait_for_within};
 
-/// More than a listener serves at once, and more than the customary limit of open files.
+/// Number of idle connections. It exceeds both the listener's connection limit and [`OPEN_FILES_LIMIT`].
 const IDLE_CONNECTIONS: usize = 1_100;
-/// What a limit of open files is by custom.
+/// The usual default limit on open files.
 const OPEN_FILES_LIMIT: u32 = 1_024;
-/// Far more than a put takes, and far less than it takes for idle connections to end by themselves.
+/// Timeout of a put: much longer than its normal latency, and much shorter than the server's idle timeout.
 const PUT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This process holds the other ends of thousands of connections.
+/// Raises this process's open file limit, so that it can hold thousands of connections.
 fn raise_open_files_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     raised.expect("a soft limit can be as high as the hard one");
 }
 
-/// Connections that say nothing, for as long as they are kept.
+/// Opens [`IDLE_CONNECTIONS`] connections that send nothing.
 fn open_idle_connections(address: SocketAddr) -> Vec<TcpStream> {
     raise_open_files_limit();
     let connect = |_| TcpStream::connect_timeout(&address, PUT_TIMEOUT).expect("a stranger can connect");
     (0..IDLE_CONNECTIONS).map(connect).collect()
 }
 
-/// Writes a value over HTTP on a connection of its own; an error when that takes longer than [`PUT_TIMEOUT`].
+/// Writes a value over a new HTTP connection. Fails unless status 200 arrives within [`PUT_TIMEOUT`].
 fn put_with_timeout(address: SocketAddr, target: &str, value: &[u8]) -> Result<String, String> {
     let failed = |error: std::io::Error| format!("PUT {target}: {error}");
     let mut stream = TcpStream::connect_timeout(&address, PUT_TIMEOUT).map_err(failed)?;
@@ -51,7 +51,7 @@ fn put_with_timeout(address: SocketAddr, target: &str, value: &[u8]) -> Result<S
     if response.starts_with("HTTP/1.1 200") { Ok(response) } else { Err(response) }
 }
 
-/// A put that announces `length` bytes and brings `value`.
+/// Encodes a PUT request with a `Content-Length` of `length`. The body `value` may be shorter.
 fn put_request(target: &str, length: usize, value: &[u8]) -> Vec<u8> {
     let header = format!(
         "PUT {target} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\nConnection: close\r\n\
@@ -60,7 +60,7 @@ fn put_request(target: &str, length: usize, value: &[u8]) -> Vec<u8> {
     [header.as_bytes(), value].concat()
 }
 
-/// Has every node flush a table file: 24 MB under one key, whose partition's memtable holds 16 MB.
+/// Forces every node to flush a table file, by writing 24 MB to one partition whose memtable holds 16 MB.
 fn make_table_files(process: &mut Process, address: SocketAddr) {
     let value = vec![7; 1_000_000];
     for part in 0..24 {
@@ -74,7 +74,7 @@ fn make_table_files(process: &mut Process, address: SocketAddr) {
 }
 
 #[test]
-fn thousand_idle_strangers_end_no_node_that_may_open_a_thousand_files() {
+fn idle_connections_do_not_exhaust_the_open_file_limit() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     cluster.nodes[0].limit_files(OPEN_FILES_LIMIT);
     (0..3).for_each(|node| cluster.start_node(node));
@@ -89,7 +89,7 @@ fn thousand_idle_strangers_end_no_node_that_may_open_a_thousand_files() {
 }
 
 #[test]
-fn thousand_idle_strangers_do_not_end_a_development_cluster() {
+fn idle_connections_do_not_crash_a_dev_cluster() {
     let dir = tempfile::Builder::new().prefix("quorate-it-dev-").tempdir().expect("a temporary directory");
     let ports = PortBlock::reserve().expect("a free block of ports");
     let arguments = ["dev", "--ephemeral", "--base-port", &ports.first().to_string()];
@@ -105,9 +105,9 @@ fn thousand_idle_strangers_do_not_end_a_development_cluster() {
     drop(connections);
 }
 
-/// A node that can open fewer files than it needs would fail at its first large write, and look like a broken disk.
+/// Without the startup check, the node would fail at its first large write, as if its disk were broken.
 #[test]
-fn node_that_may_open_too_few_files_does_not_start_and_says_how_many_it_needs() {
+fn startup_fails_if_the_open_file_limit_is_too_low() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let line = format!("ulimit -n 100 && exec {} server --config n1.toml", crate::support::process::PROGRAM);
     shell(&line, &cluster.path("")).expect_code(1).expect_stderr(&["may open 100 files", "LimitNOFILE", "ulimit -n"]);
@@ -115,7 +115,7 @@ fn node_that_may_open_too_few_files_does_not_start_and_says_how_many_it_needs() 
 }
 
 #[test]
-fn put_is_served_at_once_while_a_thousand_strangers_say_nothing() {
+fn put_succeeds_despite_a_thousand_idle_connections() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let connections = open_idle_connections(cluster.ports.http(0));
     let started = Instant::now();
@@ -126,7 +126,7 @@ fn put_is_served_at_once_while_a_thousand_strangers_say_nothing() {
 }
 
 #[test]
-fn put_with_a_certificate_is_served_at_once_while_a_thousand_strangers_shake_no_hands() {
+fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let listen = cluster.ports.http(5);
     let config = cluster.config(0).replace("mode = \"loopback\"\ntoken_file = \"token\"", "mode = \"tls\"\nlisten = ");
@@ -154,7 +154,7 @@ fn put_with_a_certificate_is_served_at_once_while_a_thousand_strangers_shake_no_
 }
 
 #[test]
-fn uploads_that_stop_one_byte_short_do_not_refuse_the_writes_of_others() {
+fn stalled_uploads_do_not_block_other_writes() {
     const UPLOADS: usize = 66;
     const BYTES: usize = 1024 * 1024;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
@@ -163,25 +163,25 @@ fn uploads_that_stop_one_byte_short_do_not_refuse_the_writes_of_others() {
     let stopped = (0..UPLOADS).map(|upload| {
         let mut stream = TcpStream::connect_timeout(&address, PUT_TIMEOUT).expect("a client can connect");
         stream.set_write_timeout(Some(PUT_TIMEOUT)).expect("a deadline");
-        // Some are sent away before they have said all.
+        // The server rejects some uploads and closes their connections before the write completes.
         stream.write_all(&put_request(&item_path("crowd", &upload.to_string()), BYTES, &value)).unwrap_or_default();
         stream
     });
     let stopped: Vec<TcpStream> = stopped.collect();
-    // All memory for values is taken once one of them is told that there is none for it.
+    // The first rejection shows that the memory budget for values is exhausted.
     stopped.iter().try_for_each(|stream| stream.set_nonblocking(true)).expect("sockets of our own");
     wait_for("an upload is answered", || {
         let is_answered =
             |stream: &TcpStream| !matches!(stream.peek(&mut [0]), Err(error) if error.kind() == WouldBlock);
         if stopped.iter().any(is_answered) { Ok(()) } else { Err("none is".to_owned()) }
     });
-    // A thousand bytes: more than what sixty-four times a byte short leaves free.
+    // 64 uploads that each lack one byte leave less than these 1,000 bytes free.
     for number in 0..20 {
         let target = item_path("crowd", &format!("other {number}"));
         put_with_timeout(address, &target, &[7; 1_000]).expect("others are served");
     }
     drop(stopped);
-    // And nothing of what stopped short was written.
+    // An incomplete upload is not stored.
     let absent =
         CliCommand::new().current_dir(&cluster.path("")).args(["--profile", "client.toml", "get", "--table", "crowd"]);
     absent.arg("0").run().expect_code(4);
@@ -190,16 +190,16 @@ fn uploads_that_stop_one_byte_short_do_not_refuse_the_writes_of_others() {
     });
 }
 
-/// Connections that do the same again and again, on a thread of their own.
+/// A background thread that repeats an action on many connections until dropped.
 struct ConnectionFlood {
     stop: Arc<AtomicBool>,
-    /// Answers that they were given.
+    /// Number of responses received.
     responses: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl ConnectionFlood {
-    /// `action` takes a connection one action further, and says whether that one was answered.
+    /// Calls `action` on each of `size` connections once per `pause`. `action` returns whether it received a response.
     fn start(
         size: usize,
         pause: Duration,
@@ -214,14 +214,14 @@ impl ConnectionFlood {
                 let started = Instant::now();
                 let answered = connections.iter_mut().map(|connection| usize::from(action(connection))).sum();
                 count.fetch_add(answered, Ordering::Relaxed);
-                // A pace, not a wait.
+                // This sleep sets the send rate; it is not used for synchronization.
                 std::thread::sleep(pause.saturating_sub(started.elapsed()));
             }
         });
         Self { stop, responses, thread: Some(thread) }
     }
 
-    /// Waits until so many answers came.
+    /// Waits until at least `times` responses have arrived.
     fn wait_for_responses(&self, times: usize) {
         wait_for("the crowd is answered", || {
             let responses = self.responses.load(Ordering::Relaxed);
@@ -239,7 +239,7 @@ impl Drop for ConnectionFlood {
     }
 }
 
-/// A connection that waits for nothing, from an address of this machine's many.
+/// Opens a nonblocking connection from the loopback address `source`.
 fn connect_from(own: [u8; 4], address: SocketAddr) -> Option<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
     socket.bind(&SocketAddr::from((Ipv4Addr::from(own), 0)).into()).ok()?;
@@ -248,7 +248,7 @@ fn connect_from(own: [u8; 4], address: SocketAddr) -> Option<TcpStream> {
     Some(socket.into())
 }
 
-/// Reads what is there. None: nothing yet.
+/// Discards all available bytes and returns their count, or `None` if the connection is open and has no data.
 fn try_read(stream: &mut TcpStream) -> Option<usize> {
     let (mut buffer, mut bytes) = (vec![0; 64 * 1024], 0);
     loop {
@@ -261,10 +261,10 @@ fn try_read(stream: &mut TcpStream) -> Option<usize> {
     }
 }
 
-/// Whoever can reach the port of the numbers, without a token, took the node out of its cluster: one thread made the
-/// pages and told the other members that it lives.
+/// Regression test: one thread rendered `/metrics` and ran gossip, so unauthenticated scrapes could make the node
+/// appear unreachable.
 #[test]
-fn node_stays_in_its_cluster_while_two_hundred_connections_ask_for_its_numbers() {
+fn node_stays_reachable_during_a_flood_of_metrics_requests() {
     const FLOOD_DURATION: Duration = Duration::from_secs(12);
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let address = cluster.ports.http(0);
@@ -306,14 +306,15 @@ fn node_stays_in_its_cluster_while_two_hundred_connections_ask_for_its_numbers()
     cluster.assert_running(&[0, 1, 2]);
 }
 
-/// A program whose line is just fast enough had all memory for values, and whoever wrote beside it was refused.
+/// Regression test: a client that uploaded just above the minimum rate held the entire memory budget for values, so
+/// other clients' writes were rejected.
 #[test]
-fn four_hundred_slow_uploads_of_one_client_do_not_refuse_the_writes_of_others() {
+fn slow_uploads_of_one_client_do_not_block_other_writes() {
     const BYTES: usize = 1024 * 1024;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let address = cluster.ports.http(0);
     let before = cluster.http(0).metric("quorate_requests_refused_total");
-    // 16 KiB in 210 ms are 78 KiB a second.
+    // 16 KiB every 210 ms is 78 kB/s.
     let connections = ConnectionFlood::start(400, Duration::from_millis(210), move |connection| {
         let Some(stream) = connection else {
             *connection = connect_from([127, 0, 0, 2], address);
@@ -330,7 +331,7 @@ fn four_hundred_slow_uploads_of_one_client_do_not_refuse_the_writes_of_others() 
         }
         is_over
     });
-    // There is no memory left once one of them is told so.
+    // The first rejection shows that the client has exhausted its quota.
     connections.wait_for_responses(1);
     let (mut slowest, mut failures) = (Duration::ZERO, Vec::new());
     for number in 0..10 {
@@ -349,9 +350,10 @@ fn four_hundred_slow_uploads_of_one_client_do_not_refuse_the_writes_of_others() 
     drop(connections);
 }
 
-/// A node of 89 MiB took 350: a hundred strangers with a few bytes a second each could have the system end it.
+/// Regression test: incomplete headers grew a node from 89 MiB to 350 MiB, so slow unauthenticated clients could get it
+/// killed for lack of memory.
 #[test]
-fn headers_that_nine_hundred_strangers_leave_unfinished_pin_a_bounded_memory() {
+fn incomplete_headers_on_many_connections_use_bounded_memory() {
     const UNAUTHENTICATED_CLIENTS: usize = 900;
     const BYTES: usize = 190_000;
     const MEMORY_GROWTH_MAX: u64 = 120 * 1024 * 1024;

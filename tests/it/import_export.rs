@@ -1,4 +1,4 @@
-//! Real data in and out: the packages of this Debian machine, compared as sets with what they were.
+//! Tests of `quorate import` and `quorate export`, using this machine's Debian package database as real data.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,15 +12,15 @@ use crate::support::http::item_path;
 use crate::support::process::{Process, Signal};
 use crate::wait_for;
 
-/// Where Debian keeps the state of its packages.
+/// Path of Debian's package database.
 const DPKG_STATUS: &str = "/var/lib/dpkg/status";
-/// Fewer stanzas show little.
+/// Minimum number of package stanzas for a meaningful test.
 const STANZAS_MIN: usize = 400;
 
-/// What a line is about: table, key, sort key.
+/// The table, key and sort key of an item.
 type ItemAddress = [String; 3];
 
-/// The machine's packages as a file of JSON lines in the cluster's directory.
+/// Writes this machine's packages to a JSON Lines file in the cluster's directory and returns its path.
 fn packages(cluster: &TestCluster) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/dpkg_to_jsonl.py");
     let output = Command::new("python3").args([script, DPKG_STATUS]).output();
@@ -36,7 +36,7 @@ fn packages(cluster: &TestCluster) -> PathBuf {
     path
 }
 
-/// The lines of a file or an export: each place with all its values, sorted.
+/// Parses JSON Lines into a map from each address to its sorted values.
 fn items(lines: &[u8]) -> BTreeMap<ItemAddress, Vec<String>> {
     let mut items: BTreeMap<ItemAddress, Vec<String>> = BTreeMap::new();
     let text = std::str::from_utf8(lines).expect("JSON is UTF-8");
@@ -54,12 +54,12 @@ fn items(lines: &[u8]) -> BTreeMap<ItemAddress, Vec<String>> {
     items
 }
 
-/// What the cluster exports.
+/// Runs `quorate export` and returns the exported items.
 fn exported(cluster: &TestCluster) -> BTreeMap<ItemAddress, Vec<String>> {
     items(&cluster.quorate().args(["export"]).run().expect_code(0).stdout)
 }
 
-/// Fails unless the two are equal, naming the first places where they are not.
+/// Asserts that two sets of items are equal. A failure lists the first addresses that differ.
 fn assert_same_items(found: &BTreeMap<ItemAddress, Vec<String>>, expected: &BTreeMap<ItemAddress, Vec<String>>) {
     let missing: Vec<_> = expected.keys().filter(|address| !found.contains_key(*address)).take(5).collect();
     let unexpected: Vec<_> = found.keys().filter(|address| !expected.contains_key(*address)).take(5).collect();
@@ -72,7 +72,7 @@ fn assert_same_items(found: &BTreeMap<ItemAddress, Vec<String>>, expected: &BTre
 }
 
 #[test]
-fn packages_of_this_machine_come_out_as_they_went_in() {
+fn debian_packages_round_trip_through_import_and_export() {
     let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let file = packages(&cluster);
     let expected = items(&std::fs::read(&file).expect("the file that was just written"));
@@ -81,20 +81,20 @@ fn packages_of_this_machine_come_out_as_they_went_in() {
     output.expect_stderr(&[&format!("{} stored", expected.len()), "0 errors"]);
     assert_same_items(&exported(&cluster), &expected);
 
-    // To a file, and only its table.
+    // Export a single table to a file.
     cluster.quorate().args(["put", "other", "1"]).run().expect_code(0);
     cluster.quorate().args(["export", "--table", "dpkg", "--output", "out.jsonl"]).run().expect_code(0);
     assert_same_items(&items(&std::fs::read(cluster.path("out.jsonl")).expect("the export")), &expected);
-    // What came out can be read in again, and finds everything there.
+    // Importing the export skips every item, because all of them exist.
     let again = cluster.quorate().args(["import", "out.jsonl"]).run().expect_code(0);
     again.expect_stderr(&["0 stored", &format!("{} skipped", expected.len())]);
     assert_eq!(exported(&cluster).len(), expected.len() + 1);
 }
 
-/// Somebody imports a file, deletes an item by mistake, and imports the file again: "stored by an earlier run", exit
-/// code 0, and the item was not there.
+/// Regression test: a second import reported a deleted item as "stored by an earlier run" and exited with 0 without
+/// restoring it.
 #[test]
-fn what_was_deleted_since_is_there_after_a_second_import() {
+fn second_import_restores_a_deleted_item() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let lines = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"2\"}\n";
     std::fs::write(cluster.path("two.jsonl"), lines).expect("a file in our own directory");
@@ -109,16 +109,16 @@ fn what_was_deleted_since_is_there_after_a_second_import() {
         println!("--existing {existing}: {}", output.stderr);
         assert_present();
     }
-    // Replaced, not doubled.
+    // The second import replaced the existing value and added no sibling.
     assert_eq!(cluster.http(1).get(&item_path("default", "a")).expect(200).header("quorate-versions"), Some("1"));
 }
 
-/// The same over HTTP: a program names its writes itself, and uses a name again.
+/// An HTTP client that chooses its own write IDs reuses one for a new write after deleting the item.
 #[test]
-fn write_id_used_again_after_its_write_was_deleted_is_never_called_stored() {
+fn write_id_reused_after_a_delete_returns_409() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (target, id) = (item_path("t", "order"), "000000000000000000000000000000a7");
-    // All three know of each write when the next one is sent.
+    // With W = 3, all replicas have each write before the next one is sent.
     let all = format!("{target}?w=3");
     let put = |node: usize, context: &str, value: &[u8]| {
         let mut headers = vec![("quorate-write-id", id)];
@@ -131,7 +131,7 @@ fn write_id_used_again_after_its_write_was_deleted_is_never_called_stored() {
     for node in 0..3 {
         put(node, &read_context, b"open").expect_error(409, "conflict", &[id, "mint a new one"]);
         put(node, "", b"paid").expect_error(409, "conflict", &[id, "another value", "mint a new one"]);
-        // A late retry is still one: answered with the first attempt, and the item stays deleted.
+        // A late retry is still recognized: it returns the dot of the first attempt, and the item stays deleted.
         assert_eq!(put(node, "", b"open").expect(200).json()["dot"], first["dot"]);
         cluster.http(node).get(&target).expect(404);
     }
@@ -140,13 +140,13 @@ fn write_id_used_again_after_its_write_was_deleted_is_never_called_stored() {
 }
 
 #[test]
-fn killed_import_is_resumed_and_nothing_is_doubled() {
-    // Each write waits for the disk, and the next one for it: slow enough to be killed in the middle.
+fn killed_import_resumes_without_duplicates() {
+    // Sequential writes with fsync make the import slow enough to be killed partway.
     let cluster = TestCluster::start(ClusterOptions::DURABLE);
     let file = packages(&cluster);
     let expected = items(&std::fs::read(&file).expect("the file that was just written"));
     let (profile, file) = (path_string(&cluster.path("client.toml")), path_string(&file));
-    // Added, not skipped: only the names of the writes keep a line from being stored twice.
+    // With `--existing add`, only the write IDs prevent a line from being stored twice.
     let import = ["--profile", &profile, "import", &file, "--existing", "add", "--in-flight", "1"];
     let mut importer = Process::new(import, &cluster.path(""), &cluster.path("import.log"));
     importer.start();
@@ -161,8 +161,8 @@ fn killed_import_is_resumed_and_nothing_is_doubled() {
     println!("{} of {} items when the importer was killed", half.len(), expected.len());
     assert!(!half.is_empty() && half.len() < expected.len(), "{} of {}: not in the middle", half.len(), expected.len());
 
-    // From the first line, as if the run had been killed before it noted any: the cluster itself knows its writes
-    // again.
+    // Resume from the first line, as if the import had been killed before recording any progress. The cluster must
+    // recognize the repeated writes.
     let progress = cluster.path("packages.jsonl.quorate-progress");
     let checkpoint = std::fs::read(&progress).expect("a run that was killed leaves its progress");
     let mut checkpoint: Json = serde_json::from_slice(&checkpoint).expect("JSON");

@@ -1,4 +1,5 @@
-//! The three interfaces agree: the command line, HTTP and the Rust client see one store, with one shard and with three.
+//! Get, put and delete behave identically through the command line, HTTP and the Rust client, with one shard and with
+//! three.
 
 use std::fs;
 
@@ -13,14 +14,14 @@ use tokio::runtime::Runtime;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::http::item_path;
 
-/// The three ways in, to one cluster.
+/// A test cluster with access through the command line, HTTP and the Rust client.
 struct Interfaces {
     cluster: TestCluster,
     client: Client,
     runtime: Runtime,
 }
 
-/// The table of items whose table is not named.
+/// The table that the command line uses without `--table`.
 const TABLE: &str = "default";
 
 fn address(key: &str) -> Address {
@@ -38,7 +39,7 @@ impl Interfaces {
         self.runtime.block_on(self.client.get(address(key)).send()).expect("a read of a whole cluster")
     }
 
-    /// All values of an item by all three ways, which must agree; sorted.
+    /// Returns the sorted values of an item, and asserts that all three interfaces agree on them.
     fn values(&self, key: &str) -> Vec<Vec<u8>> {
         let mut by_client: Vec<_> = self.read(key).values.iter().map(|value| value.bytes.to_vec()).collect();
         by_client.sort();
@@ -55,14 +56,14 @@ impl Interfaces {
         by_client
     }
 
-    /// The context of an item as the command line shows it.
+    /// Returns the context token of an item, as printed by `quorate get --json`.
     fn context(&self, key: &str) -> String {
         let json = self.cluster.quorate().args(["get", key, "--json"]).run().json();
         json["context"].as_str().unwrap_or_else(|| panic!("no context in {json}")).to_owned()
     }
 }
 
-/// The values in the JSON form of an item.
+/// Decodes the values from the JSON form of an item.
 fn values_of(json: &Json) -> Vec<Vec<u8>> {
     let versions = json["versions"].as_array().unwrap_or_else(|| panic!("no versions in {json}"));
     let value = |version: &Json| STANDARD.decode(version["value"].as_str().expect("base64")).expect("base64");
@@ -71,7 +72,7 @@ fn values_of(json: &Json) -> Vec<Vec<u8>> {
 
 fn interfaces_agree(options: ClusterOptions) {
     let interfaces = Interfaces::start(options);
-    // Enough keys that every shard has some; each way writes a third of them.
+    // Use enough keys to reach every shard. Each interface writes a third of them.
     let value = |key: usize| format!("value {key} \u{e9}\0\r\n").into_bytes();
     for key in 0..30 {
         let name = format!("a key/{key} \u{e4}%");
@@ -114,7 +115,7 @@ fn concurrent_writers_make_siblings(options: ClusterOptions) {
     let quorate = || interfaces.cluster.quorate();
     quorate().args(["put", "cart", "bread"]).run().expect_code(0);
     let context = interfaces.context("cart");
-    // Two writers that saw the same, by two ways and at two nodes.
+    // Two clients write with the same context, through different interfaces.
     quorate().args(["put", "cart", "bread, milk", "--context", &context]).run().expect_code(0);
     interfaces.cluster.http(1).put(&item_path(TABLE, "cart"), Some(&context), b"bread, eggs").expect(200);
     assert_eq!(interfaces.values("cart"), [&b"bread, eggs"[..], b"bread, milk"], "exactly two siblings");
@@ -124,23 +125,23 @@ fn concurrent_writers_make_siblings(options: ClusterOptions) {
     let choices = interfaces.cluster.http(2).get(&item_path(TABLE, "cart")).expect(300);
     assert_eq!(choices.header("quorate-versions"), Some("2"), "{choices}");
 
-    // A third that has seen both leaves one.
+    // A write whose context covers both siblings replaces them.
     let context = interfaces.read("cart").context;
     let put = interfaces.client.put(address("cart"), "bread, milk, eggs").context(&context).send();
     let written = interfaces.runtime.block_on(put).expect("a write with the context of a read");
     assert_eq!(written.versions, 1, "{written:?}");
     assert_eq!(interfaces.values("cart"), [b"bread, milk, eggs"]);
     quorate().args(["get", "cart"]).run().expect_code(0);
-    // Whoever asks for a sibling gets one, by each way.
+    // Each interface can add a sibling explicitly.
     quorate().args(["put", "cart", "wine", "--beside"]).run().expect_code(0);
     interfaces.cluster.http(1).put(&format!("{}?beside=true", item_path(TABLE, "cart")), None, b"beer").expect(200);
     interfaces.runtime.block_on(interfaces.client.put(address("cart"), "water").sibling().send()).expect("a write");
     assert_eq!(interfaces.values("cart").len(), 4);
 }
 
-/// What everybody expects who comes from another store, by each way, through each node.
+/// A put without a context overwrites, as users of other stores expect, through every interface and node.
 #[test]
-fn last_put_is_what_get_shows() {
+fn put_without_context_overwrites_the_previous_value() {
     let interfaces = Interfaces::start(ClusterOptions::MULTI_SHARD);
     let quorate = || interfaces.cluster.quorate();
     for value in ["a", "b"] {
@@ -160,9 +161,9 @@ fn last_put_is_what_get_shows() {
     assert_eq!(interfaces.values("greeting"), [b"by the client"]);
 }
 
-/// Two clients make one cart at once, after each has seen that there is none.
+/// Two clients create the same item concurrently, after each has read that it does not exist.
 #[test]
-fn first_writes_of_two_clients_are_both_kept() {
+fn concurrent_first_writes_become_siblings() {
     let interfaces = Interfaces::start(ClusterOptions::DURABLE);
     let absent =
         interfaces.cluster.http(0).get(&item_path(TABLE, "new cart")).expect_error(404, "not_found", &["no such item"]);
@@ -173,34 +174,34 @@ fn first_writes_of_two_clients_are_both_kept() {
 }
 
 #[test]
-fn writers_with_one_context_make_two_siblings_with_one_shard() {
+fn writes_with_same_context_become_siblings_with_one_shard() {
     concurrent_writers_make_siblings(ClusterOptions::SMALL);
 }
 
 #[test]
-fn writers_with_one_context_make_two_siblings_with_three_shards() {
+fn writes_with_same_context_become_siblings_with_three_shards() {
     concurrent_writers_make_siblings(ClusterOptions::MULTI_SHARD);
 }
 
 #[test]
-fn delete_removes_what_was_seen_and_nothing_else() {
+fn delete_removes_only_observed_versions() {
     let interfaces = Interfaces::start(ClusterOptions::MULTI_SHARD);
     let quorate = || interfaces.cluster.quorate();
     quorate().args(["get", "never"]).run().expect_code(4);
     interfaces.cluster.http(0).get(&item_path(TABLE, "never")).expect_error(404, "not_found", &[]);
 
-    // Without a context: what a quorum holds.
+    // Without a context, a delete removes the versions that a read quorum has.
     quorate().args(["put", "one", "1"]).run().expect_code(0);
     quorate().args(["delete", "one"]).run().expect_code(0);
     assert!(interfaces.values("one").is_empty());
     let gone = quorate().args(["get", "one"]).run().expect_code(4);
     assert!(gone.stdout.is_empty(), "{gone}");
     let gone = interfaces.cluster.http(1).get(&item_path(TABLE, "one")).expect_error(404, "not_found", &["deleted"]);
-    // Written anew with the tombstone's context it is one version.
+    // A write with the tombstone's context leaves a single version.
     interfaces.cluster.http(2).put(&item_path(TABLE, "one"), Some(&gone.context()), b"again").expect(200);
     assert_eq!(interfaces.values("one"), [b"again"]);
 
-    // With a context: what that read saw; what was written since stays.
+    // With a context, a delete removes only the covered versions and keeps later writes.
     quorate().args(["put", "two", "old"]).run().expect_code(0);
     let context = interfaces.context("two");
     quorate().args(["put", "two", "new", "--context", &context]).run().expect_code(0);
@@ -212,7 +213,7 @@ fn delete_removes_what_was_seen_and_nothing_else() {
 }
 
 #[test]
-fn command_line_takes_values_and_names_in_every_form() {
+fn command_line_accepts_valid_arguments_and_rejects_invalid_ones() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let quorate = || cluster.quorate();
     let binary: Vec<u8> = (0..=255).cycle().take(200_000).collect();
@@ -233,7 +234,7 @@ fn command_line_takes_values_and_names_in_every_form() {
     let written = quorate().args(["put", "json", "1", "-w", "3", "--strict", "--json"]).run().expect_code(0).json();
     assert_eq!(written["stored"]["primaries"], 3, "{written}");
     assert_eq!(written["versions"], 1, "{written}");
-    // The same write again is the same write.
+    // A retry with the same write ID is idempotent.
     let id = written["write_id"].as_str().expect("a write id").to_owned();
     let again = quorate().args(["put", "json", "1", "--write-id", &id, "--json"]).run().expect_code(0).json();
     assert_eq!((&again["dot"], &again["versions"]), (&written["dot"], &written["versions"]), "{again}");
@@ -256,9 +257,9 @@ fn command_line_takes_values_and_names_in_every_form() {
         let output = quorate().args(bad).run().expect_code(2);
         assert!(!output.stderr.is_empty() && output.stdout.is_empty(), "{output}");
     }
-    // Nothing was written by any of them.
+    // None of the invalid commands wrote anything.
     quorate().args(["get", "key"]).run().expect_code(4);
-    // W above N: only the cluster knows N.
+    // Only the cluster knows N, so W > N is not caught by argument parsing.
     quorate().args(["put", "key", "value", "-w", "5"]).run().expect_stderr(&["5", "3"]);
     let status = quorate().args(["status"]).run().expect_code(0);
     for name in crate::support::cluster::NAMES {

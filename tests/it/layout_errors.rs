@@ -1,4 +1,4 @@
-//! Changes of a cluster that do not go as somebody thought: what is said then, and the way out.
+//! Cluster changes that are paused, undone, rejected or blocked: the messages and the recovery steps.
 
 use std::fs;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use crate::support::command::CliCommand;
 use crate::support::http::item_path;
 use crate::{wait_for, wait_for_within};
 
-/// Nothing but empty partitions moves here, on a busy machine. Who does not answer is waited for a minute.
+/// Deadline for moving nearly empty partitions on a busy machine, including a one-minute wait for an unresponsive node.
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Five nodes, of which three run and are a cluster.
+/// Prepares five nodes, and starts a cluster of the first three.
 fn three_of_five() -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..3).for_each(|node| cluster.start_node(node));
@@ -21,7 +21,7 @@ fn three_of_five() -> TestCluster {
     cluster
 }
 
-/// `--add` of a node, as it is typed.
+/// Returns the `NAME=ADDRESS` value of `--add` for `node`.
 fn add_argument(cluster: &TestCluster, node: usize) -> String {
     format!("n{}={}", node + 1, cluster.address(node))
 }
@@ -33,9 +33,9 @@ fn wait_until_done(cluster: &TestCluster) {
     });
 }
 
-/// What was stopped is not let go on by an undo, and whoever is to go is waited for.
+/// `cluster undo` does not resume a paused change, and a removal is not done until the node has left.
 #[test]
-fn change_is_stopped_goes_on_and_is_over_when_the_last_one_has_left() {
+fn paused_change_resumes_and_removal_waits_for_the_drain() {
     let mut cluster = three_of_five();
     cluster.start_node(3);
     change(&cluster, &["--add", &add_argument(&cluster, 3)]);
@@ -50,8 +50,8 @@ fn change_is_stopped_goes_on_and_is_over_when_the_last_one_has_left() {
     assert!(output.contains("n4 holds nothing any more and has left; stop it"), "{output}");
 }
 
-/// `cluster create n4=..`, typed by mistake on a machine that was to join: it was "added" and never came, and nobody
-/// said why.
+/// Regression test: after a mistaken `cluster create` on a new node, `--add` succeeded, but the node never joined and
+/// no error explained why.
 #[test]
 fn node_of_another_cluster_is_added_after_its_disk_was_emptied() {
     let mut cluster = three_of_five();
@@ -69,22 +69,22 @@ fn node_of_another_cluster_is_added_after_its_disk_was_emptied() {
     wait_until_done(&cluster);
 }
 
-/// Two of three machines burned down, the second before the first was replaced. The cluster stood still for good, for
-/// its loss could be accepted with the very command only that gave them up.
+/// Regression test: two of three nodes fail permanently, the second before the first is replaced. The rebalance used to
+/// stall forever, because `--accept-loss` only worked in the command that removed the nodes.
 #[test]
-fn loss_of_two_owners_is_accepted_after_both_were_given_up() {
+fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
     let mut cluster = three_of_five();
     let key = |at: u8| item_path("default", &format!("key {at}"));
     for at in 0..20 {
         cluster.http(0).put(&format!("{}?quorum=strict&w=3", key(at)), None, b"kept").expect(200);
     }
-    // So that the second one dies before anything has moved, however fast this machine is.
+    // Pause, so that the second node fails before any partition moves, even on a fast machine.
     cluster_command(&cluster, &["pause"]).expect_code(0);
     for (dead, new) in [(1, 3), (2, 4)] {
         cluster.nodes[dead].kill();
         cluster.start_node(new);
         change(&cluster, &["--remove", &format!("n{}", dead + 1), "--dead", "--add", &add_argument(&cluster, new)]);
-        // Layouts of which only the first knows who the owners are.
+        // Add more layouts, while the current owners still come from the first one.
         change(&cluster, &["--weight", "n1=2"]);
         change(&cluster, &["--weight", "n1=1"]);
     }
@@ -104,9 +104,9 @@ fn loss_of_two_owners_is_accepted_after_both_were_given_up() {
     }
 }
 
-/// `cluster create` is typed again for a lost disk, as on the first day.
+/// After a disk is lost, the operator repeats the original `cluster create` command, although the layout has changed.
 #[test]
-fn change_is_undone_and_a_new_disk_gets_the_cluster_as_it_is_now() {
+fn replaced_disk_receives_the_current_layout_after_an_undo() {
     let mut cluster = three_of_five();
     let key = item_path("default", "key");
     cluster.http(0).put(&format!("{key}?quorum=strict&w=3"), None, b"kept").expect(200);

@@ -98,18 +98,18 @@ mod ttl;
 
 use std::time::{Duration, Instant};
 
-/// No condition takes this long unless something is wrong. A node that rebuilds damaged partitions at its start has
-/// taken 40 s beside five compilers; a test that passes never waits for this.
+/// Default deadline of [`wait_for`]. It is generous because only a failing test reaches it, and a node has taken 40 s
+/// to rebuild corrupt partitions at startup while five compilers were running.
 const DEADLINE: Duration = Duration::from_secs(120);
-/// Between two looks at a condition.
+/// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Looks until there is an answer; fails with the last reason why there is none.
+/// Polls `check` until it succeeds. Panics with the last error after [`DEADLINE`].
 pub(crate) fn wait_for<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
     wait_for_within(DEADLINE, what, check)
 }
 
-/// The same with a deadline of its own.
+/// Polls `check` until it succeeds. Panics with the last error after `deadline`.
 pub(crate) fn wait_for_within<T>(deadline: Duration, what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
     loop {
@@ -122,7 +122,7 @@ pub(crate) fn wait_for_within<T>(deadline: Duration, what: &str, mut check: impl
 }
 
 #[test]
-fn help_is_given_and_is_no_error() {
+fn help_exits_with_code_0() {
     let output = support::command::CliCommand::new().args(["--help"]).run();
     output.expect_code(0);
 }

@@ -1,11 +1,11 @@
-//! Hash trees of a process that stopped cleanly are the next one's; after a kill they are built again.
+//! Merkle trees are loaded from disk after a clean shutdown, and rebuilt after a crash.
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::item_path;
 use crate::support::process::Signal;
 use crate::wait_for;
 
-/// Enough for every one of the 64 partitions to have some.
+/// Number of items to write, enough to reach all 64 partitions.
 const ITEMS: usize = 1_500;
 const PARTITIONS: f64 = 64.0;
 
@@ -13,7 +13,7 @@ fn approx_eq(found: f64, expected: f64) -> bool {
     found.to_bits() == expected.to_bits()
 }
 
-/// All trees of a node are there, by whichever way.
+/// Waits until all Merkle trees of `node` are ready. Returns how many were loaded and how many were built.
 fn wait_for_trees(cluster: &TestCluster, node: usize) -> (f64, f64) {
     wait_for("all hash trees are ready", || {
         let http = cluster.http(node);
@@ -36,7 +36,7 @@ fn write(cluster: &TestCluster, what: &str) {
 }
 
 #[test]
-fn clean_restart_builds_no_tree_and_a_kill_has_them_built_again() {
+fn trees_are_loaded_after_shutdown_and_rebuilt_after_a_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     write(&cluster, "first");
     let (loaded, built) = wait_for_trees(&cluster, 1);
@@ -48,7 +48,7 @@ fn clean_restart_builds_no_tree_and_a_kill_has_them_built_again() {
     cluster.wait_all_ready();
     let (loaded, built) = wait_for_trees(&cluster, 1);
     assert!(approx_eq(loaded, PARTITIONS) && approx_eq(built, 0.0), "{loaded} taken, {built} built after a clean stop");
-    // They are true: nothing differs, and all partitions are found to be in sync.
+    // The loaded trees are correct: anti-entropy compares every partition and finds no differences.
     wait_for("every partition was compared", || {
         let metrics = cluster.http(1).get("/metrics");
         let text = String::from_utf8_lossy(&metrics.body).into_owned();
@@ -57,7 +57,7 @@ fn clean_restart_builds_no_tree_and_a_kill_has_them_built_again() {
     });
     assert!(approx_eq(cluster.http(1).metric("quorate_exchange_differences_total"), 0.0));
 
-    // A write to every partition, then a kill: no stored tree is believed.
+    // After a write to every partition and a crash, no stored tree may be used.
     write(&cluster, "second");
     cluster.nodes[1].kill();
     cluster.start_node(1);

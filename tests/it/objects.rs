@@ -1,4 +1,5 @@
-//! Objects of any size, stored and fetched while nodes die under them.
+//! Object storage through the Rust client and the command line, including node crashes, resumed transfers and garbage
+//! collection.
 
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
@@ -15,7 +16,7 @@ use crate::wait_for;
 const MIB: usize = 1 << 20;
 const WRITE_CHUNK_BYTES: usize = 300_000;
 
-/// Bytes that nobody else has, the same for the same seed.
+/// Returns pseudorandom bytes that are determined by `seed`.
 fn content(bytes: usize, seed: u64) -> Bytes {
     let mut state = seed | 1;
     let mut next = || {
@@ -33,7 +34,7 @@ fn split_content(content: &Bytes) -> Vec<io::Result<Bytes>> {
 }
 
 #[test]
-fn node_dies_during_an_upload_and_another_during_the_download() {
+fn upload_and_download_each_survive_a_node_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let (runtime, original) = (runtime(), content(48 * MIB + 7, 1));
     let client = cluster.client(&runtime);
@@ -41,7 +42,7 @@ fn node_dies_during_an_upload_and_another_during_the_download() {
     runtime.block_on(bucket.create()).expect("a quorum");
     runtime.block_on(bucket.put("cat", stream::iter(split_content(&content(5 * MIB, 2))))).expect("a quorum");
 
-    // The cluster dies piece by piece while the bytes are asked for.
+    // Kill a node when the upload has consumed half of its input.
     let shared = Mutex::new(&mut cluster);
     let all = split_content(&original);
     let half = all.len() / 2;
@@ -63,7 +64,7 @@ fn node_dies_during_an_upload_and_another_during_the_download() {
     while let Some(chunk) = runtime.block_on(bytes.try_next()).expect("two nodes are a quorum") {
         fetched.extend_from_slice(&chunk);
         if fetched.len() == 10 * MIB {
-            // Another owner has what this one was asked for.
+            // Reads that were sent to this node must fail over to another owner.
             cluster.nodes[1].kill();
         }
     }
@@ -105,7 +106,7 @@ fn command_line_stores_lists_fetches_and_deletes() {
 }
 
 #[test]
-fn tables_of_objects_are_closed_to_plain_writes() {
+fn object_tables_reject_plain_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let needles = &["quorate.objects belongs to the buckets of objects"];
     cluster.quorate().args(["put", "photos", "x", "--table", "quorate.objects"]).run().expect_stderr(needles);
@@ -116,7 +117,7 @@ fn tables_of_objects_are_closed_to_plain_writes() {
 }
 
 #[test]
-fn interrupted_transfers_go_on_where_they_were() {
+fn interrupted_upload_and_download_resume() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (runtime, original) = (runtime(), content(70 * MIB, 4));
     let file = cluster.path("big");
@@ -124,7 +125,7 @@ fn interrupted_transfers_go_on_where_they_were() {
     let client = cluster.client(&runtime);
     let bucket = client.bucket("photos");
     runtime.block_on(bucket.create()).expect("a quorum");
-    // The second part is under way when the power goes.
+    // Cancel the upload during its second part.
     let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
     let progress = move |bytes: u64| {
         if bytes > 65 * MIB as u64 {
@@ -153,7 +154,7 @@ fn interrupted_transfers_go_on_where_they_were() {
     assert!(fs::read(&target).expect("it was fetched") == original);
 }
 
-/// How many chunks the cluster has.
+/// Returns the number of object chunks in the cluster.
 fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
     let table = quorate_protocol::types::TableName::new("quorate.object-chunks".into()).expect("a good name");
     let mut scan = client.scan(Some(&table));
@@ -165,7 +166,7 @@ fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<us
 }
 
 #[test]
-fn chunks_of_a_replaced_object_go_by_themselves() {
+fn chunks_of_a_replaced_object_are_garbage_collected() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let (runtime, new) = (runtime(), content(3 * MIB, 6));
     {
@@ -179,7 +180,7 @@ fn chunks_of_a_replaced_object_go_by_themselves() {
     }
     // A scan lists tombstones until they are purged.
     cluster.set_purge_after("3s");
-    // Two hours later.
+    // Advance all clocks by two hours.
     for node in 0..3 {
         cluster.nodes[node].kill();
         set_clock(&mut cluster, node, 7_200);
@@ -197,7 +198,7 @@ fn chunks_of_a_replaced_object_go_by_themselves() {
 }
 
 #[test]
-fn import_writes_behind_buckets_only_when_it_is_told_to() {
+fn import_into_object_tables_requires_the_objects_flag() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
     run("object put photos/cat client.toml").expect_code(0);

@@ -1,18 +1,18 @@
-//! The HTTP API is as it describes itself: schemathesis reads the description and asks a real node whatever follows
-//! from it, sensible or not, and holds every answer against it.
+//! Conformance of the HTTP API to its `OpenAPI` description. Schemathesis generates valid and invalid requests from the
+//! description, sends them to a real node and validates every response.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
 
-/// Requests that are drawn for each operation, beside those at the edges of every schema.
+/// Number of random requests per operation, in addition to the boundary cases of each schema.
 const EXAMPLES: &str = "8";
-/// The same requests in every run.
+/// A fixed seed, so that every run sends the same requests.
 const SEED: &str = "1";
 
 #[test]
-fn tester_that_believes_the_description_finds_nothing() {
+fn http_api_conforms_to_its_openapi_description() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let url = format!("http://{}", cluster.http(0).address);
     let test_file = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it").join(name);

@@ -1,5 +1,5 @@
-//! Floods: more requests, larger values and more unread answers than a node can hold. It says "slower" before its
-//! memory grows, and goes on afterwards as if nothing had been.
+//! Overload by more requests, larger values and more unread replies than a node can hold. The node must reject requests
+//! to keep its memory bounded, and recover when the load stops.
 
 use std::collections::BTreeSet;
 
@@ -20,13 +20,15 @@ use crate::support::raw_frames::{RawConnection, frame};
 use crate::wait_for;
 
 const MIB: u64 = 1024 * 1024;
-/// Clients that read nothing: each could pin 4 MiB of a lane and 1 MiB of QUIC's, a gigabyte in all.
+/// Number of clients that read no replies. Each could pin 4 MiB of stream buffer and 1 MiB in QUIC, a gigabyte in
+/// total.
 const STALLED_CLIENTS: usize = 200;
-/// What they may pin together: the node's purse of unread answers with its margin, and QUIC's send windows.
+/// Memory that all stalled clients may pin: the node's budget for unread replies with its margin, plus QUIC's send
+/// windows.
 const STALLED_BYTES_MAX: u64 = 128 * MIB * 9 / 8 + STALLED_CLIENTS as u64 * MIB;
-/// What the requests under way may hold: frames that were taken in, what the shard counts, and the copies it makes.
+/// Memory that in-flight requests may use: received frames, the shard's request budget and the shard's copies.
 const REQUEST_BYTES_MAX: u64 = (128 + 128 + 128) * MIB;
-/// Write buffers and block cache as configured, sessions, and what an allocator keeps.
+/// Memory for the configured write buffers and block cache, for sessions, and for allocator overhead.
 const OTHER_BYTES_MAX: u64 = (64 + 32 + 96) * MIB;
 
 fn address(key: &str) -> Address {
@@ -87,7 +89,7 @@ fn clients(
 }
 
 #[test]
-fn clients_that_read_no_answers_are_served_no_further_and_pin_a_bounded_memory() {
+fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
@@ -99,7 +101,7 @@ fn clients_that_read_no_answers_are_served_no_further_and_pin_a_bounded_memory()
         let gets: Vec<u8> = (0..24).flat_map(|n| get(number as u64 * 100 + n, "large").to_bytes()).collect();
         runtime.block_on(client.send_raw(&gets));
     }
-    // One who reads is told to come back, and by when: there is no more room for large answers.
+    // The certificate's quota for large replies is exhausted, so even a connection that reads gets a retry delay.
     let mut well_behaved = runtime.block_on(RawConnection::connect(&app, at)).expect("a client is let in");
     let mut correlation = 0;
     let failure = wait_for("a large answer is refused", || {
@@ -119,16 +121,16 @@ fn clients_that_read_no_answers_are_served_no_further_and_pin_a_bounded_memory()
         limit / MIB
     );
     assert!(resident < limit, "{resident} bytes are resident, {before} were before; the limit is {limit}");
-    // Whoever has another certificate gets large answers all the while.
+    // A client with another certificate still receives large replies.
     let ops = cluster.credentials("ops");
     let mut other = runtime.block_on(RawConnection::connect(&ops, at)).expect("an administrator is let in");
     runtime.block_on(other.send(&get(1, "large")));
     let response = runtime.block_on(other.next()).expect("an answer");
     assert_eq!(response.kind(), Some(Kind::GetReply), "{:?}", failure_of(&response));
-    // Small answers still go, and members are not kept from each other.
+    // Small replies and replication between members are unaffected.
     http.put(&item_path("flood", "small"), None, b"small").expect(200);
     assert_eq!(cluster.http(1).get(&item_path("flood", "small")).expect(200).body, b"small");
-    // They go, and it recovers.
+    // The node recovers when the stalled clients disconnect.
     drop(stalled);
     wait_for("large answers are given again", || {
         correlation += 1;
@@ -138,11 +140,11 @@ fn clients_that_read_no_answers_are_served_no_further_and_pin_a_bounded_memory()
     });
 }
 
-/// What is asked on each lane of the control port: answers for 7 MiB.
+/// Number of requests on each stream to the control port. Their replies total 7 MiB.
 const REQUESTS_PER_STREAM: u64 = 30_000;
 
 #[test]
-fn clients_that_read_no_answers_on_the_control_port_pin_a_bounded_memory() {
+fn unread_replies_on_the_control_port_use_bounded_memory() {
     const SESSIONS: usize = 64;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
@@ -158,13 +160,14 @@ fn clients_that_read_no_answers_on_the_control_port_pin_a_bounded_memory() {
             let (connection, requests) = (client.connection.clone(), requests.clone());
             runtime.spawn(async move {
                 let mut stream = connection.open_bi().await.expect("a client may have several lanes");
-                // The node need not take them all: it may leave them unread, or close.
+                // The write may block or fail, because the node may stop reading or close the connection.
                 let taken = stream.0.write_all(&requests).await;
                 (stream, taken.is_ok())
             })
         })
         .collect();
-    // Somebody who reads is answered all the while: so often that the others had their turn, unless they had it before.
+    // A client that reads its replies is still served. Repeat until the stalled clients have finished sending, or for
+    // long enough that the node has processed their requests.
     let mut well_behaved =
         runtime.block_on(RawConnection::connect(&cluster.credentials("ops"), at)).expect("an administrator is let in");
     let mut answered = 0;
@@ -179,7 +182,7 @@ fn clients_that_read_no_answers_on_the_control_port_pin_a_bounded_memory() {
             answered >= 1_000 || answered > 0 && requesters.iter().all(tokio::task::JoinHandle::is_finished);
         had_their_turn.then_some(()).ok_or_else(|| format!("{answered} answers; the last was {:?}", response.kind()))
     });
-    // QUIC's windows to and from each of them are over a megabyte.
+    // QUIC's send and receive windows together exceed 1 MiB per session.
     let limit = before + CLIENT_BYTES_MAX + 2 * SESSIONS as u64 * MIB + OTHER_BYTES_MAX;
     let resident = cluster.nodes[0].resident_bytes();
     let requested = requesters.len() as u64 * REQUESTS_PER_STREAM * bytes;
@@ -195,13 +198,13 @@ fn clients_that_read_no_answers_on_the_control_port_pin_a_bounded_memory() {
     cluster.http(0).put(&item_path("flood", "after"), None, b"small").expect(200);
 }
 
-/// Lanes that a client may open on one connection.
+/// Number of streams that a client may open on one connection.
 const STREAMS: usize = 4;
-/// What one name may have a node hold of anything that is paid for from a purse of 128 MiB: half, and one frame more.
+/// Quota of one client identity in a memory budget of 128 MiB: half of the budget, plus one frame.
 const CLIENT_BYTES_MAX: u64 = (64 + 8) * MIB;
 
 #[test]
-fn values_that_one_client_leaves_unfinished_pin_a_bounded_memory_and_not_for_ever() {
+fn partial_frames_use_bounded_memory_and_time_out() {
     const SESSIONS: usize = 16;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
@@ -236,14 +239,14 @@ fn values_that_one_client_leaves_unfinished_pin_a_bounded_memory_and_not_for_eve
     );
     assert!(before + sent > limit, "too few were sent to tell anything");
     assert!(resident < limit, "{resident} bytes are resident, {before} were before; the limit is {limit}");
-    // Others have room for theirs.
+    // Other clients can still write large values.
     let ops = cluster.credentials("ops");
     let mut other =
         runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("an administrator is let in");
     runtime.block_on(other.send(&put(1, 20_000, "whole", vec![7; 1_000_000])));
     let response = runtime.block_on(other.next()).expect("an answer");
     assert_eq!(response.kind(), Some(Kind::PutReply), "{:?}", failure_of(&response));
-    // Whoever holds something is told that it took too long.
+    // A connection that holds a partial frame is closed with a timeout error.
     let reason = runtime.block_on(connections[0].closed());
     assert!(reason.contains("was not whole after"), "{reason}");
     cluster.assert_running(&[0, 1, 2]);
@@ -286,7 +289,7 @@ fn flood_of_large_values_leaves_memory_bounded() {
 }
 
 #[test]
-fn requests_of_one_certificate_that_cannot_end_leave_the_node_to_everybody_else() {
+fn blocked_requests_of_one_client_do_not_starve_others() {
     const WRITERS: u64 = 5;
     const REQUESTS: u64 = 4_096;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
@@ -294,7 +297,7 @@ fn requests_of_one_certificate_that_cannot_end_leave_the_node_to_everybody_else(
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
     http.put(&item_path("flood", "kept"), None, b"kept").expect(200);
     let writers = clients(&runtime, &app, shard_address(&cluster, 0), 5, 1024 * 1024);
-    // Without the two others no write gets its second copy: what is taken in stays until its time is over.
+    // With the other two nodes paused, no write reaches W = 2, so accepted writes stay in flight until their deadline.
     (1..3).for_each(|node| cluster.nodes[node].signal(Signal::STOP));
     let sending = (0..WRITERS).zip(writers).map(|(number, mut writer)| {
         runtime.spawn(async move {
@@ -306,12 +309,12 @@ fn requests_of_one_certificate_that_cannot_end_leave_the_node_to_everybody_else(
     });
     let mut writers: Vec<RawConnection> =
         sending.collect::<Vec<_>>().into_iter().map(|task| runtime.block_on(task).expect("a writer")).collect();
-    // Not before they have all that they can get.
+    // The first rejection shows that the writers have exhausted their quota.
     wait_for("they are refused", || {
         let rejected = http.metric("quorate_requests_refused_total");
         if rejected > 0.0 { Ok(()) } else { Err(format!("{rejected} refused")) }
     });
-    // Whoever has another certificate, or comes over HTTP, is served as if they were not there.
+    // HTTP clients and clients with another certificate are unaffected.
     http.get(&format!("{}?quorum=strict&r=1", item_path("flood", "kept"))).expect(200);
     let ops = cluster.credentials("ops");
     let mut other =
@@ -319,7 +322,7 @@ fn requests_of_one_certificate_that_cannot_end_leave_the_node_to_everybody_else(
     runtime.block_on(other.send(&get(1, "kept")));
     let response = runtime.block_on(other.next()).expect("an answer");
     assert_eq!(response.kind(), Some(Kind::GetReply), "{:?}", failure_of(&response));
-    // Whose requests they are is told so, and when to come back.
+    // The error names the client that exceeded its quota, and includes a retry delay.
     let rejected = writers.iter_mut().map(|writer| runtime.block_on(writer.next()).expect("an answer"));
     let rejected = rejected.filter_map(|response| failure_of(&response)).find(|f| f.code == FailureCode::Overloaded);
     let rejected = rejected.expect("one of them is refused at once");
@@ -337,7 +340,7 @@ fn requests_of_one_certificate_that_cannot_end_leave_the_node_to_everybody_else(
 }
 
 #[test]
-fn requests_that_wait_longer_than_their_budget_are_answered_and_not_begun() {
+fn requests_that_expire_in_the_queue_fail_without_effect() {
     const CLIENTS: usize = 8;
     const REQUESTS: u64 = 1_500;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
@@ -370,7 +373,7 @@ fn requests_that_wait_longer_than_their_budget_are_answered_and_not_begun() {
     println!("{} of {} requests with a budget of 1 ms were dropped unserved", dropped.len(), CLIENTS as u64 * REQUESTS);
     assert!(!dropped.is_empty(), "a burst of so many waits for longer than a millisecond");
     let http = cluster.http(0);
-    // A scrape shows what the shards have pinned up last.
+    // A scrape returns the stats that the shards last published, so the metric can lag.
     wait_for("the dropped ones are counted", || {
         let counted = http.metric("quorate_requests_expired_total");
         let are_all = (counted - dropped.len() as f64).abs() < 0.5;

@@ -1,17 +1,16 @@
-//! "Run it in production" of README.md and "Growing and shrinking" of that page and of deploy/README.md, typed as they
-//! stand there: machines each with a systemd of its own, the real package, the real units, and an administrator beside
-//! them.
+//! Runs the commands under "Three-node cluster" in `deploy/install.md` and "Cluster changes" in `deploy/README.md`
+//! verbatim. Each server is a container with its own systemd, and uses the real package and unit files.
 //!
-//! | on the page | here |
+//! | In the documentation | In this test |
 //! |---|---|
-//! | `admin$` | the directory of an administrator, on 10.0.0.100 |
-//! | `each#` | root on each of n1, n2 and n3: copies of this machine, on 10.0.0.1, 10.0.0.2 and 10.0.0.3 |
-//! | `n4#` | root on n4, and later on n5, which comes in the place of n3 |
-//! | `scp` | copies into their files; there is no ssh between them |
-//! | `cluster change` | typed twice, the second time with the `--commit` that the first one has printed |
+//! | `admin$` | The administrator's working directory, on 10.0.0.100 |
+//! | `each#` | Root on n1, n2 and n3, which are copies of this machine on 10.0.0.1 to 10.0.0.3 |
+//! | `n4#` | Root on n4, and later on n5, which replaces n3 |
+//! | `scp` | A direct copy into the container's file system, without SSH |
+//! | `cluster change` | Run once for the plan, and again with the `--commit` option that the plan prints |
 //!
-//! Everything else is what the commands say: apt, systemctl, quorate. How the machines are made is in `containers.sh`.
-//! They are made by root (or `sudo -n`), because only root may mount, and they end with their process space.
+//! All other commands, such as apt, systemctl and quorate, are real. `containers.sh` creates the containers, which exit
+//! with its PID namespace. It mounts file systems, so it needs root or `sudo -n`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,12 +21,13 @@ use crate::support::cluster::path_string;
 use crate::support::command::shell_with_timeout;
 use crate::support::process::PROGRAM;
 
-/// At most so many commands, says the issue of a newcomer's patience.
+/// Maximum number of commands in the installation guide, to keep it short for new users.
 const COMMANDS_MAX: usize = 10;
-/// Five machines boot, install and start in less than a minute on two idle cores, and a change takes some seconds.
+/// Timeout of the container script. On two idle cores, five machines boot, install and start in under a minute, and
+/// each cluster change takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(400);
 
-/// What the machines have to be after the README's commands; `on` is a command on one of them.
+/// Shell script that checks the machines after the installation. `on MACHINE COMMAND` runs a command in a container.
 const CHECKS: &str = r#"
 show() { on "$1" systemctl show quorate --property="$2"; }
 for machine in n1 n2 n3; do
@@ -77,7 +77,7 @@ fn page(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect("a file of the project")
 }
 
-/// The commands of the section: who types, and what.
+/// Parses the commands of the installation guide into pairs of prompt and command.
 fn commands(readme: &str) -> Vec<(String, String)> {
     let section = readme.split("\n## Run it in production\n").nth(1).expect("README.md has this section");
     let block = section.split("```").nth(1).expect("it has a block of commands");
@@ -97,14 +97,14 @@ fn commands(readme: &str) -> Vec<(String, String)> {
     commands
 }
 
-/// What a page says under "Growing and shrinking".
+/// Returns the "Cluster changes" section of `page`.
 fn scaling_section(page: &str) -> &str {
     let section = page.split("\n## Growing and shrinking\n").nth(1).expect("the page has this section");
     section.split("\n## ").next().unwrap_or_default()
 }
 
-/// The commands of "Growing and shrinking", each with who types it: those up to a member that leaves, and those for one
-/// that burned down.
+/// Converts the "Cluster changes" section into two command lists for `containers.sh`. The first adds a node and removes
+/// another, and the second replaces a dead node.
 fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
     let prepare = |machine: u8, line: &str| {
         let (name, address) = (format!("n{machine}"), format!("10.0.0.{machine}"));
@@ -174,14 +174,14 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
     assert_eq!(fs::read_to_string(control.join("conffiles")).expect("conffiles"), "/etc/quorate/quorate.toml\n");
     let postinst = fs::read_to_string(control.join("postinst")).expect("a script");
     assert!(!postinst.contains("systemctl start") && !postinst.contains("deb-systemd"), "{postinst}");
-    // Debug information is for developers: the installed program is a fraction of what was built.
+    // The packaged binary is stripped of debug information.
     tool(&["--extract", &path, &path_string(&directory.path().join("files"))]);
     let size = |path: &Path| fs::metadata(path).expect("a program").len();
     assert!(size(&directory.path().join("files/usr/bin/quorate")) < size(Path::new(PROGRAM)), "it was not stripped");
 }
 
 #[test]
-fn readme_runs_in_production_as_it_is_written() {
+fn documented_installation_and_cluster_changes_work_verbatim() {
     let (readme, operating) = (page("README.md"), page("deploy/README.md"));
     let commands = commands(&readme);
     assert!((5..=COMMANDS_MAX).contains(&commands.len()), "{} commands: {commands:#?}", commands.len());
@@ -195,7 +195,7 @@ fn readme_runs_in_production_as_it_is_written() {
     let each = commands.iter().filter(|(prompt, _)| prompt == "each").map(|(_, command)| command.clone());
     let section = [scaling_section(&readme), scaling_section(&operating)].concat();
     let (growing, replacing) = changes(&section, &each.collect::<Vec<_>>());
-    // Each machine has five lines, and each change three.
+    // Each new machine takes five commands, and each cluster change takes three.
     assert_eq!((growing.len(), replacing.len()), (11, 8), "{growing:#?}{replacing:#?}");
     file("growing", &(growing.join("\n") + "\n"));
     file("replacing", &(replacing.join("\n") + "\n"));
@@ -239,6 +239,6 @@ fn readme_runs_in_production_as_it_is_written() {
     has("cannot access '/etc/quorate/quorate.toml'", 1);
     has("has data and stays", 1);
     has("the data is still there", 1);
-    // Of the first three machines one is left, and the item is still there.
+    // The item is still readable, although only one of the original three machines remains.
     assert!(result.ends_with("hello--- done\n"), "{output}");
 }

@@ -1,10 +1,11 @@
-//! A cluster under the real Prometheus, with the configuration, the rules and the dashboards under `grafana/`.
+//! Checks the configuration, rules and dashboards in `grafana/` with a real Prometheus that scrapes a cluster.
 //!
-//! What can be asked is asked: every expression of every panel and every rule has to be valid and to return a number,
-//! in a cluster of three under load: there is no exception among the panels. Alerts must return nothing there, so for
-//! them `promtool` has cases (`grafana/tests/alerts.yml`), and one of them is provoked at the end. What `promtool` has
-//! to say about metrics, rules, their cases and the configuration is heard too. `promtool` and `prometheus` are
-//! Debian's package `prometheus`; `make deps-system` installs it.
+//! On a three-node cluster under load, the expressions of every panel and recording rule must be valid and return a
+//! number. No alert may fire on that healthy cluster, so alerts have `promtool` test cases
+//! (`grafana/tests/alerts.yml`), and one alert is triggered by killing a node. `promtool` also lints the metrics, the
+//! rules and the configuration.
+//!
+//! Both programs come from Debian's `prometheus` package, which `make deps-system` installs.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -21,7 +22,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::http::{HttpClient, item_path};
 use crate::wait_for;
 
-/// A Prometheus of our own.
+/// A Prometheus child process that is killed on drop.
 struct Prometheus {
     child: Child,
     agent: ureq::Agent,
@@ -29,7 +30,7 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts one in a directory that has its configuration.
+    /// Starts Prometheus with the `prometheus.yml` in `directory`, and waits until it is ready.
     fn start(directory: &Path, address: SocketAddr) -> Self {
         let log = fs::File::create(directory.join("prometheus.log")).expect("a log in our own directory");
         let child = Command::new("prometheus")
@@ -52,9 +53,10 @@ impl Prometheus {
         response.body_mut().read_to_string().map_err(|error| format!("{target}: {error}"))
     }
 
-    /// What an expression returns now: a finite number, or why not.
+    /// Runs an instant query and returns its first finite value. Fails if the expression is invalid or has no such
+    /// value.
     fn query(&self, expression: &str) -> Result<f64, String> {
-        // An error of the expression is one of the status too: the message is in the body, which the agent then drops.
+        // An invalid expression returns an error status, for which ureq would discard the body with the message.
         let body =
             self.agent.post(format!("http://{}/api/v1/query", self.address)).config().http_status_as_error(false);
         let response = body.build().send_form([("query", expression)]);
@@ -69,7 +71,7 @@ impl Prometheus {
         finite.ok_or_else(|| format!("returns nothing: {}", json["data"]))
     }
 
-    /// The alerts that are pending or firing, by name.
+    /// Returns the state of each pending or firing alert, keyed by name.
     fn alerts(&self) -> Result<BTreeMap<String, String>, String> {
         let json: Json = serde_json::from_str(&self.get("/api/v1/alerts")?).map_err(|error| error.to_string())?;
         let alerts = json["data"]["alerts"].as_array().cloned().unwrap_or_default();
@@ -80,12 +82,12 @@ impl Prometheus {
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        // It may have ended by itself, which is as good.
+        // Ignore errors, because the process may already have exited.
         self.child.kill().and_then(|()| self.child.wait()).map(drop).unwrap_or_default();
     }
 }
 
-/// The sample configuration, with a shorter breath and the addresses of this cluster.
+/// Returns the sample Prometheus configuration with one-second intervals and this cluster's addresses.
 fn configuration(http_clients: &[HttpClient]) -> String {
     let mut text = read("prometheus.yml").replace("15s", "1s");
     for (node, http) in http_clients.iter().enumerate() {
@@ -96,7 +98,7 @@ fn configuration(http_clients: &[HttpClient]) -> String {
     text
 }
 
-/// An expression of a panel, as Grafana would send it.
+/// Substitutes the dashboard variables in a panel's expression, as Grafana does.
 fn expanded(expression: &str) -> String {
     let variables = [("$__rate_interval", "10s"), ("$cluster", "dev"), ("$node", ".+"), ("$table", ".+")];
     let expanded = variables.iter().fold(expression.to_owned(), |text, (name, value)| text.replace(name, value));
@@ -104,7 +106,7 @@ fn expanded(expression: &str) -> String {
     expanded
 }
 
-/// Reads and writes until told to stop: single versions, siblings, what is not there, what is refused.
+/// Sends reads and writes until `stop` is set, covering single versions, siblings, absent items and invalid requests.
 fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
     for round in 0_u64.. {
         if stop.load(Ordering::Relaxed) {
@@ -115,7 +117,7 @@ fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
             let path = item_path(table, &format!("key {}", round % 50));
             let read = http.get(&path);
             let context = read.header("quorate-context").map(str::to_owned);
-            // Now and then a client writes without having read, or beside what it read.
+            // Of every seven writes, one adds a sibling and one overwrites without a context.
             let context = context.filter(|_| round % 7 > 1);
             let target = if round % 7 == 0 { format!("{path}?beside=true") } else { path.clone() };
             http.put(&target, context.as_deref(), format!("value {round}").as_bytes());
@@ -127,7 +129,7 @@ fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
     }
 }
 
-/// Runs promtool, with something on its standard input; what it said.
+/// Runs `promtool` with `input` on its standard input, and returns its combined output.
 fn promtool(arguments: &[&str], input: &str) -> Result<String, String> {
     let mut child = Command::new("promtool")
         .args(arguments)
@@ -144,7 +146,7 @@ fn promtool(arguments: &[&str], input: &str) -> Result<String, String> {
 }
 
 #[test]
-fn promtool_finds_nothing_wrong_with_rules_and_their_cases() {
+fn promtool_accepts_the_configuration_rules_and_alert_tests() {
     let output = promtool(&["check", "config", "prometheus.yml"], "").unwrap();
     assert!(output.contains("SUCCESS: 2 rule files found"), "{output}");
     promtool(&["check", "rules", "--lint-fatal", "rules.yml", "alerts.yml"], "").unwrap();
@@ -155,7 +157,7 @@ fn promtool_finds_nothing_wrong_with_rules_and_their_cases() {
 }
 
 #[test]
-fn prometheus_scrapes_a_cluster_and_every_panel_and_rule_returns_something() {
+fn every_panel_and_recording_rule_returns_data_under_load() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let http_clients = cluster.http_clients();
     let directory = cluster.path("prometheus");

@@ -1,4 +1,5 @@
-//! One certificate, or none, against everybody else: what a client or a stranger takes, others do not lack.
+//! Fairness of the QUIC listeners: neither a greedy client nor unauthenticated peers can lock out other clients or
+//! members.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -13,12 +14,13 @@ use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::raw_frames::{RawConnection, client_endpoint, frame, initial_packets};
 use crate::wait_for;
 
-/// More connections than a port has ever taken from anybody.
+/// Maximum number of connection attempts, which exceeds a port's connection limit.
 const CONNECTION_ATTEMPTS: usize = 2_100;
-/// Greeted at the same time.
+/// Number of concurrent handshakes.
 const BATCH_SIZE: usize = 50;
 
-/// As many connections to an address as one certificate gets, and why it got no more.
+/// Connects with one certificate until the node rejects a connection. Returns the open connections and the reason for
+/// the rejection.
 async fn connect_until_rejected(credentials: &Credentials, address: SocketAddr) -> (Vec<RawConnection>, String) {
     let (port, mut accepted, mut rejected) = (client_endpoint(), Vec::new(), String::new());
     while accepted.len() < CONNECTION_ATTEMPTS && rejected.is_empty() {
@@ -37,7 +39,7 @@ async fn connect_until_rejected(credentials: &Credentials, address: SocketAddr) 
 }
 
 #[test]
-fn member_comes_back_from_a_restart_while_one_client_holds_all_the_connections_that_it_gets() {
+fn member_reconnects_while_a_client_exhausts_its_connection_quota() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = crate::support::cluster::runtime();
     let control = cluster.ports.control(0);
@@ -53,7 +55,7 @@ fn member_comes_back_from_a_restart_while_one_client_holds_all_the_connections_t
             assert!(rejected.contains(needle), "no {needle:?} in {rejected:?}");
         }
     }
-    // An administrator finds out what is going on, and other clients go on.
+    // An administrator can still connect to both ports.
     let ops = cluster.credentials("ops");
     for address in ports {
         runtime.block_on(RawConnection::connect(&ops, address)).expect("an administrator is let in");
@@ -62,7 +64,7 @@ fn member_comes_back_from_a_restart_while_one_client_holds_all_the_connections_t
     cluster.assert_running(&[0, 1, 2]);
 }
 
-/// Packets of strangers, again and again.
+/// A background thread that replays packets of unauthenticated peers until dropped.
 struct Flood {
     stop: Arc<AtomicBool>,
     sent: Arc<AtomicUsize>,
@@ -70,7 +72,7 @@ struct Flood {
 }
 
 impl Flood {
-    /// 2,500 a second, in turns to each of these ports.
+    /// Starts sending 2,500 packets per second, alternating between `ports`.
     fn start(packets: Vec<Vec<u8>>, ports: [SocketAddr; 2]) -> Self {
         const BATCH_SIZE: usize = 10;
         const SEND_INTERVAL: Duration = Duration::from_millis(4);
@@ -84,14 +86,14 @@ impl Flood {
                     socket.send_to(packet, port).expect("a port of this machine");
                 }
                 count.fetch_add(BATCH_SIZE, Ordering::Relaxed);
-                // A pace, not a wait.
+                // This sleep sets the send rate; it is not used for synchronization.
                 std::thread::sleep(SEND_INTERVAL);
             }
         });
         Self { stop, sent, thread: Some(thread) }
     }
 
-    /// Waits until so many have been sent.
+    /// Waits until at least `count` packets have been sent.
     fn wait_for_sent(&self, count: usize) {
         wait_for("a flood of packets", || {
             let sent = self.sent.load(Ordering::Relaxed);
@@ -110,8 +112,8 @@ impl Drop for Flood {
 }
 
 #[test]
-fn first_packets_of_strangers_keep_nobody_out_and_fill_no_log() {
-    /// More than all places of a port, of which each is held for seconds.
+fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
+    /// Number of distinct Initial packets. It exceeds a port's handshake permits, each of which is held for seconds.
     const PACKETS: usize = 5_000;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = crate::support::cluster::runtime();
@@ -131,7 +133,7 @@ fn first_packets_of_strangers_keep_nobody_out_and_fill_no_log() {
             runtime.block_on(conn.next()).expect("an answer");
         }
     }
-    // A member that was restarted finds in as well.
+    // A restarted member can also connect.
     cluster.nodes[2].kill();
     cluster.start_node(2);
     cluster.wait_all_ready();

@@ -1,4 +1,4 @@
-//! Ranges of a key by the command line, HTTP and the Rust client, while nodes come and go.
+//! Range reads and key listings through the command line, HTTP and the Rust client, including during node restarts.
 
 use bytes::Bytes;
 use quorate_client::{Client, Cursor};
@@ -18,7 +18,7 @@ fn first() -> Address {
     Address::new("log".into(), "app".into(), "".into()).expect("a short key")
 }
 
-/// All sort keys by HTTP, page by page.
+/// Returns all sort keys that match `query`, reading page by page over HTTP.
 fn list_via_http(http: &HttpClient, query: &str) -> Vec<String> {
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
@@ -34,7 +34,8 @@ fn list_via_http(http: &HttpClient, query: &str) -> Vec<String> {
     }
 }
 
-/// The same by the client, one item at a time: the loop of the textbook.
+/// Returns all sort keys, reading one item per page with the Rust client. Calls `on_item` with the count after each
+/// item.
 fn list_via_client(runtime: &Runtime, client: &Client, mut between: impl FnMut(usize)) -> Vec<String> {
     let (mut found, mut cursor) = (Vec::new(), None::<Cursor>);
     loop {
@@ -54,7 +55,7 @@ fn list_via_client(runtime: &Runtime, client: &Client, mut between: impl FnMut(u
 }
 
 #[test]
-fn every_way_shows_the_same_range_and_a_cursor_outlives_its_node() {
+fn interfaces_return_the_same_range_and_cursors_survive_restarts() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let runtime = runtime();
     let client = cluster.client(&runtime);
@@ -63,7 +64,7 @@ fn every_way_shows_the_same_range_and_a_cursor_outlives_its_node() {
         let target = format!("/v1/kv/log/app/{sort}");
         cluster.http(number % 3).put(&target, None, sort.as_bytes()).expect(200);
     }
-    // Neighbours that do not belong to it.
+    // These items have similar addresses, but are outside the range.
     for target in ["/v1/kv/log/ap/x", "/v1/kv/log/app%00/x", "/v1/kv/other/app/x"] {
         cluster.http(0).put(target, None, b"x").expect(200);
     }
@@ -90,7 +91,7 @@ fn every_way_shows_the_same_range_and_a_cursor_outlives_its_node() {
     cluster.http(0).request("DELETE", "/v1/kv/log/app/0249", &[], &[]).expect(200);
     expected.pop();
 
-    // Each node is restarted while the client is on its way.
+    // Restart each node during the iteration.
     let found = list_via_client(&runtime, &client, |count| {
         if count % 80 == 40 {
             let node = count / 80 % 3;
@@ -108,7 +109,7 @@ fn client_keeps_siblings(runtime: &Runtime, client: &Client) {
 }
 
 #[test]
-fn ranges_that_make_no_sense_are_refused_with_the_way_out() {
+fn invalid_range_requests_are_rejected_with_a_remedy() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = cluster.http(0);
     for (target, needles) in [
@@ -130,10 +131,10 @@ fn ranges_that_make_no_sense_are_refused_with_the_way_out() {
     assert_eq!(empty, serde_json::json!({"items": [], "next": null}));
 }
 
-/// Every key once, however many items it has, none that is deleted; and a page goes on where the one before has ended.
-/// HTTP says the same at every node, though none of them owns all partitions.
+/// A key is listed once regardless of its number of items, deleted keys are omitted, and pages are contiguous. Every
+/// node returns the same pages over HTTP, although no node owns all partitions.
 #[test]
-fn keys_of_a_table_are_listed_each_once_and_in_pages() {
+fn paginated_key_listing_returns_each_key_once() {
     let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);
     let http = cluster.http(0);
     for number in 0..60 {
@@ -183,11 +184,11 @@ fn keys_of_a_table_are_listed_each_once_and_in_pages() {
     ] {
         http.get(target).expect_error(400, "bad_input", needles);
     }
-    // Nobody can ask all partitions in a millisecond.
+    // One millisecond is too short to scan all partitions.
     http.get("/v1/keys/none?timeout_ms=1").expect_error(504, "timed_out", &["a longer timeout_ms"]);
     assert_eq!(http.get("/v1/keys/none").expect(200).json(), serde_json::json!({"keys": [], "next": null}));
 
-    // Two of three owners tell, whichever they are.
+    // Any two of a partition's three owners are enough for a listing.
     cluster.nodes[3].kill();
     let response = http.get("/v1/keys/log?limit=1000&timeout_ms=30000").expect(200).json();
     assert_eq!(response["keys"].as_array().map(Vec::len), Some(found.len()));

@@ -1,9 +1,10 @@
-//! Three processes become four, five, four and three again, under load, while one of them is killed in each change.
+//! Grows a cluster from three nodes to five and shrinks it back, under load, killing one node during each change. The
+//! test checks that:
 //!
-//! - no write fails: two copies of three are enough, and sloppy writes are stood in for;
-//! - whatever was acknowledged is there at the end, once;
-//! - every copy is where the newest layout wants it, and nowhere else;
-//! - a node that was removed ends by itself, and has given its disk back.
+//! - no write fails, because W = 2 and sloppy writes can use fallbacks;
+//! - every acknowledged write is readable at the end, with exactly one version;
+//! - the replicas are exactly where the newest layout assigns them;
+//! - a removed node frees its disk space and exits.
 
 use std::fs;
 use std::path::Path;
@@ -21,32 +22,32 @@ use crate::support::command::{CliCommand, CommandOutput};
 use crate::support::workload::address;
 use crate::{wait_for, wait_for_within};
 
-/// Items that are there before anything changes.
+/// Number of items written before the first cluster change.
 pub(crate) const ITEMS: usize = 200_000;
-/// Bytes of each.
+/// Size of each value.
 pub(crate) const VALUE_BYTES: usize = 1_024;
-/// Requests under way at once, while items are written and read.
+/// Number of concurrent requests while loading and verifying the items.
 const CONCURRENCY: usize = 64;
-/// 150 MB move in each change, on a machine that does everything else as well.
+/// Deadline for one cluster change, which moves 150 MB on a machine that also runs the load.
 pub(crate) const REBALANCE_TIMEOUT: Duration = Duration::from_secs(240);
-/// Copies of everything.
+/// Total number of partition replicas in the cluster.
 const COPIES: f64 = 64.0 * 3.0;
-/// Where writers write.
+/// The table that holds all test items.
 pub(crate) const TABLE: &str = "growing";
 
-/// What an item has to be.
+/// Returns the expected value for `key`.
 pub(crate) fn value(key: &str) -> Vec<u8> {
     key.bytes().cycle().take(VALUE_BYTES).collect()
 }
 
-/// A command of the administrator.
+/// Runs a `quorate cluster` subcommand as an administrator.
 pub(crate) fn cluster_command(cluster: &TestCluster, arguments: &[&str]) -> CommandOutput {
     let member = cluster.address(0).to_string();
     let admin = ["--member", &member, "--admin-dir", "certs", "--admin", "ops"];
     CliCommand::new().current_dir(&cluster.path("")).arg("cluster").args(arguments).args(admin).run()
 }
 
-/// Plans a change, and commits exactly that.
+/// Plans a cluster change and commits that plan.
 pub(crate) fn change(cluster: &TestCluster, change_args: &[&str]) {
     let plan = cluster_command(cluster, &[&["change"], change_args].concat()).expect_code(0).text();
     let name = plan.split("--commit ").nth(1).unwrap_or_else(|| panic!("no name in {plan}")).trim().to_owned();
@@ -60,7 +61,7 @@ pub(crate) fn progress(cluster: &TestCluster) -> Json {
     cluster_command(cluster, &["progress", "--json"]).json()
 }
 
-/// Waits until some copy is on its way.
+/// Waits until at least one partition move has started.
 fn wait_for_transfer(cluster: &TestCluster) {
     wait_for("a partition is on the move", || {
         let now = progress(cluster);
@@ -69,7 +70,7 @@ fn wait_for_transfer(cluster: &TestCluster) {
     });
 }
 
-/// Waits until every copy is where it should be, and nowhere else.
+/// Waits until all replicas are in place and `nodes` hold no extra copies.
 fn wait_for_rebalance(cluster: &TestCluster, nodes: &[usize]) {
     let started = Instant::now();
     wait_for_within(REBALANCE_TIMEOUT, "every copy is where it should be", || {
@@ -84,7 +85,7 @@ fn wait_for_rebalance(cluster: &TestCluster, nodes: &[usize]) {
     eprintln!("  settled after {:.1?}", started.elapsed());
 }
 
-/// Does something for every key, some at once.
+/// Runs `work` for every key, with up to [`CONCURRENCY`] calls in flight.
 pub(crate) fn for_each_key(runtime: &Runtime, keys: &[String], work: impl AsyncFn(&str) + Clone + 'static) {
     let local = tokio::task::LocalSet::new();
     let next = std::rc::Rc::new(std::cell::Cell::new(0_usize));
@@ -100,7 +101,7 @@ pub(crate) fn for_each_key(runtime: &Runtime, keys: &[String], work: impl AsyncF
     runtime.block_on(local);
 }
 
-/// A few writers that go on until they are told to stop. What was acknowledged, and what was not.
+/// Background tasks that write new keys until stopped, and record acknowledged and failed writes.
 pub(crate) struct Writers {
     stop: Arc<AtomicBool>,
     acked: Arc<Mutex<Vec<String>>>,
@@ -138,7 +139,7 @@ impl Writers {
         writers
     }
 
-    /// The keys of all that was acknowledged.
+    /// Stops the writers and returns the acknowledged keys. Panics if any write failed.
     pub(crate) fn stop(self, runtime: &Runtime) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         runtime.block_on(self.tasks.join_all());
@@ -155,7 +156,7 @@ impl Writers {
     }
 }
 
-/// Bytes of table files under a directory.
+/// Returns the total size of the RocksDB table files in a data directory, in bytes.
 fn table_bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory.join("rocksdb")).expect("a node's data").filter_map(Result::ok);
     let tables = entries.filter(|entry| entry.path().extension().is_some_and(|end| end == "sst"));
@@ -163,7 +164,7 @@ fn table_bytes(directory: &Path) -> u64 {
 }
 
 #[test]
-fn cluster_grows_and_shrinks_under_load_while_nodes_die() {
+fn cluster_grows_and_shrinks_under_load_despite_crashes() {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.create_with_nodes(3, &[]).expect_code(0);
@@ -178,8 +179,8 @@ fn cluster_grows_and_shrinks_under_load_while_nodes_die() {
     });
     let writers = Writers::start(&client, &runtime);
 
-    // Each time another kind of node dies: one that gives, one that takes, and two that stay. A change takes from all
-    // or gives to all, so these two have a part in some moves, and of five nodes none in others.
+    // The four changes kill a sending node, the new node, and then two nodes that stay during a removal. Every node
+    // takes part in some moves of a change, but with five nodes not in all of them.
     let add = |cluster: &TestCluster, node: usize| {
         change(cluster, &["--add", &format!("n{}={}", node + 1, cluster.address(node))]);
     };

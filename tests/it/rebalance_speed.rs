@@ -1,6 +1,7 @@
-//! What a move costs: how fast copies get to a new node and to a new disk, and what requests notice of it.
+//! Measures the speed of partition transfers to a new node and to a replaced disk, and their effect on request latency.
 //!
-//! Figures, not promises: `make bench-moves` prints them, and `src/docs/benchmarks.md` has those of one machine.
+//! The figures are not asserted. `make bench-moves` prints them, and `src/docs/benchmarks.md` has the results for one
+//! machine.
 
 use std::fs;
 use std::sync::{Arc, Mutex};
@@ -14,21 +15,21 @@ use crate::rebalance::{ITEMS, REBALANCE_TIMEOUT, TABLE, VALUE_BYTES, change, for
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::workload::address;
 
-/// Between two requests, of which every other one writes.
+/// Interval between requests, which alternate between reads and writes.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
-/// Between two looks at the metrics. Without a pause, looking takes a processor from those who are looked at.
+/// Interval between metric scrapes. Polling without a pause would take CPU time from the measured nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// For so long requests are timed while nothing moves.
+/// Duration of the latency measurement without a rebalance.
 const BASELINE_DURATION: Duration = Duration::from_secs(15);
 
-/// Bytes that do not compress.
+/// Returns an incompressible value that is determined by `key`.
 fn noise(key: &str) -> Vec<u8> {
     let mut value = vec![0; VALUE_BYTES];
     Xoshiro256PlusPlus::seed_from_u64(xxhash_rust::xxh3::xxh3_64(key.as_bytes())).fill_bytes(&mut value);
     value
 }
 
-/// Waits until a node has been given its copies and they count, and says how fast that was.
+/// Waits until `node` has received its partitions and counts toward quorums, then prints the transfer rate.
 fn measure_transfer(what: &str, cluster: &TestCluster, node: usize) {
     let (started, http) = (Instant::now(), cluster.http(node));
     let (mut bytes, mut first, mut last) = (0.0, started, started);
@@ -53,7 +54,7 @@ fn measure_transfer(what: &str, cluster: &TestCluster, node: usize) {
     );
 }
 
-/// Asks at a steady pace, whether answers come or not. A request's time begins when it was due.
+/// Sends requests at a fixed rate without waiting for replies. Latency is measured from each request's scheduled time.
 async fn send_requests(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>) {
     let mut ticker = tokio::time::interval(REQUEST_INTERVAL);
     for number in 0..usize::MAX {
@@ -71,7 +72,7 @@ async fn send_requests(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>)
 
 #[test]
 #[ignore = "minutes, and wants the machine for itself: make bench-moves"]
-fn what_a_move_costs() {
+fn measure_transfer_rate_and_request_latency() {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..5).for_each(|node| cluster.start_node(node));
     cluster.create_with_nodes(3, &[]).expect_code(0);

@@ -1,5 +1,5 @@
-//! Records and rows on real nodes: a cart that two people fill while their nodes are cut off from each other, and the
-//! packages of this Debian machine.
+//! Records and rows on real nodes, including a shopping cart that is updated on both sides of a network partition, and
+//! this machine's Debian packages stored as rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::workload::{EAST, SIDES, WEST};
 use crate::wait_for;
 
-/// Enough that partitions of all owners are among them, also such as have none on one of the sides.
+/// Number of carts, enough to involve every owner and to include carts with no owner on one side of the network
+/// partition.
 const CARTS: usize = 24;
 
 fn cart(number: usize) -> Address {
@@ -34,9 +35,9 @@ async fn add_to_cart(client: &Client, number: usize, item: &str, note: &str) -> 
     sent.map(drop).map_err(|error| format!("cart {number}, {item}: {error}"))
 }
 
-/// None of the carts exists when the cut begins, and each side reaches its own nodes only.
+/// No cart exists when the network partition begins, and each client can reach only the nodes on its side.
 #[test]
-fn cart_that_two_fill_on_both_sides_of_a_cut_has_what_both_have_put_in() {
+fn record_updates_from_both_sides_of_a_network_partition_merge() {
     let cluster = ProxiedCluster::start();
     let runtime = runtime();
     let [west, east] = [(SIDES[0], &WEST[..]), (SIDES[1], &EAST[..])].map(|(side, nodes)| {
@@ -55,15 +56,15 @@ fn cart_that_two_fill_on_both_sides_of_a_cut_has_what_both_have_put_in() {
                 add_to_cart(&east.2, number, "milk", "at the door"),
             );
             bread.and(milk).expect("a quorum on each side");
-            // The last word on this side.
+            // This is the east side's final note.
             add_to_cart(&east.2, number, "milk", "at the back door").await.expect("it was there a moment ago");
         }
     });
     let lost = cluster.proxy.lost(ProxyPeer::Node(WEST[0]), ProxyPeer::Node(EAST[0]));
     assert!(lost > before, "nothing was lost between the sides:\n{}", cluster.proxy.report());
     cluster.proxy.heal();
-    // Of the note one side's last word is left. Which one is up to the nodes' stamps: a write that was asked of two of
-    // them, because the first was silent, has the later stamp.
+    // The final note of either side may win, depending on the timestamps. A write that was retried on a second node,
+    // because the first did not reply, gets a later timestamp.
     let notes = ["ring twice", "at the back door"];
     let filled = notes.map(|note| serde_json::json!({"bread": "1", "milk": "1", "note": note}));
     for number in 0..CARTS {
@@ -72,7 +73,7 @@ fn cart_that_two_fill_on_both_sides_of_a_cut_has_what_both_have_put_in() {
             if filled.contains(&found) { Ok(()) } else { Err(format!("cart {number}: {found}")) }
         });
     }
-    // One change more, and the siblings are one value again.
+    // The next update merges the siblings into one value.
     runtime.block_on(async {
         west.2.record(cart(0)).remove("milk").send().await.expect("a quorum");
         let read = west.2.get(cart(0)).r(3).strict().send().await.expect("a quorum");
@@ -86,7 +87,7 @@ fn cart_that_two_fill_on_both_sides_of_a_cut_has_what_both_have_put_in() {
 }
 
 #[test]
-fn attributes_are_changed_one_by_one_and_a_plain_value_is_not_touched() {
+fn record_commands_update_attributes_and_reject_plain_values() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let record = |arguments: &[&str]| cluster.quorate().arg("record").args(arguments).run();
     record(&["get", "ann"]).expect_code(4).expect_stderr(&["absent"]);
@@ -109,15 +110,15 @@ fn attributes_are_changed_one_by_one_and_a_plain_value_is_not_touched() {
     assert_eq!(cluster.quorate().args(["get", "plain"]).run().expect_code(0).text(), "not a record");
 }
 
-/// Where Debian keeps the state of its packages.
+/// Path of Debian's package database.
 const DPKG_STATUS: &str = "/var/lib/dpkg/status";
-/// Fewer packages show little.
+/// Minimum number of packages for a meaningful test.
 const PACKAGES_MIN: usize = 100;
 
-/// By family and column.
+/// The cell values of a row, keyed by family and column.
 type Cells = BTreeMap<(String, String), String>;
 
-/// The machine's packages, each a row: its fields in the family `about`, and what it needs in `depends`.
+/// Returns one row per installed package, with its fields in the family `about` and its dependencies in `depends`.
 fn packages() -> BTreeMap<String, Cells> {
     let text = std::fs::read_to_string(DPKG_STATUS);
     let text = text.unwrap_or_else(|error| panic!("{DPKG_STATUS}: {error}; run this on a Debian machine"));
@@ -148,7 +149,7 @@ fn packages() -> BTreeMap<String, Cells> {
 async fn put(client: &Client, key: &str, (family, column): &(String, String), value: &str) -> Result<(), String> {
     let row = client.row("packages".into(), key.to_owned().into()).expect("a short key");
     let family = ColumnFamily::new(family, 1).expect("a family");
-    // Thousands of writes may take a busy machine long.
+    // Thousands of writes can be slow on a busy machine.
     let sent = row.put(&family, column.clone(), value.to_owned()).timeout(Duration::from_secs(30)).send().await;
     sent.map(drop).map_err(|error| format!("{key} {column}: {error}"))
 }
@@ -161,7 +162,7 @@ async fn store(client: &Client, packages: &BTreeMap<String, Cells>) {
     assert!(failed.is_empty(), "{} cells failed, the first: {}", failed.len(), failed[0]);
 }
 
-/// All cells of a row, some columns at a time.
+/// Reads the selected cells of a row in small pages.
 async fn row(client: &Client, key: &str, selection: &CellSelection) -> Cells {
     let row = client.row("packages".into(), Bytes::copy_from_slice(key.as_bytes())).expect("a short key");
     let (mut found, mut after) = (Cells::new(), None);
@@ -181,7 +182,7 @@ async fn row(client: &Client, key: &str, selection: &CellSelection) -> Cells {
 }
 
 #[test]
-fn packages_of_this_machine_are_rows_that_can_be_asked_by_prefix() {
+fn debian_packages_stored_as_rows_can_be_scanned_by_prefix() {
     let packages = packages();
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = runtime();
@@ -193,7 +194,7 @@ fn packages_of_this_machine_are_rows_that_can_be_asked_by_prefix() {
         assert_eq!(runtime.block_on(row(&client, key, &CellSelection::Row)), *expected, "{key}");
     }
 
-    // Which packages whose names begin with lib need others of that kind.
+    // Find the dependencies of `lib*` packages on other `lib*` packages.
     let cells = |arguments: &[&str]| {
         cluster.quorate().arg("cells").args(arguments).args(["--table", "packages", "--timeout", "20s"]).run()
     };
@@ -229,7 +230,7 @@ fn packages_of_this_machine_are_rows_that_can_be_asked_by_prefix() {
 }
 
 #[test]
-fn family_keeps_its_newest_versions_and_shows_as_many_as_are_asked_for() {
+fn column_family_keeps_and_returns_its_newest_versions() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let cells = |arguments: &[&str]| cluster.quorate().arg("cells").args(arguments).run();
     cells(&["get", "roof"]).expect_code(4);
@@ -250,7 +251,7 @@ fn family_keeps_its_newest_versions_and_shows_as_many_as_are_asked_for() {
     };
     assert_eq!(values(&[]), ["north", "23"]);
     assert_eq!(values(&["heat", "--versions", "9"]), ["23", "22", "21"]);
-    // One that is named an old time does not show before newer ones.
+    // A cell written with an old timestamp does not displace newer versions.
     cells(&["put", "roof", "heat:celsius=-5", "--versions", "3", "--time", "2001-01-01T00:00:00Z"]).expect_code(0);
     assert_eq!(values(&["heat:celsius", "--versions", "3"]), ["23", "22", "21"]);
     cells(&["put", "roof", "heat:celsius=1", "--time", "2001-01-01T00:00:00Z"])
@@ -264,7 +265,7 @@ fn family_keeps_its_newest_versions_and_shows_as_many_as_are_asked_for() {
 }
 
 #[test]
-fn door_shows_the_rows_and_records_that_others_write() {
+fn http_and_command_line_share_rows_and_records() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = |node: usize, method: &str, target: &str, body: &str| {
         cluster.http(node).request(method, target, &[], body.as_bytes()).expect(200).json()

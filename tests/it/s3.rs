@@ -1,4 +1,4 @@
-//! The S3 door, as the tools that people have meet it.
+//! Tests of the S3 API with real clients: boto3, the AWS CLI, restic and rclone.
 
 use std::fs;
 use std::io::{ErrorKind, Read};
@@ -8,10 +8,10 @@ use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::{CliCommand, CommandOutput, shell_with_timeout};
 use crate::wait_for;
 
-/// Long enough for a backup on a busy machine.
+/// The timeout of a shell command, long enough for a backup on a busy machine.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
 
-/// A cluster with S3 doors on loopback, and a key for them.
+/// A cluster with S3 listeners on loopback, and an access key for them.
 struct S3Cluster {
     cluster: TestCluster,
     id: String,
@@ -23,7 +23,7 @@ impl S3Cluster {
         Self::start_with(TestCluster::prepare(options), |_| "tls = \"off\"")
     }
 
-    /// The same, each with what its configuration says of TLS.
+    /// Starts a prepared cluster. `tls` returns the TLS settings of each node's `[s3]` section.
     fn start_with(mut cluster: TestCluster, tls: impl Fn(usize) -> &'static str) -> Self {
         for (node, name) in NAMES.iter().enumerate().take(cluster.nodes.len()) {
             let section = format!("[s3]\nlisten = \"{}\"\n{}\n", cluster.s3_address(node), tls(node));
@@ -38,17 +38,17 @@ impl S3Cluster {
         Self { id: text("access_key"), secret: text("secret_key"), cluster }
     }
 
-    /// Where a node's S3 door is.
+    /// Returns the URL of a node's S3 listener.
     fn endpoint(&self, node: usize) -> String {
         format!("http://{}", self.cluster.s3_address(node))
     }
 
-    /// A line for the shell, with the key in the environment.
+    /// Runs a shell command with the access key in its environment.
     fn run(&self, line: &str) -> CommandOutput {
         shell_with_timeout(&format!("{}{line}", self.environment()), &self.cluster.path(""), TIMEOUT)
     }
 
-    /// What a line for the shell begins with: the key, and `aws` as `.ci/deps` installs it.
+    /// Returns a shell prefix that exports the access key and defines `aws` as the CLI that `.ci/deps` installs.
     fn environment(&self) -> String {
         format!(
             "unset AWS_CA_BUNDLE AWS_PROFILE AWS_ENDPOINT_URL; aws() {{ python-aws -m awscli \"$@\"; }}; \
@@ -61,7 +61,7 @@ impl S3Cluster {
         )
     }
 
-    /// Runs a script beside this file, which says that it is done.
+    /// Runs a Python script from this directory and asserts that it prints `done`.
     fn run_script(&self, script: &str) {
         let script = format!("{}/tests/it/{script}", env!("CARGO_MANIFEST_DIR"));
         let line = format!("python-aws {script} {} {} {}", self.endpoint(0), self.id, self.secret);
@@ -71,12 +71,12 @@ impl S3Cluster {
 }
 
 #[test]
-fn boto3_finds_all_that_there_is_and_is_told_what_is_not() {
+fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
     S3Cluster::start(ClusterOptions::SMALL).run_script("s3_boto3.py");
 }
 
 #[test]
-fn strangers_are_answered_and_change_nothing_and_no_secret_is_told() {
+fn bad_requests_are_rejected_without_changing_data_or_leaking_secrets() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("s3_bad_requests.py");
     for node in 0..s3.cluster.nodes.len() {
@@ -88,7 +88,7 @@ fn strangers_are_answered_and_change_nothing_and_no_secret_is_told() {
 }
 
 #[test]
-fn keys_open_what_they_were_made_for_on_every_node_until_they_are_revoked() {
+fn access_keys_grant_their_scope_on_every_node_until_revoked() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let admin = |arguments: &[&str]| s3.cluster.command("admin.toml").args(["s3", "key"]).args(arguments).run();
     s3.cluster.quorate().args(["s3", "key", "list"]).run().expect_stderr(&["may not send frames of kind AccessKeys"]);
@@ -119,10 +119,10 @@ fn keys_open_what_they_were_made_for_on_every_node_until_they_are_revoked() {
     admin(&["revoke", "looks"]).expect_code(4);
 }
 
-/// SDKs send the checksum behind the body only where TLS hides it. One door shows its node's certificate, another one a
-/// pair of somebody else's authority.
+/// SDKs send the checksum in a trailer only over TLS. One listener presents its node certificate, and the others a
+/// certificate from an unrelated CA.
 #[test]
-fn file_with_its_trailer_goes_in_and_out_over_tls_and_plain_http_is_told_what_is_wrong() {
+fn checksum_trailer_works_over_tls_and_plain_http_is_rejected() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let cert = |line: &str| CliCommand::new().current_dir(&cluster.path("")).arg("cert").args(line.split(' ')).run();
     cert("--dir certs node n1 --host 127.0.0.1 --force").expect_code(0);
@@ -150,13 +150,13 @@ fn file_with_its_trailer_goes_in_and_out_over_tls_and_plain_http_is_told_what_is
     s3.run(&plain).expect_stderr(&["InvalidRequest", "write https:// instead of http://"]);
 }
 
-/// More connections than a door has places.
+/// The number of idle connections to open, which exceeds `CONNECTION_LIMIT`.
 const IDLE_CONNECTIONS: usize = 1_200;
-/// Places of a door, as `src/docs/limits.md` says.
+/// The connection limit of a listener, as documented in `src/docs/limits.md`.
 const CONNECTION_LIMIT: usize = 1_024;
 
 #[test]
-fn connections_that_say_nothing_are_bounded_and_keep_nobody_out() {
+fn idle_connections_are_bounded_and_do_not_block_new_clients() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let connections: Vec<TcpStream> = (0..IDLE_CONNECTIONS)
         .map(|number| {
@@ -177,20 +177,22 @@ fn connections_that_say_nothing_are_bounded_and_keep_nobody_out() {
     s3.run(&format!("aws --endpoint-url {} s3 mb s3://vault", s3.endpoint(0))).expect_code(0);
 }
 
-/// Riak CS kept the parts in the manifest, and parts that came at once made a thousand siblings of it.
+/// Riak CS stored the parts in the manifest, so concurrent part uploads created a thousand siblings of it.
 #[test]
-fn parts_that_come_all_at_once_leave_one_version_of_the_manifest() {
+fn concurrent_part_uploads_leave_one_manifest_version() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("s3_parts.py");
     let listed = s3.cluster.quorate().args(["range", "vault", "--table", "quorate.objects", "--json"]).run();
-    // 3 would say that an item has siblings.
+    // Exit code 3 would mean that an item has siblings.
     let items = listed.expect_code(0).text().lines().count();
     assert_eq!(items, 1, "the manifest, and nothing of the upload");
 }
 
-/// Backs a tree up, of which `fill` makes the content, at so many KiB/s, and again with more in it. While the first
-/// backup is under way a node dies that restic does not know, while the second is, the one that it talks to; both come
-/// back.
+/// Backs up a directory twice with restic at `speed` KiB/s, then restores and compares it.
+///
+/// The shell command `fill` creates the initial contents, and a large file is added before each backup. During the
+/// first backup, a node that restic is not connected to is killed and restarted. During the second, restic's own
+/// endpoint is.
 fn back_up(fill: &str, speed: u32) {
     let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
     s3.run(&format!("mkdir tree && {fill}")).expect_code(0);
@@ -222,23 +224,23 @@ fn back_up(fill: &str, speed: u32) {
 }
 
 #[test]
-fn backup_goes_on_while_nodes_die_and_comes_back_byte_by_byte() {
+fn restic_backup_survives_node_crashes_and_restores_exactly() {
     back_up("cp -r /usr/include/linux tree/", 5_000);
 }
 
 #[test]
 #[ignore = "takes minutes and 3 GB: make soak-s3"]
-fn backup_of_a_large_tree_comes_back_byte_by_byte() {
-    // As many of this machine's own files as make 500 MiB: some machines have ten times that, and no room for it.
+fn restic_backup_of_a_large_tree_restores_exactly() {
+    // Copy only about 500 MiB of system files. Some machines have ten times as much and no disk space for a copy.
     let some = "find /usr/share /usr/lib -xdev -type f -printf '%s %p\\n' | \
                 awk '(sum += $1) < 560000000 { sub(/^[0-9]+ /, \"\"); print }' | tar -cf - -T - | tar -xf - -C tree";
     back_up(&format!("{some} && test $(du -sm --apparent-size tree | cut -f1) -ge 500"), 10_000);
 }
 
-/// All but its tests of tags, which are answered with 501, and of another service.
+/// Runs the s3s end-to-end suites, except those for tagging (which returns 501) and for another AWS service.
 #[test]
 #[ignore = "needs s3s-e2e: make soak-s3"]
-fn tests_of_s3s_find_what_clients_expect_of_amazon() {
+fn s3s_conformance_suites_pass() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let suites =
         [("Basic", 12), ("Advanced/Multipart", 1), ("Advanced/ListPagination", 1), ("Advanced/PresignedUrl", 2)];
@@ -246,15 +248,15 @@ fn tests_of_s3s_find_what_clients_expect_of_amazon() {
         let line = format!("AWS_REGION=us-east-1 AWS_ENDPOINT_URL={} s3s-e2e --filter {suite}/", s3.endpoint(0));
         let stdout = s3.run(&line).expect_code(0).text();
         println!("{stdout}");
-        // It exits with 0 also where a suite could not be set up, and ran nothing.
+        // Count the passed cases, because s3s-e2e also exits with 0 if a suite's setup fails and nothing runs.
         assert_eq!(stdout.lines().filter(|line| line.contains("PASSED") && line.contains("/test_")).count(), cases);
     }
 }
 
-/// Which of them are left out, and why, is printed. `s3_moto.py` knows those that no server but moto can pass.
+/// Prints each skipped test with the reason. `s3_moto.py` lists the tests that are expected to fail.
 #[test]
 #[ignore = "fetches moto and its tests: make soak-s3"]
-fn tests_of_moto_find_what_clients_expect_of_amazon() {
+fn moto_conformance_tests_pass() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let script = format!("{}/tests/it/s3_moto.py", env!("CARGO_MANIFEST_DIR"));
     let output = s3.run(&format!("python-aws {script} {} {} {}", s3.endpoint(0), s3.id, s3.secret));
@@ -263,7 +265,7 @@ fn tests_of_moto_find_what_clients_expect_of_amazon() {
 }
 
 #[test]
-fn rclone_syncs_a_tree_and_finds_it_the_same() {
+fn rclone_sync_round_trips_a_directory_tree() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run("mkdir tree && cp -rL /etc/ssl tree/ && head -c 9000000 /dev/urandom > tree/large").expect_code(0);
     s3.run("rclone mkdir q:mirror && rclone sync tree q:mirror && rclone check tree q:mirror").expect_code(0);

@@ -1,4 +1,4 @@
-//! systemd's side of `Type=notify`, played: a socket, and what the real program says to it.
+//! Tests of the `Type=notify` protocol, with a real server process and a fake systemd socket.
 
 use std::fs;
 use std::os::linux::net::SocketAddrExt as _;
@@ -12,18 +12,18 @@ use crate::DEADLINE;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::process::Signal;
 
-/// In this time the program has to ping: it does so four times as often.
+/// The watchdog timeout. The server pings four times per timeout.
 const WATCHDOG: Duration = Duration::from_secs(2);
 
-/// Who supervises.
+/// A notification socket that records the messages that a node sends to systemd.
 struct FakeSystemd {
     socket: UnixDatagram,
-    /// What was said so far, a datagram each.
+    /// The datagrams received so far.
     messages: Vec<String>,
 }
 
 impl FakeSystemd {
-    /// Listens on a path of this cluster, and has a node told of it.
+    /// Binds a socket in the cluster's directory and sets it as the node's `NOTIFY_SOCKET`.
     fn attach(cluster: &mut TestCluster, node: usize) -> Self {
         let path = cluster.path("notify");
         let socket = UnixDatagram::bind(&path).expect("a socket in our own directory");
@@ -42,7 +42,7 @@ impl FakeSystemd {
         Self { socket, messages: Vec::new() }
     }
 
-    /// The next datagram, if one comes soon.
+    /// Returns the next datagram, or `None` if none arrives within 100 ms.
     fn recv(&mut self) -> Option<String> {
         let mut buffer = [0; 4096];
         let length = self.socket.recv(&mut buffer).ok()?;
@@ -51,7 +51,7 @@ impl FakeSystemd {
         Some(text)
     }
 
-    /// Hears until a datagram has this line, or a line that begins so; all of that datagram.
+    /// Returns the next datagram that has a line starting with `line`.
     fn recv_until(&mut self, line: &str) -> String {
         let started = Instant::now();
         loop {
@@ -62,12 +62,12 @@ impl FakeSystemd {
         }
     }
 
-    /// Where in what was said so far a line stands.
+    /// Returns the index of the first received datagram that contains exactly this line.
     fn position(&self, line: &str) -> Option<usize> {
         self.messages.iter().position(|text| text.lines().any(|message| message == line))
     }
 
-    /// Forgets what was said, also what nobody has heard yet.
+    /// Discards all datagrams, including those still queued in the socket.
     fn clear(&mut self) {
         while self.recv().is_some() {}
         self.messages.clear();
@@ -80,7 +80,7 @@ fn monotonic_usec() -> i64 {
 }
 
 #[test]
-fn systemd_hears_of_the_start_the_cluster_the_pings_and_the_end() {
+fn node_sends_startup_membership_watchdog_and_shutdown_notifications() {
     let mut cluster = TestCluster::prepare(ClusterOptions::MULTI_SHARD);
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
     (0..3).for_each(|node| cluster.start_node(node));
@@ -100,10 +100,10 @@ fn systemd_hears_of_the_start_the_cluster_the_pings_and_the_end() {
     cluster.create().expect_code(0);
     systemd.recv_until("STATUS=member, serves 64 partitions");
     cluster.wait_all_ready();
-    // The shards are asked too by now, and answer.
+    // The health check now includes the shards.
     (0..3).for_each(|_| drop(systemd.recv_until("WATCHDOG=1")));
 
-    // A member is ready when its shards serve, also after an unclean end.
+    // A member reports readiness once its shards are serving, even after a crash.
     cluster.nodes[0].kill();
     systemd.clear();
     cluster.start_node(0);
@@ -117,7 +117,7 @@ fn systemd_hears_of_the_start_the_cluster_the_pings_and_the_end() {
 }
 
 #[test]
-fn reload_takes_the_level_of_the_log_and_refuses_a_bad_file() {
+fn reload_applies_the_log_level_and_rejects_an_invalid_file() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
     cluster.start_node(0);
@@ -154,13 +154,13 @@ fn reload_takes_the_level_of_the_log_and_refuses_a_bad_file() {
     systemd.recv_until("WATCHDOG=1");
 }
 
-/// A disk that hangs is made of a pipe: whoever opens it to write waits until somebody reads.
+/// A FIFO simulates the hung disk: opening it for writing blocks until a reader opens it.
 #[test]
-fn disk_that_does_not_answer_stops_the_pings_until_it_does() {
+fn hung_disk_suspends_watchdog_pings_until_it_recovers() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
     let (data, health_file) = (cluster.path("n1"), cluster.path("n1/pulse"));
-    // The node makes its directory as it needs it.
+    // Start the node once so that it creates its data directory.
     cluster.start_node(0);
     systemd.recv_until("WATCHDOG=1");
     cluster.nodes[0].signal(Signal::TERM);
@@ -173,7 +173,7 @@ fn disk_that_does_not_answer_stops_the_pings_until_it_does() {
     systemd.clear();
     cluster.start_node(0);
     systemd.recv_until("READY=1");
-    // More rounds than fit into the time in which systemd wants a ping.
+    // Five health check rounds take longer than the watchdog timeout.
     for _ in 0..5 {
         let status = systemd.recv_until("STATUS=no answer from ");
         assert!(status.contains("the disk for "), "{status}");
@@ -184,13 +184,13 @@ fn disk_that_does_not_answer_stops_the_pings_until_it_does() {
     let reader = fs::OpenOptions::new().read(true).open(&health_file).expect("the node waits for a reader");
     let ping = systemd.recv_until("WATCHDOG=1");
     assert_eq!(ping, "WATCHDOG=1\nSTATUS=waits for `quorate cluster create` with an admin certificate");
-    // A pipe cannot be fsynced: the disk has answered, with an error that is told.
+    // A FIFO cannot be fsynced. The error counts as a response from the disk and is logged.
     cluster.nodes[0].wait_for_log("the disk answers with an error");
     drop(reader);
 }
 
 #[test]
-fn abstract_socket_is_told_too_and_a_failed_start_says_why() {
+fn abstract_socket_receives_readiness_and_startup_errors() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let name = format!("quorate-it-{}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name).expect("a short name");
@@ -210,7 +210,7 @@ fn abstract_socket_is_told_too_and_a_failed_start_says_why() {
 }
 
 #[test]
-fn address_of_no_known_kind_is_told_and_the_node_runs() {
+fn invalid_notify_socket_is_logged_and_the_node_starts() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     cluster.nodes[0].set_env("NOTIFY_SOCKET", "vsock:2:1234");
     cluster.start_node(0);

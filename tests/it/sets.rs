@@ -1,4 +1,4 @@
-//! A key with ten thousand values, and the textbook's loop through them while nodes restart.
+//! Tests of sets, including cursor iteration over ten thousand values while nodes restart.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -13,7 +13,7 @@ use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
 const COUNT: usize = 10_000;
 
 #[test]
-fn loop_through_ten_thousand_values_finds_each_once_while_nodes_restart() {
+fn cursor_returns_each_value_once_while_nodes_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let expected: Vec<String> = (0..COUNT).map(|number| format!("{number:05}")).collect();
     for values in expected.chunks(100) {
@@ -24,7 +24,7 @@ fn loop_through_ten_thousand_values_finds_each_once_while_nodes_restart() {
         assert!(results.as_array().expect("a list").iter().all(|results| results["versions"] == 1), "{results}");
     }
 
-    // Over HTTP, by a script of the page that people know, one value a request.
+    // Iterate over HTTP with the textbook `getFirstMatch`/`getNextMatch` loop, one value per request.
     let url = format!("http://{}", cluster.http(0).address);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/set_cursor.py");
     let mut loops = Command::new("python3");
@@ -39,7 +39,7 @@ fn loop_through_ten_thousand_values_finds_each_once_while_nodes_restart() {
     assert!(printed.status.success());
     assert_eq!(String::from_utf8_lossy(&printed.stdout).lines().collect::<Vec<_>>(), expected);
 
-    // In Rust, where each node restarts on the way.
+    // Iterate with the Rust client, restarting each node once.
     let runtime = runtime();
     let client = cluster.client(&runtime);
     let values = client.values("t".into(), "k".into()).expect("a short key");
@@ -59,7 +59,7 @@ fn loop_through_ten_thousand_values_finds_each_once_while_nodes_restart() {
 }
 
 #[test]
-fn value_is_there_once_however_often_it_is_added_and_how_long_it_is() {
+fn set_deduplicates_values_of_any_length() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let values = |arguments: &[&str]| cluster.quorate().arg("values").args(arguments).run();
     values(&["list", "ann"]).expect_code(4);
@@ -81,7 +81,7 @@ fn value_is_there_once_however_often_it_is_added_and_how_long_it_is() {
 }
 
 #[test]
-fn values_that_come_and_go_by_http_and_by_the_client_are_one_plain_set() {
+fn http_and_rust_client_updates_match_a_reference_set() {
     let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     let client = cluster.client(&runtime);
     let values = client.values("t".into(), "k".into()).expect("a short key");
@@ -105,9 +105,9 @@ fn values_that_come_and_go_by_http_and_by_the_client_are_one_plain_set() {
     }
 }
 
-/// More values were removed than one page looks at. Clients of other stores stopped there.
+/// Removes more values than one page scans. Clients of other stores have mistaken such an empty page for the end.
 #[test]
-fn empty_page_is_not_the_end() {
+fn listing_continues_after_an_empty_page() {
     let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     let client = cluster.client(&runtime);
     let values = client.values("default".into(), "k".into()).expect("a short key");

@@ -1,7 +1,7 @@
-//! A node that neither dies nor answers: SIGSTOP takes its processor away, and the sockets stay open.
+//! Tests that an unresponsive node does not slow down the others. SIGSTOP suspends the node, but its sockets stay open.
 //!
-//! Nobody may wait for it. The two others are measured with it and without it in one run, in alternating rounds, so
-//! that whatever else the machine does happens to both.
+//! The latency of the other two nodes is measured in alternating rounds, with the third running and stopped, so that
+//! background load on the machine affects both measurements equally.
 
 use std::fmt::Write as _;
 use std::thread;
@@ -11,16 +11,16 @@ use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
 
-/// Rounds of each kind.
+/// The number of rounds with all nodes running, and of rounds with one node stopped.
 const ROUNDS: usize = 4;
-/// Puts, and as many gets, of each of two clients in a round.
+/// The number of put and get pairs that each client sends per round.
 const OPERATIONS: usize = 250;
-/// How much slower the slowest hundredth may be, in all: the machine has two cores and other things to do.
+/// The factor by which p99 latency may rise. It is generous because the test machine has two cores and other load.
 const SLOWDOWN_MAX: u32 = 4;
-/// What the machine's own hiccups may add.
+/// Additional latency allowed for scheduling noise.
 const GRACE: Duration = Duration::from_millis(25);
 
-/// Times of one kind of operation.
+/// Latency samples of puts and gets.
 #[derive(Debug, Default)]
 struct Latencies {
     puts: Vec<Duration>,
@@ -34,14 +34,14 @@ impl Latencies {
     }
 }
 
-/// The time below which this share of the operations, in percent, was done.
+/// Returns the given percentile (0 to 100) of the samples.
 fn percentile(times: &[Duration], percent: usize) -> Duration {
     let mut sorted = times.to_vec();
     sorted.sort();
     sorted[(sorted.len() * percent / 100).min(sorted.len() - 1)]
 }
 
-/// One client at one node: puts and gets in turn.
+/// Sends alternating puts and gets to one node and returns their latencies.
 fn run_client(http: &HttpClient, round: usize) -> Latencies {
     let mut times = Latencies::default();
     for operation in 0..OPERATIONS {
@@ -56,7 +56,7 @@ fn run_client(http: &HttpClient, round: usize) -> Latencies {
     times
 }
 
-/// Both clients at once.
+/// Runs one client against n1 and one against n2 concurrently.
 fn run_both_clients(cluster: &TestCluster, round: usize) -> Latencies {
     let mut times = Latencies::default();
     thread::scope(|scope| {
@@ -80,7 +80,7 @@ fn format_percentiles(what: &str, times: &[Duration]) -> String {
 #[test]
 fn stopped_node_leaves_the_latency_of_the_others_unchanged() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
-    // Once for nothing: caches, connections, the first files.
+    // Warm up caches, connections and storage files, and discard the result.
     run_both_clients(&cluster, 0);
     let (mut running, mut stopped) = (Latencies::default(), Latencies::default());
     for round in 0..ROUNDS {
@@ -107,7 +107,7 @@ fn stopped_node_leaves_the_latency_of_the_others_unchanged() {
             "p99 of {what}: {with:?} with all, {without:?} with one stopped\n{report}"
         );
     }
-    // It goes on as if nothing had been.
+    // The resumed node serves requests normally.
     cluster.wait_all_ready();
     cluster.http(2).put(&format!("{}?quorum=strict&w=3", item_path("slow", "after")), None, b"all").expect(200);
 }

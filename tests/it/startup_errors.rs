@@ -1,4 +1,4 @@
-//! What keeps a node from starting, and a cluster from being made twice: each with its reason and the way out.
+//! Tests that a failed start and a conflicting `cluster create` report the cause and the remedy.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -17,13 +17,13 @@ use crate::support::http::item_path;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Runs a server with this configuration, which it must refuse.
+/// Runs a server with `config` and asserts that it exits with code 1.
 fn expect_startup_failure(cluster: &TestCluster, config: &str) -> CommandOutput {
     fs::write(cluster.path("odd.toml"), config).expect("a file in our own directory");
     CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "odd.toml"]).run().expect_code(1)
 }
 
-/// The first node's configuration with one text replaced.
+/// Returns the first node's configuration with the first occurrence of `text` replaced.
 fn config_with(cluster: &TestCluster, text: &str, instead: &str) -> String {
     let config = cluster.config(0);
     assert!(config.contains(text), "no {text:?} in\n{config}");
@@ -31,7 +31,7 @@ fn config_with(cluster: &TestCluster, text: &str, instead: &str) -> String {
 }
 
 #[test]
-fn configuration_mistakes_are_named_with_a_way_out() {
+fn configuration_errors_name_the_field_and_the_remedy() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     expect_startup_failure(&cluster, &config_with(&cluster, "durability", "durabilty")).expect_stderr(&[
         "odd.toml:5",
@@ -56,12 +56,12 @@ fn configuration_mistakes_are_named_with_a_way_out() {
     let none = CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "none.toml"]).run();
     none.expect_code(1).expect_stderr(&["none.toml", "no file"]);
     CliCommand::new().args(["server"]).run().expect_code(2).expect_stderr(&["--config"]);
-    // Nothing was made by any of them.
+    // None of the failed starts created the data directory.
     assert!(!cluster.path("n1").exists());
 }
 
 #[test]
-fn key_and_token_that_others_can_read_are_refused() {
+fn key_or_token_readable_by_others_prevents_startup() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let key = cluster.path("certs/n1.key");
     change_mode(&key, 0o644);
@@ -72,18 +72,18 @@ fn key_and_token_that_others_can_read_are_refused() {
 }
 
 #[test]
-fn certificates_that_do_not_fit_keep_a_node_from_starting() {
+fn invalid_certificates_prevent_startup() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let certs = cluster.path("certs");
     let authority = Authority::load(&certs).expect("the authority that was just made");
-    // Valid for a day, ten days ago.
+    // An expired certificate: issued ten days ago and valid for one day.
     let node = Role::Node(quorate_pki::authority::random_node().expect("entropy"));
     let old = authority.issue("old", node, DAY, CertTime::now().before(DAY * 10)).expect("a certificate of the past");
     old.write(&certs, "old").expect("two files");
     let as_old = cluster.config(0).replace("certs/n1.", "certs/old.");
     expect_startup_failure(&cluster, &as_old).expect_stderr(&["old.crt", "expired at", "quorate cert"]);
 
-    // A client's and an administrator's name nobody that could be a node.
+    // Client and administrator certificates do not identify a node.
     for (identity, role) in [("app", "client app"), ("ops", "admin")] {
         let config = cluster.config(0).replace("certs/n1.", &format!("certs/{identity}."));
         expect_startup_failure(&cluster, &config).expect_stderr(&[
@@ -94,20 +94,20 @@ fn certificates_that_do_not_fit_keep_a_node_from_starting() {
         ]);
     }
 
-    // Another authority's.
+    // A certificate from another cluster's CA.
     let other = tempfile::tempdir().expect("a temporary directory");
     make_certificates(other.path());
     let foreign = path_string(&other.path().join("certs/n1."));
     let config = cluster.config(0).replace("certs/n1.", &foreign);
     expect_startup_failure(&cluster, &config).expect_stderr(&["n1.crt", "trust domain", "one cluster"]);
-    // One that has the same cluster id, and signs with another key.
+    // A certificate from a CA with the same cluster ID but a different key.
     let (id, forged) = (authority.cluster().to_string(), path_string(&other.path().join("forged")));
     let cert = |arguments: &[&str]| CliCommand::new().args(["cert", "--dir", &forged]).args(arguments).run();
     cert(&["ca", "--cluster", &id]).expect_code(0);
     cert(&["node", "n1"]).expect_code(0);
     let config = cluster.config(0).replace("certs/n1.", &format!("{forged}/n1."));
     expect_startup_failure(&cluster, &config).expect_stderr(&["n1.crt", "not signed by the authority", "ca.crt"]);
-    // A key that is not the certificate's.
+    // A key that does not match the certificate.
     expect_startup_failure(&cluster, &config_with(&cluster, "certs/n1.key", "certs/n2.key")).expect_stderr(&[
         "n2.key",
         "does not belong",
@@ -116,7 +116,7 @@ fn certificates_that_do_not_fit_keep_a_node_from_starting() {
 }
 
 #[test]
-fn port_in_use_is_named_with_a_way_out() {
+fn port_in_use_error_suggests_a_remedy() {
     let cluster = TestCluster::prepare(ClusterOptions::MULTI_SHARD);
     let control = cluster.ports.control(0);
     for offset in [0, 3] {
@@ -138,11 +138,11 @@ fn port_in_use_is_named_with_a_way_out() {
 }
 
 #[test]
-fn data_directory_is_one_nodes_and_one_process() {
+fn data_directory_rejects_another_process_node_or_cluster() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.http(0).put(&item_path("kept", "key"), None, b"value").expect(200);
 
-    // A second process, though all its ports are free.
+    // A second process is rejected even though its ports are free.
     let elsewhere = config_with(&cluster, &cluster.ports.control(0).to_string(), &cluster.ports.control(5).to_string());
     let elsewhere = elsewhere.replace(&cluster.ports.http(0).to_string(), &cluster.ports.http(5).to_string());
     let locked =
@@ -151,10 +151,10 @@ fn data_directory_is_one_nodes_and_one_process() {
     cluster.assert_running(&[0, 1, 2]);
 
     cluster.nodes[0].kill();
-    // Another node of the same cluster on it.
+    // Another node of the same cluster is rejected.
     let config = cluster.config(0).replace("certs/n1.", "certs/n2.");
     expect_startup_failure(&cluster, &config).expect_stderr(&["n1", "belongs to node", "directory of its own"]);
-    // The same node of another cluster.
+    // The same node ID in another cluster is rejected.
     let output =
         CliCommand::new().args(["cert", "--dir", &path_string(&cluster.path("other")), "ca"]).run().expect_code(0);
     assert!(output.text().contains("made the authority"), "{output}");
@@ -164,7 +164,7 @@ fn data_directory_is_one_nodes_and_one_process() {
     let config = cluster.config(0).replace("certs/", "other/");
     expect_startup_failure(&cluster, &config).expect_stderr(&["n1", "has data of cluster", "certificates"]);
 
-    // Whoever tried: the data is there.
+    // The failed starts left the data intact.
     cluster.start_node(0);
     cluster.wait_all_ready();
     for http in cluster.http_clients() {
@@ -173,7 +173,7 @@ fn data_directory_is_one_nodes_and_one_process() {
 }
 
 #[test]
-fn cluster_is_created_once() {
+fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
     let runtime = runtime();
@@ -183,10 +183,10 @@ fn cluster_is_created_once() {
             .block_on(AdminClient::connect(&credentials, address, Duration::from_secs(5)))
             .map_err(|error| error.to_string())
     };
-    // A node that waits talks to administrators only.
+    // Before bootstrap, a node accepts only administrators.
     let error = dial("app", 0).err().unwrap_or_default();
     assert!(error.contains("talks to administrators only") && error.contains("quorate cluster create"), "{error}");
-    // An administrator of another cluster is not one here.
+    // An administrator of another cluster is rejected.
     make_certificates(&cluster.path("other"));
     let admin = ["cluster", "create", "--admin-dir", "other/certs", "--admin", "ops", "--replicas", "1"];
     let node = format!("n1={}", cluster.ports.control(0));
@@ -200,12 +200,12 @@ fn cluster_is_created_once() {
     let administrator = dial("ops", 0).expect("an administrator");
     let state = runtime.block_on(administrator.state()).expect("an administrator may ask");
     let spec = state.spec.expect("it was just created");
-    // The same again is success; by command and by hand.
+    // Repeating the same spec succeeds, through both the CLI and the client library.
     let again = cluster.create().expect_code(0);
     assert!(again.text().contains("was a member already"), "{again}");
     let same = runtime.block_on(administrator.create(&spec)).expect("the same content again is success");
     assert_eq!(same.spec.as_ref(), Some(&spec));
-    // Other content is refused, with both ids; by command and by hand.
+    // A different spec is rejected through both interfaces, and the node's error names both layout IDs.
     let parameters = RingParameters { hash_seed: spec.parameters.hash_seed ^ 1, ..spec.parameters };
     let layout = Layout::initial(&spec.roster, parameters).expect("another layout").id();
     let other = ClusterSpec { parameters, layout, ..spec.clone() };
@@ -219,7 +219,7 @@ fn cluster_is_created_once() {
     let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--partitions", "128"];
     let output = CliCommand::new().current_dir(&cluster.path("")).args(admin).args(nodes).run().expect_code(1);
     output.expect_stderr(&["nothing was changed", "partitions (64 there)", &spec.layout.to_string()]);
-    // A client may neither create nor see the secrets.
+    // A client may neither create the cluster nor read the state, which contains secrets.
     for rejected in [runtime.block_on(client.create(&spec)).err(), runtime.block_on(client.state()).err()] {
         let Some(ClientError::Rejected { failure, .. }) = rejected else { panic!("{rejected:?}") };
         assert_eq!(failure.code, FailureCode::NotAllowed, "{failure}");

@@ -1,4 +1,4 @@
-//! What an operator sees: `status`, `top`, `key inspect`, the log and its lines about slow requests.
+//! Tests of the output for operators: `status`, `top`, `key inspect`, the log formats and the slow-request log.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +19,7 @@ use crate::wait_for;
 
 const WIDE: TerminalSize = TerminalSize { columns: 150, rows: 24 };
 
-/// A cluster in which everything was compared once, and that stores something.
+/// Starts a cluster, writes some items and waits until anti-entropy has covered every partition.
 fn synced_cluster() -> TestCluster {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     for key in 0..20 {
@@ -38,14 +38,14 @@ fn status(cluster: &TestCluster) -> Json {
     cluster.quorate().args(["status", "--json", "--timeout", "1s"]).run().expect_code(0).json()
 }
 
-/// The node with this name in an answer.
+/// Returns the entry with the given name in the array `json[list]`.
 fn node<'a>(json: &'a Json, list: &str, name: &str) -> &'a Json {
     let nodes = json[list].as_array().unwrap_or_else(|| panic!("no list of {list} in {json}"));
     nodes.iter().find(|node| node["name"] == name).unwrap_or_else(|| panic!("no {name} in {json}"))
 }
 
 #[test]
-fn status_shows_state_stock_and_age_of_each_node_and_who_is_gone() {
+fn status_shows_node_state_storage_and_unreachable_nodes() {
     let mut cluster = synced_cluster();
     let json = status(&cluster);
     for name in NAMES {
@@ -75,7 +75,7 @@ fn status_shows_state_stock_and_age_of_each_node_and_who_is_gone() {
     assert_eq!(line("n1")[..3], ["n1", "alive", "64/64"], "{text}");
     assert_eq!(line("n3")[..4], ["n3", "unreachable", "-", "-"], "{text}");
     assert!(text.contains("2 of 3 nodes answer"), "{text}");
-    // The link breaks later than the members agree, or sooner.
+    // The link may fail before or after gossip declares n3 unreachable.
     let noticed = ["n1 does not reach n3", "n1 believes that n3"].iter().any(|needles| text.contains(needles));
     assert!(noticed && text.contains(") does not answer: "), "{text}");
     assert!(!text.contains('\u{1b}'), "colours are for terminals: {text:?}");
@@ -94,7 +94,7 @@ fn status_shows_state_stock_and_age_of_each_node_and_who_is_gone() {
     assert!(lines.iter().any(|line| line.starts_with("a wider terminal shows")), "{lines:#?}");
 }
 
-/// Reads and writes until told to stop.
+/// Sends gets and puts until `stop` is set.
 fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
     for round in 0_usize.. {
         if stop.load(Ordering::Relaxed) {
@@ -108,7 +108,7 @@ fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
     }
 }
 
-/// Does something while there is load.
+/// Runs `work` while a background thread sends requests to the cluster.
 fn under_load<T: Send>(cluster: &TestCluster, work: impl FnOnce() -> T + Send) -> T {
     let (http_clients, stop) = (cluster.http_clients(), AtomicBool::new(false));
     thread::scope(|scope| {
@@ -121,7 +121,7 @@ fn under_load<T: Send>(cluster: &TestCluster, work: impl FnOnce() -> T + Send) -
 }
 
 #[test]
-fn top_once_tells_the_rates_of_every_node_under_load() {
+fn top_once_reports_the_rates_of_every_node_under_load() {
     let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let top = |arguments: &[&str]| cluster.quorate().args(["top", "--once", "--interval", "500ms"]).args(arguments);
     under_load(&cluster, || {
@@ -142,11 +142,11 @@ fn top_once_tells_the_rates_of_every_node_under_load() {
         println!("{text}");
         assert!(text.starts_with("3 of 3 nodes answer  ") && !text.contains('\u{1b}'), "{text:?}");
         assert!(NAMES.iter().all(|name| text.lines().any(|line| line.starts_with(name))), "{text}");
-        // A fast machine answers in microseconds, a busy one in milliseconds.
+        // The latency unit depends on the speed and load of the machine.
         let times = [" us ", " ms ", " s "].iter().any(|unit| text.contains(unit));
         assert!(text.contains("GET P99") && times, "{text}");
     });
-    // Without load there is nothing to tell, and that is told.
+    // An idle cluster reports rates of zero.
     wait_for("the rates fall to nothing", || {
         let json = top(&["--json"]).run().expect_code(0).json();
         let rate = |name: &str| node(&json, "nodes", name)["gets"]["per_s"].as_f64();
@@ -157,7 +157,7 @@ fn top_once_tells_the_rates_of_every_node_under_load() {
 }
 
 #[test]
-fn top_draws_on_a_terminal_and_leaves_it_as_it_was() {
+fn top_draws_on_a_terminal_and_restores_it_on_exit() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let profile = path_string(&cluster.path("client.toml"));
     let directory = cluster.path("");
@@ -168,7 +168,7 @@ fn top_draws_on_a_terminal_and_leaves_it_as_it_was() {
             (TerminalAction::Terminate, "250ms"),
         ] {
             let arguments = ["--profile", &profile, "top", "--interval", interval];
-            // The last is the greatest value of a sparkline.
+            // The last needle is the full block that marks the maximum of a sparkline.
             let needles = ["REQUESTS/S, last", "P99, last", "n3", "alive", "q quits", "\u{2588}"];
             let output: TerminalOutput = run_on_terminal(WIDE, &directory, &arguments, &needles, action);
             assert_eq!(output.code, Some(0), "{action:?}: {output:?}");
@@ -181,7 +181,7 @@ fn top_draws_on_a_terminal_and_leaves_it_as_it_was() {
     });
 }
 
-/// What the nodes of a fleet hold of a key.
+/// Runs `key inspect --json` and returns the parsed output.
 fn inspect(cluster: &ProxiedCluster, arguments: &[&str]) -> Json {
     let profile = path_string(&cluster.path("client.toml"));
     let command = ["--profile", &profile, "key", "inspect", "--table", "seen", "--timeout", "1s", "--json"];
@@ -193,7 +193,7 @@ fn dots(versions: &Json) -> Vec<String> {
     versions.as_array().into_iter().flatten().map(dot).collect()
 }
 
-/// A key whose last owner is n5, so that n5 coordinates nothing for it.
+/// Returns a key whose last owner is n5, so that n5 does not coordinate its requests.
 fn key_of_n5(cluster: &ProxiedCluster) -> String {
     let owner = |key: &String| {
         let output = inspect(cluster, &[key]);
@@ -205,7 +205,7 @@ fn key_of_n5(cluster: &ProxiedCluster) -> String {
 }
 
 #[test]
-fn key_inspect_shows_siblings_who_is_behind_who_keeps_hints_and_who_is_gone() {
+fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
     let mut cluster = ProxiedCluster::start();
     let profile = path_string(&cluster.path("client.toml"));
     let quorate = |arguments: &[&str]| CliCommand::new().args(["--profile", &profile]).args(arguments);
@@ -227,7 +227,7 @@ fn key_inspect_shows_siblings_who_is_behind_who_keeps_hints_and_who_is_gone() {
     assert_eq!(sizes, [5, 6], "{both}");
     let siblings = dots(&mine["versions"]);
 
-    // n5 hears nothing of the delete; clients reach it all the same.
+    // Isolate n5 from its peers so that it misses the delete. Clients can still reach it.
     cluster.proxy.cut(&ProxiedCluster::peers(&[4]), &ProxiedCluster::peers(&[0, 1, 2, 3]));
     quorate(&["delete", &key, "--table", "seen"]).run().expect_code(0);
     let output = wait_for("somebody keeps the delete for n5", || {
@@ -266,7 +266,7 @@ fn key_inspect_shows_siblings_who_is_behind_who_keeps_hints_and_who_is_gone() {
 }
 
 #[test]
-fn members_may_not_inspect_and_people_are_told_what_is_wrong() {
+fn inspect_rejects_node_certificates_and_malformed_requests() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.http(0).put(&item_path("seen", "key"), None, b"value").expect(200);
     let control = cluster.ports.control(0);
@@ -294,7 +294,7 @@ fn members_may_not_inspect_and_people_are_told_what_is_wrong() {
             }
         }
     });
-    // Somebody has the third node's certificate, and the node itself is down.
+    // Stop n3 and connect with its certificate.
     cluster.nodes[2].signal(Signal::TERM);
     cluster.nodes[2].wait();
     let member = cluster.credentials("n3");
@@ -308,27 +308,27 @@ fn members_may_not_inspect_and_people_are_told_what_is_wrong() {
     cluster.assert_running(&[0, 1]);
 }
 
-/// The lines of a log that are JSON and about slow requests, but for those that find out whether copies are made.
+/// Returns the slow-request entries of a JSON log, except those caused by the probes of `wait_all_writable`.
 fn slow_lines(log: &str) -> Vec<Json> {
     let lines = log.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
     lines.filter(|line| line["message"] == "slow request" && line["table"] != "probe").collect()
 }
 
 #[test]
-fn slow_request_leaves_one_line_that_says_where_the_time_went() {
+fn slow_request_logs_one_line_with_a_latency_breakdown() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = cluster.http(0);
     let slow = |key: &str| {
         let target = format!("{}?quorum=strict&w=3&timeout_ms=700", item_path("carts", key));
         http.put(&target, None, b"bread").expect(503);
     };
-    // Members that agree that n3 does not answer ask it nothing, and wait for nothing: each time it has to be new.
+    // Once n3 is declared unreachable, coordinators no longer wait for it, so each slow request needs a new stall.
     let stall = |cluster: &mut TestCluster| {
         cluster.nodes[2].signal(Signal::CONT);
         cluster.wait_all_writable();
         cluster.nodes[2].signal(Signal::STOP);
     };
-    // The command line's client asks a key's first owner.
+    // The CLI sends a request to the key's first owner.
     let mine = |key: &String| {
         let output = cluster.quorate().args(["key", "inspect", key, "--json"]).run().expect_code(0).json();
         output["replicas"][0]["name"] == "n1"
@@ -357,7 +357,7 @@ fn slow_request_leaves_one_line_that_says_where_the_time_went() {
     assert_eq!(text("partition"), format!("p{partition:04}"), "{line}");
     assert!(!line.to_string().contains("secret"), "the key is nobody's business: {line}");
 
-    // A reload turns it off, and on again.
+    // A reload can disable and reenable the slow-request log.
     let good = cluster.config(0);
     let reload = |cluster: &mut TestCluster, threshold: &str, says: &str| {
         let text = format!("{good}[log]\nslow_requests = \"{threshold}\"\n");
@@ -383,9 +383,9 @@ fn slow_request_leaves_one_line_that_says_where_the_time_went() {
 }
 
 #[test]
-fn log_is_text_on_a_terminal_the_journals_in_the_journal_and_json_elsewhere() {
+fn log_format_adapts_to_terminal_journal_or_file() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
-    // Nobody said anything: JSON, every line with its node.
+    // The default for a file is JSON, with the node name in every line.
     cluster.nodes[0].set_env("RUST_LOG", "quorate=debug");
     cluster.start_node(0);
     let log = wait_for("lines of the log", || {
@@ -398,7 +398,7 @@ fn log_is_text_on_a_terminal_the_journals_in_the_journal_and_json_elsewhere() {
         assert!(line["node"] == "n1" && line["timestamp"].is_string() && line["message"].is_string(), "{line}");
     }
 
-    // Standard error is the journal, as systemd would say: a priority before each line.
+    // If `JOURNAL_STREAM` identifies standard error, each line starts with a syslog priority.
     let file = cluster.path("n2.log");
     let meta = fs::File::create(&file).and_then(|file| file.metadata()).expect("a log in our own directory");
     cluster.nodes[1].set_env("JOURNAL_STREAM", format!("{}:{}", meta.dev(), meta.ino()));
@@ -408,7 +408,7 @@ fn log_is_text_on_a_terminal_the_journals_in_the_journal_and_json_elsewhere() {
     let line = log.lines().find(|line| line.contains("is no filter")).unwrap_or_default();
     assert!(line.starts_with("<4>n2 RUST_LOG is no filter"), "{log}");
 
-    // On a terminal: text in colours, until it is told to stop.
+    // On a terminal, the log is colored text.
     let config = path_string(&cluster.path("n3.toml"));
     fs::write(&config, format!("{}[log]\nlevel = \"debug\"\n", cluster.config(2))).expect("a file of our own");
     let arguments = ["server", "--config", &config];

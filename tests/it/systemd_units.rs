@@ -1,4 +1,4 @@
-//! The units, judged by systemd's own tools.
+//! Checks the files in `deploy/systemd` with systemd's own tools.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,8 @@ use tempfile::TempDir;
 use crate::support::cluster::path_string;
 use crate::support::process::PROGRAM;
 
-/// Highest exposure that systemd may find, in tenths: what is left is a service on the network.
+/// The highest acceptable score of `systemd-analyze security`, in tenths. The remaining exposure is inherent in a
+/// network service.
 const EXPOSURE_MAX: &str = "15";
 const UNITS: [&str; 2] = ["quorate.service", "quorate@.service"];
 
@@ -18,7 +19,7 @@ fn unit(name: &str) -> String {
     fs::read_to_string(path).expect("a file of the project")
 }
 
-/// The units in a directory of their own, with the program under test in place of the installed one.
+/// Copies the units to a temporary directory, replacing the installed binary with the binary under test.
 fn units() -> TempDir {
     let dir = tempfile::tempdir().expect("a temporary directory");
     for name in UNITS {
@@ -28,7 +29,7 @@ fn units() -> TempDir {
     dir
 }
 
-/// Runs a tool; all that it says.
+/// Runs a tool and returns whether it succeeded, along with its standard output and standard error.
 fn tool(name: &str, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(name).args(arguments).output();
     let output = output.unwrap_or_else(|error| panic!("{name}: {error}; `make deps-system` installs systemd"));
@@ -37,7 +38,7 @@ fn tool(name: &str, arguments: &[&str]) -> (bool, String) {
 }
 
 #[test]
-fn units_are_verified_by_systemd() {
+fn units_pass_systemd_analyze_verify() {
     let dir = units();
     for name in UNITS {
         let path = path_string(&dir.path().join(name));
@@ -52,7 +53,7 @@ fn units_are_verified_by_systemd() {
 }
 
 #[test]
-fn units_are_confined_as_far_as_a_service_on_the_network_can_be() {
+fn units_stay_below_the_security_exposure_threshold() {
     let dir = units();
     for name in UNITS {
         let path = path_string(&dir.path().join(name));
@@ -69,9 +70,8 @@ fn units_are_confined_as_far_as_a_service_on_the_network_can_be() {
     assert!(!tool("systemd-analyze", &analyze_args).0, "a threshold that an open unit passes is none");
 }
 
-/// What the unit of one node and that of one of several differ in is the node's name.
 #[test]
-fn unit_of_an_instance_is_the_same_unit() {
+fn template_unit_differs_only_by_the_instance_name() {
     let settings = |text: String| -> Vec<String> {
         text.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).map(str::to_owned).collect()
     };
@@ -85,7 +85,7 @@ fn unit_of_an_instance_is_the_same_unit() {
 }
 
 #[test]
-fn users_and_directories_are_made_as_systemd_makes_them() {
+fn sysusers_and_tmpfiles_create_the_user_and_directories() {
     let root = tempfile::tempdir().expect("a temporary directory");
     fs::create_dir(root.path().join("etc")).expect("our own directory");
     let entries = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd");
@@ -102,7 +102,7 @@ fn users_and_directories_are_made_as_systemd_makes_them() {
     let users = fs::read_to_string(root.path().join("etc/passwd")).expect("sysusers writes it");
     let user = users.lines().find(|line| line.starts_with("quorate:")).unwrap_or_else(|| panic!("no user: {users}"));
     assert!(user.contains(":Quorate node:/var/lib/quorate:") && user.ends_with("nologin"), "{user}");
-    // Directories are given to that user, which only root may do.
+    // Only root can change the owner of the directories.
     if is_root() {
         run("systemd-tmpfiles", &["--create"], "quorate.tmpfiles");
         assert!(root.path().join("etc/quorate").is_dir() && root.path().join("var/lib/quorate").is_dir());

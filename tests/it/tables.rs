@@ -1,5 +1,5 @@
-//! Tables are made, changed and dropped while the cluster serves and one of its nodes is away: that one brings nothing
-//! back, neither settings nor items.
+//! Tests of creating, changing and dropping tables in a running cluster. A node that was down during a change must not
+//! bring back old settings or items.
 
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -16,14 +16,14 @@ use crate::{DEADLINE, wait_for};
 
 const TABLE: &str = "carts";
 
-/// `quorate table`, as the administrator, by way of a node.
+/// Runs `quorate table` as the administrator against the given node.
 fn table(cluster: &TestCluster, node: usize, arguments: &[&str]) -> CommandOutput {
     let member = cluster.address(node).to_string();
     let admin = ["--member", &member, "--admin-dir", "certs", "--admin", "ops", "--timeout", "10s"];
     CliCommand::new().current_dir(&cluster.path("")).arg("table").args(arguments).args(admin).run()
 }
 
-/// What a node itself knows of tables.
+/// Returns one node's view of the table settings.
 fn tables_on(cluster: &TestCluster, node: usize) -> Result<Tables, String> {
     let (credentials, address) = (cluster.credentials("app"), cluster.address(node));
     runtime().block_on(async {
@@ -32,7 +32,7 @@ fn tables_on(cluster: &TestCluster, node: usize) -> Result<Tables, String> {
     })
 }
 
-/// Waits until all nodes know the same of tables.
+/// Waits until all nodes have the same table settings, and returns them.
 fn wait_for_agreement(cluster: &TestCluster) -> Tables {
     wait_for("all nodes know the same of tables", || {
         let views: Vec<Tables> = (0..3).map(|node| tables_on(cluster, node)).collect::<Result<_, _>>()?;
@@ -40,7 +40,7 @@ fn wait_for_agreement(cluster: &TestCluster) -> Tables {
     })
 }
 
-/// What all three copies together show.
+/// Reads a key with a strict quorum of all three replicas.
 fn read(cluster: &TestCluster, key: &str) -> CommandOutput {
     cluster.quorate().args(["get", key, "--table", TABLE, "--strict", "-r", "3", "--timeout", "30s"]).run()
 }
@@ -50,10 +50,10 @@ fn put(cluster: &TestCluster, key: &str, value: &str, more: &[&str]) {
 }
 
 #[test]
-fn node_that_was_away_brings_back_neither_settings_nor_items() {
+fn restarted_node_does_not_resurrect_settings_or_items() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
 
-    // Made while n3 is away.
+    // Create the table while n3 is down.
     cluster.nodes[2].kill();
     let made = table(&cluster, 0, &["create", TABLE, "--ttl", "30d", "--versions", "3"]).expect_code(0).text();
     assert!(made.contains("it keeps siblings, values live for 30days, 3 versions of a cell"), "{made}");
@@ -66,7 +66,7 @@ fn node_that_was_away_brings_back_neither_settings_nor_items() {
     let settings = TableSettings { ttl_ms: Some(30 * 86_400_000), versions: Some(3), ..TableSettings::default() };
     assert_eq!(wait_for_agreement(&cluster).settings(TABLE), settings);
 
-    // Changed while n2, which has both siblings, is away.
+    // Change the policy while n2, which has both siblings, is down.
     cluster.wait_all_writable();
     put(&cluster, "ann", "bread", &["-w", "3", "--strict"]);
     put(&cluster, "ann", "milk", &["-w", "3", "--strict", "--beside"]);
@@ -93,7 +93,7 @@ fn node_that_was_away_brings_back_neither_settings_nor_items() {
         (&"lww".into(), &"ops".into())
     );
 
-    // Dropped while n1 is away, which has all of it.
+    // Drop the table while n1, which has all its items, is down.
     cluster.nodes[0].kill();
     table(&cluster, 1, &["drop", TABLE]).expect_code(1).expect_stderr(&["has 2 items", "--yes"]);
     let dropped = table(&cluster, 1, &["drop", TABLE, "--yes"]).expect_code(0).text();
@@ -108,7 +108,7 @@ fn node_that_was_away_brings_back_neither_settings_nor_items() {
     cluster.quorate().args(["keys", "--table", TABLE]).run().expect_code(4);
     assert!(table(&cluster, 2, &["drop", TABLE, "--yes"]).expect_code(0).text().contains("there is no table carts"));
 
-    // The name is used again, and all of that is still so after everybody has started anew.
+    // Reuse the name, and check that the result survives a restart of all nodes.
     table(&cluster, 2, &["create", TABLE, "--versions", "9"]).expect_code(0);
     put(&cluster, "ann", "tea", &[]);
     for node in 0..3 {
@@ -123,13 +123,13 @@ fn node_that_was_away_brings_back_neither_settings_nor_items() {
     read(&cluster, "bob").expect_code(4);
 }
 
-/// What two copies show while the third is away.
+/// Reads a key with a strict quorum of two replicas, for use while the third is down.
 fn read_by_two(cluster: &TestCluster, key: &str) -> CommandOutput {
     cluster.quorate().args(["get", key, "--table", TABLE, "--strict", "--timeout", "30s"]).run()
 }
 
 #[test]
-fn of_two_changes_at_once_one_holds_everywhere() {
+fn concurrent_settings_changes_converge_on_one_winner() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     table(&cluster, 0, &["create", TABLE]).expect_code(0);
     for round in 2..6 {
@@ -139,7 +139,7 @@ fn of_two_changes_at_once_one_holds_everywhere() {
             let changes = commands.each_ref().map(|(node, command)| scope.spawn(|| table(&cluster, *node, command)));
             changes.map(|change| change.join().expect("a command that ends"))
         });
-        // Who comes second to a member that has heard of the first is told so.
+        // A member that has already received one change may reject the other as a conflict.
         for (output, (_, command)) in output.iter().zip(&commands) {
             assert!(
                 output.code == Some(0) || output.stderr.contains("were changed meanwhile, by ops"),
@@ -150,18 +150,18 @@ fn of_two_changes_at_once_one_holds_everywhere() {
         let winner = wait_for_agreement(&cluster).settings(TABLE).versions;
         assert!(winner == Some(round) || winner == Some(round * 100), "{winner:?}");
     }
-    // Nobody but an administrator changes one, and everybody may look.
+    // Any client may read the settings, but only an administrator may change them.
     let settings = tables_on(&cluster, 2).expect("a client may ask").settings(TABLE);
     assert!(settings.versions.is_some());
     let denied = cluster.quorate().args(["table", "drop", TABLE, "--yes", "--admin-dir", "nowhere"]).run();
     denied.expect_code(1).expect_stderr(&["an administrator's certificate is needed"]);
 }
 
-/// A time that is not the table's, and the same in milliseconds.
+/// A TTL that differs from the table's default, as a CLI duration and in milliseconds.
 const EXPLICIT_TTL: [&str; 2] = ["10d", "864000000"];
 
-/// Writes an item by each door, first with a time of its own and then over that without one. Returns how many there
-/// are.
+/// Writes items without a TTL through every API and returns their number. Most of them overwrite an item that was first
+/// written with an explicit TTL.
 fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
     let run = |arguments: &[&str]| {
         let common_args = ["--table", table, "--timeout", "20s"];
@@ -203,7 +203,7 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
     12
 }
 
-/// Until when the items of a table live, in seconds from now, by key.
+/// Returns the key and the remaining TTL in seconds of each item in a table.
 fn remaining_ttls(cluster: &TestCluster, table: &str) -> Vec<(String, Option<u64>)> {
     let lines = cluster.quorate().args(["export", "--table", table]).run().expect_code(0).item_lines();
     let of = |line: &String| {
@@ -216,20 +216,20 @@ fn remaining_ttls(cluster: &TestCluster, table: &str) -> Vec<(String, Option<u64
 }
 
 #[test]
-fn what_names_no_time_has_its_tables_by_every_door() {
+fn write_without_ttl_uses_the_table_default_in_every_api() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (hour, none) = ("sessions", "notes");
     let put = |more: &[&str]| {
         cluster.quorate().args(["put", "--table", hour, "--timeout", "20s"]).args(more).run().expect_code(0);
     };
-    // Before the table had a time.
+    // Write items before the table has a default TTL.
     put(&["old", "a"]);
     put(&["old", "b", "--beside"]);
     put(&["old with an end", "a"]);
     put(&["old with an end", "b", "--beside", "--ttl", EXPLICIT_TTL[0]]);
     table(&cluster, 0, &["create", hour, "--ttl", "1h", "--versions", "3"]).expect_code(0);
     wait_for_agreement(&cluster);
-    // Its siblings go, and what stays lives on as before.
+    // Switching to LWW discards the older siblings and preserves the expiry of the remaining value.
     table(&cluster, 0, &["set", hour, "--conflicts", "lww", "--yes"]).expect_code(0);
     let kept = remaining_ttls(&cluster, hour);
     let end_of = |key: &str| kept.iter().find(|(found, _)| found == key).expect("an item").1;
@@ -245,14 +245,14 @@ fn what_names_no_time_has_its_tables_by_every_door() {
     assert!(of_hour.iter().all(|(_, left)| left.is_some_and(|left| (3_000..=3_600).contains(&left))), "{of_hour:?}");
     assert!(of_none.iter().all(|(_, left)| left.is_none()), "{of_none:?}");
 
-    // What had no end where it was exported has none here.
+    // An item that was exported without an expiry does not get the default TTL on import.
     let file = cluster.path("exported.jsonl");
     std::fs::write(&file, r#"{"key": "for ever", "value": "x", "expires_at": null}"#).expect("our own file");
     cluster.quorate().args(["import", &path_string(&file), "--table", hour]).run().expect_code(0);
     let imported = remaining_ttls(&cluster, hour);
     assert!(imported.contains(&("for ever".to_owned(), None)), "{imported:?}");
 
-    // As many versions of a cell as the table says.
+    // The table's settings limit the number of versions per cell.
     for celsius in 0..5 {
         cluster.http(celsius % 3).put("/v1/cell/sessions/roof/heat/celsius", None, b"20").expect(200);
     }
@@ -260,9 +260,9 @@ fn what_names_no_time_has_its_tables_by_every_door() {
     assert_eq!(cells["cells"].as_array().map(Vec::len), Some(3), "{cells}");
 }
 
-/// An object whose chunks are over, or one written over by hand, is lost.
+/// An object would be lost if its chunks expired or were overwritten directly.
 #[test]
-fn tables_of_objects_take_neither_settings_nor_plain_writes() {
+fn object_tables_reject_settings_and_direct_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (objects, why) = ("quorate.object-chunks", "belongs to the buckets of objects");
     table(&cluster, 0, &["create", objects, "--ttl", "1h"]).expect_code(1).expect_stderr(&[why, "nothing was changed"]);

@@ -1,4 +1,4 @@
-//! Values that are over some time, through every surface and on three real disks.
+//! Tests of value expiry through every API, on a cluster of three processes.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use crate::support::http::item_path;
 use crate::support::workload::address;
 use crate::wait_for_within;
 
-/// Seconds by which the nodes' clocks are set forward, all of them.
+/// The number of seconds by which the test advances the wall clocks of all nodes.
 const CLOCK_ADVANCE_SECS: i64 = 2 * 3_600;
-/// Values that are over by then.
+/// The number of values that expire when the clocks advance.
 const EXPIRING_VALUES: usize = 5;
 
 fn restart_with_advanced_clocks(cluster: &mut TestCluster) {
@@ -28,10 +28,10 @@ fn restart_with_advanced_clocks(cluster: &mut TestCluster) {
     cluster.wait_all_ready();
 }
 
-/// A user's session outlives its hour nowhere: not in a read, a range or a list, not in an export, and in the end not
-/// on a disk. What has no end stays.
+/// An expired value disappears from gets, ranges, key listings and exports, and eventually from every disk. A value
+/// without a TTL remains.
 #[test]
-fn value_is_shown_until_its_end_and_leaves_every_disk_after_it() {
+fn expired_value_is_hidden_and_then_purged_from_every_replica() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |arguments: &[&str]| cluster.quorate().args(arguments).run();
     run(&["put", "by hand", "a", "--ttl", "1h", "-w", "3"]).expect_code(0);
@@ -42,7 +42,7 @@ fn value_is_shown_until_its_end_and_leaves_every_disk_after_it() {
     let end = json["versions"][0]["expires_at"].as_str().expect("a time").to_owned();
     assert!(run(&["key", "inspect", "by hand"]).expect_code(0).text().contains("value for 59m"));
 
-    // By HTTP, alone and in a batch, and in Rust.
+    // Set a TTL through an HTTP put, an HTTP batch and the Rust client.
     let http = cluster.http(1);
     http.put(&format!("{}?ttl_ms=3600000&w=3", item_path("default", "by http")), None, b"c").expect(200);
     assert!(http.get(&item_path("default", "by http")).expect(200).header("quorate-expires").is_some());
@@ -55,7 +55,7 @@ fn value_is_shown_until_its_end_and_leaves_every_disk_after_it() {
     let read = runtime.block_on(client.get(address("default", "in rust")).send()).expect("a quorum");
     assert!(read.single().and_then(|value| value.expires_at) > Some(WallTime::from_millis(0)));
 
-    // An export says until when, and an import keeps it.
+    // An export includes the expiry time, and an import preserves it.
     let lines = run(&["export"]).expect_code(0).text();
     let of = |key: &str| lines.lines().find(|line| line.contains(key)).expect("an item of the export").to_owned();
     assert!(of("by hand").contains(&end) && of("stays").contains(r#""expires_at":null"#), "{lines}");

@@ -1,8 +1,8 @@
-//! RocksDB alone: the store that a node has, with the accesses that operations make and nothing around them.
+//! The storage part of the baseline: a node's RocksDB store, without any replication logic.
 //!
-//! A put at a replica reads the item, and its turn's batch has the item's record and, for each partition that the turn
-//! touched, an entry of the change log. Turns are laid out before the clock starts, and gone through in a circle. The
-//! keys fit into memtables and block cache; that is what a floor is.
+//! A put on a replica reads the item and commits a batch with the item record and one change log entry per affected
+//! partition. The batches are built before the measurement and replayed in a loop. All keys fit in the memtables and
+//! block cache, so the result is a lower bound.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,22 +22,22 @@ use super::frames::{SampleMessages, address};
 use super::plan::{BaselineOp, BaselinePlan};
 use crate::resource_usage::process_cpu_time;
 
-/// What accesses cost.
+/// The measured CPU cost of RocksDB reads and writes.
 #[derive(Debug)]
 pub(super) struct StorageCost {
-    /// A read, microseconds.
+    /// CPU time per read in microseconds.
     get_us: f64,
-    /// A read-modify-write, microseconds, by the size of the batch.
+    /// Pairs of batch size and CPU time per read-modify-write in microseconds.
     put_us: Vec<(usize, f64)>,
 }
 
-/// A node's memory for blocks and for writes, as its configuration has them by default.
+/// Size of the block cache and of the write buffers, equal to a node's defaults.
 const MEMORY_BYTES: usize = 256 << 20;
-/// Accesses between two looks at the clock.
+/// Number of storage accesses between two clock reads.
 const ACCESSES_PER_ROUND: usize = 256;
 
 impl StorageCost {
-    /// One access of an operation, microseconds.
+    /// Returns the CPU time of one storage access for the operation and batch size, in microseconds.
     pub(super) fn cost_us(&self, operation: BaselineOp, batch: usize) -> f64 {
         match operation {
             BaselineOp::Get => self.get_us,
@@ -46,19 +46,19 @@ impl StorageCost {
     }
 }
 
-/// An item's place.
+/// The partition and storage key of a benchmark item.
 struct ItemLocation {
     partition: PartitionId,
     key: ItemKey,
 }
 
-/// A turn: its items, and what it writes.
+/// A prebuilt write batch and the indexes of the items that it writes.
 struct PreparedBatch {
     items: Vec<usize>,
     batch: Batch,
 }
 
-/// Fills a store and measures reads, and read-modify-writes in batches of each size that the plan leads to.
+/// Fills a store, then measures reads and read-modify-writes at each batch size that `plan` implies.
 pub(super) fn measure(
     plan: &BaselinePlan,
     messages: &SampleMessages,
@@ -69,10 +69,10 @@ pub(super) fn measure(
     let options = StoreOptions {
         path: path.to_owned(),
         block_cache_bytes: MEMORY_BYTES,
-        // A node finds recent items in front of RocksDB; the floor is RocksDB's.
+        // Disable the item cache so that the baseline measures RocksDB itself.
         item_cache_bytes: 0,
         write_buffer_bytes: MEMORY_BYTES,
-        // No fsync: its cost is waiting, not CPU, and all writes of a moment share one.
+        // Skip fsync: it costs waiting time rather than CPU, and concurrent writes share one.
         durability: Durability::Os,
         interval: Duration::from_millis(100),
         read_threads: 1,
@@ -83,7 +83,7 @@ pub(super) fn measure(
     let handle = store.shard_handle(callbacks);
     let mut storage = handle.storage();
     let locations = item_locations(plan)?;
-    // Every item is there before anything is measured.
+    // Write every item before measuring.
     for prepared in prepare_batches(&locations, &messages.record, ACCESSES_PER_ROUND) {
         storage.commit(&prepared.batch)?;
     }
@@ -116,7 +116,7 @@ pub(super) fn measure(
     Ok(StorageCost { get_us, put_us })
 }
 
-/// Repeats a piece of work for half the time, and then for all of it: CPU of one access, microseconds.
+/// Repeats `work` for a warmup of `time / 2` and then for `time`. Returns the CPU time per access in microseconds.
 fn cost_us(time: Duration, mut work: impl FnMut(usize) -> Result<usize, BaselineError>) -> Result<f64, BaselineError> {
     let mut at = 0;
     let mut run_for = |time: Duration| -> Result<f64, BaselineError> {
@@ -133,21 +133,21 @@ fn cost_us(time: Duration, mut work: impl FnMut(usize) -> Result<usize, Baseline
     run_for(time)
 }
 
-/// Reads one item; it must be there.
+/// Reads one item, and fails if it is missing.
 fn read_item(storage: &mut ShardStorage<'_>, location: &ItemLocation) -> Result<(), BaselineError> {
     match storage.read(ReadId::new(0), location.partition, &location.key) {
         Lookup::Ready(Ok(Some(record))) => {
             std::hint::black_box(record);
             Ok(())
         }
-        // A miss of the cache is read by another thread, whose CPU counts as well.
+        // The read pool handles cache misses. Its CPU time is counted too.
         Lookup::Pending => Ok(()),
         Lookup::Ready(Ok(None)) => Err(BaselineError::Read("an item is gone".to_owned())),
         Lookup::Ready(Err(error)) => Err(BaselineError::Read(error.to_string())),
     }
 }
 
-/// All items, each in its partition: spread evenly, as hashes spread them.
+/// Returns the locations of all benchmark items, hashed evenly over the partitions.
 fn item_locations(plan: &BaselinePlan) -> Result<Vec<ItemLocation>, BaselineError> {
     let location = |number: usize| {
         let address = address(number)?;
@@ -158,7 +158,7 @@ fn item_locations(plan: &BaselinePlan) -> Result<Vec<ItemLocation>, BaselineErro
     (0..plan.keys).map(location).collect()
 }
 
-/// The turns that write every item once, so many at a time.
+/// Builds batches of `size` items that together write every item once.
 fn prepare_batches(locations: &[ItemLocation], record: &Bytes, size: usize) -> Vec<PreparedBatch> {
     let item = Siblings::decode(record).expect("the sample record is valid");
     let new_log = || ChangeLog::load(&[], usize::MAX).expect("an empty log is valid");
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_write_every_item_once_and_log_each_partition_once() {
+    fn batches_write_each_item_once_and_log_each_partition_once() {
         let plan = BaselinePlan { partitions: 4, keys: 100, ..BaselinePlan::default() };
         let locations = item_locations(&plan).unwrap();
         let batches = prepare_batches(&locations, &SampleMessages::new(10).unwrap().record, 30);

@@ -1,9 +1,8 @@
-//! The echo: frames there and back over one connection, with nothing behind it.
+//! The transport part of the baseline: an echo of frames over one QUIC connection.
 //!
-//! The connecting end is a node's link, the accepting end a session as a shard serves it, on a thread and a runtime
-//! each, both with the certificates of nodes. So everything that costs on the way is what it is between two nodes: TLS,
-//! endpoint, windows, segment offload, lanes and their batching. Each answer sends the next request, so that a fixed
-//! number of frames is on the way.
+//! The client is a node's link, and the server is a session like a shard's. Each has its own thread, runtime and node
+//! certificate. The costs therefore match those between two nodes: TLS, endpoint, flow control, segmentation offload,
+//! streams and batching. Each reply triggers the next request, which keeps the number of frames in flight constant.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,29 +28,29 @@ use super::error::BaselineError;
 use super::frames::RoundTrip;
 use crate::resource_usage::process_cpu_time;
 
-/// What an echo cost.
+/// The measured CPU cost and throughput of QUIC round trips.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct EchoCost {
-    /// CPU of one round trip, both ends, microseconds.
+    /// CPU time per round trip, summed over both ends, in microseconds.
     pub(super) cpu_us: f64,
     /// Round trips per second.
     pub(super) rate: f64,
 }
 
-/// One end of the echo.
+/// The node ID and TLS credentials of one end of the QUIC echo benchmark.
 struct EchoPeer {
     node: NodeId,
     credentials: Credentials,
 }
 
-/// Polls of tasks between two looks at the sockets: as on a shard's thread.
+/// Number of task polls between two I/O polls of the tokio runtime, as on a shard thread.
 const EVENT_INTERVAL: u32 = 31;
-/// How long the two ends may take to meet.
+/// Timeout for establishing the echo connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// What a request says that it may take.
+/// The time budget in the header of each echo request, in milliseconds.
 const BUDGET_MS: u32 = 2000;
 
-/// Measures round trips of these legs, in turn, with so many frames on the way.
+/// Measures the cost of cycling through `round_trips` over QUIC with `frames` requests in flight.
 pub(super) fn measure(round_trips: &[RoundTrip], frames: usize, time: Duration) -> Result<EchoCost, BaselineError> {
     let authority = Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, CertTime::now())?;
     let (accepting, connecting) = (new_peer(&authority, "accepting")?, new_peer(&authority, "connecting")?);
@@ -70,10 +69,10 @@ pub(super) fn measure(round_trips: &[RoundTrip], frames: usize, time: Duration) 
         }
         Err(_) => Err(BaselineError::Echo("the accepting end has no port".to_owned())),
     };
-    // Gone already when it failed by itself.
+    // Stop the server, unless it has already failed.
     drop(finish);
     let served = server_thread.join().map_err(|_| BaselineError::Echo("the accepting end panicked".to_owned()))?;
-    // The first failure is the accepting end's, when there are two.
+    // If both ends failed, the server's error is the cause.
     served.and(measured)
 }
 
@@ -101,7 +100,7 @@ fn hello(peer: &EchoPeer, cluster: ClusterId) -> Hello {
     }
 }
 
-/// The accepting end, until the other one is done.
+/// Runs the echo server until the client has finished.
 async fn serve(
     peer: &EchoPeer,
     cluster: ClusterId,
@@ -125,12 +124,12 @@ async fn serve(
         let found = responses.iter().find(|(request_kind, _)| frame.kind() == Some(*request_kind));
         let Some((_, (kind, body))) = found else { return };
         let header = Header::new(*kind, frame.header.correlation, 0, LayoutId::default());
-        // A lane that is full or closed loses the frame, and the other end finds that it stands still.
+        // A full or closed stream drops the reply, which the client sees as a stall.
         sender.try_send(Frame::new(header, body.clone()).to_bytes()).unwrap_or_default();
     };
     let serving = session.serve(None, stats, respond);
     tokio::select! {
-        // How the session ended is the connecting end's to say.
+        // The client reports why the session ended.
         _ = serving => {}
         _ = finished => {}
     }
@@ -138,7 +137,7 @@ async fn serve(
     Ok(())
 }
 
-/// The connecting end: warms up, measures, leaves.
+/// Runs the echo client: connects, warms up, measures and disconnects.
 async fn run(
     peer: &EchoPeer,
     cluster: ClusterId,
@@ -201,7 +200,7 @@ async fn measure_when_connected(client: &EchoClient, link: &Link, time: Duration
     Ok(EchoCost { cpu_us: used.as_secs_f64() * 1e6 / count, rate: count / elapsed.as_secs_f64() })
 }
 
-/// What the connecting end knows.
+/// The client state of the QUIC echo benchmark: requests to send, counters and the first failure.
 #[derive(Debug, Default)]
 struct EchoClient {
     round_trips: Vec<RoundTrip>,
@@ -216,7 +215,7 @@ impl EchoClient {
         self.completed.load(Ordering::Relaxed)
     }
 
-    /// Asks the next leg, whose number is its correlation.
+    /// Sends the next echo request, with its sequence number as the correlation ID.
     fn send_next(&self) {
         let number = self.sent.fetch_add(1, Ordering::Relaxed);
         let (Some(link), Some(round_trip)) = (self.link.get(), self.round_trip(number)) else { return };
@@ -248,7 +247,7 @@ impl EchoClient {
     }
 }
 
-/// The owner of the connecting end's link.
+/// The connection callbacks of the echo benchmark's client, which send a new request for each reply.
 struct EchoLink {
     connect_options: ConnectOptions,
     client: Arc<EchoClient>,

@@ -1,4 +1,4 @@
-//! Why no floor was measured.
+//! Errors of the baseline measurement.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,49 +9,49 @@ use quorate_transport::{BindError, SessionError};
 
 use crate::cluster::LocalClusterError;
 
-/// Why no floor was measured. Nothing is left behind.
+/// An error while measuring the baseline cost of QUIC and RocksDB. Temporary files are removed.
 #[derive(Debug, thiserror::Error)]
 pub enum BaselineError {
-    /// Somebody did not want to wait for the end.
+    /// The caller canceled the measurement.
     #[error("stopped before the end")]
     Stopped,
-    /// A plan that measures nothing. Whose fault: the caller's.
+    /// The measurement plan is empty or has a parameter out of range.
     #[error("{0}")]
     Plan(String),
-    /// The store's directory.
+    /// The temporary directory for the store could not be created.
     #[error(transparent)]
     Directory(Box<LocalClusterError>),
-    /// Certificates cannot be made.
+    /// The certificates could not be issued.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// The certificates, once made.
+    /// The issued certificates could not be loaded as credentials.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The certificates make no TLS configuration.
+    /// The TLS configuration could not be built from the certificates.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No UDP port can be opened.
+    /// A UDP socket could not be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The two ends of the echo did not greet each other.
+    /// The handshake between the echo client and server failed.
     #[error("the echo has no session: {0}")]
     Session(#[from] SessionError),
-    /// The echo stood still, or answered something else. Should not be: report it.
+    /// The QUIC echo benchmark stalled or received an unexpected reply. This indicates a bug.
     #[error("the echo failed: {0}")]
     Echo(String),
-    /// An address of the measured items. A mistake of ours.
+    /// A generated item address is invalid. This indicates a bug.
     #[error(transparent)]
     Address(#[from] AddressError),
-    /// The store does not open.
+    /// The RocksDB store could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The store does not take a batch.
+    /// A write batch could not be committed.
     #[error(transparent)]
     Commit(#[from] CommitError),
-    /// The store does not find what was just written.
+    /// An item that was just written could not be read.
     #[error("the store failed: {0}")]
     Read(String),
-    /// A thread or a runtime.
+    /// A thread or tokio runtime could not be started.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
 }

@@ -1,7 +1,7 @@
-//! The messages of one operation, as they are on the wire: for their sizes, and to be sent in the echo.
+//! Realistic encoded messages of a put and a get, for the QUIC echo benchmark.
 //!
-//! The item is one that a run has worn in: it was written through each of three nodes, so its version vector, its
-//! context token and its record have their lasting size.
+//! The sample item has been written through each of three nodes, so its version vector, context token and record have
+//! their steady-state sizes.
 
 use bytes::Bytes;
 use quorate_protocol::replica::ReadError;
@@ -17,17 +17,17 @@ use quorate_protocol::wire::{
 use super::error::BaselineError;
 use super::plan::BaselineOp;
 
-/// One request and what answers it.
+/// An encoded request and its reply, for the QUIC echo benchmark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RoundTrip {
     pub(super) request: (Kind, Bytes),
     pub(super) response: (Kind, Bytes),
 }
 
-/// The messages about an item with a value of one size.
+/// The encoded requests, replies and stored record of a sample item with a given value size.
 #[derive(Debug)]
 pub(super) struct SampleMessages {
-    /// What a node stores of it.
+    /// The sample item as a node stores it.
     pub(super) record: Bytes,
     put: RoundTrip,
     merge: RoundTrip,
@@ -35,11 +35,11 @@ pub(super) struct SampleMessages {
     read: RoundTrip,
 }
 
-/// Nodes through which the item was written.
+/// Number of coordinators through which the sample item was written.
 const WRITERS: u64 = 3;
 
 impl SampleMessages {
-    /// Those about values of this size.
+    /// Builds the messages for an item with a value of `value_bytes` bytes.
     pub(super) fn new(value_bytes: usize) -> Result<Self, BaselineError> {
         let address = address(1)?;
         let value = incompressible_bytes(value_bytes);
@@ -78,7 +78,7 @@ impl SampleMessages {
         })
     }
 
-    /// One operation's round trips, in the order in which a lane carries them: the client's, then the other replicas'.
+    /// Returns the round trips of one operation: client to coordinator first, then coordinator to the other replicas.
     pub(super) fn round_trips(&self, operation: BaselineOp, (replicas, read_quorum): (u8, u8)) -> Vec<RoundTrip> {
         let (first, other, others) = match operation {
             BaselineOp::Put => (&self.put, &self.merge, replicas - 1),
@@ -90,12 +90,12 @@ impl SampleMessages {
     }
 }
 
-/// The address of a measured item.
+/// Returns the address of the benchmark item with the given number.
 pub(super) fn address(number: usize) -> Result<Address, BaselineError> {
     Ok(Address::new(Bytes::from_static(b"bench"), Bytes::from(format!("key-{number:012}")), Bytes::new())?)
 }
 
-/// Bytes that no compression shortens (the high bytes of a linear congruential generator, Knuth's MMIX).
+/// Returns incompressible bytes: the high bytes of Knuth's MMIX linear congruential generator.
 pub(super) fn incompressible_bytes(bytes: usize) -> Bytes {
     let mut state = 1_u64;
     let next = |_| {
@@ -142,7 +142,7 @@ fn get(address: &Address, version: &Version, token: &Bytes) -> RoundTrip {
     RoundTrip { request: (Kind::Get, request.to_body()), response: (Kind::GetReply, reply.to_body()) }
 }
 
-/// The second answer of a get is the head of the record: its values are here already.
+/// Builds a replica read. The reply has only the item header, because the coordinator already has the values.
 fn read(address: &Address, record: &Bytes) -> Result<RoundTrip, BaselineError> {
     let request = ReadRequest { address: address.clone(), dots: Vec::new() };
     let header =
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_have_the_value_where_it_travels_and_not_where_it_does_not() {
+    fn only_messages_that_carry_the_value_grow_with_it() {
         let (small, large) = (SampleMessages::new(100).unwrap(), SampleMessages::new(1100).unwrap());
         let sizes = |messages: &SampleMessages, operation| {
             let round_trips = messages.round_trips(operation, (3, 2));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_what_a_node_reads() {
+    fn sample_messages_decode_as_real_requests() {
         let messages = SampleMessages::new(64).unwrap();
         let [put, merge, _] = messages.round_trips(BaselineOp::Put, (3, 2)).try_into().unwrap();
         let request = PutRequest::decode(put.request.1).unwrap();

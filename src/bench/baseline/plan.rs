@@ -1,4 +1,4 @@
-//! What a floor is measured for: operations, sizes of values, requests in flight.
+//! Parameters of a baseline measurement: operations, value sizes and concurrency.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,32 +7,33 @@ use super::error::BaselineError;
 use crate::report::{ClusterInfo, Report, RunReport};
 use crate::settings::{Pacing, ValueSize};
 
-/// More frames than a lane holds: at the largest value they would wait for each other, not for the echo.
+/// Maximum concurrency of a baseline. Beyond it, frames with the largest values would exceed a stream's capacity, and
+/// the result would measure queueing.
 const IN_FLIGHT_MAX: usize = 4096;
 
-/// Larger values take the bulk lane in pieces, and their operations have other messages than these.
+/// Maximum value size of a baseline. Larger values use the bulk stream and different messages.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
-/// What is measured.
+/// Parameters for measuring the CPU cost of QUIC and RocksDB alone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaselinePlan {
-    /// Sizes of values, bytes.
+    /// The value sizes to measure, in bytes.
     pub value_bytes: Vec<usize>,
-    /// Requests in flight, of the whole cluster.
+    /// The numbers of concurrent requests to measure, across the entire cluster.
     pub in_flight: Vec<usize>,
-    /// Nodes that share them.
+    /// Number of nodes among which the requests are divided.
     pub nodes: usize,
-    /// Copies of an item.
+    /// Replication factor (N).
     pub replicas: u8,
-    /// Answers that a read waits for.
+    /// Number of replies that a read needs (R).
     pub read_quorum: u8,
-    /// Partitions, a column family each.
+    /// Number of partitions, each with its own column family.
     pub partitions: u16,
-    /// Different keys in the store.
+    /// Number of distinct keys in the store.
     pub keys: usize,
-    /// Time for each of the parts of a step; half as long before it is not counted.
+    /// Duration of each transport or storage measurement. A warmup of half this time precedes it.
     pub time: Duration,
-    /// Where the store's own directory is made. Default: the system's temporary directory.
+    /// Parent of the store's temporary directory. Defaults to the system's temporary directory.
     pub dir: Option<PathBuf>,
 }
 
@@ -53,8 +54,8 @@ impl Default for BaselinePlan {
 }
 
 impl BaselinePlan {
-    /// What stands beside these runs: their sizes of values and their requests in flight; none when the floor knows
-    /// nothing of any.
+    /// Returns a baseline plan for the value sizes and concurrency levels in `report`, or `None` if the baseline
+    /// supports none of its runs.
     #[must_use]
     pub fn for_report(report: &Report) -> Option<Self> {
         let supported = report.runs.iter().filter(|run| {
@@ -62,7 +63,7 @@ impl BaselinePlan {
                 && mean_value_bytes(run) <= VALUE_BYTES_MAX as f64
                 && mean_in_flight(run).is_some()
         });
-        // Open loops stand beside the nearest closed one, where there are any.
+        // If there are closed-loop runs, open-loop runs reuse the closest of their steps.
         let (closed, open): (Vec<&RunReport>, Vec<&RunReport>) =
             supported.partition(|run| run.settings.pace == Pacing::Closed);
         let mut value_bytes: Vec<usize> =
@@ -75,7 +76,7 @@ impl BaselinePlan {
             values.dedup();
         }
         let ClusterInfo { nodes, partitions, replicas, read_quorum, .. } = report.cluster;
-        // Deeper first, as the table of a suite has it.
+        // Highest concurrency first, as in the suite's table.
         in_flight.reverse();
         (!value_bytes.is_empty()).then(|| Self {
             value_bytes,
@@ -109,7 +110,7 @@ pub(super) fn check(plan: &BaselinePlan) -> Result<(), BaselineError> {
     Ok(())
 }
 
-/// Bytes of a run's values, on average.
+/// Returns the mean value size of a run in bytes.
 pub(super) fn mean_value_bytes(run: &RunReport) -> f64 {
     match run.settings.value {
         ValueSize::Fixed(bytes) => bytes as f64,
@@ -117,33 +118,33 @@ pub(super) fn mean_value_bytes(run: &RunReport) -> f64 {
     }
 }
 
-/// Requests of a run that are under way at once; none of a run that has no sum.
+/// Returns a run's mean number of concurrent requests, or `None` for an open-loop run without operation totals.
 pub(super) fn mean_in_flight(run: &RunReport) -> Option<f64> {
     match run.settings.pace {
         Pacing::Closed => Some(run.settings.in_flight as f64),
-        // Little's law: as many are under way as come while one is.
+        // Little's law: concurrency is the arrival rate times the mean service time.
         Pacing::Constant(rate) | Pacing::Poisson(rate) => Some(rate * run.all().ok()?.service.mean() / 1e6),
     }
 }
 
-/// A size or a number in flight as a whole number.
+/// Rounds a value size or concurrency to an integer of at most `VALUE_BYTES_MAX`.
 fn round_to_usize(value: f64) -> usize {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between its bounds it has neither")]
     let rounded = value.clamp(0.0, VALUE_BYTES_MAX as f64).round() as usize;
     rounded
 }
 
-/// What an operation is.
+/// An operation type whose minimum CPU cost the baseline benchmark measures: put or get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BaselineOp {
-    /// A write of one item with the context of its last.
+    /// A write of one item with the context of its previous write.
     Put,
     /// A read of one item.
     Get,
 }
 
 impl BaselineOp {
-    /// As reports have it.
+    /// Returns the operation's name in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -152,13 +153,13 @@ impl BaselineOp {
         }
     }
 
-    /// Messages of one operation, there and back.
+    /// Returns the number of requests and replies that one operation needs.
     #[must_use]
     pub fn messages(self, replicas: u8, read_quorum: u8) -> u32 {
         2 * self.accesses(replicas, read_quorum)
     }
 
-    /// Read-modify-writes, or reads, of one operation.
+    /// Returns the number of storage accesses per operation: N read-modify-writes for a put, R reads for a get.
     #[must_use]
     pub fn accesses(self, replicas: u8, read_quorum: u8) -> u32 {
         match self {
@@ -167,7 +168,7 @@ impl BaselineOp {
         }
     }
 
-    /// CPU that one operation needs at least, microseconds: the formula at the head of `baseline.rs`.
+    /// Returns an operation's minimum CPU time in microseconds, given the cost of a round trip and a storage access.
     #[must_use]
     pub fn min_cpu_us(self, (replicas, read_quorum): (u8, u8), echo_us: f64, storage_us: f64) -> f64 {
         let round_trips = f64::from(self.messages(replicas, read_quorum)) / 2.0;

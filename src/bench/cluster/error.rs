@@ -1,4 +1,4 @@
-//! Why there is no local cluster, or why it did not do as it was told.
+//! Errors of a local benchmark cluster.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,56 +9,56 @@ use quorate_pki::{AuthorityError, CredentialsError};
 use quorate_protocol::ring::{LayoutError, RosterError};
 use quorate_protocol::types::AddressError;
 
-/// Why there is no local cluster, or why something could not be done to it. What was started is ended.
+/// An error while starting or controlling a local benchmark cluster. A failed start stops all of its processes.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum LocalClusterError {
-    /// Options out of their bounds. Whose fault: the caller's.
+    /// The cluster options are out of range.
     #[error("{0}")]
     Options(String),
-    /// All blocks of ports are taken.
+    /// No block of consecutive ports is free.
     #[error("no hundred ports in a row are free among 20000 to 32000 of 127.0.0.1; end what uses them (`ss -lun`)")]
     NoFreePorts,
-    /// A file or directory.
+    /// An I/O operation on a file or directory failed.
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
-    /// The system gives no random bytes.
+    /// The operating system failed to provide random bytes.
     #[error("no entropy for names and keys: {0}")]
     Entropy(String),
-    /// Certificates cannot be made.
+    /// The certificates could not be issued.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// The certificates, once made.
+    /// The issued certificates could not be loaded as credentials.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The profile cannot be written.
+    /// The client profile could not be written.
     #[error(transparent)]
     Profile(#[from] ConfigError),
-    /// The nodes make no roster.
+    /// The list of cluster members is invalid.
     #[error(transparent)]
     Roster(#[from] RosterError),
-    /// The roster makes no layout.
+    /// The partitions could not be assigned to the nodes.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The first item's address: a mistake of ours.
+    /// The address of the probe item is invalid. This indicates a bug.
     #[error(transparent)]
     Address(#[from] AddressError),
-    /// The program cannot be run.
+    /// The server executable could not be started.
     #[error("{} cannot be started: {source}", program.display())]
     Start { program: PathBuf, source: io::Error },
-    /// A node has ended by itself.
+    /// A server process exited unexpectedly.
     #[error("{node} has ended by itself ({how}); it said: {log}")]
     Exited { node: String, how: String, log: String },
-    /// The nodes did not become a cluster in time.
+    /// The cluster was not ready within the startup timeout.
     #[error("the local cluster did not serve within {} s: {last}; {log}", within.as_secs())]
     NotServing { within: Duration, last: String, log: String },
-    /// A node that there is not.
+    /// The cluster has no node with the given name.
     #[error("there is no node {node:?} in the local cluster; its nodes are {known}")]
     UnknownNode { node: String, known: String },
-    /// Something that its state does not allow. Whose fault: the caller's.
+    /// The node's current state does not allow the requested action.
     #[error("{node} cannot be {what}: {state}")]
     InvalidState { node: String, what: &'static str, state: &'static str },
-    /// A signal that did not go out.
+    /// A signal could not be sent to a server process.
     #[error("{node} cannot be signalled: {source}")]
     Signal { node: String, source: io::Error },
 }

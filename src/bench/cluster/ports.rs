@@ -1,36 +1,37 @@
-//! Ports that nobody else uses, for the nodes of one local cluster.
+//! Port reservation for local clusters.
 //!
-//! A block of a hundred is taken by listening on the last of them: the operating system gives it to one process, and
-//! takes it back however that process ends. The blocks lie below the range from which it chooses ports by itself. The
-//! tests of real processes take theirs here too, so that runs beside each other do not meet.
+//! A process reserves a block of 100 ports by listening on the last one. The operating system grants that port to only
+//! one process and releases it however the process exits. The blocks are below the ephemeral port range. Integration
+//! tests use the same mechanism, so concurrent tests and benchmarks do not collide.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
-/// First port of the first block.
+/// The lowest port that local clusters use.
 const FIRST_PORT: u16 = 20_000;
-/// Ports of a block.
+/// Number of consecutive ports reserved per cluster.
 const BLOCK_SIZE: u16 = 100;
-/// Blocks: up to port 32,000, below Linux's 32,768.
+/// Number of port blocks. They end at 32,000, below Linux's ephemeral range, which starts at 32,768.
 const BLOCK_COUNT: u16 = 120;
-/// HTTP port of node i is this far above the block's first, plus i: as `quorate dev` has it.
+/// Offset of the first node's HTTP port within a port block, as in `quorate dev`.
 const HTTP_OFFSET: u16 = 80;
-/// Between the control ports of two nodes: up to nine shards.
+/// Distance between the control ports of consecutive nodes, which leaves ports for nine shards each.
 const NODE_STRIDE: u16 = 10;
-/// The most nodes for which a block has room.
+/// Maximum number of nodes that fit in one port block.
 pub(super) const NODES_MAX: u16 = 7;
 const _: () = assert!(NODES_MAX * NODE_STRIDE < HTTP_OFFSET);
 const _: () = assert!(HTTP_OFFSET + NODES_MAX < BLOCK_SIZE);
 
-/// A hundred ports in a row; given back when dropped.
+/// A reservation of 100 consecutive local ports, released on drop.
 #[derive(Debug)]
 pub struct PortBlock {
     first: u16,
-    /// Dropping it frees the block; a field for that only.
+    /// The listener that holds the port reservation until it is dropped.
     _guard: TcpListener,
 }
 
 impl PortBlock {
-    /// Takes a block, beginning the search somewhere else in each process; `None` when none is free.
+    /// Reserves a free block of ports, or returns `None` if there is none. The search starts at an offset derived from
+    /// the process ID.
     #[must_use]
     pub fn reserve() -> Option<Self> {
         let start = u16::try_from(std::process::id() % u32::from(BLOCK_COUNT)).unwrap_or(0);
@@ -48,25 +49,25 @@ impl PortBlock {
         udp && (0..NODES_MAX).all(|port| TcpListener::bind(address(self.first + HTTP_OFFSET + port)).is_ok())
     }
 
-    /// The first port, for `quorate dev --base-port`.
+    /// Returns the first reserved port, as expected by `quorate dev --base-port`.
     #[must_use]
     pub const fn first(&self) -> u16 {
         self.first
     }
 
-    /// The control address of a node, from 0; its shards' ports follow.
+    /// Returns the control address of the node with the given zero-based index. Its shards use the following ports.
     ///
     /// # Panics
-    /// When a block has no room for so many nodes.
+    /// Panics if `node` is 7 or more.
     #[must_use]
     pub fn control(&self, node: usize) -> SocketAddr {
         address(self.first + node_index(node) * NODE_STRIDE)
     }
 
-    /// The HTTP address of a node.
+    /// Returns the HTTP address of the node with the given zero-based index.
     ///
     /// # Panics
-    /// When a block has no room for so many nodes.
+    /// Panics if `node` is 7 or more.
     #[must_use]
     pub fn http(&self, node: usize) -> SocketAddr {
         address(self.first + HTTP_OFFSET + node_index(node))
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_do_not_overlap_and_are_given_back() {
+    fn blocks_do_not_overlap_and_are_released_on_drop() {
         let (a, b) = (PortBlock::reserve().expect("a free block"), PortBlock::reserve().expect("another"));
         assert_ne!(a.first, b.first);
         assert!(UdpSocket::bind(a.control(0)).is_ok(), "a block is taken, its ports are free");

@@ -1,4 +1,4 @@
-//! One server process: started, signalled, never left behind.
+//! Control of one server process: starting, signaling and killing it.
 
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::error::LocalClusterError;
 
-/// A node's process, over as many as it is started.
+/// A restartable server child process that is killed on drop.
 #[derive(Debug)]
 pub(crate) struct ServerProcess {
     pub(crate) name: String,
@@ -21,21 +21,21 @@ pub(crate) struct ServerProcess {
     is_stopped: bool,
 }
 
-/// What can be done to a node.
+/// An action on a server process during a benchmark: kill, restart, pause or resume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeAction {
-    /// `kill -9`.
+    /// Kills the node with SIGKILL.
     Kill,
-    /// Started again, with the data it had.
+    /// Restarts a killed node with its existing data.
     Restart,
-    /// SIGSTOP: it does nothing, and its connections stay.
+    /// Pauses the node with SIGSTOP. Its connections stay open.
     Stop,
-    /// SIGCONT: it goes on.
+    /// Resumes a paused node with SIGCONT.
     Continue,
 }
 
 impl NodeAction {
-    /// As on the command line.
+    /// Returns the action's name on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -56,17 +56,17 @@ impl NodeAction {
     }
 }
 
-/// The end of a log that an error shows: the last lines say why.
+/// Number of bytes from the end of a server's log that error messages include.
 const LOG_TAIL_BYTES: usize = 2000;
 
 impl ServerProcess {
-    /// A node that is not started yet.
+    /// Creates the handle of a Quorate server without starting the process.
     pub(super) fn new(name: &str, program: &Path, dir: &Path) -> Self {
         let config = dir.join(format!("{name}.toml"));
         Self::with_arguments(name, program, vec!["server".into(), "--config".into(), config.into()], dir)
     }
 
-    /// Another program that serves.
+    /// Creates the handle of an arbitrary server, such as Redis, without starting the process.
     pub(crate) fn with_arguments(name: &str, program: &Path, arguments: Vec<OsString>, dir: &Path) -> Self {
         Self {
             name: name.to_owned(),
@@ -78,12 +78,12 @@ impl ServerProcess {
         }
     }
 
-    /// The process, while there is one.
+    /// Returns the process ID, or `None` if the server is not running.
     pub(super) fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Starts the process.
+    /// Starts the server, appending its standard error to the log file.
     pub(crate) fn start(&mut self) -> Result<(), LocalClusterError> {
         if self.child.is_some() {
             return Err(LocalClusterError::InvalidState {
@@ -96,19 +96,19 @@ impl ServerProcess {
         let output = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
         let mut command = Command::new(&self.program);
         command.args(&self.arguments);
-        // A server takes any field of its configuration from the environment, and what is there is not meant for it.
+        // Environment variables override a server's configuration, so do not pass on those of the harness.
         for variable in variables_to_remove(std::env::vars_os().map(|(name, _)| name)) {
             command.env_remove(variable);
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
-        // In a group of its own: a Ctrl-C at the terminal is ours to answer, by ending the servers.
+        // Use a separate process group so that Ctrl-C reaches only the harness, which then stops the servers.
         command.process_group(0);
         self.child = Some(command.spawn().map_err(failed)?);
         self.is_stopped = false;
         Ok(())
     }
 
-    /// Does something to the process.
+    /// Kills, restarts, pauses or resumes the server. Fails if its state does not allow the action.
     pub(super) fn apply(&mut self, action: NodeAction) -> Result<(), LocalClusterError> {
         let invalid_state =
             |state| LocalClusterError::InvalidState { node: self.name.clone(), what: action.past_tense(), state };
@@ -135,15 +135,15 @@ impl ServerProcess {
         sent.map_err(|errno| LocalClusterError::Signal { node: self.name.clone(), source: errno.into() })
     }
 
-    /// `kill -9`, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(super) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // One that has ended by itself is as good.
+            // Ignore errors: the process may already have exited.
             child.kill().and_then(|()| child.wait()).map(drop).unwrap_or_default();
         }
     }
 
-    /// An error, when the process has ended by itself.
+    /// Returns an error if the server has exited unexpectedly.
     pub(crate) fn check_alive(&mut self) -> Result<(), LocalClusterError> {
         let Some(child) = &mut self.child else { return Ok(()) };
         match child.try_wait() {
@@ -160,7 +160,7 @@ impl ServerProcess {
         }
     }
 
-    /// The end of what it has printed.
+    /// Returns the end of the server's log.
     pub(crate) fn log_tail(&self) -> String {
         let log = fs::read(&self.log).unwrap_or_default();
         let tail = log.get(log.len().saturating_sub(LOG_TAIL_BYTES)..).unwrap_or_default();
@@ -174,10 +174,10 @@ impl Drop for ServerProcess {
     }
 }
 
-/// The variables that would change what a server does.
+/// Returns the environment variables among `names` that would change a server's behavior.
 fn variables_to_remove(names: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let is_override = |name: &OsString| name.to_string_lossy().starts_with("QUORATE_") || name == "RUST_LOG";
-    // systemd's, when the harness itself is a service: they are for the harness.
+    // If the harness runs as a systemd service, these variables are meant for the harness.
     let is_systemd =
         |name: &OsString| matches!(name.to_str(), Some("NOTIFY_SOCKET" | "WATCHDOG_USEC" | "WATCHDOG_PID"));
     names.filter(|name| is_override(name) || is_systemd(name)).collect()
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn acts_that_make_no_sense_are_refused_with_the_state() {
+    fn invalid_action_error_reports_the_process_state() {
         let dir = std::env::temp_dir();
         let mut server = ServerProcess::new("n1", Path::new("/nonexistent/quorate"), &dir);
         let error = server.apply(NodeAction::Kill).expect_err("nothing runs");

@@ -1,13 +1,13 @@
-//! Equal reports are equal, different ones different, whatever the noise.
+//! Tests that comparisons detect real differences and ignore noise.
 
 use super::*;
 use crate::fixtures;
 use crate::statistics::tests::Noise;
 
-/// A report of runs of so many seconds whose noise hangs together, at a speed.
+/// Returns a report of runs with autocorrelated noise, at the relative `speed`.
 fn noisy_report(noise: &mut Noise, repetitions: usize, seconds: usize, speed: f64, spread: f64) -> Report {
     let runs = (0..repetitions).map(|_| {
-        // Whole runs differ from each other too, when there are several.
+        // Repetitions also vary from run to run.
         let own = if repetitions > 1 { 1.0 + spread * noise.normal() } else { 1.0 };
         let rates = noise.series(seconds, 20_000.0 * speed * own, spread, 0.5);
         let p99s = noise.series(seconds, 4000.0 / (speed * own), spread, 0.5);
@@ -16,7 +16,7 @@ fn noisy_report(noise: &mut Noise, repetitions: usize, seconds: usize, speed: f6
     fixtures::report(runs.collect())
 }
 
-/// How often something is called different, and how often the rate is called better, of so many tries.
+/// Runs `count` comparisons. Returns how many found any difference and how many found a better throughput.
 fn run_trials(count: u32, repetitions: usize, seconds: usize, speed: f64, spread: f64) -> (u32, u32) {
     let mut noise = Noise(2026 + u64::from(count) + seconds as u64);
     let (mut different, mut better) = (0, 0);
@@ -32,8 +32,8 @@ fn run_trials(count: u32, repetitions: usize, seconds: usize, speed: f64, spread
 }
 
 #[test]
-fn equal_runs_are_not_called_different() {
-    // One run a side, short and long, quiet and noisy; then repetitions.
+fn equivalent_runs_rarely_give_false_positives() {
+    // Single runs of varying length and noise, then repeated runs.
     for (repetitions, seconds, spread) in [(1, 5, 0.05), (1, 10, 0.1), (1, 30, 0.2), (3, 10, 0.03), (5, 10, 0.1)] {
         let (false_positives, _) = run_trials(2000, repetitions, seconds, 1.0, spread);
         println!("{repetitions} runs of {seconds} s, spread {spread}: {false_positives} of 2000 called different");
@@ -45,7 +45,7 @@ fn equal_runs_are_not_called_different() {
 }
 
 #[test]
-fn fifteen_per_cent_are_found() {
+fn fifteen_percent_improvement_is_detected() {
     for (repetitions, seconds, spread, min) in [(1, 30, 0.05, 100), (1, 60, 0.1, 85), (5, 10, 0.02, 170)] {
         let (_, found) = run_trials(200, repetitions, seconds, 1.15, spread);
         println!("{repetitions} runs of {seconds} s, spread {spread}: 15 % found in {found} of 200");
@@ -54,7 +54,7 @@ fn fifteen_per_cent_are_found() {
 }
 
 #[test]
-fn slower_is_worse_and_a_higher_latency_too() {
+fn lower_throughput_and_higher_latency_are_worse() {
     let of = |speed: f64| noisy_report(&mut Noise(3), 1, 30, speed, 0.01);
     let comparison = Comparison::from_reports(&of(1.0), &of(0.7));
     for line in &comparison.cases[0].metrics {
@@ -71,7 +71,7 @@ fn slower_is_worse_and_a_higher_latency_too() {
 }
 
 #[test]
-fn difference_too_small_to_matter_is_none_however_certain() {
+fn significant_difference_below_minimum_effect_is_ignored() {
     let constant = |rate: f64| fixtures::report(vec![fixtures::run("a", &[rate; 10], &[3000.0; 10]); 40]);
     let comparison = Comparison::from_reports(&constant(10_000.0), &constant(10_250.0));
     let rate = comparison.cases[0].metrics[0];
@@ -82,8 +82,8 @@ fn difference_too_small_to_matter_is_none_however_certain() {
 }
 
 #[test]
-fn runs_that_agree_by_chance_prove_nothing() {
-    // Runs of one second of one cluster, every second one being one side's, on a machine with neighbours.
+fn accidentally_low_variance_does_not_cause_false_positive() {
+    // One-second runs of the same cluster on a shared machine, assigned alternately to the two sides.
     let of = |rates: [f64; 3]| {
         let runs = rates.map(|rate| fixtures::run("a", &[rate; 1], &[3000.0; 1]));
         fixtures::report(runs.to_vec())
@@ -94,8 +94,8 @@ fn runs_that_agree_by_chance_prove_nothing() {
 }
 
 #[test]
-fn runs_in_turn_are_held_against_the_one_beside_them() {
-    // The machine is twice as slow in every second minute; the second build is always slower by a quarter.
+fn paired_comparison_cancels_changes_in_machine_speed() {
+    // The machine runs at half speed every other minute. The second build is always 25% slower.
     let pair = |rate: f64| [rate, rate * 0.75].map(|rate| fixtures::run("a", &[rate; 2], &[3000.0; 2]));
     let mut pairs: Vec<[RunReport; 2]> =
         (0..10).map(|minute| pair(if minute % 2 == 0 { 8000.0 } else { 16_000.0 })).collect();
@@ -114,7 +114,7 @@ fn runs_in_turn_are_held_against_the_one_beside_them() {
 }
 
 #[test]
-fn busy_machine_says_nothing() {
+fn busy_machine_makes_comparison_inconclusive() {
     let mut slow = fixtures::report(vec![fixtures::run("a", &[5000.0; 10], &[9000.0; 10])]);
     let fast = fixtures::report(vec![fixtures::run("a", &[9000.0; 10], &[3000.0; 10])]);
     slow.runs[0].background_load = Some(0.4);
@@ -125,7 +125,7 @@ fn busy_machine_says_nothing() {
 }
 
 #[test]
-fn what_cannot_be_compared_is_said() {
+fn mismatched_runs_and_environments_produce_warnings() {
     let mut a = fixtures::report(vec![
         fixtures::run("both", &[9000.0; 6], &[3000.0; 6]),
         fixtures::run("mine", &[9000.0; 6], &[3000.0; 6]),
@@ -148,7 +148,7 @@ fn what_cannot_be_compared_is_said() {
 }
 
 #[test]
-fn empty_reports_and_empty_runs_have_nothing_to_say() {
+fn empty_reports_and_runs_yield_no_metrics() {
     let empty = fixtures::report(Vec::new());
     assert_eq!(Comparison::from_reports(&empty, &empty), Comparison { cases: Vec::new(), warnings: Vec::new() });
     let idle = fixtures::report(vec![fixtures::run("idle", &[], &[])]);

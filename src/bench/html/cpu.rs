@@ -1,26 +1,26 @@
-//! CPU per operation: a bar for each run, made of its processes, beside the floor.
+//! The chart of CPU time per operation: one bar per run, stacked by process, with a marker for the baseline.
 
 use super::markup::{HtmlPage, coord, escape, format_compact, legend_entry};
 use super::plot::{Panel, Scale, WIDTH, truncate_label, write_text};
 use crate::report::{Report, RunReport};
 
-/// Height of a bar with the name above it.
+/// Height of a chart row, which consists of a bar and its label.
 const ROW_HEIGHT: f64 = 42.0;
 const BAR_HEIGHT: f64 = 18.0;
-/// Colours; a process beyond them shares the last.
+/// Number of bar colors. Any further processes share the last color.
 const COLORS: usize = 6;
 
-/// A run's bar: microseconds by process.
+/// One bar of the CPU chart: a run's microseconds per operation, by process.
 struct CpuBar<'a> {
     name: &'a str,
     parts: Vec<(usize, f64)>,
     baseline: Option<f64>,
 }
 
-/// The CPU of all runs, where any was measured.
+/// Writes the CPU chart of all runs that have CPU measurements.
 pub(super) fn section(page: &mut HtmlPage, report: &Report) {
     let mut names: Vec<&str> = Vec::new();
-    // Servers first: they are what is being judged.
+    // List the servers first, since they are the system under test.
     for servers in [true, false] {
         for process in report.runs.iter().flat_map(|run| &run.processes).filter(|process| process.is_server == servers)
         {
@@ -95,7 +95,7 @@ fn row(page: &mut HtmlPage, panel: Panel, scale: Scale, bar: &CpuBar<'_>, names:
             color(*index),
             coord(from),
             coord(upper),
-            // A hair's breadth between the parts.
+            // Leave a thin gap between the segments.
             coord((to - from - 0.6).max(0.4)),
             coord(BAR_HEIGHT),
             escape(names.get(*index).copied().unwrap_or_default()),

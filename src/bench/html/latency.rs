@@ -1,4 +1,4 @@
-//! Latency by percentile. The axis gives each further nine the same room, for the rare is what users remember.
+//! The plot of latency by percentile. The axis spaces 90, 99, 99.9 and so on evenly, to emphasize tail latency.
 
 use super::markup::{HtmlPage, format_millis, legend_entry};
 use super::plot::{Panel, Scale, WIDTH};
@@ -6,19 +6,19 @@ use crate::report::{LatencyDistribution, RunReport};
 
 const HEIGHT: f64 = 300.0;
 const PANEL: Panel = Panel { left: 52.0, top: 26.0, right: WIDTH - 14.0, bottom: HEIGHT - 40.0 };
-/// More nines than this nobody measures in a minute.
+/// Highest plotted percentile, as a number of nines (99.9999). A one-minute run has too few samples for more.
 const NINES_MAX: f64 = 6.0;
-/// Points between two nines.
+/// Number of plotted points per additional nine, such as between p99 and p99.9.
 const POINTS_PER_NINE: u32 = 24;
 
-/// The percentiles of a run, or that there are none.
+/// Writes the latency plot of a run, or a notice if no request completed.
 pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     let Ok(all) = run.all() else { return };
     if all.latency.count() == 0 {
         page.line("<p>Nothing was answered, so there are no latencies.</p>");
         return;
     }
-    // An open loop's requests may be late; a closed one's never are.
+    // The intended and actual send times differ only in an open loop.
     let mut curves = vec![("s1", "from the intended send time", &all.latency)];
     if run.schedule.is_some() && all.service.count() > 0 {
         curves.push(("s2 dashed", "from the real send time", &all.service));
@@ -49,19 +49,19 @@ pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     page.close_plot();
 }
 
-/// How many nines so many answers can tell apart; at least two.
+/// Returns the highest percentile that `count` samples resolve, as a number of nines, but at least two (p99).
 fn nines_of(count: u64) -> f64 {
     (count as f64).log10().clamp(2.0, NINES_MAX)
 }
 
-/// Nines from 0 on (0 is the fastest, 1 the 90th percentile, 2 the 99th).
+/// Returns the percentiles to plot as numbers of nines: 0 is the minimum, 1 is p90 and 2 is p99.
 fn steps(nines: f64) -> impl Iterator<Item = f64> {
     let step = 1.0 / f64::from(POINTS_PER_NINE);
     let inner = (0_u32..).map(move |n| f64::from(n) * step).take_while(move |nine| *nine < nines);
     inner.chain([nines])
 }
 
-/// The percentiles that have names.
+/// Returns the positions and labels of the ticks on the percentile axis.
 fn ticks(nines: f64) -> Vec<(f64, String)> {
     let half = 2_f64.log10();
     let named = [
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn axis_ends_where_the_answers_end() {
+    fn percentile_axis_is_limited_by_sample_count() {
         assert!((nines_of(1) - 2.0).abs() < 1e-9);
         assert!((nines_of(10_000) - 4.0).abs() < 1e-9);
         assert!((nines_of(u64::MAX) - NINES_MAX).abs() < 1e-9);

@@ -1,8 +1,8 @@
-//! Text that becomes markup, and numbers that become text.
+//! HTML building, escaping and number formatting.
 
 use std::fmt::Write as _;
 
-/// A page that is being written.
+/// A buffer in which an HTML report is built.
 #[derive(Debug, Default)]
 pub(super) struct HtmlPage {
     out: String,
@@ -10,13 +10,13 @@ pub(super) struct HtmlPage {
 }
 
 impl HtmlPage {
-    /// Adds a line of markup.
+    /// Appends a line of markup without escaping it.
     pub(super) fn line(&mut self, markup: &str) {
         self.out.push_str(markup);
         self.out.push('\n');
     }
 
-    /// Opens a plot in a figure: caption, what it is for those who do not see it, and its size in its own units.
+    /// Opens a `<figure>` with a caption, a legend and an SVG plot with an accessible title. The size is in SVG units.
     pub(super) fn open_plot(
         &mut self,
         class: &str,
@@ -46,13 +46,12 @@ impl HtmlPage {
         self.line("</figure>");
     }
 
-    /// The whole page.
     pub(super) fn finish(self) -> String {
         self.out
     }
 }
 
-/// An entry of a key: a stroke or a patch in its colour, and its name.
+/// Returns the markup of a legend entry: a colored line or box, followed by `name`.
 pub(super) fn legend_entry(class: &str, name: &str) -> String {
     let swatch = match class.starts_with('f') && class != "floor" {
         true => format!("<rect class=\"{class}\" width=\"18\" height=\"10\"/>"),
@@ -61,7 +60,7 @@ pub(super) fn legend_entry(class: &str, name: &str) -> String {
     format!("<li><svg viewBox=\"0 0 18 10\" aria-hidden=\"true\">{swatch}</svg>{}</li>", escape(name))
 }
 
-/// Any text as text: nothing in it is markup, and nothing in it is refused by a parser.
+/// Escapes text for HTML and XML, and replaces characters that are forbidden or could disguise the text.
 pub(super) fn escape(raw: &str) -> String {
     let mut out = String::with_capacity(raw.len());
     for c in raw.chars() {
@@ -71,23 +70,23 @@ pub(super) fn escape(raw: &str) -> String {
             '>' => out.push_str("&gt;"),
             '"' => out.push_str("&quot;"),
             '\'' => out.push_str("&#39;"),
-            // Control characters are not allowed in XML, and directions that are turned round would hide what is there.
+            // XML forbids control characters, and bidirectional overrides could disguise the text.
             c if c.is_control() || is_bidi_control(c) => out.push('\u{fffd}'),
             // Two code points that XML forbids.
             '\u{fffe}' | '\u{ffff}' => out.push('\u{fffd}'),
-            // Everything beyond ASCII as it is: the page says that it is UTF-8.
+            // Other non-ASCII characters need no escaping, because the page declares UTF-8.
             c => out.push(c),
         }
     }
     out
 }
 
-/// Marks that change the direction of what follows.
+/// Returns whether `c` is a Unicode control character that changes the text direction.
 fn is_bidi_control(c: char) -> bool {
     matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// A coordinate: one decimal, and zero for what is no number.
+/// Formats an SVG coordinate with at most one decimal. Non-finite values become 0.
 pub(super) fn coord(value: f64) -> String {
     let value = if value.is_finite() { value } else { 0.0 };
     let mut out = String::new();
@@ -99,7 +98,7 @@ pub(super) fn coord(value: f64) -> String {
     }
 }
 
-/// A quantity for people: three digits and a letter.
+/// Formats a number with about three significant digits and a `k` or `M` suffix, such as `12.3k`.
 pub(super) fn format_compact(value: f64) -> String {
     if !value.is_finite() {
         return "0".to_owned();
@@ -121,7 +120,7 @@ pub(super) fn format_compact(value: f64) -> String {
     format!("{trimmed}{unit}")
 }
 
-/// Microseconds as milliseconds for people.
+/// Formats a number of microseconds as milliseconds, without the unit.
 pub(super) fn format_millis(us: f64) -> String {
     format_compact(us / 1000.0)
 }
@@ -131,14 +130,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_in_a_text_is_markup() {
+    fn escape_neutralizes_markup_and_control_characters() {
         assert_eq!(escape("<b a=\"1\">'x' & y</b>"), "&lt;b a=&quot;1&quot;&gt;&#39;x&#39; &amp; y&lt;/b&gt;");
         assert_eq!(escape("a\0b\x1b[31m\u{202e}c"), "a\u{fffd}b\u{fffd}[31m\u{fffd}c");
         assert_eq!(escape("Gr\u{fc}n"), "Gr\u{fc}n");
     }
 
     #[test]
-    fn numbers_are_short_and_always_numbers() {
+    fn numbers_format_compactly_and_non_finite_become_zero() {
         for (value, formatted) in [
             (0.0, "0"),
             (0.05, "0.05"),

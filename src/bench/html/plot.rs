@@ -1,11 +1,11 @@
-//! Axes: from values to places in a plot, and where to write which number.
+//! Scales, axes and lines of SVG plots.
 
 use super::markup::{HtmlPage, coord, escape};
 
-/// Width of every plot in its own units: narrow enough that its text can be read on a telephone.
+/// Width of every plot in SVG units, small enough to keep the text legible on a phone.
 pub(super) const WIDTH: f64 = 520.0;
 
-/// A rectangle in which something is drawn.
+/// The rectangular drawing area of a plot, in SVG units.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Panel {
     pub(super) left: f64,
@@ -14,20 +14,20 @@ pub(super) struct Panel {
     pub(super) bottom: f64,
 }
 
-/// From values to shares of a side, 0 to 1.
+/// A linear or logarithmic mapping from data values to positions (0 to 1) on a plot axis.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Scale {
-    /// From 0 to this.
+    /// A linear axis from 0 to the given maximum.
     Linear(f64),
-    /// Logarithmic, between two positive values.
+    /// A logarithmic axis between two positive values.
     Logarithmic(f64, f64),
 }
 
-/// Most lines of a grid.
+/// Maximum number of grid lines on a linear axis.
 const TICKS_MAX: usize = 6;
 
 impl Scale {
-    /// From 0 to a round number at or above these values.
+    /// Returns a linear scale from 0 to a round number that is at least the largest value.
     pub(super) fn linear(values: impl Iterator<Item = f64>) -> Self {
         let max = values.filter(|value| value.is_finite()).fold(0.0, f64::max);
         let max = if max > 0.0 { max } else { 1.0 };
@@ -35,7 +35,7 @@ impl Scale {
         Self::Linear((max / step).ceil() * step)
     }
 
-    /// Between round numbers (1, 2, 5, 10 ..) around these positive values.
+    /// Returns a logarithmic scale between round numbers (1, 2, 5, 10, ...) that enclose all positive values.
     pub(super) fn logarithmic(values: impl Iterator<Item = f64> + Clone) -> Self {
         let usable = |value: &f64| value.is_finite() && *value > 0.0;
         let min = values.clone().filter(usable).fold(f64::INFINITY, f64::min);
@@ -49,7 +49,7 @@ impl Scale {
         Self::Logarithmic(low, high)
     }
 
-    /// Where a value lies, 0 to 1; what lies beyond is at the edge.
+    /// Returns the position of `value` on the axis, clamped to the range 0 to 1.
     pub(super) fn normalize(self, value: f64) -> f64 {
         let fraction = match self {
             Self::Linear(max) => value / max,
@@ -58,7 +58,7 @@ impl Scale {
         if fraction.is_finite() { fraction.clamp(0.0, 1.0) } else { 0.0 }
     }
 
-    /// The values of the grid's lines.
+    /// Returns the values at which grid lines are drawn.
     pub(super) fn ticks(self) -> Vec<f64> {
         match self {
             Self::Linear(max) => {
@@ -72,14 +72,14 @@ impl Scale {
                 if all.len() <= TICKS_MAX + 2 {
                     return all;
                 }
-                // Decades alone, then; between 0.001 and a thousand million there are few enough.
+                // Too many ticks: keep only the powers of ten, which are few even from 0.001 to a billion.
                 all.into_iter().filter(|value| (value.log10() - value.log10().round()).abs() < 1e-6).collect()
             }
         }
     }
 }
 
-/// 1, 2 or 5 times a power of ten: at most [`TICKS_MAX`] of it reach this far.
+/// Returns a tick spacing of 1, 2 or 5 times a power of ten that covers `max` with at most [`TICKS_MAX`] ticks.
 fn tick_step(max: f64) -> f64 {
     let rough = max / (TICKS_MAX as f64 - 1.0);
     let power = 10_f64.powf(rough.log10().floor());
@@ -87,14 +87,14 @@ fn tick_step(max: f64) -> f64 {
     steps.into_iter().find(|step| *step >= rough * (1.0 - 1e-9)).unwrap_or(10.0 * power)
 }
 
-/// The greatest 1, 2 or 5 times a power of ten that is not above a value.
+/// Rounds `value` down to 1, 2 or 5 times a power of ten.
 fn nice_floor(value: f64) -> f64 {
     let power = 10_f64.powf(value.log10().floor());
     let rounds = [5.0, 2.0, 1.0].map(|times| times * power);
     rounds.into_iter().find(|round| *round <= value * (1.0 + 1e-9)).unwrap_or(power)
 }
 
-/// The next of the row 1, 2, 5, 10 ..
+/// Returns the successor of `value` in the sequence 1, 2, 5, 10, 20 and so on.
 fn next_nice(value: f64) -> f64 {
     let power = 10_f64.powf((value * (1.0 + 1e-9)).log10().floor());
     match value / power {
@@ -113,7 +113,7 @@ impl Panel {
         self.bottom - fraction * (self.bottom - self.top)
     }
 
-    /// Lines across and their numbers to the left of them; a name above, where there is one.
+    /// Draws horizontal grid lines with their values on the left, and `label` above the panel unless it is empty.
     pub(super) fn y_axis(self, page: &mut HtmlPage, scale: Scale, label: &str, format: impl Fn(f64) -> String) {
         for value in scale.ticks() {
             let y = self.y(scale.normalize(value));
@@ -130,7 +130,7 @@ impl Panel {
         }
     }
 
-    /// The line at the foot, and numbers below it.
+    /// Draws the horizontal axis with its ticks and labels.
     pub(super) fn x_axis(self, page: &mut HtmlPage, ticks: &[(f64, String)], label: &str) {
         page.line(&format!(
             "<line class=\"axis\" x1=\"{}\" x2=\"{}\" y1=\"{y}\" y2=\"{y}\"/>",
@@ -151,12 +151,12 @@ impl Panel {
         write_text(page, "middle", f64::midpoint(self.left, self.right), self.bottom + 34.0, label);
     }
 
-    /// A line through points given as shares.
+    /// Draws a line through points whose coordinates are normalized to the range 0 to 1.
     pub(super) fn line(self, page: &mut HtmlPage, class: &str, points: impl Iterator<Item = (f64, f64)>) {
         let points: Vec<String> = points.map(|(x, y)| format!("{},{}", coord(self.x(x)), coord(self.y(y)))).collect();
         match points.as_slice() {
             [] => {}
-            // One point is no line; a dot is seen.
+            // A line with one point would be invisible, so draw a dot.
             [point] => {
                 let (x, y) = point.split_once(',').unwrap_or(("0", "0"));
                 page.line(&format!("<circle class=\"line {class}\" cx=\"{x}\" cy=\"{y}\" r=\"2\"/>"));
@@ -166,14 +166,14 @@ impl Panel {
     }
 }
 
-/// Text at a place. The class says which end of it lies there.
+/// Draws SVG text at the given coordinates. The CSS class determines its alignment.
 pub(super) fn write_text(page: &mut HtmlPage, class: &str, x: f64, y: f64, content: &str) {
     page.line(&format!("<text class=\"{class}\" x=\"{}\" y=\"{}\">{}</text>", coord(x), coord(y), escape(content)));
 }
 
-/// A name that fits into so many units at twelve a line's height; the rest is cut off, and that is shown.
+/// Truncates `name` with an ellipsis so that it fits in a width of `units` at font size 12.
 pub(super) fn truncate_label(name: &str, units: f64) -> String {
-    // A letter of this size is about seven units wide.
+    // A character of this size is about seven units wide.
     let max_chars = (units / 7.0).floor().max(1.0);
     if name.chars().count() as f64 <= max_chars {
         return name.to_owned();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn grids_have_round_numbers() {
+    fn ticks_are_round_numbers() {
         assert_close(&Scale::linear([93.0].into_iter()).ticks(), &[0.0, 20.0, 40.0, 60.0, 80.0, 100.0]);
         assert_close(&Scale::linear([0.0].into_iter()).ticks(), &[0.0, 0.2, 0.4, 0.6, 0.8, 1.0]);
         assert_close(&Scale::linear(std::iter::empty()).ticks(), &[0.0, 0.2, 0.4, 0.6, 0.8, 1.0]);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn places_stay_within_the_panel() {
+    fn coordinates_are_clamped_to_the_panel() {
         let panel = Panel { left: 10.0, top: 0.0, right: 110.0, bottom: 50.0 };
         let scale = Scale::Linear(10.0);
         assert!((panel.x(scale.normalize(5.0)) - 60.0).abs() < 1e-9);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn long_names_are_cut() {
+    fn long_labels_are_truncated_with_an_ellipsis() {
         assert_eq!(truncate_label("short", 100.0), "short");
         assert_eq!(truncate_label("a name that is too long", 49.0), "a name\u{2026}");
     }

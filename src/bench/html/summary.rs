@@ -1,11 +1,11 @@
-//! The tables of a page.
+//! The summary tables of the HTML report.
 
 use std::fmt::Write as _;
 
 use super::markup::{HtmlPage, escape, format_compact, format_millis};
 use crate::report::{Report, RunReport};
 
-/// A row a run.
+/// Writes the summary table, with one row per run.
 pub(super) fn runs(page: &mut HtmlPage, report: &Report) {
     if report.runs.is_empty() {
         page.line("<p>The report has no runs.</p>");
@@ -47,14 +47,14 @@ fn row(report: &Report, run: &RunReport) -> Vec<String> {
     cells.push(or_dash(servers > 0.0, format_compact(servers)));
     cells.push(or_dash(clients > 0.0, format_compact(clients)));
     cells.push(baseline.map_or_else(|| "-".to_owned(), format_compact));
-    // Without the servers' share the quotient would flatter.
+    // Without the servers' CPU time, the ratio would be misleadingly low.
     let ratio =
         baseline.filter(|baseline| *baseline > 0.0 && servers > 0.0).map(|baseline| (servers + clients) / baseline);
     cells.push(ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.1}")));
     cells
 }
 
-/// The floor's parts.
+/// Writes the table of baseline transport and storage costs, if the report has any.
 pub(super) fn baseline(page: &mut HtmlPage, report: &Report) {
     let Some(baseline) = report.baseline.as_ref().filter(|baseline| !baseline.steps.is_empty()) else { return };
     page.line("<section>");
@@ -93,7 +93,7 @@ pub(super) fn baseline(page: &mut HtmlPage, report: &Report) {
     page.line("</section>");
 }
 
-/// What failed in a run, by name.
+/// Writes a run's error counts by error name.
 pub(super) fn errors(page: &mut HtmlPage, run: &RunReport) {
     let Ok(all) = run.all() else { return };
     if all.errors.is_empty() {
@@ -103,7 +103,7 @@ pub(super) fn errors(page: &mut HtmlPage, run: &RunReport) {
     page.line(&format!("<p>Errors: {}</p>", list.collect::<Vec<_>>().join(", ")));
 }
 
-/// A table; rows with whether they say nothing.
+/// Writes an HTML table. Each row comes with a flag that marks it as invalid.
 fn table(page: &mut HtmlPage, caption: &str, columns: &[&str], rows: impl Iterator<Item = (bool, Vec<String>)>) {
     page.line("<div class=\"scroll\" tabindex=\"0\">");
     page.line("<table>");

@@ -1,10 +1,10 @@
-//! Pages of all kinds of runs: well-formed, escaped, and without numbers that are none.
+//! Tests that HTML reports are well-formed, escaped and free of non-finite numbers.
 
 use super::*;
 use crate::fixtures;
 use crate::report::{Baseline, BaselineStep, FaultEvent, LatencyDistribution, ProcessStats};
 
-/// Walks the markup: every tag is closed in its order, every attribute is quoted, every reference is known.
+/// Asserts that tags are properly nested, attributes are quoted and all entities are known.
 fn assert_well_formed(page: &str) {
     assert!(page.starts_with("<!DOCTYPE html>\n"), "no document type");
     let (mut open, mut rest) = (Vec::new(), page.strip_prefix("<!DOCTYPE html>").unwrap_or(page));
@@ -47,7 +47,7 @@ fn assert_known_entities(text: &str) {
     }
 }
 
-/// What is drawn has numbers only.
+/// Asserts that the page contains no NaN, infinity or external URL.
 fn assert_finite_numbers(page: &str) {
     for word in ["NaN", "inf", "Infinity"] {
         assert!(!page.contains(word), "{word} in the page");
@@ -71,7 +71,7 @@ fn baseline() -> Baseline {
 }
 
 #[test]
-fn page_of_usual_runs_is_well_formed() {
+fn page_of_typical_runs_is_well_formed() {
     let mut run = fixtures::run("put 128 B, 64 in flight", &[20_000.0, 21_000.0, 19_000.0], &[4000.0, 4100.0, 3900.0]);
     run.settings.duration = std::time::Duration::from_secs(3);
     let mut report = fixtures::report(vec![run, fixtures::open_run(9000.0, 2500.0), fixtures::run_with_faults()]);
@@ -91,12 +91,12 @@ fn page_of_usual_runs_is_well_formed() {
     ] {
         assert!(page.contains(expected), "no {expected:?}");
     }
-    // All processes over the floor: 42 us of 16.2.
+    // The CPU time of all processes divided by the baseline: 42 us / 16.2 us.
     assert!(page.contains("<td>16.2</td><td>2.6</td>"), "{page}");
 }
 
 #[test]
-fn whatever_a_cluster_calls_itself_is_text() {
+fn untrusted_strings_in_report_are_escaped() {
     let hostile = "</text></svg><script>alert('1 & 2')</script>\"\0\u{202e}";
     let mut run = fixtures::run_with_faults();
     run.name = hostile.to_owned();
@@ -128,7 +128,7 @@ fn whatever_a_cluster_calls_itself_is_text() {
 }
 
 #[test]
-fn runs_that_have_nothing_are_drawn_without_strange_numbers() {
+fn empty_and_degenerate_runs_render_only_finite_numbers() {
     let empty = fixtures::run("empty", &[], &[]);
     let mut bare = empty.clone();
     bare.operations.clear();
@@ -161,7 +161,7 @@ fn runs_that_have_nothing_are_drawn_without_strange_numbers() {
 }
 
 #[test]
-fn many_runs_and_many_events_fit() {
+fn every_event_of_many_runs_is_drawn() {
     let mut run = fixtures::run_with_faults();
     run.events = (0..30).map(|n| FaultEvent { at: f64::from(n) / 3.0, what: format!("kill n{n}") }).collect();
     let page = render(&fixtures::report(vec![run; 25]));

@@ -1,4 +1,4 @@
-//! A run second by second: operations, the 99th percentile, errors, and what was done to the cluster.
+//! The timeline plot of a run: throughput, p99 latency and errors per second, with markers for injected faults.
 
 use super::markup::{HtmlPage, coord, format_compact, format_millis, legend_entry};
 use super::plot::{Panel, Scale, WIDTH, truncate_label, write_text};
@@ -6,19 +6,19 @@ use crate::report::{FaultEvent, RunReport, SecondStats};
 
 const LEFT: f64 = 52.0;
 const RIGHT: f64 = WIDTH - 14.0;
-/// Heights of the panels, and the room above each for its name.
+/// Height of each timeline panel. `GAP` is the space above a panel for its label.
 const PANEL_HEIGHT: f64 = 84.0;
 const GAP: f64 = 28.0;
-/// Room for the names of events at the top, a line each; more are marked and not named.
+/// Height of one fault label above the plot. Faults beyond `EVENT_LINES_MAX` get a marker but no label.
 const EVENT_LINE: f64 = 15.0;
 const EVENT_LINES_MAX: usize = 8;
-/// A line through more points than this is a blur; its file is long, too.
+/// Maximum number of points per plotted line. More would be illegible and enlarge the file.
 const POINTS_MAX: usize = 600;
 
-/// A panel: class, name, what is drawn, and how its numbers are shown.
+/// A series of the timeline plot: CSS class, label, value accessor and number formatter.
 type Series = (&'static str, &'static str, fn(&SecondStats) -> f64, fn(f64) -> String);
 
-/// The seconds of a run, or that there are none.
+/// Writes the timeline plot of a run, or a notice if it has no per-second data.
 pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     if run.timeline.is_empty() {
         page.line("<p>The run has no seconds to show.</p>");
@@ -51,7 +51,7 @@ pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     for (index, (class, name, value, format)) in (0..panels).zip(series) {
         let panel = panel(index);
         let scale = match index {
-            // A stall is a thousand times a good second, and both have to be seen.
+            // Latency during a stall can be a thousand times the normal value, and both must be visible.
             1 => Scale::logarithmic(seconds.iter().map(value).filter(|us| *us > 0.0)),
             _ => Scale::linear(seconds.iter().map(value)),
         };
@@ -66,14 +66,14 @@ pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     page.close_plot();
 }
 
-/// Seconds on the axis.
+/// Returns the length of the time axis in seconds.
 fn span(run: &RunReport) -> f64 {
     let last = run.timeline.last().map_or(1.0, |second| second.at as f64 + 1.0);
     let span = if run.seconds.is_finite() { last.max(run.seconds) } else { last };
     span.max(1.0)
 }
 
-/// A line down the panels for each event, its name above them: stairs, so that names never meet.
+/// Draws a vertical line for each fault, with labels staggered so that they do not overlap.
 fn events(page: &mut HtmlPage, events: &[FaultEvent], span: f64, (top, bottom): (f64, f64)) {
     let panel = Panel { left: LEFT, top, right: RIGHT, bottom };
     for (index, event) in events.iter().enumerate() {
@@ -89,7 +89,7 @@ fn events(page: &mut HtmlPage, events: &[FaultEvent], span: f64, (top, bottom): 
         ));
         if index < EVENT_LINES_MAX {
             let name = format!("{} at {} s", event.what, format_compact(event.at));
-            // To the side that has room.
+            // Put the label on the side with enough space.
             match fraction > 0.6 {
                 true => write_text(page, "event end", x - 4.0, from + 10.0, &truncate_label(&name, x - 4.0)),
                 false => write_text(page, "event", x + 4.0, from + 10.0, &truncate_label(&name, WIDTH - x - 4.0)),
@@ -98,7 +98,8 @@ fn events(page: &mut HtmlPage, events: &[FaultEvent], span: f64, (top, bottom): 
     }
 }
 
-/// As many seconds as can be drawn: the worst of each group when there are more.
+/// Reduces a timeline to at most `POINTS_MAX` points, keeping each group's mean throughput and its worst latency and
+/// error count.
 fn downsample(seconds: &[SecondStats]) -> Vec<SecondStats> {
     let group = seconds.len().div_ceil(POINTS_MAX).max(1);
     let worst = |group: &[SecondStats]| {
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hours_are_thinned_and_their_worst_moments_kept() {
+    fn downsampling_preserves_latency_spikes() {
         let seconds: Vec<SecondStats> =
             (0..5000).map(|at| SecondStats { at, operations: 10, p99_us: 5, ..SecondStats::default() }).collect();
         assert_eq!(downsample(&seconds[..POINTS_MAX]).len(), POINTS_MAX);

@@ -1,4 +1,4 @@
-//! Who takes which key.
+//! Tests of key ownership, key sampling and context caching.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn settings(keys: u64) -> RunSettings {
 }
 
 #[test]
-fn a_key_is_taken_once_until_it_is_released() {
+fn busy_key_is_not_sampled_until_released() {
     let mut state = ItemState::new(&settings(50), WorkerShare::ALL).unwrap();
     let (sampler, mut rng) = (KeySampler::new(KeyDistribution::Zipfian(0.99), 50), WorkloadRng::new(1, 1));
     let mut taken: Vec<SampledKey> = (0..50).map(|_| state.sample_free(&sampler, &mut rng, false)).collect();
@@ -46,7 +46,7 @@ fn a_key_is_taken_once_until_it_is_released() {
 }
 
 #[test]
-fn processes_write_keys_of_their_own_and_leave_none_out() {
+fn each_key_is_owned_by_exactly_one_process() {
     for (loaded, count) in [(10, 1), (10, 3), (11, 4), (64, 7)] {
         let mut all = BTreeSet::new();
         for index in 0..count {
@@ -72,7 +72,7 @@ fn processes_write_keys_of_their_own_and_leave_none_out() {
 }
 
 #[test]
-fn writes_of_several_processes_obey_the_law_together() {
+fn combined_writes_of_all_processes_follow_the_distribution() {
     let (loaded, count) = (1000, 2);
     let mut found = vec![0_u32; 1000];
     let sampler = KeySampler::new(KeyDistribution::Zipfian(0.99), loaded);
@@ -95,7 +95,7 @@ fn writes_of_several_processes_obey_the_law_together() {
 }
 
 #[test]
-fn inserted_keys_are_read_once_all_before_them_are_there() {
+fn inserted_key_becomes_readable_after_all_earlier_inserts() {
     let mut state = ItemState::new(&settings(5), WorkerShare { index: 1, count: 2 }).unwrap();
     let (first, second, third) = (state.begin_insert(), state.begin_insert(), state.begin_insert());
     assert_eq!([first.1, second.1, third.1], [7, 9, 11], "the loaded keys of this process are 1 and 3");
@@ -107,9 +107,9 @@ fn inserted_keys_are_read_once_all_before_them_are_there() {
     assert_eq!(state.address(11).key(), &Bytes::from_static(b"new-000000000011"));
 }
 
-/// An item that a range goes over and does not show was lost, unless the page has ended before it.
+/// An item missing from a range read counts as stale, unless the page ended before that item.
 #[test]
-fn range_is_checked_item_by_item_those_too_that_it_leaves_out() {
+fn range_verification_detects_missing_items() {
     let mut state =
         ItemState::new(&RunSettings { verify: true, items_per_key: 4, ..settings(6) }, WorkerShare::ALL).unwrap();
     assert_eq!(state.address(5).key(), &Bytes::from_static(b"key-000000000001"));
@@ -161,7 +161,7 @@ fn shares_of_requests_in_flight_add_up() {
 }
 
 #[test]
-fn other_settings_need_other_items() {
+fn state_rejects_settings_it_was_not_prepared_with() {
     let state = ItemState::new(&settings(5), WorkerShare::ALL).unwrap();
     state.check(&settings(5)).unwrap();
     for (changed, field) in [
@@ -176,7 +176,7 @@ fn other_settings_need_other_items() {
 }
 
 #[test]
-fn context_is_remembered_until_siblings_or_doubt() {
+fn context_is_cached_until_siblings_appear_or_it_is_evicted() {
     let mut state = ItemState::new(&settings(5), WorkerShare::ALL).unwrap();
     let token = |text: &'static [u8]| Context::from_token(Bytes::from_static(text));
     assert_eq!(state.context(3), None);

@@ -1,4 +1,4 @@
-//! Key choices against their laws: frequencies within five standard deviations.
+//! Tests that sampled key frequencies match their distributions.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn frequencies(sampler: &KeySampler, count: u64, seed: u64) -> Vec<u64> {
     found
 }
 
-/// Every frequency is that of its probability, as far as chance allows.
+/// Asserts that every observed frequency is within five standard deviations of its expected value.
 fn assert_frequencies(found: &[u64], probability: impl Fn(usize) -> f64) {
     for (index, count) in found.iter().enumerate() {
         let p = probability(index);
@@ -24,7 +24,7 @@ fn assert_frequencies(found: &[u64], probability: impl Fn(usize) -> f64) {
 }
 
 #[test]
-fn zipf_frequencies_obey_the_law_for_every_exponent() {
+fn zipf_frequencies_match_distribution_for_every_exponent() {
     for exponent in [0.5, 0.8, ZIPF_EXPONENT, 1.0, 1.2, 2.0] {
         let count = 1000_u32;
         let sum: f64 = (1..=count).map(|rank| f64::from(rank).powf(-exponent)).sum();
@@ -54,7 +54,7 @@ fn popular_keys_are_scattered_and_every_key_has_one_rank() {
 }
 
 #[test]
-fn uniform_and_hotspot_obey_their_laws() {
+fn uniform_and_hotspot_frequencies_match_their_distributions() {
     assert_frequencies(&frequencies(&KeySampler::new(KeyDistribution::Uniform, 500), 500, 3), |_| 1.0 / 500.0);
     let keys = KeyDistribution::Hotspot { keys: 0.2, operations: 0.8 };
     let found = frequencies(&KeySampler::new(keys, 500), 500, 4);
@@ -64,7 +64,7 @@ fn uniform_and_hotspot_obey_their_laws() {
 }
 
 #[test]
-fn latest_prefers_what_was_inserted_last() {
+fn latest_distribution_favors_recently_inserted_keys() {
     let mut sampler = KeySampler::new(KeyDistribution::Latest, 300);
     (0..100).for_each(|_| sampler.grow());
     let found = frequencies(&sampler, 400, 5);
@@ -73,7 +73,7 @@ fn latest_prefers_what_was_inserted_last() {
 }
 
 #[test]
-fn great_key_spaces_cost_nothing_and_stay_in_bounds() {
+fn samples_stay_in_bounds_for_tiny_and_huge_key_spaces() {
     let mut rng = WorkloadRng::new(1, 0);
     for keys in [
         KeyDistribution::Uniform,

@@ -1,9 +1,10 @@
-//! The search against clusters whose true capacity is known.
+//! Tests of the rate search against model clusters of known capacity.
 
 use super::*;
 use crate::fixtures;
 
-/// Searches a cluster that meets the terms up to a rate, with hiccups; the result, and how many steps it took.
+/// Searches a model cluster that passes up to `capacity`, except in steps for which `hiccup` is true. Returns the rate
+/// found and the number of steps.
 fn search(plan: SearchPlan, capacity: f64, mut hiccup: impl FnMut(u32) -> bool) -> (Option<f64>, u32) {
     let mut search = RateSearch::new(plan);
     let mut steps = 0;
@@ -29,7 +30,7 @@ fn capacity_is_found_within_the_precision_from_either_side() {
 }
 
 #[test]
-fn one_hiccup_at_any_step_costs_one_step_and_no_rate() {
+fn one_transient_failure_does_not_change_the_result() {
     let plan = SearchPlan::default();
     let (undisturbed, steps) = search(plan, 30_000.0, |_| false);
     for at in 1..steps {
@@ -40,7 +41,7 @@ fn one_hiccup_at_any_step_costs_one_step_and_no_rate() {
 }
 
 #[test]
-fn cluster_that_serves_nothing_ends_the_search_with_nothing() {
+fn search_terminates_at_zero_and_infinite_capacity() {
     let (best, steps) = search(SearchPlan::default(), 0.0, |_| false);
     assert_eq!(best, None);
     assert!(steps <= STEPS_MAX);
@@ -48,9 +49,9 @@ fn cluster_that_serves_nothing_ends_the_search_with_nothing() {
     assert_eq!(best, Some(RATE_MAX), "and one that serves everything ends it too");
 }
 
-/// A queue with one server, as text books have it: the p99 of M/M/1 is `ln(100) / (capacity - rate)`.
+/// Models the cluster as an M/M/1 queue, whose p99 is `ln(100) / (capacity - rate)`.
 #[test]
-fn latency_that_rises_towards_the_capacity_is_cut_at_its_bound() {
+fn search_finds_rate_at_which_queue_reaches_latency_limit() {
     let (capacity, slo) = (20_000.0_f64, Slo::new(Duration::from_millis(5)));
     let p99_us = |rate: f64| if rate < capacity { 4.605e6 / (capacity - rate) } else { 1e6 };
     let mut search = RateSearch::new(SearchPlan { initial_rate: 500.0, precision: 0.02 });
@@ -64,7 +65,7 @@ fn latency_that_rises_towards_the_capacity_is_cut_at_its_bound() {
 }
 
 #[test]
-fn rate_counts_only_when_it_was_offered_answered_and_quick() {
+fn slo_fails_on_late_unsent_failed_or_slow_requests() {
     let slo = Slo::new(Duration::from_millis(5));
     let evaluate = |change: &dyn Fn(&mut RunReport)| {
         let mut run = fixtures::open_run(1000.0, 2000.0);

@@ -1,4 +1,4 @@
-//! Other processes that do not do their part; the shell plays them.
+//! Tests of worker process handling, with shell scripts as workers.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ fn settings(processes: u16) -> RunSettings {
     }
 }
 
-/// Who remembers what was seen.
+/// An observer that records every progress update.
 #[derive(Default)]
 struct RecordingObserver(Vec<RunProgress>);
 
@@ -38,7 +38,7 @@ impl RunObserver for RecordingObserver {
     }
 }
 
-/// Processes that run a script of the shell.
+/// Starts worker processes that run the given shell script.
 fn spawn_workers(processes: u16, script: &str) -> WorkerProcesses {
     let arguments = ["-c", script].map(Into::into).to_vec();
     let worker_command = WorkerCommand { program: "/bin/sh".into(), arguments };
@@ -46,11 +46,11 @@ fn spawn_workers(processes: u16, script: &str) -> WorkerProcesses {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn process_that_dies_is_an_error_with_its_words() {
+async fn early_worker_exit_is_reported_with_its_stderr() {
     let mut dying = spawn_workers(2, "read assignment; echo 'no cluster there' >&2; exit 3");
     let error = dying.wait_ready().await.unwrap_err().to_string();
     assert_eq!(error, "client process 1 ended early (exit status: 3); it said: no cluster there");
-    // Also while the run is made, and whatever it said before that is no message.
+    // An exit during the run is reported too, even after output that is not a valid message.
     let mut late = spawn_workers(3, "read assignment; echo '\"Ready\"'; read go; echo 'thread main panicked'");
     late.wait_ready().await.unwrap();
     late.send_go().unwrap();
@@ -59,7 +59,7 @@ async fn process_that_dies_is_an_error_with_its_words() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn process_that_never_ends_ends_with_the_first() {
+async fn hung_workers_are_killed_on_drop() {
     let workers = spawn_workers(4, "read assignment; exec sleep 1000");
     let pids: Vec<u32> = workers.processes.iter().map(|process| process.child.id()).collect();
     drop(workers);
@@ -67,7 +67,7 @@ async fn process_that_never_ends_ends_with_the_first() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn tallies_and_progress_of_all_processes_add_up() {
+async fn totals_and_progress_of_all_workers_are_collected() {
     let totals = serde_json::to_string(&WorkerMessage::Done(Box::default())).unwrap();
     let progress = RunProgress { phase: RunPhase::Loading, done: 3, total: 50, second: None };
     let message = serde_json::to_string(&WorkerMessage::Progress(progress)).unwrap();

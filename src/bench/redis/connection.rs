@@ -1,8 +1,8 @@
-//! One connection to Redis: the three commands that a comparison needs, one at a time.
+//! A minimal Redis client for `SET`, `WAIT` and `GET`, with one request in flight per connection.
 //!
-//! A client library would bring a pool, a cluster's slots and its own reading of WAIT, which waits for the writes of
-//! one connection only. What is compared is servers, so the client does as little as it can: a command is one write,
-//! and its answers are read where they lie.
+//! A client library would add pooling, cluster slots and its own handling of `WAIT`, which covers only the writes of
+//! one connection. The benchmark compares servers, so the client does as little as possible: each request is one write,
+//! and replies are parsed in reused buffers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// A connection with its buffers.
+/// A TLS connection to Redis with reusable buffers.
 #[derive(Debug)]
 pub(crate) struct RedisConnection {
     stream: BufReader<TlsStream<TcpStream>>,
@@ -24,13 +24,13 @@ pub(crate) struct RedisConnection {
     value: Vec<u8>,
 }
 
-/// How long a write waits for its replica, milliseconds.
+/// Timeout of the Redis `WAIT` command in milliseconds.
 const WAIT_MS: &[u8] = b"5000";
-/// Longest line of an answer that is no value.
+/// Maximum length of a Redis reply line, excluding bulk values.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
 impl RedisConnection {
-    /// Connects, and shows a client's certificate.
+    /// Connects to Redis with mutual TLS.
     pub(super) async fn open(address: SocketAddr, tls: Arc<rustls::ClientConfig>) -> io::Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
@@ -38,7 +38,7 @@ impl RedisConnection {
         Ok(Self { stream: BufReader::new(stream), request: Vec::new(), line: Vec::new(), value: Vec::new() })
     }
 
-    /// Writes a value, and waits until so many replicas have it: how many have.
+    /// Sets a value and waits for `replicas` replicas. Returns the number of replicas that acknowledged it.
     pub(crate) async fn set(&mut self, key: &[u8], value: &Bytes, replicas: u8) -> io::Result<u64> {
         self.request.clear();
         encode_command(&mut self.request, &[b"SET", key, value]);
@@ -48,7 +48,7 @@ impl RedisConnection {
         self.read_reply(b':').await
     }
 
-    /// Reads a value: how many bytes it has. None when the key has none.
+    /// Reads a value and returns its length in bytes, or `None` if the key does not exist.
     pub(crate) async fn get(&mut self, key: &[u8]) -> io::Result<Option<usize>> {
         self.request.clear();
         encode_command(&mut self.request, &[b"GET", key]);
@@ -58,13 +58,13 @@ impl RedisConnection {
             return Ok(None);
         }
         let bytes = usize::try_from(self.parse_number(b'$')?).map_err(io::Error::other)?;
-        // With the end of its line.
+        // Include the trailing CRLF.
         self.value.resize(bytes + 2, 0);
         self.stream.read_exact(&mut self.value).await?;
         Ok(Some(bytes))
     }
 
-    /// An answer of one line: its number, or 0 where it is a word.
+    /// Reads a one-line Redis reply. Returns its integer, or 0 for a simple string such as `OK`.
     async fn read_reply(&mut self, kind: u8) -> io::Result<u64> {
         self.read_line().await?;
         self.parse_number(kind)
@@ -90,7 +90,7 @@ impl RedisConnection {
     }
 }
 
-/// Lays a command as an array of strings.
+/// Encodes a Redis command as a RESP array of bulk strings.
 fn encode_command(out: &mut Vec<u8>, args: &[&[u8]]) {
     out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
     for arg in args {
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn command_is_laid_as_redis_reads_it() {
+    fn command_is_encoded_as_resp_array() {
         let mut out = Vec::new();
         encode_command(&mut out, &[b"SET", b"k", b"a\r\nb"]);
         assert_eq!(out, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\na\r\nb\r\n");

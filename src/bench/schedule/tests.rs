@@ -1,4 +1,4 @@
-//! Arrivals against their laws, and turns against the list of times.
+//! Tests of arrival time distributions and of the request scheduler.
 
 use std::pin::pin;
 use std::task::Context;
@@ -10,8 +10,8 @@ fn arrivals(pace: Pacing, phase: f64) -> Arrivals {
 }
 
 #[test]
-fn constant_times_never_drift() {
-    // A rate whose interval is no whole number of nanoseconds: a sum of rounded intervals would be 0.1 s off.
+fn constant_rate_send_times_do_not_drift() {
+    // The interval is not a whole number of nanoseconds, so summing rounded intervals would drift.
     let mut times = arrivals(Pacing::Constant(30_000.7), 0.0);
     for n in 0..3_000_000_u32 {
         let (taken, exact) = (times.advance(), f64::from(n) / 30_000.7);
@@ -20,7 +20,7 @@ fn constant_times_never_drift() {
 }
 
 #[test]
-fn processes_that_share_a_rate_take_turns() {
+fn processes_that_share_a_rate_interleave_evenly() {
     let mut sharing: Vec<Arrivals> = (0..4_u8).map(|n| arrivals(Pacing::Constant(250.0), f64::from(n) / 4.0)).collect();
     let mut times: Vec<Duration> = sharing.iter_mut().flat_map(|times| [times.advance(), times.advance()]).collect();
     times.sort_unstable();
@@ -28,8 +28,8 @@ fn processes_that_share_a_rate_take_turns() {
 }
 
 #[test]
-fn poisson_counts_have_the_mean_and_variance_of_the_law() {
-    // Counts per 10 ms of 2,000 a second: mean 20, and a variance as great as the mean.
+fn poisson_counts_have_expected_mean_and_variance() {
+    // At 2,000 per second, the count per 10 ms has a mean and a variance of 20.
     let mut times = arrivals(Pacing::Poisson(2_000.0), 0.0);
     let mut counts = vec![0_u32; 20_000];
     loop {
@@ -62,7 +62,7 @@ fn poisson_gaps_are_exponential() {
     assert!((13_000..14_100).contains(&long), "{long} of 100000 gaps are longer than twice the mean");
 }
 
-/// Polls once.
+/// Polls `future` once and returns its output if it is ready.
 fn poll<T>(future: impl Future<Output = T>) -> Option<T> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => Some(done),
@@ -71,10 +71,10 @@ fn poll<T>(future: impl Future<Output = T>) -> Option<T> {
 }
 
 #[test]
-fn everything_due_is_handed_out_and_charged_from_its_time() {
+fn overdue_requests_are_sent_with_their_intended_times() {
     let now = Instant::now();
     let Some(started_at) = now.checked_sub(Duration::from_secs(10)) else { return };
-    // One request each second since ten seconds; the last five are measured.
+    // One request per second for the past ten seconds, measured from second 5 on.
     let (from, until) = (started_at + Duration::from_millis(4500), now + Duration::from_secs(60));
     let scheduler = Scheduler::new(Some(arrivals(Pacing::Constant(1.0), 0.0)), 1.0, started_at, from, until);
     for second in 0..=10_u32 {
@@ -85,14 +85,14 @@ fn everything_due_is_handed_out_and_charged_from_its_time() {
     assert!(poll(scheduler.next(0)).is_none(), "the next is due in a second");
     assert_eq!(scheduler.next_deadline(), started_at + Duration::from_secs(11));
     let stats = scheduler.finish().unwrap();
-    // Those of the seconds 5 to 9, and the 10th if this test was slow; 11 to 69 were never sent.
+    // Requests 5 to 9 are late, and so is request 10 if the test was slow. Requests 11 to 69 were never sent.
     assert!((5..=6).contains(&stats.late), "{stats:?}");
     assert!(stats.late_max_us >= 5_000_000, "{stats:?}");
     assert_eq!(stats.unsent, 59, "{stats:?}");
 }
 
 #[test]
-fn closed_loop_is_always_due_until_its_time_is_over() {
+fn closed_loop_is_always_due_until_the_run_ends() {
     let started_at = Instant::now();
     let scheduler = Scheduler::new(None, 0.0, started_at, started_at, started_at + Duration::from_secs(3600));
     assert!((0..100).all(|worker| poll(scheduler.next(worker)).flatten().is_some_and(|slot| slot.is_measured)));
@@ -102,13 +102,13 @@ fn closed_loop_is_always_due_until_its_time_is_over() {
 }
 
 #[test]
-fn worker_that_took_a_turn_by_itself_is_not_woken_for_the_next() {
+fn idle_worker_is_parked_once_and_woken_when_due() {
     let started_at = Instant::now();
     let until = started_at + Duration::from_secs(3600);
     let scheduler = Scheduler::new(Some(arrivals(Pacing::Constant(0.001), 0.5)), 0.001, started_at, started_at, until);
     let woken = std::sync::Arc::new(Flag::default());
     let waker = Waker::from(woken.clone());
-    // Worker 0 rests without a waker that counts, worker 1 with one; then 1 is polled anyway, and 0 again.
+    // Worker 0 parks with a no-op waker. Worker 1 parks with a real waker and is then polled spuriously.
     assert!(poll(scheduler.next(0)).is_none());
     assert!(pin!(scheduler.next(1)).poll(&mut Context::from_waker(&waker)).is_pending());
     assert!(pin!(scheduler.next(1)).poll(&mut Context::from_waker(&waker)).is_pending());

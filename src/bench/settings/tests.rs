@@ -1,4 +1,4 @@
-//! Settings that no run can be made of.
+//! Tests of benchmark settings validation.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn valid_settings() -> RunSettings {
     }
 }
 
-/// What a change to good settings is told.
+/// Applies `change` to valid settings and returns the validation error.
 fn error_after(change: impl FnOnce(&mut RunSettings)) -> String {
     let mut settings = valid_settings();
     change(&mut settings);
@@ -31,7 +31,7 @@ fn error_after(change: impl FnOnce(&mut RunSettings)) -> String {
 }
 
 #[test]
-fn mistakes_name_field_limit_and_way_out() {
+fn invalid_settings_report_field_limit_and_remedy() {
     valid_settings().check().unwrap();
     for (error, expected) in [
         (error_after(|s| s.table = "Up".to_owned()), ["table: ", "a-z 0-9"]),
@@ -65,14 +65,14 @@ fn mistakes_name_field_limit_and_way_out() {
 }
 
 #[test]
-fn reads_and_blind_writes_need_no_key_for_each_request() {
+fn reads_and_blind_writes_allow_fewer_keys_than_requests() {
     let few = RunSettings { key_count: 1, ..valid_settings() };
     RunSettings { mix: OpMix { get: 1, ..OpMix::default() }, ..few.clone() }.check().unwrap();
     RunSettings { blind: true, ..few }.check().unwrap();
 }
 
 #[test]
-fn parts_of_a_pace_add_up() {
+fn split_divides_the_rate_equally() {
     assert_eq!(Pacing::Poisson(900.0).split(3), Pacing::Poisson(300.0));
     assert_eq!(Pacing::Closed.split(3), Pacing::Closed);
 }

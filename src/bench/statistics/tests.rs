@@ -1,8 +1,8 @@
-//! Known values of Student's t, and series whose truth is known.
+//! Tests against tabulated values of Student's t and synthetic series with known parameters.
 
 use super::*;
 
-/// Numbers that look random and are the same on every machine (`SplitMix64`, Steele and others 2014).
+/// A portable pseudorandom generator for tests (`SplitMix64`, Steele et al., 2014).
 pub(crate) struct Noise(pub(crate) u64);
 
 impl Noise {
@@ -14,19 +14,18 @@ impl Noise {
         mixed ^ (mixed >> 31)
     }
 
-    /// Between 0 and 1, neither included.
+    /// Returns a uniform number strictly between 0 and 1.
     pub(crate) fn uniform(&mut self) -> f64 {
         ((self.next() >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
     }
 
-    /// Normal, of mean 0 and variance 1 (Box and Muller).
+    /// Returns a standard normal number (Box-Muller transform).
     pub(crate) fn normal(&mut self) -> f64 {
         let (radius, angle) = ((-2.0 * self.uniform().ln()).sqrt(), std::f64::consts::TAU * self.uniform());
         radius * angle.cos()
     }
 
-    /// A series around `mean` whose values have the relative deviation `spread`, each keeping the share `rho` of the
-    /// one before.
+    /// Returns an AR(1) series around `mean`, with relative standard deviation `spread` and autocorrelation `rho`.
     pub(crate) fn series(&mut self, count: usize, mean: f64, spread: f64, rho: f64) -> Vec<f64> {
         let mut state = self.normal();
         let mut next = || {
@@ -39,8 +38,8 @@ impl Noise {
 }
 
 #[test]
-fn chances_are_those_of_the_tables() {
-    // Student's t, two-sided: the usual table's 95, 99 and 99.9 %.
+fn p_values_match_the_t_table() {
+    // Two-sided critical values of Student's t at 95%, 99% and 99.9%.
     for (t, degrees, p_value) in [
         (12.706, 1.0, 0.05),
         (4.303, 2.0, 0.05),
@@ -62,7 +61,7 @@ fn chances_are_those_of_the_tables() {
 }
 
 #[test]
-fn welch_of_an_example_that_can_be_done_by_hand() {
+fn welch_test_matches_hand_computed_example() {
     // Means 3 and 6, variances 2.5 and 10: t = 3 / sqrt(0.5 + 2) = 1.897 with 6.25 / 1.0625 = 5.88 degrees.
     let of = |values: [f64; 5]| Estimate::from_repetitions(&values).expect("five");
     let p_value = of([1.0, 2.0, 3.0, 4.0, 5.0]).p_value(&of([2.0, 4.0, 6.0, 8.0, 10.0]));
@@ -71,7 +70,7 @@ fn welch_of_an_example_that_can_be_done_by_hand() {
 }
 
 #[test]
-fn equal_constants_are_equal_and_unequal_ones_are_not() {
+fn constant_samples_differ_only_if_their_values_differ() {
     let constant = |value: f64| Estimate::from_repetitions(&[value; 3]).expect("three");
     assert!((constant(5.0).p_value(&constant(5.0)) - 1.0).abs() < 1e-12);
     assert!(constant(5.0).p_value(&constant(10.0)) < 1e-3);
@@ -82,7 +81,7 @@ fn equal_constants_are_equal_and_unequal_ones_are_not() {
 }
 
 #[test]
-fn series_that_hang_together_count_less() {
+fn autocorrelation_reduces_effective_sample_size() {
     let mut noise = Noise(7);
     let mut mean_of = |rho: f64| {
         let sizes: Vec<f64> = (0..200).map(|_| effective_size(&noise.series(60, 100.0, 0.1, rho))).collect();
@@ -95,7 +94,7 @@ fn series_that_hang_together_count_less() {
 }
 
 #[test]
-fn many_questions_ask_for_more() {
+fn holm_correction_raises_p_values() {
     assert_eq!(holm(&[]), Vec::<f64>::new());
     let adjusted = holm(&[0.01, 0.04, 0.03]);
     for (found, expected) in adjusted.iter().zip([0.03, 0.06, 0.06]) {
@@ -105,7 +104,7 @@ fn many_questions_ask_for_more() {
 }
 
 #[test]
-fn equal_series_are_seldom_found_different() {
+fn equivalent_series_rarely_give_false_positives() {
     let mut noise = Noise(11);
     for (count, rho) in [(5, 0.0), (5, 0.5), (10, 0.3), (30, 0.0), (30, 0.6), (60, 0.8)] {
         let tries = 4000;

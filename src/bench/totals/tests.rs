@@ -1,4 +1,4 @@
-//! Sums over processes against a model, and what is said of a run.
+//! Tests of merging per-process results, and of a run's warnings and validity checks.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ fn sample_totals(latencies: [&[u64]; 2], errors: u64) -> RunTotals {
 }
 
 #[test]
-fn processes_add_up_as_if_one_had_counted_all() {
+fn merged_totals_equal_those_of_a_single_process() {
     let mut sum = sample_totals([&[100, 200, 900], &[50]], 1);
     sum.merge(sample_totals([&[100, 5000], &[]], 0));
     let combined = sample_totals([&[100, 200, 900, 100, 5000], &[50]], 1);
@@ -80,7 +80,7 @@ fn processes_add_up_as_if_one_had_counted_all() {
 }
 
 #[test]
-fn what_makes_a_run_say_nothing_is_said() {
+fn siblings_failures_and_stale_reads_invalidate_a_run() {
     let reasons = |change: &dyn Fn(&mut RunTotals)| {
         let mut totals = sample_totals([&[1], &[2]], 0);
         change(&mut totals);
@@ -102,7 +102,7 @@ fn what_makes_a_run_say_nothing_is_said() {
 }
 
 #[test]
-fn what_a_reader_should_know_is_said() {
+fn generator_overload_and_workload_deviations_produce_warnings() {
     let warnings = |change: &dyn Fn(&mut RunTotals)| {
         let mut totals = sample_totals([&[1], &[2]], 0);
         change(&mut totals);
@@ -126,7 +126,7 @@ fn what_a_reader_should_know_is_said() {
 }
 
 #[test]
-fn names_tell_runs_apart() {
+fn run_name_reflects_the_settings() {
     let named = |change: &dyn Fn(&mut RunSettings)| {
         let mut settings = settings();
         change(&mut settings);

@@ -1,4 +1,4 @@
-//! The ledger against fake histories: what is planted is found, and a cluster that keeps its word is never accused.
+//! Tests of the verifier on synthetic histories: injected anomalies are detected, and correct histories pass.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ fn take_counts(verifier: &mut Verifier) -> (u64, u64, u64) {
     (wrong, stale, lost)
 }
 
-/// Writes and acknowledges.
+/// Records an acknowledged write and returns its sequence number.
 fn write(verifier: &mut Verifier, key: u64, change: WriteKind) -> u64 {
     let number = verifier.begin_write(key, change);
     verifier.acknowledge(key, number);
@@ -24,7 +24,7 @@ fn read(verifier: &mut Verifier, key: u64, observed: &[ObservedVersion]) {
 }
 
 #[test]
-fn planted_values_are_found_and_named() {
+fn wrong_stale_and_lost_values_are_detected() {
     let mut verifier = Verifier::new(WorkerShare::ALL);
     for _ in 0..3 {
         write(&mut verifier, 7, WriteKind::Put);
@@ -53,7 +53,7 @@ fn planted_values_are_found_and_named() {
 }
 
 #[test]
-fn concurrent_and_unanswered_writes_are_no_findings() {
+fn concurrent_and_unacknowledged_writes_are_not_violations() {
     let mut verifier = Verifier::new(WorkerShare::ALL);
     write(&mut verifier, 1, WriteKind::Put);
     let min_acked = verifier.begin_read(1);
@@ -75,7 +75,7 @@ fn concurrent_and_unanswered_writes_are_no_findings() {
 }
 
 #[test]
-fn deletes_show_nothing_and_unanswered_ones_may() {
+fn empty_read_is_valid_after_acknowledged_or_indeterminate_delete() {
     let mut verifier = Verifier::new(WorkerShare::ALL);
     read(&mut verifier, 1, &[]);
     write(&mut verifier, 1, WriteKind::Put);
@@ -94,7 +94,7 @@ fn deletes_show_nothing_and_unanswered_ones_may() {
     verifier.end_final_read(1, &[]);
     verifier.end_final_read(1, &[Some(3)]);
     assert_eq!(take_counts(&mut verifier), (0, 0, 0));
-    // A put without an answer, which the delete after it did not know, is there alone.
+    // An unacknowledged put survives a later delete whose context does not cover it.
     let late = verifier.begin_write(1, WriteKind::Put);
     verifier.mark_indeterminate(1, late);
     write(&mut verifier, 1, WriteKind::Delete);
@@ -105,7 +105,7 @@ fn deletes_show_nothing_and_unanswered_ones_may() {
 }
 
 #[test]
-fn what_an_earlier_run_left_is_where_numbers_begin() {
+fn sequence_numbers_continue_from_an_earlier_run() {
     let mut verifier = Verifier::new(WorkerShare::ALL);
     assert!(verifier.adopt(2, &[Some(40), Some(41)]));
     read(&mut verifier, 2, &[Some(41)]);
@@ -116,7 +116,7 @@ fn what_an_earlier_run_left_is_where_numbers_begin() {
 }
 
 #[test]
-fn findings_in_words_are_few() {
+fn number_of_described_violations_is_limited() {
     let mut verifier = Verifier::new(WorkerShare::ALL);
     for key in 0..100 {
         read(&mut verifier, key, &[None]);
@@ -125,13 +125,13 @@ fn findings_in_words_are_few() {
     assert_eq!((verification.wrong, violations.len()), (100, VIOLATIONS_MAX));
 }
 
-/// One item of a cluster that keeps its word: versions that were written and not replaced by one that knew them.
+/// A model of one item in a correct cluster: the versions that no later write's context has covered.
 #[derive(Debug, Clone, Default)]
 struct Item {
     versions: BTreeSet<u64>,
 }
 
-/// A write on its way: what it replaces, and what it puts there.
+/// A write in the model, with the context of versions that it replaces.
 #[derive(Debug, Clone)]
 struct Write {
     number: u64,
@@ -156,12 +156,12 @@ impl Item {
 enum Step {
     /// A write that is acknowledged.
     Write(WriteKind),
-    /// One without an answer, that has happened, or happens later, or never.
+    /// An unacknowledged write. It takes effect immediately if the flag is set, and otherwise later or never.
     Indeterminate(WriteKind, bool),
-    /// A late write happens.
+    /// A delayed write takes effect.
     ApplyLate,
     BeginRead,
-    /// A read's answer is made.
+    /// The cluster computes the result of a pending read.
     Respond,
     EndRead,
 }
@@ -179,10 +179,10 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Reads of a cluster that keeps its word, whatever surfaces late: never a finding. And the value before the last
-    /// acknowledged one, planted in place of everything, always is one.
+    /// Reads from a correct cluster never cause a violation, even with delayed writes. A read that returns only the
+    /// second-to-last acknowledged value always does.
     #[test]
-    fn honest_cluster_is_never_accused_and_a_planted_value_always_found(
+    fn correct_history_passes_and_injected_stale_read_is_detected(
         steps in prop::collection::vec(step(), 1..120)
     ) {
         let (mut verifier, mut item) = (Verifier::new(WorkerShare::ALL), Item::default());

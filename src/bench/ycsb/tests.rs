@@ -1,10 +1,10 @@
-//! Shares: what is typed, what is drawn.
+//! Tests of parsing and sampling operation mixes.
 
 use super::*;
 use crate::rng::WorkloadRng;
 
 #[test]
-fn what_is_typed_comes_back_as_text() {
+fn mix_round_trips_through_text() {
     for text in ["get=95,put=5", "put", "get=1,put=2,delete=3,scan=4,range=5,rmw=6,insert=7"] {
         assert_eq!(text.parse::<OpMix>().unwrap().to_string(), text);
     }
@@ -12,7 +12,7 @@ fn what_is_typed_comes_back_as_text() {
 }
 
 #[test]
-fn mistakes_name_the_way_out() {
+fn invalid_mix_error_suggests_a_remedy() {
     for (text, expected) in [
         ("read=5", "there is get, put"),
         ("", "there is get"),
@@ -26,7 +26,7 @@ fn mistakes_name_the_way_out() {
 }
 
 #[test]
-fn kinds_come_as_often_as_their_shares_say() {
+fn operation_frequencies_match_their_weights() {
     let mix = OpMix { get: 70, put: 20, scan: 10, ..OpMix::default() };
     let mut rng = WorkloadRng::new(3, 0);
     let mut found = [0_u32; OpKind::ALL.len()];
@@ -44,7 +44,7 @@ fn kinds_come_as_often_as_their_shares_say() {
 }
 
 #[test]
-fn kinds_have_places_of_their_own_and_workloads_are_whole() {
+fn operation_indexes_match_and_workload_weights_sum_to_100() {
     for (index, kind) in OpKind::ALL.into_iter().enumerate() {
         assert_eq!(kind.index(), index);
     }

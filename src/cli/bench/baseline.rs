@@ -1,4 +1,4 @@
-//! `quorate bench floor`: what this machine could do if nothing but QUIC and RocksDB cost anything.
+//! `quorate bench baseline`: the CPU cost of QUIC and RocksDB alone on this machine.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -18,32 +18,31 @@ use super::load::parse_duration;
 use super::table::grid;
 use super::target::until_interrupted;
 
-/// Time for each part of a floor, where it is not said.
+/// Default duration of each transport or storage measurement of a baseline.
 pub(super) const DEFAULT_STEP_TIME: Duration = Duration::from_secs(1);
 
-/// Measure what QUIC and RocksDB alone need on this machine.
+/// Measure the CPU cost of QUIC and RocksDB alone on this machine.
 ///
-/// A put among N = 3 nodes is three round trips (the client's, and one to each of two other replicas) and three
-/// read-modify-writes; a get with R = 2 is two round trips and two reads. Round trips are real frames of their real
-/// size over one QUIC connection with the nodes' lanes and settings, as many on the way at once as a lane would have of
-/// so many requests; reads and writes are the nodes' own store with batches of that size, without the memory that nodes
-/// keep recent items in. What a cluster uses beyond that is its rules, checksums and clients; what it saves, that
-/// memory.
+/// With N = 3, a put needs three round trips (one from the client and one to each of two other replicas) and three
+/// read-modify-writes. With R = 2, a get needs two round trips and two reads.
 ///
-/// All in microseconds of CPU, both ends and all threads. Nothing else should run on the machine.
+/// Round trips send real frames over one QUIC connection with a node's settings, at the concurrency that one stream
+/// would see. Reads and writes use a node's store with matching batch sizes, but without the item cache. A real cluster
+/// spends additional CPU on replication, checksums and clients, and saves some through the item cache.
+///
+/// Results are microseconds of CPU time, summed over both ends and all threads. Use an otherwise idle machine.
 #[derive(Debug, Args)]
 pub(super) struct BaselineArgs {
-    /// Sizes of values, bytes.
+    /// Value sizes in bytes, separated by commas.
     #[arg(long, value_name = "BYTES", value_delimiter = ',', default_value = "128,1024")]
     value_size: Vec<usize>,
-    /// Requests in flight, of all clients together.
+    /// Numbers of concurrent requests across all clients, separated by commas.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "256,64,1")]
     in_flight: Vec<usize>,
-    /// Time for each part of each step; half as long before that is not counted.
+    /// Duration of each measurement. A warmup of half this time precedes it.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     time: Duration,
-    /// Where the store is made, and removed afterwards: the disk that is measured [default: the system's temporary
-    /// directory].
+    /// Directory for temporary data, which selects the disk under test [default: the system's temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Print JSON instead of a table.
@@ -51,10 +50,10 @@ pub(super) struct BaselineArgs {
     json: bool,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate bench baseline`.
 ///
 /// # Errors
-/// A plan that measures nothing, or a machine on which no port, thread or directory can be had.
+/// Fails if the arguments are out of range, or if a socket, thread or directory cannot be created.
 pub(super) fn run(args: &BaselineArgs) -> anyhow::Result<CommandOutcome> {
     let plan = BaselinePlan {
         value_bytes: args.value_size.clone(),
@@ -72,7 +71,7 @@ pub(super) fn run(args: &BaselineArgs) -> anyhow::Result<CommandOutcome> {
     Ok(CommandOutcome::Success)
 }
 
-/// The floor of what a report has measured; none when it has nothing that a floor knows.
+/// Measures the baseline for the runs in `report`. Returns `None` if the baseline supports none of them.
 pub(super) fn measure_for_report(
     report: &Report,
     dir: Option<&Path>,
@@ -83,14 +82,14 @@ pub(super) fn measure_for_report(
     measure_on_thread(BaselinePlan { dir: dir.map(Path::to_owned), time, ..plan }).map(Some)
 }
 
-/// Measures on a thread of its own, for this one has to hear Ctrl-C.
+/// Measures the baseline on a separate thread, so that the calling thread can handle Ctrl-C.
 fn measure_on_thread(plan: BaselinePlan) -> anyhow::Result<Baseline> {
     let stop = Arc::new(AtomicBool::new(false));
     let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
     let stop_flag = Arc::clone(&stop);
     let thread = std::thread::Builder::new().name("floor".to_owned()).spawn(move || {
         measure(&plan, &stop_flag, |step| {
-            // Nobody hears it when the command was interrupted.
+            // Progress is no longer read after an interrupt.
             tx.send(step.clone()).unwrap_or_default();
         })
     })?;
@@ -114,7 +113,7 @@ fn format_step(step: &BaselineStep) -> String {
     format!("{operation} {value_bytes} B, {in_flight} in flight: {operation_us:.1} us")
 }
 
-/// The parts of each step, and what they add up to.
+/// Formats the baseline as a table of transport, storage and total costs.
 fn render(baseline: &Baseline, (replicas, reads): (u8, u8)) -> String {
     let header = [
         "operation",
@@ -163,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_stand_beside_what_they_add_up_to() {
+    fn table_shows_component_costs_and_their_total() {
         let step = BaselineStep {
             operation: "put".to_owned(),
             value_bytes: 128,

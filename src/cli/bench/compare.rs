@@ -1,4 +1,4 @@
-//! `quorate bench compare`: two reports side by side, or two builds in turn.
+//! `quorate bench compare`: statistical comparison of two reports or two builds.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -21,49 +21,49 @@ use super::super::output::{TextStyle, paint};
 use super::table::grid;
 use super::target::{connect, start, until_interrupted};
 
-/// Compare two reports or two builds, and say what is better or worse beyond the noise.
+/// Compare two reports or two builds and show significant differences.
 ///
-/// Of two reports, runs of the same name are compared; several runs of one name in a report are its repetitions
-/// (--repeat), and the best way to know the noise. Of two programs, each serves a local cluster; both stay up, and are
-/// asked for the same in turn, for two seconds each: what is compared then is each run with the one beside it, for
-/// shared machines change under a measurement.
+/// Given two reports, this command compares runs with the same name. Repeated runs (--repeat) give the best estimate of
+/// the noise. Given two executables, it starts a local cluster for each and alternates two-second runs between them.
+/// Each run is compared with its partner, which cancels out changes in the speed of a shared machine.
 ///
-/// A difference is called one only when it is improbable between equals (Welch's t-test, at a chance of one in a
-/// thousand that anything at all is called different), large enough to matter, and nothing else used the machine.
+/// A difference is reported only if it is statistically significant (Welch's t-test, with a 0.1% probability of any
+/// false positive), it is large enough to matter, and the machine was otherwise idle.
 ///
-/// Exit code 1 when something is worse in the second.
+/// Exits with code 1 if any metric is worse in AFTER.
 #[derive(Debug, Args)]
 pub(super) struct CompareArgs {
-    /// What is compared with: a report, as --out of the other commands writes it, or a program.
+    /// The reference: a report written with --out, or a quorate executable.
     #[arg(value_name = "BEFORE")]
     before: PathBuf,
-    /// What is judged, of the same kind.
+    /// The report or executable to compare with BEFORE.
     #[arg(value_name = "AFTER")]
     after: PathBuf,
-    /// How often each program is asked for each line [default: 10].
+    /// Number of runs per workload when comparing executables [default: 10].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..=1000))]
     rounds: Option<u32>,
-    /// Sizes of the values that programs are given, bytes [default: 128,1024].
+    /// Value sizes in bytes when comparing executables [default: 128,1024].
     #[arg(long, value_name = "BYTES", value_delimiter = ',')]
     value_size: Vec<usize>,
-    /// Requests that programs have in flight; with few, what a turn costs by itself shows [default: 64].
+    /// Number of concurrent requests when comparing executables. Low values show the cost without batching [default:
+    /// 64].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     in_flight: Option<u16>,
-    /// Different keys that programs are given [default: 100000].
+    /// Number of distinct keys when comparing executables [default: 100000].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2000..))]
     keys: Option<u64>,
-    /// When the programs take a write for safe [default: os].
+    /// Durability mode of the nodes when comparing executables [default: os].
     #[arg(long, value_name = "WHEN", value_parser = ["os", "interval", "sync"])]
     durability: Option<String>,
 }
 
-/// How long a slice is: as `quorate bench versus` has it.
+/// Duration of each run when comparing builds, as in `quorate bench versus`.
 const SLICE_DURATION: Duration = Duration::from_secs(2);
 
-/// Runs the subcommand.
+/// Runs `quorate bench compare`.
 ///
 /// # Errors
-/// A file that is neither a report nor a program, one of each, or a program that does not serve.
+/// Fails unless the arguments are two valid reports or two executables that can run a cluster.
 pub(super) fn run(args: &CompareArgs) -> anyhow::Result<CommandOutcome> {
     let comparison = match (is_program(&args.before), is_program(&args.after)) {
         (true, true) => Comparison::from_pairs(&block_on(until_interrupted(args.run_interleaved()))?),
@@ -86,13 +86,13 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<CommandOutcome> {
     Ok(if comparison.count(Verdict::Worse) > 0 { CommandOutcome::Failed } else { CommandOutcome::Success })
 }
 
-/// Reports are written without the right to be run.
+/// Returns whether `path` is an executable file. Reports are written without the execute permission.
 fn is_program(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
 impl CompareArgs {
-    /// Refuses what is said of programs when there are none.
+    /// Rejects flags that apply only when comparing executables.
     fn reject_build_flags(&self) -> Result<(), UsageError> {
         let flags = [
             ("--rounds", self.rounds.is_some()),
@@ -110,12 +110,12 @@ impl CompareArgs {
         }
     }
 
-    /// Has a cluster of each program, and asks them in turn.
+    /// Starts a local cluster for each executable and alternates benchmark runs between them.
     async fn run_interleaved(&self) -> anyhow::Result<Vec<[RunReport; 2]>> {
         let sizes = if self.value_size.is_empty() { &[128, 1024][..] } else { &self.value_size };
         let configs: Vec<ComparisonConfig> = sizes.iter().map(|size| self.comparison_config(*size)).collect();
         for config in &configs {
-            // Fields of settings have the names of their arguments.
+            // A settings error starts with the name of the flag.
             config.check().map_err(|error| UsageError(format!("--{error}")))?;
         }
         let options = |server: &Path| LocalClusterOptions {
@@ -132,7 +132,7 @@ impl CompareArgs {
             let clusters = [(&clients[0], &servers[0][..]), (&clients[1], &servers[1][..])];
             let on_progress = |round| output::print_stderr(&format!("  {round} of {} rounds", config.rounds));
             let result = run_interleaved(config, clusters, on_progress).await;
-            // A server that has ended by itself is the reason of whatever else went wrong.
+            // Report a crashed server first, since it explains any other error.
             before.check_alive()?;
             after.check_alive()?;
             pairs.extend(result?);
@@ -201,7 +201,7 @@ fn row(line: &MetricComparison) -> Vec<String> {
     ]
 }
 
-/// `21000 +- 90`: the mean and its standard error.
+/// Formats a mean and its standard error, such as `21000 +- 90`.
 fn format_measurement(metric: Metric, measurement: &Measurement) -> String {
     match measurement.std_error {
         Some(error) => format!("{} +- {}", metric.format(measurement.mean), metric.format(error)),
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts_stand_beside_means_and_errors() {
+    fn table_shows_means_standard_errors_and_verdicts() {
         let measurement = |mean: f64, error| Measurement { mean, std_error: error };
         let line = |metric, a, b, p_value, verdict| MetricComparison {
             metric,

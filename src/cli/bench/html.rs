@@ -1,4 +1,4 @@
-//! `quorate bench page`: a report as HTML.
+//! `quorate bench page`: rendering of a report as HTML.
 
 use std::path::PathBuf;
 
@@ -9,21 +9,21 @@ use super::super::exit_code::CommandOutcome;
 use super::super::output;
 use super::report_output;
 
-/// Draw a report as a page: HTML in one file, with nothing to fetch.
+/// Render a benchmark report as a self-contained HTML page.
 #[derive(Debug, Args)]
 pub(super) struct HtmlArgs {
-    /// A report, as --out of the other commands writes it.
+    /// A JSON report written with --out.
     #[arg(value_name = "REPORT")]
     report: PathBuf,
-    /// Where to write the page [default: beside the report, ending in .html].
+    /// Output file [default: the report's path with the extension .html].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate bench page`.
 ///
 /// # Errors
-/// A file that is no report, or one that cannot be written.
+/// Fails if the report is invalid or the page cannot be written.
 pub(super) fn run(args: &HtmlArgs) -> anyhow::Result<CommandOutcome> {
     let report = Report::read(&args.report)?;
     let out = args.out.clone().unwrap_or_else(|| args.report.with_extension("html"));

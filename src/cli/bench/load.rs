@@ -1,4 +1,4 @@
-//! The arguments that say which load: the same for every command that makes runs.
+//! Workload arguments shared by `bench run`, `bench search` and `bench timeline`.
 
 use std::time::Duration;
 
@@ -11,84 +11,84 @@ use quorate_client::REQUEST_TIMEOUT;
 use super::super::exit_code::UsageError;
 use super::super::request::parse_timeout;
 
-/// Requests in flight of a closed loop, unless it is said.
+/// Default number of concurrent requests in a closed loop.
 const IN_FLIGHT_CLOSED: usize = 64;
-/// The bound of an open loop: a second of 1,000 requests may be under way.
+/// Default concurrency limit of an open loop, enough for a one-second stall at 1,000 requests per second.
 const IN_FLIGHT_OPEN: usize = 1024;
 
-/// Which load.
+/// Command-line arguments that define a benchmark workload.
 #[derive(Debug, Clone, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
 pub(super) struct LoadArgs {
-    /// Shares of the operations get, put, delete, scan, range, rmw (read, modify, write) and insert, in any unit, such
-    /// as get=95,put=5. A range reads 1 to 100 neighbours of one key, a scan lists as many addresses of the table.
+    /// Relative weights of the operations get, put, delete, scan, range, rmw (read-modify-write) and insert, such as
+    /// get=95,put=5. A range reads 1 to 100 consecutive items of one key, and a scan lists 1 to 100 item addresses.
     #[arg(long, value_name = "SHARES", default_value = "get=50,put=50", conflicts_with = "workload")]
     mix: OpMix,
-    /// One of YCSB's workloads, with its operations and its choice of keys: a (half updates), b (5 % updates), c
-    /// (reads), d (reads of the latest), e (short ranges, 100 items a key), f (read, modify, write).
+    /// YCSB workload, which sets the operations and key distribution: a (50% updates), b (5% updates), c (reads only),
+    /// d (reads of recent keys), e (short ranges, 100 items per key) or f (read-modify-write).
     #[arg(long, value_name = "A..F", value_parser = parse_workload)]
     workload: Option<YcsbWorkload>,
-    /// Which keys: uniform, zipfian or zipfian:EXPONENT, latest, or hotspot:KEYS:OPERATIONS (shares from 0 to 1)
-    /// [default: uniform, or the workload's].
+    /// Key distribution: uniform, zipfian, zipfian:EXPONENT, latest, or hotspot:KEYS:OPERATIONS (fractions from 0 to 1)
+    /// [default: uniform, or set by --workload].
     #[arg(long, value_name = "LAW", value_parser = parse_distribution)]
     distribution: Option<KeyDistribution>,
-    /// How many different items, each with a key of its own unless --items-per-key says otherwise.
+    /// Number of distinct items. Each has its own key unless --items-per-key is set.
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     keys: u64,
-    /// Items that have a key in common and differ in their sort keys [default: 1, or the workload's].
+    /// Number of items that share a key and differ in their sort keys [default: 1, or set by --workload].
     #[arg(long, value_name = "N")]
     items_per_key: Option<u16>,
-    /// Bytes of a value: a size, or a range such as 100-2000.
+    /// Value size in bytes, or a range such as 100-2000.
     #[arg(long, value_name = "BYTES|MIN-MAX", default_value = "1024", value_parser = parse_value_size)]
     value_size: ValueSize,
-    /// Requests under way: of a closed loop always so many, with --rate at most [default: 64, with --rate
-    /// 1024, and at most half of --keys].
+    /// Number of concurrent requests, or their upper limit with --rate [default: 64, or 1024 with --rate, but at most
+    /// half of --keys].
     #[arg(long, value_name = "N")]
     in_flight: Option<usize>,
-    /// Open loop: so many requests a second, whatever the answers do; latencies count from the time at which each was
-    /// to be sent. Without it the next request is sent when one is answered (closed loop).
+    /// Send this many requests per second regardless of replies (open loop), and measure latency from each request's
+    /// intended send time. By default, each reply triggers the next request (closed loop).
     #[arg(long, value_name = "PER_SECOND")]
     pub(super) rate: Option<f64>,
-    /// The rate on average, at random times, as independent users send; else at even intervals.
+    /// Send requests at random times that average --rate, like independent users, instead of at even intervals.
     #[arg(long, requires = "rate")]
     pub(super) poisson: bool,
-    /// Measured time, whole seconds.
+    /// Duration of the measurement, in whole seconds.
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     duration: Duration,
-    /// Time before that, in which the same is done and nothing counted.
+    /// Time for which the workload runs before the measurement starts.
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     warmup: Duration,
-    /// Put beside what is there: each put leaves a sibling beside the others.
+    /// Write each value as a new sibling instead of replacing the existing versions.
     #[arg(long)]
     blind: bool,
-    /// Put without the item's context: each put reads a quorum first, to learn what it replaces.
+    /// Put without a context, so that the coordinator first reads a quorum to find the versions to replace.
     #[arg(long, conflicts_with = "blind")]
     replace: bool,
-    /// Check every value that is read: that it was written under this key, and is not older than what was acknowledged
-    /// before; and read all keys at the end. Exit code 1 when anything is wrong, stale or lost.
+    /// Verify that every value read was written to its key and is not older than the last acknowledged write, and read
+    /// all keys after the run. Exits with code 1 if any value is wrong, stale or lost.
     #[arg(long)]
     verify: bool,
-    /// Time for one request with its retries, such as 500ms or 2s; at most 60s. Default: the profile's.
+    /// Timeout of each request including retries, such as 500ms or 2s, up to 60s [default: from the client profile].
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     pub(super) timeout: Option<Duration>,
-    /// What the random choices come from: the same seed asks for the same.
+    /// Random seed. The same seed generates the same workload.
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Client processes that share the load; each is one thread.
+    /// Number of single-threaded client processes that share the load.
     #[arg(long, value_name = "N", default_value_t = 1)]
     processes: u16,
-    /// The table that is written and read. What is in it stays there.
+    /// Table to read and write. The data is not deleted after the run.
     #[arg(long, value_name = "TABLE", default_value = "bench")]
     table: String,
 }
 
 impl LoadArgs {
-    /// Whether a rate was said.
+    /// Returns whether `--rate` was given.
     pub(super) const fn is_paced(&self) -> bool {
         self.rate.is_some()
     }
 
-    /// The settings, checked. The profile's timeout is not known yet.
+    /// Converts the arguments to validated run settings. The caller applies the client profile's timeout.
     pub(super) fn to_settings(&self) -> anyhow::Result<RunSettings> {
         let pace = match (self.rate, self.poisson) {
             (None, _) => Pacing::Closed,
@@ -99,7 +99,7 @@ impl LoadArgs {
             Pacing::Closed => IN_FLIGHT_CLOSED,
             Pacing::Constant(_) | Pacing::Poisson(_) => IN_FLIGHT_OPEN,
         };
-        // Each write in flight is of another key.
+        // Concurrent writes need distinct keys.
         let half = usize::try_from(self.keys / 2).unwrap_or(usize::MAX);
         let in_flight = in_flight.min(half).max(usize::from(self.processes).max(1));
         let settings = RunSettings {
@@ -120,19 +120,19 @@ impl LoadArgs {
             processes: self.processes,
             table: self.table.clone(),
         };
-        // Fields of settings have the names of their arguments.
+        // A settings error starts with the name of the flag.
         settings.check().map_err(|error| UsageError(format!("--{error}")))?;
         Ok(settings)
     }
 }
 
-/// For clap: one of YCSB's workloads.
+/// Parses the letter of a YCSB workload.
 fn parse_workload(text: &str) -> Result<YcsbWorkload, String> {
     let found = YcsbWorkload::ALL.into_iter().find(|workload| workload.name().eq_ignore_ascii_case(text));
     found.ok_or_else(|| "there is a, b, c, d, e and f".to_owned())
 }
 
-/// For clap: a choice of keys.
+/// Parses a key distribution such as `zipfian:0.99`.
 fn parse_distribution(text: &str) -> Result<KeyDistribution, String> {
     let share = |text: &str| text.parse::<f64>().map_err(|_| format!("{text:?} is no number"));
     let parts: Vec<&str> = text.split(':').collect();
@@ -149,7 +149,7 @@ fn parse_distribution(text: &str) -> Result<KeyDistribution, String> {
     }
 }
 
-/// For clap: a size, or a range of sizes.
+/// Parses a value size such as `1024`, or a range such as `100-2000`.
 fn parse_value_size(text: &str) -> Result<ValueSize, String> {
     let bytes = |text: &str| {
         let number = text.trim().parse::<usize>();
@@ -163,7 +163,7 @@ fn parse_value_size(text: &str) -> Result<ValueSize, String> {
     }
 }
 
-/// For clap: a time.
+/// Parses a duration such as `10s`.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|error| format!("{error}; write a time such as 10s or 5m"))
 }

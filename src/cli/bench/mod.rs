@@ -1,4 +1,4 @@
-//! `quorate bench`: what a cluster does under load, and what that costs.
+//! `quorate bench`: measurement of a cluster's throughput, latency and resource usage.
 
 mod baseline;
 mod compare;
@@ -20,10 +20,10 @@ use clap::{Args, Subcommand};
 use super::connection::Connector;
 use super::exit_code::CommandOutcome;
 
-/// Measure a cluster under load.
+/// Benchmark a cluster.
 ///
-/// The generator shares nothing with the cluster but the machine: in a local run every figure stands beside the CPU
-/// that each process used for it.
+/// When the servers run on this machine, they compete with the load generator for CPU, so the results include the CPU
+/// time of each process.
 #[derive(Debug, Args)]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
@@ -43,10 +43,10 @@ enum BenchCommand {
     Assist(worker::WorkerArgs),
 }
 
-/// Runs the subcommand.
+/// Runs a `quorate bench` subcommand.
 ///
 /// # Errors
-/// No usable profile, a cluster that does not answer, settings that no run can be made of.
+/// Fails if the client profile or the settings are invalid, or if the cluster does not respond.
 pub(crate) fn run(args: &BenchArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
         BenchCommand::Run(args) => run::run(args, contact),

@@ -1,4 +1,4 @@
-//! How far a run is, on standard error: a bar for each phase on a terminal, a line every five seconds elsewhere.
+//! Benchmark progress on standard error: a bar per phase on a terminal, and otherwise a line every five seconds.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Instant;
@@ -9,14 +9,14 @@ use quorate_bench::report::SecondStats;
 use super::super::output;
 use super::super::progress_bar::ProgressReporter;
 
-/// Shows the phases of a run one after the other.
+/// A progress bar for the current phase of a benchmark run.
 #[derive(Default)]
 pub(super) struct ProgressDisplay {
     current: Option<(RunPhase, ProgressReporter)>,
 }
 
 impl ProgressDisplay {
-    /// Takes the bar away.
+    /// Removes the progress bar.
     pub(super) fn finish(&mut self) {
         if let Some((_, bar)) = self.current.take() {
             bar.finish();
@@ -49,7 +49,7 @@ impl RunObserver for ProgressDisplay {
     }
 }
 
-/// Where there is no bar, the beginning of a phase is told in words.
+/// Prints `text` if standard error is not a terminal and therefore shows no progress bar.
 fn log_unless_terminal(text: &str) {
     if !io::stderr().is_terminal() {
         output::print_stderr(text);
@@ -66,7 +66,7 @@ const fn phase_label(phase: RunPhase) -> &'static str {
     }
 }
 
-/// `41234/s, p50 0.71 ms, p99 3.1 ms, 2 errors`
+/// Formats the statistics of one second, such as `41234/s, p50 0.71 ms, p99 3.10 ms, 2 errors`.
 fn format_second(second: &SecondStats) -> String {
     let SecondStats { operations, errors, p50_us, p99_us, .. } = second;
     let ms = |us: &u64| *us as f64 / 1000.0;

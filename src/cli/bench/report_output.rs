@@ -1,4 +1,4 @@
-//! Where a report goes: a table or JSON on standard output, and files.
+//! Output of benchmark reports to standard output and to JSON and HTML files.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,13 @@ use quorate_bench::{html, report_file};
 use super::super::exit_code::CommandOutcome;
 use super::super::output;
 
-/// Where a report goes.
+/// Command-line arguments that select the format and output files of a benchmark report.
 #[derive(Debug, Clone, Args)]
 pub(super) struct OutputArgs {
-    /// Also write the report to a file, JSON: for `quorate bench compare` and `quorate bench page`.
+    /// Also write the report to a JSON file, for `quorate bench compare` and `quorate bench page`.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Also write the report as a page with plots, HTML in one file.
+    /// Also write the report as a self-contained HTML page with plots.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
     /// Print the report as JSON instead of a table.
@@ -26,7 +26,7 @@ pub(super) struct OutputArgs {
 }
 
 impl OutputArgs {
-    /// Before an hour of measuring, not after it.
+    /// Checks that the output files are writable, so that a bad path fails before a long run rather than after it.
     pub(super) fn check_writable(&self) -> anyhow::Result<()> {
         self.out.iter().chain(&self.html).try_for_each(|path| {
             let opened = File::options().create(true).append(true).open(path);
@@ -34,7 +34,7 @@ impl OutputArgs {
         })
     }
 
-    /// Prints a report, as JSON or with `table`, and writes it to its files.
+    /// Writes the report to the requested files and prints it, either as JSON or formatted by `table`.
     pub(super) fn publish(
         &self,
         report: &Report,
@@ -49,7 +49,7 @@ impl OutputArgs {
     }
 }
 
-/// Writes a report to files.
+/// Writes a report to the given JSON and HTML files.
 pub(super) fn write(report: &Report, json: Option<&Path>, html: Option<&Path>) -> anyhow::Result<()> {
     if let Some(path) = json {
         report.write(path)?;
@@ -60,7 +60,7 @@ pub(super) fn write(report: &Report, json: Option<&Path>, html: Option<&Path>) -
     Ok(())
 }
 
-/// A report with a run that says nothing is a failure.
+/// Returns the command's outcome, which is a failure if any run in the report is invalid.
 pub(super) fn outcome(report: &Report) -> CommandOutcome {
     let is_valid = report.runs.iter().all(|run| run.invalid.is_empty());
     if is_valid { CommandOutcome::Success } else { CommandOutcome::Failed }

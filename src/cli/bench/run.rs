@@ -1,4 +1,4 @@
-//! `quorate bench run`: one load, once or several times.
+//! `quorate bench run`: one workload, optionally repeated.
 
 use clap::Args;
 use quorate_bench::report::{ClusterInfo, Report, RunReport};
@@ -13,31 +13,33 @@ use super::report_output::OutputArgs;
 use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_running_cluster};
 use super::{baseline, table};
 
-/// Load a cluster, and measure rate, latencies and cost.
+/// Run a workload and measure throughput, latency and resource usage.
 ///
-/// The cluster is the profile's, or with --local three server processes that are started for it and removed. All keys
-/// are written first. With --rate latencies count from the time at which each request was to be sent, so a standstill
-/// is charged to all that would have been asked in it; without, so many requests are kept in flight, and the latencies
-/// say nothing about a cluster at rest. CPU and memory of nodes are counted when they run on this machine.
+/// The target is the cluster in the client profile or, with --local, a temporary three-node cluster. All keys are
+/// written first. CPU and memory usage are measured for nodes on this machine.
 ///
-/// Exit code 1 when the run is invalid: values are not what was acknowledged (--verify), no request succeeded, or the
-/// items have several versions without --blind.
+/// With --rate, latency is measured from each request's intended send time, so a stall affects every request that was
+/// due during it. Without --rate, a fixed number of requests is kept in flight, and the latencies do not reflect a
+/// lightly loaded cluster.
+///
+/// Exits with code 1 if the run is invalid: --verify found a wrong, stale or lost value, no request succeeded, or items
+/// had too many siblings without --blind.
 #[derive(Debug, Args)]
 pub(super) struct RunArgs {
     #[command(flatten)]
     load: LoadArgs,
-    /// On a cluster of three server processes on this machine, which is started for the run and removed after it.
+    /// Run against a temporary three-node cluster on this machine.
     #[arg(long)]
     local: bool,
     #[command(flatten)]
     cluster: LocalClusterArgs,
-    /// Do not write the keys first: they are there from an earlier run, and are read instead.
+    /// Reuse the keys of an earlier run: read them first instead of writing them.
     #[arg(long, visible_alias = "skip-load", conflicts_with = "local")]
     keep: bool,
-    /// Make the run so many times: a comparison then knows how much runs differ from each other.
+    /// Number of repetitions, from which `quorate bench compare` estimates the variation between runs.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     repeat: u64,
-    /// Measure afterwards what QUIC and RocksDB alone need on this machine [default: with --local].
+    /// After the run, measure the CPU cost of QUIC and RocksDB alone on this machine [default: yes with --local].
     #[arg(long, value_name = "yes|no", num_args = 0..=1, require_equals = true, default_missing_value = "yes",
           value_parser = clap::builder::BoolishValueParser::new())]
     floor: Option<bool>,
@@ -45,11 +47,10 @@ pub(super) struct RunArgs {
     output: OutputArgs,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate bench run`.
 ///
 /// # Errors
-/// Settings that no run can be made of (nothing is contacted then), a cluster that does not answer, or a file that
-/// cannot be written.
+/// Fails if the settings are invalid (before connecting), the cluster does not respond, or a file cannot be written.
 pub(super) fn run(args: &RunArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
     let mut settings = args.load.to_settings()?;
     if !args.local {
@@ -73,7 +74,7 @@ pub(super) fn run(args: &RunArgs, contact: &Connector) -> anyhow::Result<Command
 }
 
 impl RunArgs {
-    /// The repetitions. Each draws other numbers.
+    /// Runs the workload `--repeat` times, each time with a different seed.
     async fn run_repetitions(
         &self,
         target: &BenchTarget<'_>,
@@ -82,7 +83,7 @@ impl RunArgs {
         let mut runs = Vec::new();
         for repetition in 0..self.repeat {
             let settings = RunSettings { seed: settings.seed.wrapping_add(repetition), ..settings.clone() };
-            // Blind writes leave siblings, which a run after them would measure; loading merges them.
+            // Blind writes leave siblings that would distort the next run. Reloading replaces them.
             let is_loaded = self.keep || (repetition > 0 && !settings.blind);
             let preparation = if is_loaded { Preparation::Keep } else { Preparation::Load };
             let mut display = ProgressDisplay::default();

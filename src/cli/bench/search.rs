@@ -1,4 +1,4 @@
-//! `quorate bench search`: the highest rate at which a cluster still answers in time.
+//! `quorate bench search`: the highest request rate that a cluster sustains within a latency limit.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ use super::report_output::OutputArgs;
 use super::table;
 use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_running_cluster};
 
-/// Find the highest rate at which a cluster answers 99 of 100 requests within a time.
+/// Find the highest request rate at which p99 latency stays within a limit.
 ///
-/// Requests come at random times, as independent users send them, and latencies count from the time at which each was
-/// meant to be sent. The rate is doubled until one fails, and then halved in between until best and worst lie within
-/// --precision. A rate fails with a p99 above the bound, with more than one error in a thousand, or when the generator
-/// could not send it in time; it is tried once more before that counts.
+/// Requests are sent at random times, like those of independent users, and latency is measured from the intended send
+/// time. The rate doubles until it fails and is then bisected until the passing and failing rates are within
+/// --precision. A rate fails if p99 exceeds the limit, more than 0.1% of requests fail, or the load generator falls
+/// behind. A failing rate is retried once.
 ///
-/// Exit code 1 when no rate was served.
+/// Exits with code 1 if no rate passes.
 #[derive(Debug, Args)]
 #[command(
     mut_arg("duration", |arg| arg.default_value("5s")),
@@ -33,16 +33,16 @@ use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_runn
     mut_arg("poisson", |arg| arg.hide(true))
 )]
 pub(super) struct SearchArgs {
-    /// The most that the 99th percentile may be.
+    /// Maximum acceptable 99th percentile latency.
     #[arg(long, value_name = "TIME", default_value = "5ms", value_parser = parse_duration)]
     p99: Duration,
-    /// The first rate, per second.
+    /// First rate to try, in requests per second.
     #[arg(long, value_name = "PER_SECOND", default_value_t = 1000.0)]
     begin: f64,
-    /// The search ends when best and worst rate lie within this share of each other.
+    /// Stop when the highest passing and lowest failing rates differ by at most this fraction.
     #[arg(long, value_name = "SHARE", default_value_t = 0.05)]
     precision: f64,
-    /// On a cluster of three server processes on this machine, which is started for the search and removed after it.
+    /// Run against a temporary three-node cluster on this machine.
     #[arg(long)]
     local: bool,
     #[command(flatten)]
@@ -53,11 +53,10 @@ pub(super) struct SearchArgs {
     output: OutputArgs,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate bench search`.
 ///
 /// # Errors
-/// Settings that no run can be made of (nothing is contacted then), a cluster that does not answer, or a file that
-/// cannot be written.
+/// Fails if the settings are invalid (before connecting), the cluster does not respond, or a file cannot be written.
 pub(super) fn run(args: &SearchArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
     let mut settings = args.to_settings()?;
     args.output.check_writable()?;
@@ -78,7 +77,7 @@ pub(super) fn run(args: &SearchArgs, contact: &Connector) -> anyhow::Result<Comm
         };
         format!("{}{found}{}", table::render_run_table(report), table::render_environment(report))
     })?;
-    // A step that says nothing is no failure of the search.
+    // An invalid run at one rate does not fail the search.
     Ok(if best.is_some() { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 

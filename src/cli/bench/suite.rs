@@ -1,4 +1,4 @@
-//! `quorate bench suite`: the runs by which one version is held against another.
+//! `quorate bench suite`: the standard runs by which versions are compared.
 
 use std::path::PathBuf;
 
@@ -15,35 +15,37 @@ use super::progress::ProgressDisplay;
 use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster};
 use super::{baseline, report_output, table};
 
-/// Measure puts and gets on a local cluster, always the same ones: three minutes, a table, a report and a page.
+/// Run the standard three-minute benchmark of puts and gets on a local cluster.
 ///
-/// Three server processes with durability os: values of 128 B and 1 KiB, 256, 64 and one in flight, and an open loop at
-/// half of the highest rate, whose latencies are what users wait. Then puts on a cluster with durability sync, and what
-/// QUIC and RocksDB alone need. Generator and servers share this machine, and nothing else should run on it.
+/// The suite starts three nodes with durability os. It measures values of 128 B and 1 KiB at 256, 64 and 1 requests in
+/// flight, and an open loop at half the highest rate, which shows the latency that users would see. It then measures
+/// puts with durability sync, and the baseline cost of QUIC and RocksDB alone.
+///
+/// The results are printed as a table and written as JSON and HTML. The load generator and the servers share this
+/// machine, which should be otherwise idle.
 #[derive(Debug, Args)]
 pub(super) struct SuiteArgs {
-    /// Half a minute instead of three: whether everything works, not how fast.
+    /// Run a 30-second smoke test, which is too short for meaningful measurements.
     #[arg(long)]
     quick: bool,
-    /// Make all of it so many times: a comparison then knows how much runs differ from each other.
+    /// Number of repetitions, from which `quorate bench compare` estimates the variation between runs.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     repeat: u64,
-    /// Where report.json and report.html are written.
+    /// Directory for report.json and report.html.
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
     out_dir: PathBuf,
-    /// The program that the nodes run, such as an older one to compare with [default: this one].
+    /// Server executable for the nodes, such as an older build [default: this executable].
     #[arg(long, value_name = "PATH")]
     server: Option<PathBuf>,
-    /// Where the nodes' own directory is made, and removed afterwards: the disk that is measured [default: the system's
-    /// temporary directory].
+    /// Directory for temporary data, which selects the disk under test [default: the system's temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate bench suite`.
 ///
 /// # Errors
-/// No local cluster can be made, or a file cannot be written.
+/// Fails if the local cluster cannot be started or a file cannot be written.
 pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<CommandOutcome> {
     let suite = if args.quick { Suite::quick() } else { Suite::full() };
     let mut counter = RunCounter { done: 0, total: suite.count() * usize::try_from(args.repeat).unwrap_or(1) };
@@ -69,7 +71,7 @@ pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<CommandOutcome> {
 }
 
 impl SuiteArgs {
-    /// The part of the suite that is made on a cluster of this durability.
+    /// Starts a local cluster with the given durability mode and executes the suite's runs for that mode.
     fn run_on_cluster(
         &self,
         suite: &Suite,
@@ -101,7 +103,7 @@ impl SuiteArgs {
     }
 }
 
-/// Runs of one table, whose keys are loaded before the first.
+/// Executes runs that share one table, loading the keys before the first run.
 async fn run_series(
     target: &BenchTarget<'_>,
     cases: Vec<(String, RunSettings)>,
@@ -127,7 +129,7 @@ async fn run_series(
     Ok(runs)
 }
 
-/// Says which run is made now.
+/// A counter that prints the position and name of each run as the benchmark suite starts it.
 struct RunCounter {
     done: usize,
     total: usize,

@@ -1,4 +1,4 @@
-//! A report as a person reads it: first what a person needs first.
+//! Plain-text rendering of benchmark reports, with the most important results first.
 //!
 //! ```text
 //!   get=50,put=50 1024 B, 64 in flight: 10 s after 2 s of warmup
@@ -22,10 +22,10 @@ use quorate_bench::ycsb::OpKind;
 
 use super::super::output::{TextStyle, paint};
 
-/// The percentiles that are shown, as shares and by name.
+/// The latency quantiles to display, with their column headings.
 const PERCENTILES: [(f64, &str); 5] = [(0.5, "p50"), (0.9, "p90"), (0.99, "p99"), (0.999, "p99.9"), (0.9999, "p99.99")];
 
-/// The whole report.
+/// Formats every run of a report in detail, followed by the environment.
 pub(super) fn render(report: &Report) -> String {
     let mut out = String::new();
     for run in &report.runs {
@@ -36,12 +36,12 @@ pub(super) fn render(report: &Report) -> String {
     out
 }
 
-/// A suite: a row a run.
+/// Formats a report as one table row per run, followed by the environment.
 pub(super) fn render_suite(report: &Report) -> String {
     format!("{}\n{}", render_run_table(report), render_environment(report))
 }
 
-/// A run second by second, with what was done to the cluster and how long it took to recover.
+/// Formats each run second by second, with the injected faults and their recovery times.
 pub(super) fn render_timeline(report: &Report) -> String {
     let mut out = String::new();
     for run in &report.runs {
@@ -66,7 +66,7 @@ pub(super) fn render_timeline(report: &Report) -> String {
     out
 }
 
-/// Its seconds; an event stands in the second in which it was.
+/// Returns a header and one table row per second of the run, including the faults injected in that second.
 fn timeline_rows(run: &RunReport) -> Vec<Vec<String>> {
     let header = ["second", "", "per s", "errors", "p50", "p99", "max"].map(str::to_owned).to_vec();
     let rows = run.timeline.iter().map(|second| {
@@ -85,7 +85,7 @@ fn timeline_rows(run: &RunReport) -> Vec<Vec<String>> {
     std::iter::once(header).chain(rows).collect()
 }
 
-/// A row a run: rate, latencies, what it cost, and how many times the floor that is.
+/// Formats a table with each run's throughput, latency, CPU cost and ratio to the baseline.
 pub(super) fn render_run_table(report: &Report) -> String {
     let header = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "floor", "x floor"]
         .map(str::to_owned);
@@ -124,7 +124,7 @@ pub(super) fn render_run_table(report: &Report) -> String {
     out
 }
 
-/// What a person is told of a run.
+/// Formats the summary, latencies, resource usage and warnings of one run.
 pub(super) fn render_run(run: &RunReport, baseline: Option<&Baseline>) -> String {
     let mut out = String::new();
     let mut line = |text: String| {
@@ -167,7 +167,7 @@ pub(super) fn render_run(run: &RunReport, baseline: Option<&Baseline>) -> String
     out
 }
 
-/// `41234 operations/s, no errors; CPU per operation 31.2 us: servers 23.9 us, client 7.3 us`
+/// Returns a one-line summary of a run's throughput, errors and CPU time per operation.
 fn summary(run: &RunReport) -> String {
     let errors: u64 = run.operations.get(ALL_OPERATIONS).map_or(0, |all| all.errors.values().sum());
     let errors = match errors {
@@ -183,10 +183,10 @@ fn summary(run: &RunReport) -> String {
     format!("{:.0} operations/s, {errors}; CPU per operation {cost}", run.rate())
 }
 
-/// What the run used over what the machine needs at least, if the floor has been measured near it.
+/// Formats the ratio of a run's CPU time to the baseline, if a comparable baseline was measured.
 fn format_baseline_ratio(run: &RunReport, baseline: &Baseline) -> Option<String> {
     let needed = baseline.cpu_us_for(run).filter(|us| *us > 0.0)?;
-    // Without the servers' share the quotient would flatter.
+    // Without the servers' CPU time, the ratio would be misleadingly low.
     run.processes.iter().find(|process| process.is_server)?;
     let used = run.cpu_us(true) + run.cpu_us(false);
     Some(format!(
@@ -203,7 +203,7 @@ fn latency_rows(run: &RunReport) -> Vec<Vec<String>> {
     let kinds = OpKind::ALL.iter().map(|kind| kind.name()).chain([ALL_OPERATIONS]);
     let found: Vec<_> = kinds.filter_map(|name| Some((name, run.operations.get(name)?))).collect();
     let is_open = run.settings.pace != Pacing::Closed;
-    // The sum of one kind is that kind.
+    // Omit the total if there is only one operation type.
     let selected = if found.len() == 2 { found.get(..1).unwrap_or_default() } else { &found };
     for (name, operations) in selected {
         let OpStats { count, errors, latency, service } = operations;
@@ -246,7 +246,7 @@ fn process_rows(run: &RunReport) -> Vec<Vec<String>> {
     rows
 }
 
-/// What there is to say of a run beside its figures.
+/// Returns lines that describe a run's errors, version counts, schedule and verification results.
 fn details(run: &RunReport) -> Vec<String> {
     let mut lines = Vec::new();
     for (kind, operations) in run.operations.iter().filter(|(kind, _)| *kind != ALL_OPERATIONS) {
@@ -275,7 +275,7 @@ fn details(run: &RunReport) -> Vec<String> {
     lines
 }
 
-/// Where it was measured.
+/// Formats the cluster, machine and build that produced a report.
 pub(super) fn render_environment(report: &Report) -> String {
     let MachineInfo { cpu, cores, memory_bytes, kernel } = &report.machine;
     let ClusterInfo { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions } = &report.cluster;
@@ -295,7 +295,7 @@ pub(super) fn render_environment(report: &Report) -> String {
     out
 }
 
-/// Three digits, and a unit that fits.
+/// Formats microseconds with three significant digits, in `us`, `ms` or `s`.
 pub(super) fn format_micros(us: u64) -> String {
     let (value, unit) = match us {
         0..1_000 => return format!("{us} us"),
@@ -314,7 +314,7 @@ fn mebibytes(bytes: u64) -> String {
     format!("{:.0} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
-/// Rows in columns: the first two to the left, the others to the right.
+/// Pads rows into columns. The first two columns are left-aligned and the others right-aligned.
 pub(super) fn grid(rows: &[Vec<String>]) -> Vec<String> {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(String::len).max().unwrap_or(0);

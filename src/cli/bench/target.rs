@@ -1,7 +1,6 @@
-//! The cluster that is loaded: one that runs already, or a local one that is made for the occasion.
+//! The cluster under test: either an existing cluster or a temporary local one.
 //!
-//! A local one is removed however the command ends: at its end, on an error, and on the signals by which people and
-//! supervisors end commands.
+//! A local cluster is removed when the command finishes, fails, or receives SIGINT, SIGTERM or SIGHUP.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,24 +21,24 @@ use super::super::connection::{Connector, block_on};
 use super::super::exit_code::UsageError;
 use super::super::output;
 
-/// How a local cluster is made.
+/// Command-line arguments that configure a temporary local benchmark cluster.
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct LocalClusterArgs {
-    /// When the local cluster's nodes take a write for safe: os (the operating system has it), interval or sync
-    /// [default: os].
+    /// Durability mode of the local cluster: os (no fsync), interval (periodic fsync) or sync (fsync before each
+    /// acknowledgment) [default: os].
     #[arg(long, value_name = "WHEN", value_parser = ["os", "interval", "sync"])]
     pub(super) durability: Option<String>,
-    /// The program that the local cluster's nodes run, such as an older one to compare with [default: this one].
+    /// Server executable for the local cluster, such as an older build [default: this executable].
     #[arg(long, value_name = "PATH")]
     pub(super) server: Option<PathBuf>,
-    /// Where the local cluster's own directory is made, and removed afterwards: the disk that is measured [default: the
-    /// system's temporary directory].
+    /// Directory for the local cluster's temporary data, which selects the disk under test [default: the system's
+    /// temporary directory].
     #[arg(long, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
 }
 
 impl LocalClusterArgs {
-    /// What the cluster is made with.
+    /// Converts the arguments to options for starting a local cluster.
     pub(super) fn options(&self) -> LocalClusterOptions {
         let default = LocalClusterOptions::default();
         LocalClusterOptions {
@@ -50,7 +49,7 @@ impl LocalClusterArgs {
         }
     }
 
-    /// Refuses what is said of a local cluster when there is none.
+    /// Rejects any flag that configures a local cluster. Called when `--local` is absent.
     pub(super) fn reject_if_set(&self) -> Result<(), UsageError> {
         let Self { durability, server, dir } = self;
         let flags = [("--durability", durability.is_some()), ("--server", server.is_some()), ("--dir", dir.is_some())];
@@ -61,20 +60,20 @@ impl LocalClusterArgs {
     }
 }
 
-/// A cluster that can be loaded.
+/// A connected cluster against which benchmarks can run.
 pub(super) struct BenchTarget<'a> {
     pub(super) client: &'a Client,
-    /// How it is set.
+    /// The cluster's size and settings, for the report.
     pub(super) cluster: ClusterInfo,
-    /// The processes that are charged.
+    /// The server processes whose CPU and memory usage is measured.
     pub(super) monitored: Vec<MonitoredProcess>,
-    /// What a reader of any of its runs has to know.
+    /// Warnings that apply to every run on this cluster.
     warnings: Vec<String>,
     worker_command: WorkerCommand,
 }
 
 impl BenchTarget<'_> {
-    /// Prepares and makes one run.
+    /// Prepares the keys and executes one benchmark run.
     pub(super) async fn run(
         &self,
         settings: &RunSettings,
@@ -88,7 +87,7 @@ impl BenchTarget<'_> {
     }
 }
 
-/// Does something with the cluster of the profile.
+/// Connects to the cluster in the client profile and runs `work` against it.
 pub(super) fn with_running_cluster<T>(
     contact: &Connector,
     timeout: Option<Duration>,
@@ -102,7 +101,7 @@ pub(super) fn with_running_cluster<T>(
     })
 }
 
-/// Does something with a local cluster, which is removed then.
+/// Starts a local cluster, runs `work` against it, and removes the cluster.
 pub(super) fn with_local_cluster<T>(
     options: &LocalClusterOptions,
     timeout: Duration,
@@ -113,7 +112,7 @@ pub(super) fn with_local_cluster<T>(
         let client = connect(&local, timeout).await?;
         let result = work(&local_target(&client, &local, timeout).await?).await;
         client.close().await;
-        // A node that has ended by itself is the reason of whatever else went wrong.
+        // Report a crashed node first, since it explains any other error.
         local.check_alive()?;
         result
     }))
@@ -126,14 +125,14 @@ pub(super) async fn start(options: &LocalClusterOptions) -> anyhow::Result<Local
     Ok(LocalCluster::start(options).await?)
 }
 
-/// A client of a local cluster.
+/// Connects a client to a local cluster, with the given request timeout.
 pub(super) async fn connect(local: &LocalCluster, timeout: Duration) -> anyhow::Result<Client> {
     let mut options = local.client_options();
     options.timeouts.request = timeout;
     Ok(Client::connect(options).await?)
 }
 
-/// A local cluster, ready to be loaded.
+/// Creates the benchmark target for a local cluster.
 pub(super) async fn local_target<'a>(
     client: &'a Client,
     local: &LocalCluster,
@@ -144,7 +143,7 @@ pub(super) async fn local_target<'a>(
     Ok(BenchTarget { client, cluster, monitored: local.monitored_processes(), warnings: Vec::new(), worker_command })
 }
 
-/// How other client processes are started.
+/// Returns the command line that starts an additional load generator process.
 fn build_worker_command(contact: &Connector, timeout: Option<Duration>) -> anyhow::Result<WorkerCommand> {
     let program = std::env::current_exe().context("cannot tell where this program is, to start another of it")?;
     let mut arguments = contact.arguments();
@@ -155,7 +154,7 @@ fn build_worker_command(contact: &Connector, timeout: Option<Duration>) -> anyho
     Ok(WorkerCommand { program, arguments })
 }
 
-/// Works until a signal says that nobody waits for it any more; what was begun is dropped then, with all that it has.
+/// Runs `work` until it completes or SIGINT, SIGTERM or SIGHUP arrives. A signal drops `work` and its resources.
 pub(super) async fn until_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
     let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = signals else {

@@ -1,4 +1,4 @@
-//! `quorate bench timeline`: what users notice when nodes of a cluster die, stand still and come back.
+//! `quorate bench timeline`: the effect of node crashes, pauses and restarts on clients.
 
 use clap::Args;
 use quorate_bench::cluster::NodeAction;
@@ -16,24 +16,24 @@ use super::report_output::OutputArgs;
 use super::table;
 use super::target::{LocalClusterArgs, connect, local_target, start, until_interrupted};
 
-/// Load a local cluster while nodes are killed, stopped and started again, and show it second by second.
+/// Benchmark a local cluster while killing, pausing and restarting nodes, and show the results per second.
 ///
-/// Three server processes, n1 to n3, are started for it and removed after it. Times count from the beginning of the
-/// measured time. Without --rate 2000 requests a second are sent, whatever the answers do, so that a standstill is
-/// charged to all that would have been asked in it.
+/// The command starts a temporary cluster with the nodes n1, n2 and n3. Fault times are relative to the start of the
+/// measurement. The load is an open loop, by default at 2000 requests per second, so a stall affects every request that
+/// was due during it.
 #[derive(Debug, Args)]
 #[command(mut_arg("duration", |arg| arg.default_value("60s")), mut_arg("rate", |arg| arg.default_value("2000")))]
 pub(super) struct TimelineArgs {
-    /// End a node with kill -9, such as n2@20s. May be given several times, like the others.
+    /// Kill a node with SIGKILL at the given time, such as n2@20s. Each fault flag can be repeated.
     #[arg(long, value_name = "NODE@TIME")]
     kill: Vec<FaultTrigger>,
-    /// Start a killed node again, with the data it had.
+    /// Restart a killed node with its existing data.
     #[arg(long, value_name = "NODE@TIME")]
     restart: Vec<FaultTrigger>,
-    /// Let a node stand still (SIGSTOP): its connections stay, and nothing is answered.
+    /// Pause a node with SIGSTOP. Its connections stay open, but it does not respond.
     #[arg(long, value_name = "NODE@TIME")]
     stop: Vec<FaultTrigger>,
-    /// Let it go on (SIGCONT).
+    /// Resume a paused node with SIGCONT.
     #[arg(long, value_name = "NODE@TIME")]
     cont: Vec<FaultTrigger>,
     #[command(flatten)]
@@ -44,10 +44,11 @@ pub(super) struct TimelineArgs {
     output: OutputArgs,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate bench timeline`.
 ///
 /// # Errors
-/// A script that makes no sense (nothing is started then), no local cluster, or a file that cannot be written.
+/// Fails if the faults are invalid (before starting anything), the local cluster cannot be started, or a file cannot be
+/// written.
 pub(super) fn run(args: &TimelineArgs) -> anyhow::Result<CommandOutcome> {
     let settings = args.load.to_settings()?;
     let options = args.cluster.options();
@@ -85,7 +86,7 @@ impl TimelineArgs {
         display.finish();
         let cluster = target.cluster;
         client.close().await;
-        // What went wrong on the stage is why the run went wrong, when both did.
+        // Report a fault injector error first, since it explains a failed run.
         let (_local, events) = injector.finish()?;
         let mut run = run?;
         run.events = events;
@@ -93,7 +94,7 @@ impl TimelineArgs {
     }
 }
 
-/// Sees the run, and tells the stage when it begins.
+/// A benchmark observer that displays progress and starts fault injection when the measurement begins.
 struct TimelineObserver {
     display: ProgressDisplay,
     injector: FaultInjector,

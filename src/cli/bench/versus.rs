@@ -1,4 +1,4 @@
-//! `quorate bench versus`: what a request costs here, and what it costs another store on the same machine.
+//! `quorate bench versus`: the CPU cost per request of Quorate and of another store on the same machine.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use super::load::parse_duration;
 use super::table::{format_micros as latency, grid};
 use super::target::{connect, start, until_interrupted};
 
-/// Hold this store against another one, on this machine and in one sitting.
+/// Benchmark Quorate against another store on this machine.
 #[derive(Debug, Args)]
 pub(super) struct VersusArgs {
     #[command(subcommand)]
@@ -30,55 +30,56 @@ enum VersusCommand {
     Redis(RedisArgs),
 }
 
-/// Redis: a primary and two replicas with TLS, an append-only file, and WAIT 1 after each SET.
+/// Compare with Redis: a primary and two replicas with TLS, an append-only file, and WAIT 1 after each SET.
 ///
-/// Both have three server processes, mutual TLS, the same keys and values and as many requests in flight, and both stay
-/// up. They are asked in turn, in slices of two seconds and an order that is drawn in each round. What is compared is
-/// the CPU of all three servers for one request, round by round, for shared machines change under a measurement.
-/// Durability os stands beside appendfsync everysec, sync beside always. Nothing else should run on the machine.
+/// Both stores run three server processes with mutual TLS and get the same keys, values and concurrency. Each round
+/// measures every request type in a short run (a slice), in random order. Server CPU time per request is compared
+/// within each round, because the speed of a shared machine varies.
+///
+/// Durability os is compared with appendfsync everysec, and sync with always. Use an otherwise idle machine.
 #[derive(Debug, Args)]
 struct RedisArgs {
-    /// The program, 6.0 or later with TLS: `apt install redis-server`.
+    /// Redis executable, version 6.0 or later with TLS support (`apt install redis-server`).
     #[arg(long, value_name = "PATH", default_value = "redis-server")]
     redis: PathBuf,
-    /// When writes are taken for safe.
+    /// Durability modes to measure, separated by commas.
     #[arg(long, value_name = "WHEN", value_delimiter = ',', default_value = "os,sync", value_parser = ["os", "sync"])]
     durability: Vec<String>,
-    /// Sizes of values, bytes.
+    /// Value sizes in bytes, separated by commas.
     #[arg(long, value_name = "BYTES", value_delimiter = ',', default_value = "128,1024")]
     value_size: Vec<usize>,
-    /// Requests in flight.
+    /// Number of concurrent requests.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     in_flight: u16,
-    /// Different keys.
+    /// Number of distinct keys.
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(2000..))]
     keys: u64,
-    /// Rounds: each has a slice of every line.
+    /// Number of rounds. Each round measures every request type once.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// How long a slice is, in whole seconds.
+    /// Duration of each measurement within a round, in whole seconds.
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     duration: Duration,
-    /// Where both keep their files, which are removed afterwards: the disk that is measured [default: the system's
+    /// Directory for the temporary data of both stores, which selects the disk under test [default: the system's
     /// temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Print JSON instead of a table, with every slice.
+    /// Print the results of every round as JSON instead of a table.
     #[arg(long)]
     json: bool,
 }
 
-/// How both stand with one durability and one size of values.
+/// A durability mode and value size, with the corresponding results of the benchmark against Redis.
 type VersusCase = (String, usize, VersusResults);
 
-/// Runs the subcommand.
+/// Runs `quorate bench versus`.
 ///
 /// # Errors
-/// No Redis, no local cluster, or a request that failed on either side.
+/// Fails if Redis or the local cluster cannot be started, or if a request to either fails.
 pub(super) fn run(args: &VersusArgs) -> anyhow::Result<CommandOutcome> {
     let VersusCommand::Redis(args) = &args.command;
     for config in args.comparison_configs() {
-        // Fields of settings have the names of their arguments.
+        // A settings error starts with the name of the flag.
         config.check().map_err(|error| UsageError(format!("--{error}")))?;
     }
     let mut results = Vec::new();
@@ -95,7 +96,7 @@ pub(super) fn run(args: &VersusArgs) -> anyhow::Result<CommandOutcome> {
 }
 
 impl RedisArgs {
-    /// One for each size.
+    /// Returns the workload settings for each value size.
     fn comparison_configs(&self) -> impl Iterator<Item = ComparisonConfig> {
         self.value_size.iter().map(|value_bytes| ComparisonConfig {
             value_bytes: *value_bytes,
@@ -107,7 +108,7 @@ impl RedisArgs {
         })
     }
 
-    /// All sizes, on a cluster and a Redis that stay up.
+    /// Starts Quorate and Redis with one durability mode and benchmarks all value sizes on them.
     async fn run_with_durability(&self, durability: &str, fsync: &'static str) -> anyhow::Result<Vec<VersusCase>> {
         let options = RedisOptions { program: self.redis.clone(), dir: self.dir.clone(), fsync };
         let mut redis = RedisCluster::start(&options).await?;
@@ -129,7 +130,7 @@ impl RedisArgs {
                 }
             };
             let outcome = compare(&config, (&client, &local.monitored_processes()), &redis, on_progress).await;
-            // A server that has ended by itself is the reason of whatever else went wrong.
+            // Report a crashed server first, since it explains any other error.
             redis.check_alive()?;
             local.check_alive()?;
             results.push((durability.to_owned(), value_bytes, outcome?));
@@ -192,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_stand_beside_what_they_are_of() {
+    fn table_shows_cpu_time_and_ratio_to_redis() {
         let slice = |cpu_us: f64| vec![SliceStats { cpu_us, rate: 20_000.0, p50_us: 900, p99_us: 3000 }];
         let results = VersusResults([(Contender::RedisGet, slice(10.0)), (Contender::Get, slice(12.5))].into());
         let text = render(&[("os".to_owned(), 128, results)], 64);

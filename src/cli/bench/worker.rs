@@ -1,4 +1,4 @@
-//! `quorate bench assist`: another client process of a run, started by the first one.
+//! `quorate bench worker`: an additional load generator process, started by the parent benchmark process.
 
 use std::time::Duration;
 
@@ -9,16 +9,16 @@ use super::super::connection::Connector;
 use super::super::exit_code::CommandOutcome;
 use super::super::request::parse_timeout;
 
-/// Take part in a run of another process, which says on standard input what to do.
+/// Generate load for a parent benchmark process, which sends instructions on standard input.
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub(super) struct WorkerArgs {
-    /// Time for one request, as the first process has it.
+    /// Timeout of each request, as set by the parent process.
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate bench worker`.
 pub(super) fn run(args: &WorkerArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
     contact.with_client(args.timeout, async |client| Ok(multi_process::run_worker(client).await?))?;
     Ok(CommandOutcome::Success)

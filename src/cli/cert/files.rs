@@ -1,4 +1,4 @@
-//! The directory of certificates: the authority that is read from it, and what is written to it.
+//! Loads the CA from the certificate directory and writes issued certificates to it.
 
 use std::path::Path;
 

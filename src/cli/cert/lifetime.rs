@@ -1,20 +1,20 @@
-//! How long a certificate is to last, as people say it.
+//! Command-line arguments for the validity period of a certificate.
 
 use std::time::Duration;
 
 use clap::Args;
 
-/// Most days of validity, 100 years: beyond it the number is a slip.
+/// The maximum validity of a certificate in days (100 years). A larger value is probably a typo.
 const DAYS_MAX: u64 = 36_500;
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, Args)]
 pub(super) struct ValidityArgs {
-    /// Days of validity; 3650 for an authority and 365 for a certificate when not given.
+    /// Validity in days. Default: 3650 for a CA, otherwise 365.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=DAYS_MAX))]
     days: Option<u64>,
-    /// Validity in other units, as in 12h.
+    /// Validity as a duration, such as 12h.
     #[arg(long, value_name = "DURATION", conflicts_with = "days", value_parser = parse_lifetime)]
     lifetime: Option<Duration>,
 }
@@ -28,7 +28,7 @@ impl ValidityArgs {
     }
 }
 
-/// A lifetime from a second to [`DAYS_MAX`].
+/// Parses a validity period between one second and [`DAYS_MAX`] days.
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| format!("{error}; write it as in 12h or 90d"))?;
     let days_max = u32::try_from(DAYS_MAX).map_or(Duration::MAX, |days| DAY.saturating_mul(days));

@@ -1,4 +1,4 @@
-//! Certificates that are issued again, or taken back.
+//! Certificate renewal and revocation.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use quorate_protocol::types::NodeId;
 use super::files::{load_authority, write_leaf};
 use super::lifetime::ValidityArgs;
 
-/// Issues a certificate of the same identity and hosts again, in place of the one that is there.
+/// Replaces a certificate with a new one that has the same identity and hosts.
 pub(super) fn renew(
     dir: &Path,
     name: &str,
@@ -42,7 +42,7 @@ pub(super) fn renew(
     write_leaf(&leaf, dir, name, true, next)
 }
 
-/// Puts a certificate on the authority's list.
+/// Adds a certificate to the CA's revocation list.
 pub(super) fn revoke(dir: &Path, file: &Path, now: CertTime) -> anyhow::Result<String> {
     let certificates = pem::read_certificates(file)?;
     let [certificate, ..] = certificates.as_slice() else { bail!("{} has no certificate", file.display()) };
@@ -59,7 +59,7 @@ pub(super) fn revoke(dir: &Path, file: &Path, now: CertTime) -> anyhow::Result<S
     ))
 }
 
-/// The id of the node whose certificate is there: replacing the file must not make another node of it.
+/// Returns the node ID in the existing certificate `name`, so that overwriting the file keeps the node's identity.
 pub(super) fn existing_node_id(dir: &Path, name: &str) -> anyhow::Result<Option<NodeId>> {
     let path = LeafFiles::new(dir, name)?.certificate;
     if !path.exists() {

@@ -1,4 +1,4 @@
-//! Certificates and revocation lists, for people.
+//! `quorate cert show`: describes certificates and revocation lists.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use quorate_pki::{CertTime, pem};
 
 use super::lifetime::DAY;
 
-/// Describes files, or all of a directory. Fails when one of the certificates ends within a time.
+/// Describes the given certificate files, or all in `dir` if there are none. Fails if one expires within `within`.
 pub(super) fn show(dir: &Path, files: Vec<PathBuf>, within: Option<Duration>, now: CertTime) -> anyhow::Result<String> {
     let files = if files.is_empty() { list_files(dir)? } else { files };
     let mut report = String::new();
@@ -71,7 +71,7 @@ fn write_certificate(
     writeln!(report, "  valid        {} to {}  ({remaining})", validity.not_before, validity.not_after)
 }
 
-/// The certificates and lists of a directory, the authority's first.
+/// Returns the certificates and revocation lists in a directory, with the CA's files first.
 fn list_files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let read = std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))?;
     let mut files = Vec::new();

@@ -1,4 +1,4 @@
-//! Tests of `cli::cert`: what it makes, what it refuses, and in which words.
+//! Tests of the files, reports and errors of `quorate cert`.
 
 use clap::Parser;
 use quorate_pki::Credentials;
@@ -14,7 +14,7 @@ struct TestCli {
     cert: CertArgs,
 }
 
-/// The report of a command line in a directory, at a fixed time for its dates.
+/// Runs a `cert` command line in `dir` and returns its report.
 fn cert(dir: &Path, line: &str) -> anyhow::Result<String> {
     let dir = dir.to_str().unwrap();
     let words = ["cert", "--dir", dir].into_iter().chain(line.split_whitespace());
@@ -22,7 +22,7 @@ fn cert(dir: &Path, line: &str) -> anyhow::Result<String> {
 }
 
 #[test]
-fn authority_node_client_and_admin_are_made_and_load() {
+fn issued_node_client_and_admin_certificates_load() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("certs");
     let report = cert(&dir, &format!("ca --cluster {CLUSTER}")).unwrap();
@@ -47,7 +47,7 @@ fn authority_node_client_and_admin_are_made_and_load() {
 }
 
 #[test]
-fn days_set_the_last_day() {
+fn days_flag_sets_the_expiry() {
     let dir = tempfile::tempdir().unwrap();
     cert(dir.path(), "ca --days 100").unwrap();
     cert(dir.path(), "client app --days 30").unwrap();
@@ -71,7 +71,7 @@ fn node_gets_a_random_id() {
 }
 
 #[test]
-fn mistakes_have_a_way_out() {
+fn errors_include_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let error = format!("{:#}", cert(dir.path(), "node n1").unwrap_err());
     assert!(error.contains("`quorate cert ca` makes one"), "{error}");
@@ -89,7 +89,7 @@ fn mistakes_have_a_way_out() {
 }
 
 #[test]
-fn renewing_keeps_identity_and_hosts_and_makes_a_new_key() {
+fn renew_keeps_identity_and_hosts_and_replaces_the_key() {
     let dir = tempfile::tempdir().unwrap();
     cert(dir.path(), "ca").unwrap();
     cert(dir.path(), "node n1 --host kv1 --host 10.0.0.1 --days 2").unwrap();
@@ -114,7 +114,7 @@ fn renewing_keeps_identity_and_hosts_and_makes_a_new_key() {
 }
 
 #[test]
-fn authority_of_another_cluster_does_not_renew() {
+fn renew_rejects_the_ca_of_another_cluster() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     cert(dir.path(), "ca").unwrap();
     cert(dir.path(), "client app").unwrap();
@@ -125,7 +125,7 @@ fn authority_of_another_cluster_does_not_renew() {
 }
 
 #[test]
-fn force_replaces_and_keeps_the_node() {
+fn force_overwrites_files_and_keeps_the_node_id() {
     let dir = tempfile::tempdir().unwrap();
     cert(dir.path(), "ca").unwrap();
     cert(dir.path(), &format!("node n1 --id {NODE}")).unwrap();
@@ -137,7 +137,7 @@ fn force_replaces_and_keeps_the_node() {
 }
 
 #[test]
-fn certificates_that_end_soon_fail_a_check() {
+fn show_within_fails_for_certificates_that_expire_soon() {
     let dir = tempfile::tempdir().unwrap();
     cert(dir.path(), "ca").unwrap();
     cert(dir.path(), "client app --days 10").unwrap();
@@ -150,7 +150,7 @@ fn certificates_that_end_soon_fail_a_check() {
 }
 
 #[test]
-fn revoked_certificate_is_on_the_list_that_is_shown() {
+fn show_lists_a_revoked_certificate() {
     let dir = tempfile::tempdir().unwrap();
     cert(dir.path(), "ca").unwrap();
     cert(dir.path(), "client app").unwrap();

@@ -1,4 +1,4 @@
-//! Who changes a cluster, and the member that is asked.
+//! Arguments for administrative commands: the administrator's credentials and the member to contact.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,22 +12,22 @@ use quorate_pki::{Credentials, Role};
 use crate::cli::connection::Connector;
 use crate::cli::request::parse_timeout;
 
-/// Who changes the cluster: three files, or a directory and a name as `quorate cert admin` leaves them.
+/// The arguments that locate an administrator's credentials: three files, or a directory and a certificate name.
 #[derive(Debug, Args)]
 pub(super) struct AdminArgs {
     /// Certificate of the administrator.
     #[arg(long, value_name = "FILE", requires_all = ["key", "ca"])]
     certificate: Option<PathBuf>,
-    /// Its key.
+    /// Private key of the administrator.
     #[arg(long, value_name = "FILE", requires = "certificate")]
     key: Option<PathBuf>,
-    /// The cluster's authority.
+    /// CA certificate of the cluster.
     #[arg(long, value_name = "FILE", requires = "certificate")]
     ca: Option<PathBuf>,
     /// Directory with NAME.crt, NAME.key and ca.crt.
     #[arg(long, default_value = "./certs", value_name = "DIR", conflicts_with = "certificate")]
     admin_dir: PathBuf,
-    /// Name of the administrator's certificate in that directory.
+    /// Name of the administrator's certificate in --admin-dir.
     #[arg(long, default_value = "admin", value_name = "NAME", conflicts_with = "certificate")]
     admin: String,
 }
@@ -45,21 +45,22 @@ impl AdminArgs {
     }
 }
 
-/// Any member of a cluster, and who asks it.
+/// The arguments for connecting to a cluster member as an administrator.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct MemberArgs {
-    /// The control address of any member. Default: those of the profile.
+    /// Control address of any member. Default: the nodes in the profile.
     #[arg(long, value_name = "ADDR")]
     member: Option<SocketAddr>,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Time for each answer, such as 5s.
+    /// Timeout for each request, such as 5s.
     #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
 }
 
 impl MemberArgs {
-    /// Where to ask, and as whom: the profile's certificate, where that is an administrator's.
+    /// Returns the addresses, credentials and timeout to use. An administrator certificate in the profile takes
+    /// precedence over the certificate flags.
     pub(in crate::cli) fn resolve(
         self,
         connector: &Connector,
@@ -79,7 +80,7 @@ impl MemberArgs {
     }
 }
 
-/// A session with the first of these nodes that answers.
+/// Tries the nodes in order and returns an admin session with the first one that responds.
 pub(super) async fn dial_any(
     nodes: &[SocketAddr],
     credentials: &Credentials,

@@ -1,11 +1,11 @@
-//! `quorate cluster change`, `pause`, `resume` and `undo`: other members, other shares.
+//! `quorate cluster change`, `pause`, `resume` and `undo`: membership and layout changes.
 //!
 //! ```text
-//!   the command line is the whole plan -> its layout has a name -> that name is the consent (--commit)
+//!   arguments -> plan with a layout ID -> same arguments with --commit ID -> change is applied
 //! ```
 //!
-//! Members learn of the change first, the nodes that join after that: a plan that nobody has committed is then known
-//! nowhere. The same command again finishes what was begun, and is success when there is nothing left to do.
+//! The change is committed on an existing member before any joining node receives it, so no node ever stores an
+//! uncommitted plan. Repeating the command completes an interrupted change, and succeeds if nothing is left to do.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -31,46 +31,49 @@ use super::plan::render_plan;
 use super::progress::settled_partitions;
 use super::{data_loss, desired};
 
-/// Add and remove nodes, or give them another share, while the cluster serves.
+/// Add, remove or reweight nodes while the cluster is running.
 ///
-/// Without --commit nothing is changed: it shows what would move. Partitions then move one after the other, and an old
-/// copy is dropped only once the new owners have its data; `quorate cluster progress` follows them.
-/// Safe to repeat.
+/// Without --commit, prints the plan and changes nothing. After a commit, partitions move incrementally, and an old
+/// replica is deleted only when the new owners have its data. Follow the rebalance with `quorate cluster progress`. The
+/// command is safe to repeat.
 #[derive(Debug, Args)]
 pub(super) struct ChangeArgs {
     #[command(flatten)]
     desired: DesiredChange,
-    /// Do it, if the plan still has this name.
+    /// Apply the plan if it still produces this layout ID.
     #[arg(long, value_name = "LAYOUT")]
     commit: Option<LayoutName>,
     #[command(flatten)]
     member: MemberArgs,
 }
 
-/// Begin no more moves. What is being taken over is finished first: it takes seconds.
+/// Pause rebalancing.
+///
+/// No new partition moves start. Ownership changes that have already started are completed, which takes seconds.
 #[derive(Debug, Args)]
 pub(super) struct PauseArgs {
     #[command(flatten)]
     member: MemberArgs,
 }
 
-/// Go on after a pause.
+/// Resume a paused rebalance.
 #[derive(Debug, Args)]
 pub(super) struct ResumeArgs {
     #[command(flatten)]
     member: MemberArgs,
 }
 
-/// Give everything back to the owners of before the last change. Nodes that it added stay members, without partitions.
+/// Revert the last layout change.
 ///
-/// Not after a pause: the owners of before the change are not known any more then.
+/// Partitions return to their previous owners. Nodes that the change added remain members without partitions. A change
+/// cannot be undone after a pause, because only one previous layout is kept.
 #[derive(Debug, Args)]
 pub(super) struct UndoArgs {
     #[command(flatten)]
     member: MemberArgs,
 }
 
-/// A layout as people name it: `2-9f3c01aa5b2d7e10`.
+/// A layout ID as passed to `--commit`, such as `2-9f3c01aa5b2d7e10`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LayoutName(String);
 
@@ -90,7 +93,7 @@ impl FromStr for LayoutName {
 }
 
 impl LayoutName {
-    /// Its place in the line of changes.
+    /// Returns the sequence number of the layout: the part before the hyphen.
     fn number(&self) -> u32 {
         self.0.split_once('-').and_then(|(number, _)| number.parse().ok()).unwrap_or_default()
     }
@@ -114,7 +117,7 @@ impl UndoArgs {
     }
 }
 
-/// A change that needs no plan.
+/// Commits and broadcasts a metadata change that needs no confirmation: a pause, resume or undo.
 fn apply_change(
     member: MemberArgs,
     connector: &Connector,
@@ -151,21 +154,21 @@ fn admin_name(credentials: &Credentials) -> anyhow::Result<&str> {
     }
 }
 
-/// Runs `change`.
+/// Runs `quorate cluster change`.
 pub(super) fn run(args: ChangeArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (nodes, credentials, timeout) = args.member.resolve(connector)?;
     let confirmation = args.commit.map_or(Confirmation::None, Confirmation::Layout);
     block_on(change(&args.desired, &confirmation, (nodes, credentials, timeout)))
 }
 
-/// Shows what a change moves, and does it.
+/// Applies a membership change without requiring `--commit`, and prints its plan.
 pub(in crate::cli) fn change_unconfirmed(desired: &DesiredChange, connector: &Connector) -> anyhow::Result<()> {
     let options = connector.options(None)?;
     let member = (options.nodes, options.credentials, options.timeouts.request);
     block_on(change(desired, &Confirmation::Any, member)).map(drop)
 }
 
-/// Fails unless a member answers.
+/// Fails unless at least one node in the profile responds.
 pub(in crate::cli) fn ensure_reachable(connector: &Connector) -> anyhow::Result<()> {
     let options = connector.options(None)?;
     block_on(async {
@@ -174,14 +177,14 @@ pub(in crate::cli) fn ensure_reachable(connector: &Connector) -> anyhow::Result<
     })
 }
 
-/// To what an administrator has agreed.
+/// The administrator's approval of a cluster change plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Confirmation {
-    /// To nothing yet: the plan is shown.
+    /// No plan is approved, so the plan is only printed.
     None,
-    /// To the plan that has this name.
+    /// The plan with this layout ID is approved.
     Layout(LayoutName),
-    /// To what the command line says.
+    /// Any plan that results from the arguments is approved.
     Any,
 }
 
@@ -212,7 +215,7 @@ async fn change(
         return Ok(CommandOutcome::Success);
     }
     if next.is_some() && *confirmation != Confirmation::Any {
-        // It was shown when it got its name.
+        // The plan was already printed by the run that produced the layout ID.
         text.clear();
     }
     let committed = match &next {
@@ -238,7 +241,7 @@ async fn change(
     Ok(CommandOutcome::Success)
 }
 
-/// What the change would do. An error when there is no room for it, or when it would lose what nobody has accepted.
+/// Renders the plan of a change. Fails if a node lacks the disk space, or if data may be lost without `--accept-loss`.
 async fn preview(
     desired: &DesiredChange,
     current: &ClusterMetadata,
@@ -247,7 +250,7 @@ async fn preview(
     timeout: Duration,
 ) -> anyhow::Result<String> {
     let (before, after) = (current.roster(), next.roster());
-    // Those who are given up may live.
+    // Members that are declared dead may still be running, so query them too.
     let dead = before.members().iter().filter(|member| after.member(member.id).is_none());
     let reports = query_all(after.members().iter().chain(dead), credentials, timeout).await;
     if desired.dead {
@@ -261,7 +264,7 @@ async fn preview(
     render_plan(current, next, &reports)
 }
 
-/// Whether the plan is still the one to which somebody agreed.
+/// Checks that the plan still produces the layout ID that was passed to `--commit`.
 fn check_layout_name(confirmed: &LayoutName, current: &ClusterMetadata, next: &ClusterMetadata) -> anyhow::Result<()> {
     let wanted = next.layout().id();
     let reason = match confirmed.number() <= current.layout().id().number() {
@@ -275,14 +278,14 @@ fn check_layout_name(confirmed: &LayoutName, current: &ClusterMetadata, next: &C
     Ok(())
 }
 
-/// A node that is to be added.
+/// A node that is being added to the cluster, with its state and an admin session.
 struct JoiningNode {
     name: String,
     state: NodeState,
     control: AdminClient,
 }
 
-/// A session with each node that is to be added. Changes nothing.
+/// Connects to each node that is being added and reads its state.
 async fn connect_new_nodes(
     nodes: &[NameValue<SocketAddr>],
     credentials: &Credentials,
@@ -305,7 +308,7 @@ mod tests {
 
     use super::*;
 
-    /// The same nodes, of which the first gets another weight.
+    /// Returns the metadata after `author` changes the weight of the first node.
     fn with_weight(from: &ClusterMetadata, weight: u32, author: &str) -> ClusterMetadata {
         let mut layout_nodes: Vec<LayoutNode> = from.layout().layout_nodes().to_vec();
         layout_nodes[0].weight = weight;
@@ -314,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_that_has_another_name_by_now_says_who_changed_what() {
+    fn stale_commit_id_error_describes_the_intervening_change() {
         let member = |id: u16| Member {
             id: NodeId::new(id.into()),
             name: format!("n{id}"),

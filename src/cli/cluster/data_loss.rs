@@ -1,8 +1,10 @@
-//! What dead members take with them. A partition of which they held half of the copies or more moves no further before
-//! an administrator accepts that what only they had is lost (`ring::Ownership`). Unverified copies count toward that
-//! half.
+//! Detects when removing dead members may lose acknowledged writes (H11, removal needs a drain or consent).
 //!
-//! They are gone for ever, so this may also be said later, and of all of them at once: nothing comes back by waiting.
+//! If half or more of a partition's replicas are dead or unverified, the partition does not move until an administrator
+//! accepts the loss of the writes that only those replicas stored (`ring::Ownership`).
+//!
+//! Removal is permanent, so waiting recovers nothing. The loss can therefore be accepted later, for all dead members
+//! together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,18 +15,18 @@ use quorate_protocol::types::{NodeId, PartitionId};
 use super::label::labels_of;
 use super::members::MemberReport;
 
-/// Whom administrators gave up. Who has left by itself had given everything away.
+/// Returns the members that were removed with `--dead`. Members that drained and left are excluded.
 pub(super) fn dead_members(registry: &MemberRegistry) -> impl Iterator<Item = (NodeId, &Removal)> {
     let gone = registry.all_members().filter_map(|member| Some((member.id, registry.removal(member.id)?)));
     gone.filter(|(_, gone)| gone.by != RemovedBy::Itself)
 }
 
-/// Those of them whose loss nobody has accepted.
+/// Returns the dead members whose data loss has not been accepted.
 pub(super) fn awaiting_loss_approval(registry: &MemberRegistry) -> impl Iterator<Item = NodeId> {
     dead_members(registry).filter(|(_, gone)| !gone.accept_loss).map(|(node, _)| node)
 }
 
-/// The same register, with the loss of all of them accepted.
+/// Marks the data loss of every dead member in the registry as accepted.
 pub(super) fn accept_all(registry: MemberRegistry) -> MemberRegistry {
     let accepted = |(node, gone): (NodeId, &Removal)| (node, Removal { accept_loss: true, ..gone.clone() });
     let all: Vec<(NodeId, Removal)> = dead_members(&registry).map(accepted).collect();
@@ -46,8 +48,11 @@ pub(super) fn unapproved_missing_owners(
     layout.owners(partition).filter(|node| is_dead(*node) || is_unverified(*node)).collect()
 }
 
-/// Fails if the dead members of `registry` may hold the last copy of an acknowledged write, and that is not accepted.
-/// `settled` are the partitions whose owners are those of the newest layout; the others have those of before.
+/// Fails if the dead members of `registry` may hold the last copy of an acknowledged write and the loss is not
+/// accepted.
+///
+/// `settled` holds the partitions that have reached the newest layout. The others are also checked against the previous
+/// layout.
 pub(super) fn check_data_loss(
     current: &ClusterMetadata,
     registry: &MemberRegistry,

@@ -1,4 +1,4 @@
-//! What an administrator wants to be different, and the charter that says so. Nothing is contacted here.
+//! Computes new cluster metadata from the arguments of `cluster change`, without contacting any node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,34 +16,35 @@ use super::data_loss;
 use super::label::{label_of, matches_name};
 use super::name_value::NameValue;
 
-/// What is to be different.
+/// A requested membership change: nodes to add or remove, and new weights, zones or addresses.
 #[derive(Debug, Clone, Default, Args)]
 pub(in crate::cli) struct DesiredChange {
-    /// A node that waits, and is to take its share: a label and its control address. May be repeated, as all of these.
+    /// Add an uninitialized node, by name and control address. Its default weight is the median weight of the members.
+    /// May be repeated.
     #[arg(long = "add", value_name = "NAME=ADDR")]
     pub(super) add: Vec<NameValue<SocketAddr>>,
-    /// A member that is to give away what it holds, and go.
+    /// Drain and remove a member. May be repeated.
     #[arg(long = "remove", value_name = "NAME")]
     pub(super) remove: Vec<String>,
-    /// Another share for a member, relative to the others.
+    /// Set a member's relative share of the data. May be repeated.
     #[arg(long = "weight", value_name = "NAME=N")]
     pub(super) weights: Vec<NameValue<u32>>,
-    /// Another failure zone for a member (rack, site).
+    /// Set a member's failure zone, such as a rack or site. May be repeated.
     #[arg(long = "zone", value_name = "NAME=ZONE")]
     pub(super) zones: Vec<NameValue<String>>,
-    /// A member's machine has another address now. No data moves.
+    /// Set a member's control address. No data moves. May be repeated.
     #[arg(long = "address", value_name = "NAME=ADDR")]
     pub(super) addresses: Vec<NameValue<SocketAddr>>,
-    /// Those that are removed never come back: nobody waits for them.
+    /// Treat the removed members as permanently lost, and do not wait for them to drain.
     #[arg(long, requires = "remove")]
     pub(super) dead: bool,
-    /// What only dead members had is lost, and that is accepted: of these, and of all who were given up before. May be
-    /// said later, with the same names. Needed when half or more of the owners of a partition are dead or unverified.
+    /// Accept the loss of writes that only dead members stored, including members that were removed earlier. Required
+    /// if half or more of a partition's owners are dead or unverified. Can also be given later, with the same names.
     #[arg(long, requires = "dead")]
     pub(super) accept_loss: bool,
 }
 
-/// Members and their seats, while they are being changed.
+/// A mutable copy of the members and their layout entries, used to build new cluster metadata.
 struct MetadataDraft {
     members: BTreeMap<NodeId, Member>,
     nodes: BTreeMap<NodeId, LayoutNode>,
@@ -52,18 +53,18 @@ struct MetadataDraft {
 }
 
 impl DesiredChange {
-    /// One more node.
+    /// Creates a change that adds one node.
     pub(in crate::cli) fn add_node(name: String, value: SocketAddr) -> Self {
         Self { add: vec![NameValue { name, value }], ..Self::default() }
     }
 
-    /// One less.
+    /// Creates a change that drains and removes one member.
     pub(in crate::cli) fn remove_node(name: String) -> Self {
         Self { remove: vec![name], ..Self::default() }
     }
 
-    /// The charter after the change; none when the cluster is like that already. `new_nodes` are the nodes at the
-    /// addresses of `add`, in their order.
+    /// Returns the cluster metadata after the change, or `None` if the change has no effect. `new_nodes` holds the
+    /// states of the nodes in `add`, in the same order.
     pub(super) fn apply(
         &self,
         current: &ClusterMetadata,
@@ -89,7 +90,7 @@ impl DesiredChange {
             draft.nodes.entry(node).and_modify(|layout_node| layout_node.zone.clone_from(value));
         }
         for name in &self.remove {
-            // Typed again, such a command would remove the node that it has added.
+            // If it were repeated, such a command would remove the node that it added.
             ensure!(
                 self.add.iter().all(|added| added.name != *name),
                 UsageError(format!("{name} is to be added and removed; choose another label for the new node"))
@@ -103,7 +104,7 @@ impl DesiredChange {
             draft.nodes.remove(&node);
             if self.dead {
                 let gone = Removal { by: RemovedBy::Admin(author.to_owned()), accept_loss: false };
-                // Another node may get its address.
+                // Free the address for a replacement node.
                 draft.members.remove(&node);
                 draft.leaving.remove(&node);
                 draft.registry = std::mem::take(&mut draft.registry).with_removal(node, gone);
@@ -121,7 +122,7 @@ impl DesiredChange {
 
 impl MetadataDraft {
     fn new(current: &ClusterMetadata) -> Self {
-        // Who is gone owns nothing any more, whatever an administrator wanted who did not know that.
+        // Exclude removed members. A layout that was planned concurrently with a removal may still list them.
         let is_member = |node: &&NodeId| current.registry().removal(**node).is_none();
         let roster = current.roster();
         let members = roster.members().iter().filter(|member| is_member(&&member.id));
@@ -160,7 +161,7 @@ impl MetadataDraft {
                 gone.by
             );
         }
-        // One authority may have several clusters, by mistake. Each has drawn a hash seed of its own.
+        // Several clusters may share a CA by mistake. Their random hash seeds distinguish them.
         if let Some(spec) = state.spec.as_ref().filter(|it| it.parameters != current.layout().parameters()) {
             bail!(
                 "nothing was changed: the node at {address} belongs to another cluster, with layout {}; if nobody \
@@ -179,7 +180,7 @@ impl MetadataDraft {
             let taken = self.members.values().find(|member| member.name == *name);
             ensure!(taken.is_none(), "there is another member {name} already; choose another label");
         }
-        // As much as most have: weights only say how nodes compare.
+        // Weights are relative, so use the median. It is `DEFAULT_WEIGHT` unless weights were set explicitly.
         let mut weights: Vec<u32> = self.nodes.values().map(|layout_node| layout_node.weight).collect();
         weights.sort_unstable();
         let weight = weights.get(weights.len() / 2).copied().unwrap_or(1);
@@ -190,7 +191,7 @@ impl MetadataDraft {
             weight,
             address: *address,
         });
-        // One that comes again has the zone and the weight that it had.
+        // A member that is added back keeps its previous zone and weight.
         self.nodes.entry(node).or_insert_with(|| LayoutNode { node, zone: member.zone.clone(), weight: member.weight });
         self.leaving.remove(&node);
         Ok(())
@@ -205,8 +206,8 @@ impl MetadataDraft {
             layout_nodes == layout.layout_nodes() && leaving.iter().all(|node| layout.leaving().contains(node));
         let is_known = |member: &Member| current_roster.member(member.id) == Some(member);
         if layout_unchanged && roster.members().iter().all(is_known) {
-            // Who is gone, and with what loss, is the register's to say. A layout of its own would only hide the one
-            // before it.
+            // Removals and accepted losses are recorded in the registry. A new layout would only displace the previous
+            // one.
             let registry_changed = self.registry != *current.registry();
             let same = || ClusterMetadata::new(self.registry, layout.clone());
             return Ok(registry_changed.then(same).transpose()?.map(|same| current.clone().join(same)));
@@ -223,12 +224,13 @@ impl MetadataDraft {
     }
 }
 
-/// What another layout says, in one that follows on this, and is paused as this is: only `resume` ends a pause.
+/// Returns a successor of `layout` with the assignment of `other` and the pause state of `layout`. Only
+/// `cluster resume` ends a pause.
 fn keep_pause_state(layout: &Layout, other: &Layout, author: &str) -> Result<Layout, LayoutError> {
     layout.revert_to(&other.with_pause(layout.is_paused(), author)?, author)
 }
 
-/// The same owners, paused or not.
+/// Returns metadata with the same owners and the given pause state, or `None` if that state is already set.
 pub(super) fn set_paused(
     current: &ClusterMetadata,
     paused: bool,
@@ -241,13 +243,13 @@ pub(super) fn set_paused(
     Ok(Some(current.next(current.registry().clone(), next)?))
 }
 
-/// The owners of before the last change, with the weights and zones of then.
+/// Returns metadata that restores the owners, weights and zones of the previous layout.
 pub(super) fn undo(current: &ClusterMetadata, author: &str) -> anyhow::Result<ClusterMetadata> {
     let layout = current.layout();
     let before =
         current.previous_layout().context("there is nothing to undo: the layout before this one is not known")?;
     let is_same = |partition| before.owners(partition).eq(layout.owners(partition));
-    // Going back to it would end a pause, and undo nothing.
+    // Reverting to a layout with the same owners would undo nothing.
     ensure!(
         before.layout_nodes() != layout.layout_nodes()
             || before.leaving() != layout.leaving()

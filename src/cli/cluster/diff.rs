@@ -1,11 +1,11 @@
-//! What the newest layout has changed, in words: for an administrator whose plan came too late.
+//! Describes the latest layout change, to explain why an administrator's plan is out of date.
 
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutNode};
 use quorate_protocol::types::NodeId;
 
 use super::label::label_of;
 
-/// `2-9f3c01aa5b2d7e10 by bob (n5 added, n3 with weight 2)`.
+/// Describes the current layout and its changes, as in `2-9f3c01aa5b2d7e10 by bob (n5 added, n3 with weight 2)`.
 pub(super) fn describe_latest_change(current: &ClusterMetadata) -> String {
     let layout = current.layout();
     let by = if layout.author().is_empty() { String::new() } else { format!(" by {}", layout.author()) };

@@ -1,22 +1,24 @@
-//! How people name members: by label. One that is gone may have its label taken by another since; then its id names it,
-//! so that nobody gives up the living for the dead.
+//! Member names on the command line.
+//!
+//! A new member may reuse the name of a removed one. The removed member is then shown by its node ID, so that an
+//! administrator does not declare the live member dead by mistake.
 
 use quorate_protocol::ring::{Member, MemberRegistry};
 use quorate_protocol::types::NodeId;
 
-/// Whether a name on the command line means this member.
+/// Returns whether `name` is the member's name or node ID.
 pub(super) fn matches_name(member: &Member, name: &str) -> bool {
     member.name == name || member.id.to_string() == name
 }
 
-/// What the command line calls a member.
+/// Returns a member's name, or its node ID if the name is unknown or now belongs to another member.
 pub(super) fn label_of(registry: &MemberRegistry, node: NodeId) -> String {
     let is_free = |name: &str| registry.members().all(|other| other.id == node || other.name != name);
     let name = registry.member(node).map(|member| member.name.clone());
     name.filter(|name| is_free(name)).unwrap_or_else(|| node.to_string())
 }
 
-/// Several of them, in a sentence.
+/// Joins the names of several members with "and".
 pub(super) fn labels_of(registry: &MemberRegistry, nodes: impl IntoIterator<Item = NodeId>) -> String {
     nodes.into_iter().map(|node| label_of(registry, node)).collect::<Vec<_>>().join(" and ")
 }
@@ -28,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dead_member_whose_label_another_has_is_named_by_its_id() {
+    fn removed_member_with_a_reused_name_is_shown_by_id() {
         let member = |id: u16, name: &str| Member {
             id: NodeId::new(id.into()),
             name: name.to_owned(),

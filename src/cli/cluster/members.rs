@@ -1,4 +1,4 @@
-//! Asking and telling all members at once. Whoever does not answer in time has said nothing.
+//! Concurrent admin requests to all members. A member that times out yields an empty result.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use tokio::task::JoinSet;
 
 use super::label::labels_of;
 
-/// What a member says of itself; nothing while it does not answer.
+/// A member's reported status and partition copies. All fields are `None` if the member did not respond.
 #[derive(Debug, Default)]
 pub(super) struct MemberReport {
     pub(super) status: Option<NodeStatus>,
     pub(super) moves: Option<NodeMoves>,
-    /// Those of its cluster; none while it waits for one.
+    /// The ring parameters of the member's cluster, or `None` if it has not joined one.
     pub(super) parameters: Option<RingParameters>,
 }
 
@@ -28,13 +28,13 @@ impl MemberReport {
         self.moves.as_ref()?.copies.iter().find(|copy| copy.partition == partition)
     }
 
-    /// Whether it belongs to the cluster of this layout. Every cluster draws a hash seed of its own.
+    /// Returns whether the member belongs to the cluster of `layout`. Every cluster has its own random hash seed.
     pub(super) fn is_same_cluster(&self, layout: &Layout) -> bool {
         self.parameters == Some(layout.parameters())
     }
 }
 
-/// Asks each how it is, and what it has.
+/// Requests the status and partition copies of each member concurrently.
 pub(super) async fn query_all(
     members: impl Iterator<Item = &Member>,
     credentials: &Credentials,
@@ -58,8 +58,8 @@ pub(super) async fn query_all(
     tasks.join_all().await.into_iter().collect()
 }
 
-/// Tells each what is wanted in place of the layout that is expected, and asks what it goes by then. Gossip would tell
-/// them too, a little later.
+/// Sends `desired` to every member as the successor of layout `expected`, and returns each member's resulting metadata.
+/// Gossip would also spread the change, but more slowly.
 pub(super) async fn broadcast_metadata(
     expected: LayoutId,
     desired: &ClusterMetadata,
@@ -85,7 +85,7 @@ pub(super) async fn broadcast_metadata(
     tasks.join_all().await.into_iter().collect()
 }
 
-/// A session with a member. Another node may have its address by now.
+/// Connects to a member. Returns `None` if it is unreachable or a different node now has its address.
 async fn dial(member: &Member, credentials: &Credentials, timeout: Duration) -> Option<AdminClient> {
     let control = AdminClient::connect(credentials, member.address, timeout).await.ok()?;
     if control.node() == Some(member.id) {
@@ -95,8 +95,8 @@ async fn dial(member: &Member, credentials: &Credentials, timeout: Duration) -> 
     None
 }
 
-/// `known to 3 of 4 members, not yet to n2`; an error when another layout is followed, which was made by somebody who
-/// did not know of this one.
+/// Describes how far a layout has propagated, as in `committed on 3 of 4 members, pending on n2`. Fails if a concurrent
+/// change superseded the layout.
 pub(super) fn propagation_summary(
     desired: &ClusterMetadata,
     responses: &BTreeMap<NodeId, Option<ClusterMetadata>>,
@@ -149,7 +149,7 @@ mod tests {
         ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap()
     }
 
-    /// What an administrator wants who gives the first node this weight.
+    /// Returns the metadata after `author` changes the weight of the first node.
     fn with_weight(from: &ClusterMetadata, weight: u32, author: &str) -> ClusterMetadata {
         let mut layout_nodes: Vec<LayoutNode> = from.layout().layout_nodes().to_vec();
         layout_nodes[0].weight = weight;
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn administrator_is_told_how_many_know_of_the_change() {
+    fn summary_counts_the_members_that_have_the_change() {
         let current = cluster();
         let desired = with_weight(&current, 2, "ann");
         let all = responses_from([Some(&desired), Some(&desired), Some(&desired)]);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn administrator_whose_layout_was_overtaken_is_told_by_whose() {
+    fn superseded_layout_error_names_the_winner_and_its_author() {
         let current = cluster();
         let (a, b) = (with_weight(&current, 2, "ann"), with_weight(&current, 3, "bob"));
         let (lost, won) = if a.layout().id() < b.layout().id() { (a, b) } else { (b, a) };

@@ -1,8 +1,8 @@
-//! An argument that says something of one node or table.
+//! Parsing of `NAME=VALUE` arguments.
 
 use std::str::FromStr;
 
-/// `NAME=VALUE`.
+/// A `NAME=VALUE` command-line argument that assigns a value to a node or table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NameValue<T> {
     pub(super) name: String,

@@ -1,4 +1,4 @@
-//! What a change would move, as a table. Nothing is contacted here.
+//! Renders the plan of a cluster change, without contacting any node.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -25,10 +25,11 @@ const COLUMNS: [TableColumn; 6] = [
     TableColumn::text("DISK AFTER", 3),
 ];
 
-/// What a node takes in while it serves, bytes: for saying how long a change takes, about. `cluster progress` measures.
+/// The assumed transfer rate of a serving node in bytes per second, used to estimate the duration of a rebalance.
+/// `cluster progress --watch` measures the actual rate.
 const ESTIMATED_TRANSFER_RATE: u64 = 20 << 20;
 
-/// What a change does to a node.
+/// The effect of a layout change on one node's partition count and stored bytes.
 struct NodeImpact {
     before: usize,
     after: usize,
@@ -52,7 +53,7 @@ impl NodeImpact {
     }
 }
 
-/// What would move, by what members have told; an error when there is no room for it.
+/// Renders the moves of a change, using the sizes that members reported. Fails if a node lacks the disk space.
 pub(super) fn render_plan(
     current: &ClusterMetadata,
     next: &ClusterMetadata,
@@ -106,7 +107,7 @@ pub(super) fn render_plan(
     Ok(text)
 }
 
-/// Says how many verified copies the partitions have on the members that answered and are not declared dead.
+/// Describes how many verified replicas the partitions have on members that responded and are not declared dead.
 fn verified_copies(layout: &Layout, next: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
     let count = |partition| {
         let alive = reports
@@ -125,7 +126,7 @@ fn verified_copies(layout: &Layout, next: &ClusterMetadata, reports: &BTreeMap<N
     }
 }
 
-/// What else an administrator should know before saying yes.
+/// Returns the warnings that an administrator should read before committing a plan.
 fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
     let layout = next.layout();
     let (partitions, replicas, wanted) =
@@ -155,7 +156,7 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
     }
     let was_member = |node: &NodeId| current.registry().removal(*node).is_none();
     for (node, _) in data_loss::dead_members(next.registry()).filter(|(node, _)| was_member(node)) {
-        // Who is dead says nothing, and nobody else knows what it kept.
+        // Only the member itself can report what it stores.
         let Some(status) = reports.get(&node).and_then(|reports| reports.status.as_ref()) else { continue };
         add(format!(
             "{} answers, and keeps {} partitions and {} hints for others; without --dead it gives them away first",

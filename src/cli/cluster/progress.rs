@@ -1,11 +1,9 @@
-//! `quorate cluster progress`: how far a change is, and whom it waits for.
+//! `quorate cluster progress`: shows the progress of a rebalance and what blocks it.
 //!
-//! ```text
-//!   settled   an owner by the newest layout says that nothing moves there: all owners have their copies, also those
-//!             that do not answer
-//!   pending   a copy that is not where it should be
-//!   leaving   members that are to go, until they have said that they are gone
-//! ```
+//! - A partition is *settled* when an owner on the newest layout reports that it is not moving. All owners then have
+//!   their copies, including those that do not respond.
+//! - A replica is *pending* until its new owner has it.
+//! - A member is *leaving* until it has drained and recorded its own removal.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -30,12 +28,12 @@ use super::members::query_all;
 mod state;
 mod text;
 
-/// Show how far a change of the cluster is, and whom it waits for.
+/// Show the progress of a rebalance and what blocks it.
 ///
-/// Exit code 0 when all is done, 1 while something moves or waits.
+/// The exit code is 0 if the rebalance is complete, and 1 otherwise.
 #[derive(Debug, Args)]
 pub(super) struct ProgressArgs {
-    /// Go on until all is done.
+    /// Refresh until the rebalance is complete.
     #[arg(long, conflicts_with = "json")]
     watch: bool,
     /// Print JSON.
@@ -45,12 +43,12 @@ pub(super) struct ProgressArgs {
     member: MemberArgs,
 }
 
-/// Between two looks.
+/// The interval between polls with `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Columns of the bar.
+/// The width of the progress bar in characters.
 const BAR_WIDTH: usize = 30;
 
-/// Runs the subcommand.
+/// Runs `quorate cluster progress`.
 pub(super) fn run(args: ProgressArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (nodes, credentials, timeout) = args.member.resolve(connector)?;
     block_on(async {
@@ -79,7 +77,7 @@ async fn fetch_progress(
     Ok((metadata, progress))
 }
 
-/// Shows it again and again, in place, until all is done.
+/// Polls and redraws the progress until the rebalance is complete.
 async fn watch(
     (nodes, credentials, timeout): (Vec<SocketAddr>, Credentials, Duration),
     first: ChangeProgress,
@@ -89,7 +87,7 @@ async fn watch(
     loop {
         let fetched = match fetch_progress(&nodes, &credentials, timeout).await {
             Ok(fetched) => fetched,
-            // The member that was asked may have left just then.
+            // Retry once, because the contacted member may have just left the cluster.
             Err(_) => fetch_progress(&nodes, &credentials, timeout).await?,
         };
         let (metadata, progress) = fetched;
@@ -104,7 +102,7 @@ async fn watch(
         };
         let mut text = String::new();
         if output::terminal_width().is_some() {
-            // The last picture goes.
+            // Clear the screen.
             text.push_str("\x1b[H\x1b[2J");
         }
         if !progress.is_done() {

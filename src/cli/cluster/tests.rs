@@ -1,4 +1,4 @@
-//! Tests of `cluster create`: what it refuses, and that a retry is success.
+//! Tests of the validation and retry behavior of `cluster create`.
 
 use clap::Parser as _;
 
@@ -18,7 +18,7 @@ fn check(line: &str) -> Result<CreatePlan, String> {
 const NODES: &str = "n1=127.0.0.1:1 n2=127.0.0.1:2 n3=127.0.0.1:3";
 
 #[test]
-fn zones_weights_and_tables_find_their_place() {
+fn plan_includes_zones_weights_and_tables() {
     let plan = check(&format!("{NODES} --zone n2=b --weight n3=5 --table t=lww --table a=siblings")).unwrap();
     assert_eq!((plan.partitions, plan.replicas), (64, 3));
     assert_eq!(plan.members[1].zone, "b");
@@ -28,7 +28,7 @@ fn zones_weights_and_tables_find_their_place() {
 }
 
 #[test]
-fn plan_that_cannot_be_is_a_usage_error() {
+fn inconsistent_arguments_are_usage_errors() {
     for (line, words) in [
         (format!("{NODES} --zone n9=b"), "the command has no node n9"),
         (format!("{NODES} --weight n9=2"), "the command has no node n9"),
@@ -45,7 +45,7 @@ fn state(node: u128, spec: Option<ClusterSpec>) -> NodeState {
 }
 
 #[test]
-fn new_records_have_seeds_of_their_own_and_the_nodes_ids() {
+fn new_spec_has_random_seeds_and_the_reported_node_ids() {
     let plan = check(NODES).unwrap();
     let states = [state(3, None), state(1, None), state(2, None)];
     let a = plan.cluster_spec(ClusterId::new(7), &states).unwrap();
@@ -56,7 +56,7 @@ fn new_records_have_seeds_of_their_own_and_the_nodes_ids() {
 }
 
 #[test]
-fn existing_record_is_reused_or_refused() {
+fn existing_spec_is_reused_only_if_it_matches() {
     let plan = check(NODES).unwrap();
     let waiting = [state(1, None), state(2, None), state(3, None)];
     let (a, b) = (
@@ -74,14 +74,14 @@ fn existing_record_is_reused_or_refused() {
 }
 
 #[test]
-fn node_that_is_named_twice_is_refused() {
+fn duplicate_node_is_rejected() {
     let plan = check(NODES).unwrap();
     let error = plan.cluster_spec(ClusterId::new(7), &[state(1, None), state(1, None), state(2, None)]).unwrap_err();
     assert!(error.to_string().contains("twice"), "{error}");
 }
 
 #[test]
-fn partitions_fit_the_nodes_that_there_may_be_and_need_not_be_said_again() {
+fn partition_count_follows_grow_to_and_is_optional_on_retry() {
     let twenty: Vec<String> = (1..=20).map(|at| format!("n{at}=127.0.0.1:{at}")).collect();
     assert_eq!(check(&twenty.join(" ")).unwrap().partitions, 256);
     let plan = check(&format!("{NODES} --grow-to 100 --table t=lww")).unwrap();

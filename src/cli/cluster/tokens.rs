@@ -1,7 +1,7 @@
-//! `quorate cluster rotate-tokens`: other keys for the context tokens of all members, while clients write.
+//! `quorate cluster rotate-tokens`: replaces the context token key on all members without downtime.
 //!
-//! The order of the steps is [`KeyRotation`]'s. Every member has to answer before the first change, and to have taken
-//! the first step before the second begins: so a member that is away stops the rotation, and never refuses a client.
+//! [`KeyRotation`] defines the steps. Every member must respond before the first step, and must complete it before the
+//! second starts. An unreachable member therefore stops the rotation, and no member ever rejects a valid token.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -20,31 +20,31 @@ use super::super::output;
 use super::super::request::parse_timeout;
 use super::admin::AdminArgs;
 
-/// Replace the key that context tokens are made with, on all members.
+/// Rotate the key that authenticates context tokens.
 ///
-/// Nobody notices: contexts that were made with the key before are good until the next rotation. So when a key has
-/// leaked (with a node's disk or a backup), run it twice. All members have to answer. Safe to repeat: one that was
-/// stopped is finished first, and does not count.
+/// Clients are not affected, because tokens from the previous key remain valid until the next rotation. If a key has
+/// leaked, for example with a disk or backup, rotate twice. All members must be reachable. The command is safe to
+/// repeat: it completes an interrupted rotation and then performs a new one.
 #[derive(Debug, Args)]
 pub(super) struct RotateArgs {
-    /// The control address of any member, such as 10.0.0.1:7400.
+    /// Control address of any member, such as 10.0.0.1:7400.
     #[arg(value_name = "ADDR")]
     member: SocketAddr,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Time for each answer, such as 5s.
+    /// Timeout for each request, such as 5s.
     #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
 }
 
-/// A member that answers, and the keys that it has.
+/// An admin session with a member, and that member's current context token keys.
 struct MemberKeys {
     name: String,
     control: AdminClient,
     keys: TokenKeys,
 }
 
-/// Runs the subcommand.
+/// Runs `quorate cluster rotate-tokens`.
 pub(super) fn run(args: RotateArgs) -> anyhow::Result<CommandOutcome> {
     let credentials = args.admin.credentials()?;
     block_on(rotate(args.member, &credentials, args.timeout))
@@ -55,7 +55,7 @@ async fn rotate(member: SocketAddr, credentials: &Credentials, timeout: Duration
     let mut report = String::new();
     if rotate_once(&mut members).await?.resumed {
         writeln!(report, "a rotation was begun before: it was finished first")?;
-        // Its key may have leaked since, so it does not count.
+        // The key of the interrupted rotation may have leaked since, so rotate again.
         rotate_once(&mut members).await?;
     }
     for entry in members {
@@ -66,7 +66,7 @@ async fn rotate(member: SocketAddr, credentials: &Credentials, timeout: Duration
     Ok(CommandOutcome::Success)
 }
 
-/// Finishes the rotation that was begun, or makes one with a new key.
+/// Completes an interrupted rotation, or performs a rotation with a new random key.
 async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret).context("the operating system gives no random bytes")?;
@@ -88,7 +88,7 @@ async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> 
     Ok(rotation)
 }
 
-/// A session with every member. Changes nothing.
+/// Connects to every member of the cluster and reads its token keys.
 async fn connect_all(
     member: SocketAddr,
     credentials: &Credentials,

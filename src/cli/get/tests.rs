@@ -19,14 +19,14 @@ fn value(bytes: &'static str, counter: u64) -> Value {
 }
 
 #[test]
-fn nothing_is_added_to_a_value_that_a_program_reads() {
+fn newline_is_appended_only_on_a_terminal() {
     assert_eq!(format_values(&[value("bread", 1)], false), b"bread");
     assert_eq!(format_values(&[value("bread", 1)], true), b"bread\n");
     assert_eq!(format_values(&[value("bread\n", 1)], true), b"bread\n");
 }
 
 #[test]
-fn each_sibling_stands_under_its_dot_and_time() {
+fn each_sibling_has_a_header_with_dot_and_time() {
     let output = String::from_utf8(format_values(&[value("a", 1), value("b\n", 2)], false)).unwrap();
     let expected = "--- version 1 of 2, dot 0000000000000001:1, written 1970-01-01T00:00:00.000Z\na\n\
                     --- version 2 of 2, dot 0000000000000001:2, written 1970-01-01T00:00:00.000Z\nb\n";
@@ -34,6 +34,6 @@ fn each_sibling_stands_under_its_dot_and_time() {
 }
 
 #[test]
-fn time_beyond_the_calendar_is_still_shown() {
+fn out_of_range_time_is_clamped_to_year_9999() {
     assert_eq!(output::format_time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");
 }

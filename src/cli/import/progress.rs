@@ -1,15 +1,15 @@
-//! How far an import is, in a small file beside the imported one.
+//! The progress file that makes an import resumable. By default it is stored next to the input.
 //!
 //! ```json
 //! {"digest":"0123..","run":"89ab..","line":4711,"bad":2}
 //! ```
 //!
-//! `run` is a number that each import draws, and that goes into the names of its writes. It is on the disk before the
-//! first of them leaves: a run that goes on repeats its names, and writes that did happen are known by them; another
-//! run of the same file has other names, and stores what was deleted since.
+//! `run` is the random ID from which the run derives its write IDs. It is durable before the first write is sent, so a
+//! resumed run reuses the IDs and completed writes are recognized. A new run of the same file has different IDs, and so
+//! restores items that were deleted in the meantime.
 //!
-//! `line` is the highest line up to which every line is finished; later ones may be finished too, and are recognised by
-//! their write ids. The file is replaced as a whole, so a reader finds the old state or the new one.
+//! `line` is the highest line up to which every line is finished. Later lines that also finished are recognized by
+//! their write IDs. The file is replaced atomically.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,19 +21,19 @@ use anyhow::Context as _;
 use quorate_protocol::types::WriteId;
 use serde::{Deserialize, Serialize};
 
-/// What is appended to the imported file's name.
+/// The suffix that is appended to the input's file name to name the progress file.
 const SUFFIX: &str = ".quorate-progress";
 
-/// The state of an import.
+/// The saved position from which an interrupted import resumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ImportCheckpoint {
-    /// Of the imported file.
+    /// The hash of the input file.
     pub(super) digest: u128,
     /// The time-ordered ID from which the run numbers its writes.
     pub(super) run_id: WriteId,
-    /// All lines up to this one are finished.
+    /// The highest line number up to which all lines are finished.
     pub(super) line: u64,
-    /// Lines up to it that were no items.
+    /// The number of invalid lines up to `line`.
     pub(super) invalid: u64,
 }
 
@@ -47,19 +47,19 @@ struct CheckpointFile {
 }
 
 impl ImportCheckpoint {
-    /// The beginning of a run with this number.
+    /// Creates the checkpoint of a run that has not finished any line.
     pub(super) const fn new(digest: u128, run_id: WriteId) -> Self {
         Self { digest, run_id, line: 0, invalid: 0 }
     }
 
-    /// Where the progress of importing this file is kept.
+    /// Returns the default path of the progress file for an input file.
     pub(super) fn path_for(file: &Path) -> PathBuf {
         let mut name = file.as_os_str().to_owned();
         name.push(SUFFIX);
         name.into()
     }
 
-    /// `None` when there is no such file.
+    /// Loads a progress file, or returns `None` if it does not exist.
     pub(super) fn load(path: &Path) -> anyhow::Result<Option<Self>> {
         let parse_error =
             || format!("{} is no progress file of an import; remove it to begin at line 1", path.display());
@@ -74,7 +74,7 @@ impl ImportCheckpoint {
         Ok(Some(Self { digest, run_id: run, line: raw.line, invalid: raw.bad }))
     }
 
-    /// Replaces the file.
+    /// Replaces the progress file atomically and durably.
     pub(super) fn save(&self, path: &Path) -> anyhow::Result<()> {
         let write_error =
             || format!("cannot write the progress to {}; choose another file with --progress", path.display());
@@ -86,12 +86,12 @@ impl ImportCheckpoint {
         file.write_all(&serde_json::to_vec(&raw)?).with_context(write_error)?;
         file.sync_all().with_context(write_error)?;
         fs::rename(&temp_path, path).with_context(write_error)?;
-        // Without this a power loss may take the name back, and with it the run's number.
+        // Without a directory fsync, a power loss could undo the rename and lose the run ID.
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(parent).and_then(|parent| parent.sync_all()).with_context(write_error)
     }
 
-    /// The import is complete.
+    /// Removes the progress file of a completed import, if it exists.
     pub(super) fn remove(path: &Path) -> anyhow::Result<()> {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -102,11 +102,11 @@ impl ImportCheckpoint {
     }
 }
 
-/// Follows lines that finish in any order.
+/// Advances an import checkpoint as lines finish out of order.
 #[derive(Debug)]
 pub(super) struct LineTracker {
     checkpoint: ImportCheckpoint,
-    /// Finished ranges beyond the first gap: first line -> last line, and how many of them are bad.
+    /// The finished ranges after the first gap. Maps the first line to the last line and the number of invalid lines.
     out_of_order: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -115,12 +115,12 @@ impl LineTracker {
         Self { checkpoint, out_of_order: BTreeMap::new() }
     }
 
-    /// These lines are finished.
+    /// Marks a range of lines as finished.
     pub(super) fn finish(&mut self, lines: RangeInclusive<u64>) {
         self.record(lines, 0);
     }
 
-    /// This line is no item, and was reported.
+    /// Marks a line as finished and counts it as invalid.
     pub(super) fn finish_invalid(&mut self, line: u64) {
         self.record(line..=line, 1);
     }
@@ -138,7 +138,7 @@ impl LineTracker {
         }
     }
 
-    /// Ranges that touch become one, so there are no more of them than there are gaps.
+    /// Records a finished range after a gap. Adjacent ranges are merged, so there is at most one range per gap.
     fn record_out_of_order(&mut self, first: u64, last: u64, invalid: u64) {
         let (last, invalid) = match self.out_of_order.remove(&(last + 1)) {
             Some((end, more)) => (end, invalid + more),
@@ -155,7 +155,7 @@ impl LineTracker {
         }
     }
 
-    /// Finished ranges beyond the first gap.
+    /// Returns the number of finished ranges after the first gap.
     #[cfg(test)]
     pub(super) fn ranges(&self) -> usize {
         self.out_of_order.len()

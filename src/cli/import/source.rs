@@ -40,18 +40,18 @@ pub(super) const fn write_id(run_id: WriteId, line: u64) -> WriteId {
     WriteId::new(run_id.as_u128().wrapping_add(line as u128))
 }
 
-/// What comes next in a file.
+/// One entry of an import file: an item, an invalid line or a line to skip.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ImportEntry {
     /// An empty line, or the header or trailer of an export.
     Blank(u64),
-    /// The line is no item.
+    /// A line that cannot be parsed as an item.
     Invalid { line: u64, reason: String },
-    /// The line is an item.
+    /// An item, which spans several lines if it has siblings.
     Item(ImportItem),
 }
 
-/// The versions that belong to one item: one, or siblings.
+/// An item to import, with one version or several siblings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ImportItem {
     first_line: u64,
@@ -59,10 +59,10 @@ pub(super) struct ImportItem {
     pub(super) versions: Vec<ImportVersion>,
 }
 
-/// One of them.
+/// One value to import, with its write ID, expiry and original write time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ImportVersion {
-    /// The name of the write that it becomes.
+    /// The ID of the write that stores this version.
     pub(super) write_id: WriteId,
     pub(super) value: Bytes,
     pub(super) expiry: ImportExpiry,
@@ -80,31 +80,31 @@ impl ImportItem {
         &self.address
     }
 
-    /// Bytes of all values.
+    /// Returns the total size of the item's values in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.versions.iter().map(|version| version.value.len()).sum()
     }
 
-    /// Where it stands.
+    /// Returns the line numbers that the item occupies in the input.
     pub(super) fn lines(&self) -> RangeInclusive<u64> {
         let count = u64::try_from(self.versions.len()).unwrap_or(u64::MAX);
         self.first_line..=self.first_line + count.saturating_sub(1)
     }
 }
 
-/// Reads a file line by line.
+/// Reads an import file and groups consecutive sibling lines into items.
 pub(super) struct ImportReader<R> {
     reader: R,
     run_id: WriteId,
     table: TableName,
-    /// Lines that are finished already.
+    /// The number of leading lines that an earlier run finished.
     skip: u64,
     line: u64,
-    /// Read, and no sibling of the unit before it.
+    /// A line that was read ahead and is not a sibling of the previous item.
     peeked: Option<ParsedLine>,
 }
 
-/// A line of the file.
+/// The result of parsing one line of an import file, with its line number.
 enum ParsedLine {
     Blank(u64),
     Invalid { line: u64, reason: String },
@@ -112,12 +112,12 @@ enum ParsedLine {
 }
 
 impl<R: BufRead> ImportReader<R> {
-    /// A source that begins after the first `skip` lines.
+    /// Creates a reader that skips the first `skip` lines.
     pub(super) const fn new(reader: R, run_id: WriteId, table: TableName, skip: u64) -> Self {
         Self { reader, run_id, table, skip, line: 0, peeked: None }
     }
 
-    /// The next entry; `None` at the end of the file.
+    /// Returns the next entry, or `None` at the end of the file.
     pub(super) fn next(&mut self) -> io::Result<Option<ImportEntry>> {
         let parsed = match self.peeked.take() {
             Some(parsed) => Some(parsed),

@@ -1,4 +1,4 @@
-//! One unit of an import, carried to the cluster.
+//! Writes one imported item to the cluster.
 
 use clap::ValueEnum;
 use quorate_client::{Client, ClientError, Context, wall_clock_now};
@@ -8,18 +8,18 @@ use quorate_protocol::wire::FailureCode;
 use super::source::{ImportItem, ImportVersion};
 use crate::cli::jsonl::ImportExpiry;
 
-/// What to do with an item that is there already.
+/// The action that an import takes when an item already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum ExistingPolicy {
-    /// Put the line beside it.
+    /// Add the imported value as a sibling.
     Add,
-    /// Put the line in its place.
+    /// Replace the existing item.
     Replace,
-    /// Leave it as it is.
+    /// Keep the existing item.
     Skip,
 }
 
-/// The options that all writes of a run share.
+/// The options that all writes of an import share.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteOptions {
     pub(super) existing: ExistingPolicy,
@@ -29,16 +29,16 @@ pub(super) struct WriteOptions {
     pub(super) attempt: Attempt,
 }
 
-/// Versions by what became of them.
+/// The number of imported versions by outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct WriteCounts {
-    /// This run has written them.
+    /// The number of versions that this run wrote.
     pub(super) written: u64,
-    /// The item was there, and `--existing skip`.
+    /// The number of versions that `--existing skip` skipped.
     pub(super) skipped: u64,
-    /// An earlier run had written them.
+    /// The number of versions that an earlier run had written.
     pub(super) already_stored: u64,
-    /// Their time was over.
+    /// The number of versions that had already expired.
     pub(super) expired: u64,
 }
 
@@ -51,8 +51,8 @@ impl WriteCounts {
     }
 }
 
-/// Stores a unit. Whatever happened in an earlier run, and however often this one is repeated, each version of the unit
-/// is there once: those that are there are known by their write ids.
+/// Stores the versions of an imported item. Retries create no duplicates, because stored versions are recognized by
+/// their write IDs.
 pub(super) async fn store(
     client: &Client,
     options: WriteOptions,
@@ -66,7 +66,7 @@ pub(super) async fn store(
         return Ok(counts);
     }
     let context = match options.existing {
-        // A write with the id of one that happened is that write, says the cluster; nothing has to be read.
+        // The cluster deduplicates by write ID, so no read is needed.
         ExistingPolicy::Add => None,
         ExistingPolicy::Replace | ExistingPolicy::Skip => {
             let read = client.get(item.address().clone()).send().await?;
@@ -77,18 +77,18 @@ pub(super) async fn store(
                 return Ok(counts);
             }
             if counts.already_stored > 0 {
-                // The rest goes beside those that are there, not in their place.
+                // Add the remaining versions as siblings of those that are already stored.
                 return put_all(client, options, item.clone(), None, counts, is_ours).await;
             }
-            // Also of an item that is not there: what somebody writes until we do is left alone.
+            // Use the context even for an absent item, so that a concurrent write is not replaced.
             Some(read.context)
         }
     };
-    // Siblings all have the same context, so none replaces the other.
+    // All siblings are written with the same context, so they do not replace each other.
     put_all(client, options, item, context.as_ref(), counts, |_| false).await
 }
 
-/// Writes the versions over what the context has seen, or beside everything.
+/// Writes the versions that are not stored yet. They replace what `context` covers, or become siblings if it is `None`.
 async fn put_all(
     client: &Client,
     options: WriteOptions,
@@ -119,8 +119,8 @@ async fn put_all(
         };
         match put.send().await {
             Ok(_) => counts.written += 1,
-            // This run wrote the line before it was interrupted, and somebody has replaced or deleted it since: what
-            // the read has shown is newer than the line.
+            // The line was written before the interruption, and another client has since replaced or deleted it. Keep
+            // that newer state.
             Err(error) if options.attempt == Attempt::Repeat && error.code() == Some(FailureCode::Conflict) => {
                 counts.already_stored += 1;
             }

@@ -27,7 +27,7 @@ fn resumed_run_repeats_its_write_ids_and_a_new_run_does_not() {
 }
 
 #[test]
-fn lines_become_units_and_siblings_stay_together() {
+fn consecutive_sibling_lines_form_one_item() {
     let text = "{\"key\":\"a\",\"value\":\"1\"}\n\
                 \n\
                 {\"key\":\"b\",\"value\":\"2\",\"context\":\"c\"}\n\
@@ -46,12 +46,12 @@ fn lines_become_units_and_siblings_stay_together() {
     let ImportEntry::Item(item) = &found[2] else { panic!("{found:?}") };
     let ids: Vec<WriteId> = item.versions.iter().map(|version| version.write_id).collect();
     assert_eq!(ids, [write_id(RUN, 3), write_id(RUN, 4)]);
-    // A resumed run sees the same lines under the same names.
+    // A resumed run assigns the same write IDs to the same lines.
     assert_eq!(entries(text, 5), found[4..]);
 }
 
 #[test]
-fn line_beyond_all_limits_is_bad_and_the_next_one_is_read() {
+fn oversized_line_is_invalid_and_the_next_line_is_read() {
     let text = format!("{}\n{{\"key\":\"a\",\"value\":\"1\"}}\n", "x".repeat(LINE_BYTES_MAX + 10));
     let found = entries(&text, 0);
     assert!(
@@ -61,7 +61,7 @@ fn line_beyond_all_limits_is_bad_and_the_next_one_is_read() {
 }
 
 #[test]
-fn progress_stands_before_the_first_gap() {
+fn checkpoint_stops_at_the_first_unfinished_line() {
     let mut tracker = LineTracker::new(ImportCheckpoint::new(7, RUN));
     tracker.finish(2..=3);
     tracker.finish_invalid(6);
@@ -75,7 +75,7 @@ fn progress_stands_before_the_first_gap() {
 }
 
 #[test]
-fn progress_comes_back_from_its_file() {
+fn checkpoint_round_trips_through_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = ImportCheckpoint::path_for(&dir.path().join("f.jsonl"));
     assert!(path.ends_with("f.jsonl.quorate-progress"));

@@ -51,7 +51,7 @@ pub(in crate::cli) fn is_envelope_line(line: &[u8]) -> bool {
     line.starts_with(b"{\"export")
 }
 
-/// A writer that adds the header and the trailer to item lines.
+/// A writer that surrounds the item lines of an export with a header and a checksum trailer.
 pub(in crate::cli) struct ExportWriter<W> {
     out: W,
     hash: Box<Xxh3Default>,

@@ -11,7 +11,7 @@ fn parse(text: &str) -> Result<ItemLine, String> {
 }
 
 #[test]
-fn line_is_read_with_its_defaults() {
+fn omitted_fields_use_defaults() {
     let line = parse(r#"{"key":"k","value":""}"#).unwrap();
     assert_eq!(format!("{:?}", line.address), "default/k");
     assert!(line.value.is_empty());
@@ -22,7 +22,7 @@ fn line_is_read_with_its_defaults() {
 }
 
 #[test]
-fn bad_lines_say_what_is_wrong() {
+fn invalid_lines_are_rejected_with_a_reason() {
     let long = "x".repeat(1025);
     for (text, words) in [
         ("nonsense", "column"),
@@ -50,7 +50,7 @@ fn bad_lines_say_what_is_wrong() {
 }
 
 #[test]
-fn what_is_written_is_read_back() {
+fn encoded_lines_round_trip() {
     let value = |bytes: &'static [u8], counter| Value {
         is_imported: false,
         bytes: Bytes::from_static(bytes),
@@ -89,9 +89,9 @@ fn what_is_written_is_read_back() {
     assert_eq!(encode_lines(&address, &Versions { values: Vec::new(), ..read }).unwrap(), "");
 }
 
-/// In the order of their dots the older one could be imported last, and win.
+/// If siblings were exported in dot order, an older one could be imported last and win.
 #[test]
-fn siblings_are_written_from_the_oldest_to_the_latest() {
+fn siblings_are_exported_oldest_first() {
     let value = |(text, counter, stamp): (&'static str, u64, u64)| Value {
         is_imported: false,
         bytes: text.into(),

@@ -1,4 +1,4 @@
-//! What was found of an item, for people and for programs.
+//! Formats the result of `key inspect` as text or JSON.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::cli::output::{Colors, TextStyle};
 use crate::cli::text_table::{TableCell, TableColumn, TextTable};
 use crate::cli::{output, units};
 
-/// Dots of a list that are shown to people; a vector may have thousands.
+/// The maximum number of dots per list in text output. A version vector may have thousands.
 const LISTED_DOTS_MAX: usize = 6;
 
 const NODE_COLUMNS: [TableColumn; 6] = [
@@ -32,7 +32,7 @@ const VERSION_COLUMNS: [TableColumn; 6] = [
     TableColumn::text("WRITE ID", 4),
 ];
 
-/// In what state a node's copy is.
+/// The state of one node's copy of an item, compared with the other replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReplicaState {
     UpToDate,
@@ -79,7 +79,7 @@ impl ReplicaState {
     }
 }
 
-/// For people: where the item belongs, a line a node, then the versions of each copy that differs from the others.
+/// Formats an item's placement, one row per node, and the versions of each distinct copy.
 pub(super) fn to_text(
     address: &Address,
     inspection: &Inspection,
@@ -120,7 +120,7 @@ pub(super) fn to_text(
     lines.join("\n") + "\n"
 }
 
-/// `n2, n1, n3; fallbacks n4, n5`
+/// Formats the preference list, as in `n2, n1, n3; fallbacks n4, n5`.
 fn preference_list(inspection: &Inspection) -> String {
     let names = |primary: bool| {
         let matching = inspection.replicas.iter().filter(move |replica| replica.primary == primary);
@@ -158,7 +158,7 @@ fn replica_row(replica: &InspectedReplica, merged: &Siblings, now: WallTime) -> 
     cells
 }
 
-/// The copies that differ, each with the nodes that hold it.
+/// Returns each distinct copy of the item, with the nodes that store it and its value sizes.
 fn distinct_copies(inspection: &Inspection) -> Vec<(Vec<&str>, &Siblings, &[usize])> {
     let mut groups: Vec<(Vec<&str>, &Siblings, &[usize])> = Vec::new();
     for replica in &inspection.replicas {
@@ -190,7 +190,7 @@ fn version_row(version: &Version, bytes: usize, now: WallTime) -> Vec<TableCell>
     ]
 }
 
-/// What a version is, and for how long.
+/// Describes a version as a value or a tombstone, including any expiry.
 fn kind(version: &Version, now: WallTime) -> String {
     match (version.tombstone, version.expires_at.time()) {
         (true, _) => "tombstone".to_owned(),
@@ -200,7 +200,7 @@ fn kind(version: &Version, now: WallTime) -> String {
     }
 }
 
-/// What the table does not say of a node.
+/// Returns an explanation for a replica that is unresponsive, unreadable or behind.
 fn replica_note(replica: &InspectedReplica, merged: &Siblings) -> Option<String> {
     let name = &replica.name;
     match &replica.report {
@@ -240,7 +240,7 @@ fn ago(at: WallTime, now: WallTime) -> String {
     format!("{} ago", units::age(elapsed(at, now)))
 }
 
-/// For programs: all of it. A key that is no text is there in base64 only.
+/// Builds the output of `key inspect --json`. A key that is not UTF-8 appears only as base64.
 pub(super) fn to_json(address: &Address, inspection: &Inspection, now: WallTime) -> Json {
     let text = |bytes: &[u8]| std::str::from_utf8(bytes).ok().map(str::to_owned);
     let merged = inspection.join();
@@ -326,7 +326,8 @@ mod tests {
         InspectedReplica { node: NodeId::new(1), name: name.to_owned(), primary, report: response }
     }
 
-    /// n1 has two siblings, n2 the first of them, n3 does not answer, n4 keeps a hint.
+    /// Returns an inspection in which n1 has two siblings, n2 only the first, n3 does not respond, and n4 stores a
+    /// hint.
     fn inspection() -> Inspection {
         let mut first = Siblings::default();
         add_version(&mut first, 4, &CausalContext::default(), false);
@@ -348,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn text_says_who_holds_what_and_who_is_behind() {
+    fn text_shows_each_copy_and_the_lagging_replica() {
         let text = to_text(&address(), &inspection(), 64, NOW, None, Colors::NONE);
         let expected = "\
 item       carts/alice
@@ -379,7 +380,7 @@ n3 does not answer: there is no connection
     }
 
     #[test]
-    fn value_says_how_long_it_lives() {
+    fn version_kind_includes_the_expiry() {
         let mut item = Siblings::default();
         add_version(&mut item, 4, &CausalContext::default(), false);
         let mut version = item.versions()[0].clone();
@@ -392,7 +393,7 @@ n3 does not answer: there is no connection
     }
 
     #[test]
-    fn json_has_the_same_for_programs() {
+    fn json_includes_states_versions_and_missing_dots() {
         let json = to_json(&address(), &inspection(), NOW);
         let states: Vec<_> = json["replicas"].as_array().unwrap().iter().map(|replica| &replica["state"]).collect();
         assert_eq!(states, ["up_to_date", "behind", "no_answer", "keeps_hints", "keeps_nothing"]);

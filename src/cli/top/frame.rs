@@ -1,4 +1,4 @@
-//! A frame of `top`: the cluster in a line, a table with a row a node, and sparklines of the last minute.
+//! Renders one screen of `top`: a cluster summary, a table with one row per node, and sparklines of recent samples.
 //!
 //! ```text
 //!   NODE  STATE     GET/S  GET P50  GET P99  PUT/S  ..     REQUESTS/S          P99
@@ -15,7 +15,7 @@ use crate::cli::output::{Colors, TextStyle};
 use crate::cli::text_table::{TableCell, TableColumn, TextTable, truncate};
 use crate::cli::{member_status, units};
 
-/// The numbers say what a narrow terminal does without first.
+/// The columns of the node table. A narrow terminal drops the columns with the highest numbers first.
 const COLUMNS: [TableColumn; 13] = [
     TableColumn::text("NODE", 0),
     TableColumn::text("STATE", 0),
@@ -32,33 +32,33 @@ const COLUMNS: [TableColumn; 13] = [
     TableColumn::number("IN SYNC", 3),
 ];
 
-/// Columns of a sparkline at least; with fewer there is none.
+/// The minimum width of a sparkline in characters. With less space, sparklines are omitted.
 const SPARK_WIDTH_MIN: usize = 10;
-/// With fewer than these, the two of a node stand below each other.
+/// The minimum sparkline width for drawing the two charts side by side instead of stacked.
 const SPARK_SIDE_BY_SIDE_MIN: usize = 25;
-/// What is written behind a sparkline: its last and its greatest value.
+/// The width of the label after a sparkline, which shows its latest and maximum values.
 const SPARK_LABEL_WIDTH: usize = 24;
-/// Longest name before a sparkline.
+/// The maximum width of the node name before a sparkline.
 const SPARK_NAME_WIDTH: usize = 12;
-/// From here on a 99th percentile is yellow, and from ten times that on red.
+/// The threshold at which a latency is shown in yellow. At ten times this value, it is shown in red.
 const LATENCY_WARNING: Duration = Duration::from_millis(100);
 
-/// Where the scale of latencies begins, seconds.
+/// The lower end of the logarithmic latency scale, in seconds.
 const LATENCY_SCALE_MIN: f64 = 50e-6;
 
-/// What sparklines are drawn with.
+/// The character set with which sparklines are drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Glyphs {
-    /// Blocks of rising height.
+    /// Unicode blocks of increasing height.
     Blocks,
-    /// Characters of rising weight, for terminals without Unicode.
+    /// ASCII characters of increasing density, for terminals without Unicode.
     Ascii,
-    /// There are no sparklines.
+    /// Sparklines are disabled.
     None,
 }
 
 impl Glyphs {
-    /// What the locale can show.
+    /// Selects Unicode blocks in a UTF-8 locale, and ASCII otherwise.
     pub(super) fn from_locale() -> Self {
         let set = ["LC_ALL", "LC_CTYPE", "LANG"].iter().filter_map(std::env::var_os).find(|value| !value.is_empty());
         let locale = set.map(|value| value.to_string_lossy().to_lowercase()).unwrap_or_default();
@@ -76,30 +76,30 @@ impl Glyphs {
     }
 }
 
-/// What a column of sparklines shows.
+/// The title, metric, scale and number format of a sparkline chart.
 struct SparklineSpec {
     title: &'static str,
-    /// The value of a look; none when there is none.
+    /// Extracts the plotted value from a sample, if it has one.
     value: fn(&NodeRates) -> Option<f64>,
-    /// How much of the greatest value a value is, 0 to 1. Latencies rise by factors: beside one of a second all others
-    /// would be flat.
+    /// Maps a value and the chart's maximum to a height from 0 to 1. Latencies use a logarithmic scale, because one
+    /// outlier would flatten a linear one.
     scale: fn(f64, f64) -> f64,
     format: fn(f64) -> String,
 }
 
-/// How a frame is drawn.
+/// The settings for rendering one screen of `quorate top`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TopFrame {
-    /// Columns; none for as many as it takes.
+    /// The terminal width in columns, or `None` for no limit.
     pub(super) width: Option<usize>,
     pub(super) colors: Colors,
     pub(super) glyphs: Glyphs,
-    /// Between two looks.
+    /// The time between two samples.
     pub(super) interval: Duration,
 }
 
 impl TopFrame {
-    /// Its lines, none wider than the terminal.
+    /// Renders the screen as lines that fit the terminal width.
     pub(super) fn render(&self, cluster: &ClusterSamples) -> Vec<String> {
         let mut lines = vec![self.header(cluster), String::new()];
         let rows = cluster.nodes.iter().map(|node| node_row(cluster, node)).collect();
@@ -143,7 +143,7 @@ impl TopFrame {
         self.colors.paint(style, &line)
     }
 
-    /// Two columns of sparklines, side by side where they fit. All of a column are drawn to one scale.
+    /// Renders the request rate and p99 charts, side by side if they fit. All nodes in a chart share one scale.
     fn sparklines(&self, nodes: &[NodeSamples]) -> Vec<String> {
         let Some(width) = self.width.filter(|_| self.glyphs != Glyphs::None) else { return Vec::new() };
         let name = nodes.iter().map(|node| node.member.label().len()).max().unwrap_or(0).min(SPARK_NAME_WIDTH);
@@ -176,7 +176,7 @@ impl TopFrame {
         lines
     }
 
-    /// A sparkline a node under a head, all as wide as each other.
+    /// Renders one chart: a title and one sparkline per node, all padded to the same width.
     fn sparkline_column(
         &self,
         spec: &SparklineSpec,
@@ -206,10 +206,10 @@ impl TopFrame {
         lines
     }
 
-    /// What a part of the greatest is drawn with; a gap where nothing is known.
+    /// Returns the sparkline character for a height from 0 to 1, or a space for a missing sample.
     fn glyph(&self, fraction: Option<f64>) -> char {
         let Some(fraction) = fraction else { return ' ' };
-        // The lowest step is nothing at all; whatever is more is above it.
+        // The lowest step is reserved for zero, so that any positive value is visible.
         let steps = self.glyphs.steps();
         let reached = |at: usize| fraction > 0.0 && (at <= 1 || fraction > at as f64 / steps.len() as f64);
         let highest = (1..steps.len()).rev().find(|at| reached(*at)).unwrap_or(0);
@@ -249,7 +249,7 @@ fn latency_cell(time: Option<Duration>) -> TableCell {
     }
 }
 
-/// The frame for programs.
+/// Builds the output of `top --once --json`.
 pub(super) fn to_json(cluster: &ClusterSamples, interval: Duration) -> Json {
     let millis = |time: Option<Duration>| time.map(|time| time.as_secs_f64() * 1e3);
     let verb = |rates: &OperationRates| {

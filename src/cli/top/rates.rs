@@ -1,54 +1,54 @@
-//! From two accounts of a node to what it did between them: rates, and quantiles of what took how long.
+//! Computes request rates and latency quantiles from two stats snapshots of a node.
 
 use std::time::Duration;
 
 use quorate_protocol::wire::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply};
 
-/// An account may be this much older than the moment at which it was asked for (`server/shard/status.rs`), and one of a
-/// shard that did nothing much older still.
+/// The maximum age of a busy shard's stats snapshot when it is requested (`server/shard/status.rs`). An idle shard's
+/// snapshot can be much older.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_millis(250);
 
-/// What a node did.
+/// A node's request rates, latencies and queue depth over one polling interval.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct NodeRates {
     pub(super) gets: OperationRates,
     pub(super) puts: OperationRates,
-    /// Requests under way, at the end of it.
+    /// The number of requests in flight at the end of the interval.
     pub(super) in_flight: u64,
-    /// Inputs that waited for a turn, most of the time: its 99th percentile. None when there were no turns.
+    /// The 99th percentile of the number of inputs queued for a shard turn, or `None` if there were no turns.
     pub(super) queued: Option<u64>,
 }
 
-/// What it did of one kind.
+/// The rates and latencies of one request type (get or put) over one polling interval.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct OperationRates {
-    /// Requests a second.
+    /// The requests started per second.
     pub(super) started: f64,
-    /// Failures a second.
+    /// The requests failed per second.
     pub(super) failed: f64,
-    /// None when none succeeded.
+    /// The median latency, or `None` if no request succeeded.
     pub(super) p50: Option<Duration>,
     pub(super) p99: Option<Duration>,
 }
 
 impl NodeRates {
-    /// Requests a second.
+    /// Returns the combined gets and puts per second.
     pub(super) fn requests(&self) -> f64 {
         self.gets.started + self.puts.started
     }
 
-    /// Failures a second.
+    /// Returns the combined failed gets and puts per second.
     pub(super) fn failures(&self) -> f64 {
         self.gets.failed + self.puts.failed
     }
 
-    /// The slower of both kinds.
+    /// Returns the higher of the p99 latencies of gets and puts.
     pub(super) fn p99(&self) -> Option<Duration> {
         self.gets.p99.max(self.puts.p99)
     }
 
-    /// What happened between two accounts that were asked for this long after each other. Of a shard that is of
-    /// another process by then nothing is said.
+    /// Computes the rates between two snapshots that were requested `interval` apart. A shard whose clock went backward
+    /// has restarted and is skipped.
     pub(super) fn between(before: &NodeStatsReply, after: &NodeStatsReply, interval: Duration) -> Self {
         let mut rates = Self::default();
         let (mut gets, mut puts, mut queued) =
@@ -81,13 +81,13 @@ impl OperationRates {
     }
 }
 
-/// The time in which a shard did what is new in its second account. One that had been idle made its first account long
-/// ago: what is new happened since that was asked for, or a moment before.
+/// Returns the time over which a shard's counters grew between two snapshots. An idle shard's first snapshot may be
+/// very old, so the result is capped at slightly more than the polling interval.
 fn elapsed(before: &ShardStatsReply, after: &ShardStatsReply, interval: Duration) -> Duration {
     Duration::from_nanos(after.at_ns.saturating_sub(before.at_ns)).min(interval + SNAPSHOT_AGE_MAX)
 }
 
-/// Values of all shards by rising upper bound.
+/// A histogram of one polling interval, merged across shards and sorted by bucket bound.
 #[derive(Debug, Default)]
 struct LatencyHistogram(Vec<HistogramBucket>);
 
@@ -107,8 +107,8 @@ impl LatencyHistogram {
         }
     }
 
-    /// The value that so many of a hundred are not above, as if those of a bucket lay evenly in it. What is above the
-    /// last bound is told as that bound.
+    /// Estimates a percentile by linear interpolation within its bucket. Values in the overflow bucket are reported as
+    /// the highest finite bound.
     fn quantile(&self, percent: u64) -> Option<u64> {
         let total: u64 = self.0.iter().map(|bucket| bucket.count).sum();
         if total == 0 {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_those_of_all_shards_by_their_own_clocks() {
+    fn rates_sum_all_shards_using_their_own_clocks() {
         let before = node(vec![shard(0, 1_000, 100, [100, 0, 0]), shard(1, 900, 0, [0, 0, 0])]);
         let after = node(vec![shard(0, 2_000, 600, [500, 100, 0]), shard(1, 1_400, 250, [250, 0, 0])]);
         let rates = NodeRates::between(&before, &after, SECOND);
@@ -169,9 +169,9 @@ mod tests {
         assert!(rates.queued.is_some());
     }
 
-    /// A shard that slept for a minute made its account a minute ago; what it did since was done in the last second.
+    /// A shard that was idle for a minute has a minute-old snapshot, but its new requests arrived in the last second.
     #[test]
-    fn work_after_a_pause_is_not_spread_over_the_pause() {
+    fn idle_time_does_not_dilute_the_rate() {
         let before = node(vec![shard(0, 1_000, 0, [0, 0, 0])]);
         let after = node(vec![shard(0, 61_000, 125, [125, 0, 0])]);
         let rates = NodeRates::between(&before, &after, SECOND);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn another_process_and_no_work_at_all_have_no_rates() {
+    fn idle_restarted_and_new_shards_have_zero_rates() {
         let idle = node(vec![shard(0, 1_000, 100, [100, 0, 0])]);
         let rates = NodeRates::between(&idle, &idle, SECOND);
         assert_eq!((rates.requests(), rates.p99(), rates.queued), (0.0, None, None));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn quantile_lies_in_its_bucket_and_the_last_one_is_told_by_its_lower_bound() {
+    fn quantile_interpolates_and_clamps_the_overflow_bucket() {
         let mut times = LatencyHistogram::default();
         times.add(&[], &buckets([50, 50, 0]));
         assert_eq!((times.quantile(50), times.quantile(75)), (Some(1_000_000), Some(1_500_000)));

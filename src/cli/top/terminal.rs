@@ -1,6 +1,6 @@
-//! The terminal while `top` has it: its other screen, no cursor, keys as they are typed.
+//! Full-screen terminal handling for `top`: alternate screen, hidden cursor and raw key input.
 //!
-//! Whoever leaves, by key, signal, error or panic, leaves the terminal as it was: `Drop` gives it back.
+//! `Drop` restores the terminal on every exit path: a key press, signal, error or panic.
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
@@ -17,23 +17,23 @@ use crossterm::terminal::{
 use crossterm::{execute, queue};
 use tokio::sync::mpsc;
 
-/// Between two looks whether the thread that reads keys is to end.
+/// The interval at which the input thread checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Keys that wait at once; who holds one down loses the rest.
+/// The maximum number of queued terminal events. Further events, as from a held key, are dropped.
 const EVENTS_MAX: usize = 16;
-/// What a terminal that does not know its size is taken to have.
+/// The columns and rows that are assumed if the terminal does not report its size.
 const SIZE_DEFAULT: (u16, u16) = (80, 24);
 
-/// Something that happened to the terminal.
+/// A key press or resize to which `top` reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TerminalEvent {
-    /// q, Escape or Ctrl-C.
+    /// The user pressed q, Escape or Ctrl-C.
     Quit,
-    /// It has another size.
+    /// The terminal was resized.
     Redraw,
 }
 
-/// The terminal that standard output is.
+/// A terminal in full-screen raw mode that is restored on drop.
 pub(super) struct Terminal {
     out: io::Stdout,
     events: mpsc::Receiver<TerminalEvent>,
@@ -42,7 +42,7 @@ pub(super) struct Terminal {
 }
 
 impl Terminal {
-    /// Takes the terminal: raw mode, and a screen of its own.
+    /// Enables raw mode, switches to the alternate screen and starts the input thread.
     pub(super) fn enter() -> io::Result<Self> {
         enable_raw_mode()?;
         let (tx, events) = mpsc::channel(EVENTS_MAX);
@@ -50,7 +50,7 @@ impl Terminal {
         let mut terminal = Self { out: io::stdout(), events, stop: stop.clone(), reader: None };
         execute!(terminal.out, EnterAlternateScreen, Hide)?;
         terminal.reader = Some(std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
-            // Without keys to read, a signal ends the program.
+            // If input fails, a signal can still end the program.
             if let Err(error) = read_events(&tx, &stop) {
                 tracing::debug!(%error, "no keys can be read");
             }
@@ -58,7 +58,7 @@ impl Terminal {
         Ok(terminal)
     }
 
-    /// The next thing that happens; never returns when no keys can be read.
+    /// Waits for the next terminal event. Never completes if the input thread has failed.
     pub(super) async fn next_event(&mut self) -> TerminalEvent {
         match self.events.recv().await {
             Some(event) => event,
@@ -66,18 +66,18 @@ impl Terminal {
         }
     }
 
-    /// Columns to write in, and lines.
+    /// Returns the usable columns and rows of the terminal.
     pub(super) fn size() -> (usize, usize) {
         let (columns, rows) = match size() {
             Ok((columns, rows)) if columns > 0 && rows > 0 => (columns, rows),
             Ok(_) | Err(_) => SIZE_DEFAULT,
         };
-        // The last column stays empty: behind a character in it the cursor is still in its place, and clearing what
-        // follows would take the character.
+        // Leave the last column empty. The cursor does not advance past it, so clearing the rest of the line would
+        // erase the last character.
         (usize::from(columns).saturating_sub(1), usize::from(rows))
     }
 
-    /// Shows these lines in place of what is there, as many as there is room for.
+    /// Replaces the screen contents with the first `rows` of `lines`.
     pub(super) fn draw(&mut self, lines: &[String], rows: usize) -> io::Result<()> {
         let mut out = self.out.lock();
         queue!(out, BeginSynchronizedUpdate)?;
@@ -107,13 +107,13 @@ impl Drop for Terminal {
     }
 }
 
-/// Reads keys until somebody leaves.
+/// Forwards key and resize events to `tx` until `stop` is set.
 fn read_events(tx: &mpsc::Sender<TerminalEvent>, stop: &AtomicBool) -> io::Result<()> {
     while !stop.load(Ordering::Relaxed) {
         if !event::poll(POLL_INTERVAL)? {
             continue;
         }
-        // A full queue holds something that ends or redraws already.
+        // A full queue already holds an event that quits or redraws.
         if let Some(event) = translate_event(&event::read()?) {
             tx.try_send(event).unwrap_or_default();
         }

@@ -1,4 +1,4 @@
-//! Every node and what it said last, with a minute of what it did.
+//! Polls the nodes for `top` and keeps a short history of their rates.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -12,16 +12,16 @@ use super::rates::NodeRates;
 use crate::cli::member_status::MemberStatus;
 use crate::cli::text_table::TableCell;
 
-/// Samples that are kept: a minute of them, one a second.
+/// The number of samples kept per node: one minute at the default interval.
 pub(super) const SAMPLES_MAX: usize = 60;
 
-/// The nodes of a cluster, and how they are asked.
+/// Polls the status and stats of every member for `quorate top`.
 pub(super) struct ClusterMonitor {
     client: Client,
     pub(super) cluster: ClusterSamples,
 }
 
-/// The nodes of a cluster.
+/// The latest status and rate history of every node in a cluster.
 pub(super) struct ClusterSamples {
     pub(super) id: ClusterId,
     pub(super) nodes: Vec<NodeSamples>,
@@ -29,9 +29,9 @@ pub(super) struct ClusterSamples {
 
 pub(super) struct NodeSamples {
     pub(super) member: MemberStatus,
-    /// What it did between the last two looks; none when it did not answer both.
+    /// The rates between the last two polls, or `None` unless the node responded to both.
     pub(super) rates: Option<NodeRates>,
-    /// The looks before, the oldest first.
+    /// The recent samples, oldest first.
     pub(super) history: VecDeque<Option<NodeRates>>,
     session: Option<AdminClient>,
     last_counts: Option<(NodeStatsReply, Instant)>,
@@ -40,7 +40,7 @@ pub(super) struct NodeSamples {
 type PollResult = Result<(NodeStatus, NodeStatsReply), String>;
 
 impl ClusterMonitor {
-    /// The members of the client's cluster. Nobody was asked anything yet.
+    /// Creates a monitor for the members of the client's cluster, without polling them.
     pub(super) fn new(client: &Client) -> Self {
         let view = client.view();
         let mut members: Vec<_> = view.roster.members().to_vec();
@@ -62,7 +62,7 @@ impl ClusterMonitor {
         Self { client: client.clone(), cluster }
     }
 
-    /// Asks all of them at once; who does not answer in time has not.
+    /// Polls all nodes concurrently. A node that exceeds `timeout` is recorded as unresponsive.
     pub(super) async fn poll(&mut self, timeout: Duration) {
         let mut tasks = JoinSet::new();
         for (index, node) in self.cluster.nodes.iter_mut().enumerate() {
@@ -94,12 +94,12 @@ impl ClusterMonitor {
 }
 
 impl ClusterSamples {
-    /// Nodes that answered the last look.
+    /// Returns the number of nodes that responded to the last poll.
     pub(super) fn responding(&self) -> usize {
         self.nodes.iter().filter(|node| node.member.status.is_ok()).count()
     }
 
-    /// In what state a node is, by its own account and by the others'.
+    /// Returns a node's STATE cell, based on its own report and those of its peers.
     pub(super) fn state_of(&self, node: &NodeSamples) -> TableCell {
         node.member.state(self.nodes.iter().map(|node| &node.member))
     }
@@ -142,7 +142,7 @@ pub(super) mod tests {
         NodeRates { gets, puts: OperationRates::default(), in_flight: 2, queued: Some(4) }
     }
 
-    /// A node that did this in the last looks; one that did nothing in any has not answered.
+    /// Returns a node with the given history. A node without any sample is unresponsive.
     pub(in crate::cli::top) fn node_samples(number: u128, history: Vec<Option<NodeRates>>) -> NodeSamples {
         let status = history.iter().any(Option::is_some).then(status).ok_or_else(|| "timed out".to_owned());
         let rates = history.last().cloned().flatten();
@@ -151,7 +151,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn look_without_an_answer_leaves_a_gap_and_the_next_two_make_rates_again() {
+    fn failed_poll_leaves_a_gap_until_two_polls_succeed() {
         let mut node = node_samples(1, Vec::new());
         let started = Instant::now();
         let responses =

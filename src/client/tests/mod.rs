@@ -1,4 +1,4 @@
-//! The client against nodes that are made of the real transport and a map in memory.
+//! Tests of the client against fake nodes with the real transport and in-memory storage.
 
 mod repeats;
 mod requests;

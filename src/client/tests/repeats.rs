@@ -43,7 +43,7 @@ async fn write_with_a_supplied_id_is_a_repeat() {
 }
 
 #[tokio::test]
-async fn reply_to_the_first_attempt_is_no_acknowledgment_after_a_repeat() {
+async fn late_reply_to_first_attempt_is_ignored_after_a_repeat() {
     let cluster = FakeCluster::start().await;
     let item = address("item");
     let owners = cluster.owners(&item);

@@ -1,4 +1,4 @@
-//! Gets and puts: where they go, what is retried, what is checked.
+//! Tests of the routing, retries and validation of gets and puts.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::test_util::*;
 use crate::*;
 
 #[tokio::test]
-async fn values_siblings_and_deletes_come_back() {
+async fn values_siblings_and_deletes_round_trip() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let cart = address("cart");
@@ -40,7 +40,7 @@ async fn values_siblings_and_deletes_come_back() {
 }
 
 #[tokio::test]
-async fn value_lives_for_as_long_as_it_was_told() {
+async fn ttl_and_expiry_time_are_stored_and_validated() {
     use quorate_protocol::types::ExpiryError;
     use quorate_protocol::types::limits::TTL_MAX;
     let cluster = FakeCluster::start().await;
@@ -60,7 +60,7 @@ async fn value_lives_for_as_long_as_it_was_told() {
 async fn requests_go_to_the_first_owner_and_the_right_shard() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
-    // Every line is up after the first round.
+    // The first round establishes all connections.
     for round in 0..2 {
         cluster.log.lock().unwrap().clear();
         for n in 0..40 {
@@ -75,17 +75,17 @@ async fn requests_go_to_the_first_owner_and_the_right_shard() {
     }
 }
 
-/// While partitions move, the newest layout's first owner may not own one yet: each request would take the way through
-/// it, for as long as that lasts.
+/// During a rebalance, the first owner in the newest layout may not have the partition yet. Sending every request
+/// through it would add a hop until the move completes.
 #[tokio::test]
-async fn owner_that_passes_requests_on_is_asked_after_the_others() {
+async fn forwarding_owner_is_tried_last() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let item = address("item");
     client.put(item.clone(), "x").send().await.unwrap();
     let owners = cluster.owners(&item);
     owners[0].set_behavior(Behavior::Forwards);
-    // Until a line to another owner is up there is nobody else to ask.
+    // The client keeps using the first owner until it is connected to another one.
     within("another owner is asked", async {
         while cluster.take_requests(Kind::Get).iter().all(|requests| requests.node == owners[0].id) {
             client.get(item.clone()).send().await.unwrap();
@@ -98,16 +98,16 @@ async fn owner_that_passes_requests_on_is_asked_after_the_others() {
     }
     let requests = cluster.take_requests(Kind::Get);
     assert!(requests.len() == 5 && requests.iter().all(|requests| requests.node != owners[0].id), "{requests:?}");
-    // When nobody else is left, it will do.
+    // A forwarding owner is still used if all owners forward.
     owners[1..].iter().for_each(|node| node.set_behavior(Behavior::Forwards));
     for _ in 0..5 {
         client.get(item.clone()).send().await.unwrap();
     }
 }
 
-/// A user would have lost nothing, but found the value twice.
+/// A retry with a new write ID would store the value twice.
 #[tokio::test]
-async fn put_whose_answer_was_lost_is_repeated_with_its_write_id() {
+async fn put_with_lost_reply_is_retried_with_the_same_write_id() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let item = address("item");
@@ -123,7 +123,7 @@ async fn put_whose_answer_was_lost_is_repeated_with_its_write_id() {
 }
 
 #[tokio::test]
-async fn write_id_of_the_caller_is_kept() {
+async fn caller_supplied_write_id_is_used() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let id = client.next_write_id();
@@ -134,7 +134,7 @@ async fn write_id_of_the_caller_is_kept() {
 }
 
 #[tokio::test]
-async fn stale_client_learns_the_new_layout_and_asks_again() {
+async fn stale_client_refreshes_the_layout_and_retries() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     client.put(address("item"), "old").send().await.unwrap();
@@ -146,22 +146,22 @@ async fn stale_client_learns_the_new_layout_and_asks_again() {
 }
 
 #[tokio::test]
-async fn answer_with_another_layout_makes_the_client_refresh_by_itself() {
+async fn reply_with_newer_layout_triggers_a_background_refresh() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     cluster.rezone("attic");
-    // Gets are answered in any layout.
+    // The fake nodes serve gets regardless of the client's layout.
     client.get(address("item")).send().await.unwrap();
     wait_until("the new view", || client.view().layout == cluster.layout().id()).await;
 }
 
 #[tokio::test]
-async fn damaged_version_is_found_and_another_owner_asked() {
+async fn corrupt_version_is_detected_and_another_owner_is_tried() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let item = address("item");
     client.put(item.clone(), "whole").send().await.unwrap();
-    // An owner that cannot be reached yet is not asked for a better answer.
+    // The retry would skip owners that are not connected yet.
     wait_until("every owner is connected to", || {
         let map = client.0.map();
         let partition = map.partition_of(&item);
@@ -179,7 +179,7 @@ async fn damaged_version_is_found_and_another_owner_asked() {
 }
 
 #[tokio::test]
-async fn quorum_that_no_owner_can_meet_is_reported_by_its_account() {
+async fn quorum_failure_is_returned_after_trying_each_owner_once() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     client.put(address("warm"), "x").send().await.unwrap();
@@ -193,7 +193,7 @@ async fn quorum_that_no_owner_can_meet_is_reported_by_its_account() {
 }
 
 #[tokio::test]
-async fn refusal_for_good_is_not_repeated() {
+async fn non_retryable_rejection_is_not_retried() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::BadInput)));
@@ -203,7 +203,7 @@ async fn refusal_for_good_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn overloaded_cluster_is_asked_again() {
+async fn overloaded_rejection_is_retried() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::RejectsNext(FailureCode::Overloaded)));
@@ -213,7 +213,7 @@ async fn overloaded_cluster_is_asked_again() {
 }
 
 #[tokio::test]
-async fn silent_owner_costs_half_of_the_time_and_is_not_the_first_choice_then() {
+async fn owner_that_never_replies_times_out_early_and_is_then_avoided() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let item = address("item");
@@ -228,7 +228,7 @@ async fn silent_owner_costs_half_of_the_time_and_is_not_the_first_choice_then() 
 }
 
 #[tokio::test]
-async fn nobody_answers_is_said_with_the_write_id() {
+async fn timeout_error_includes_the_write_id() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::Unresponsive));
@@ -239,7 +239,7 @@ async fn nobody_answers_is_said_with_the_write_id() {
 }
 
 #[tokio::test]
-async fn request_that_no_frame_can_carry_is_refused_here() {
+async fn oversized_request_is_rejected_by_the_client() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let error = client.put(address("item"), vec![0; 9 * 1024 * 1024]).send().await.unwrap_err();
@@ -250,7 +250,7 @@ async fn request_that_no_frame_can_carry_is_refused_here() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_requests_in_flight_each_get_their_own_answer() {
+async fn concurrent_requests_each_receive_their_own_reply() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let mut tasks = tokio::task::JoinSet::new();
@@ -270,7 +270,7 @@ async fn many_requests_in_flight_each_get_their_own_answer() {
 }
 
 #[tokio::test]
-async fn batch_answers_each_request_by_itself_and_in_order() {
+async fn batch_returns_independent_results_in_request_order() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let mut puts = client.batch();

@@ -1,4 +1,4 @@
-//! Who is asked when owners cannot be reached, and how soon: any node takes any request.
+//! Tests of failover to other nodes when owners are unreachable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::test_util::*;
 use crate::*;
 
-/// Five nodes, and a client that is connected to all of them.
+/// Returns a five-node cluster and a client that is connected to all of its nodes.
 async fn five_nodes() -> (Arc<FakeCluster>, Client) {
     let cluster = FakeCluster::start_with_nodes(5).await;
     let client = cluster.client().await;
@@ -25,9 +25,9 @@ fn contacted_nodes(cluster: &FakeCluster, kind: Kind) -> Vec<NodeId> {
     cluster.take_requests(kind).iter().map(|contacted| contacted.node).collect()
 }
 
-/// A user on the smaller side of a cut could write nothing whose owners are all on the other side.
+/// Otherwise a client could not write keys whose owners are all on the other side of a network partition.
 #[tokio::test]
-async fn another_node_is_asked_when_no_owner_can_be_reached() {
+async fn non_owner_is_used_when_no_owner_is_reachable() {
     let (cluster, client) = five_nodes().await;
     let item = address("item");
     cluster.owners(&item).iter().for_each(|owner| owner.stop());
@@ -39,9 +39,9 @@ async fn another_node_is_asked_when_no_owner_can_be_reached() {
     assert_eq!(client.get(item).send().await.unwrap().single().unwrap().bytes, "x");
 }
 
-/// A client that has just begun knows no node to be up: it must find those that are.
+/// A new client does not know yet which nodes are up.
 #[tokio::test]
-async fn fresh_client_finds_the_nodes_that_run_whoever_owns_the_item() {
+async fn new_client_finds_a_running_node_when_all_owners_are_down() {
     let cluster = FakeCluster::start_with_nodes(5).await;
     let item = address("item");
     cluster.owners(&item).iter().for_each(|owner| owner.stop());
@@ -53,7 +53,7 @@ async fn fresh_client_finds_the_nodes_that_run_whoever_owns_the_item() {
 }
 
 #[tokio::test]
-async fn others_are_not_asked_while_an_owner_can_be_reached() {
+async fn non_owners_are_not_used_while_an_owner_is_reachable() {
     let (cluster, client) = five_nodes().await;
     let item = address("item");
     let owners = cluster.owners(&item);
@@ -66,9 +66,9 @@ async fn others_are_not_asked_while_an_owner_can_be_reached() {
     assert!(contacted.iter().all(|node| owners.iter().any(|owner| owner.id == *node)), "{contacted:?}");
 }
 
-/// An owner's account is worth more than that of a node which could only ask the owner again.
+/// A non-owner would only forward the request to the same owners.
 #[tokio::test]
-async fn others_are_not_asked_after_an_owner_has_answered() {
+async fn non_owners_are_not_tried_after_an_owner_has_replied() {
     let (cluster, client) = five_nodes().await;
     let item = address("item");
     let owners = cluster.owners(&item);
@@ -80,9 +80,9 @@ async fn others_are_not_asked_after_an_owner_has_answered() {
     assert!(contacted.iter().all(|node| owners.iter().any(|owner| owner.id == *node)), "{contacted:?}");
 }
 
-/// A node that passes requests on may reach less than another one: only an owner's account ends the search.
+/// Another non-owner may be able to reach more replicas, so only an owner's error is final.
 #[tokio::test]
-async fn next_node_is_asked_after_one_that_could_not_pass_the_request_on() {
+async fn next_node_is_tried_after_a_non_owner_fails() {
     let (cluster, client) = five_nodes().await;
     let item = address("item");
     cluster.owners(&item).iter().for_each(|owner| owner.stop());
@@ -96,7 +96,7 @@ async fn next_node_is_asked_after_one_that_could_not_pass_the_request_on() {
 }
 
 #[tokio::test]
-async fn owner_that_comes_back_is_asked_first_again() {
+async fn restarted_owner_is_preferred_again() {
     let (cluster, client) = five_nodes().await;
     let item = address("item");
     let owners = cluster.owners(&item);
@@ -118,10 +118,10 @@ async fn owner_that_comes_back_is_asked_first_again() {
     .await;
 }
 
-/// A node that is stopped or cut off acknowledges nothing. Its connection ends after 12 s; a request must not wait so
-/// long, nor for half of its time.
+/// A stopped or partitioned node acknowledges no packets. A request must wait neither for the 12 s idle timeout nor for
+/// half of its own timeout.
 #[tokio::test]
-async fn node_that_sends_nothing_at_all_costs_a_moment_and_is_avoided_until_it_is_heard() {
+async fn paused_node_is_detected_quickly_and_avoided_until_it_resumes() {
     let cluster = FakeCluster::start_with_nodes(5).await;
     let item = address("item");
     let owner = cluster.owners(&item)[0].clone();
@@ -152,14 +152,14 @@ async fn node_that_sends_nothing_at_all_costs_a_moment_and_is_avoided_until_it_i
 
     pause.resume();
     within("the first owner again", first_is_contacted()).await;
-    // It has carried out now what it was asked first, with the same write id.
+    // The resumed node has now executed the first attempt, which has the same write ID.
     let read = client.get(item).send().await.unwrap();
     assert_eq!((read.values.len(), read.values[0].write_id), (1, written.write_id));
 }
 
-/// All owners stand still, as behind a cut: the others are asked, each after a moment, within one request.
+/// Pausing all owners simulates a network partition.
 #[tokio::test]
-async fn silent_owners_are_left_one_after_the_other_within_a_request() {
+async fn one_request_fails_over_past_all_unresponsive_owners() {
     let cluster = FakeCluster::start_with_nodes(5).await;
     let item = address("item");
     let mut pauses = Vec::new();

@@ -1,4 +1,4 @@
-//! Scans go on from page to page, whichever node answers.
+//! Tests of scan pagination and failover.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ async fn every_item_is_found_while_a_node_is_down() {
 }
 
 #[tokio::test]
-async fn node_that_stops_in_the_middle_is_replaced() {
+async fn scan_continues_when_a_node_stops() {
     let (cluster, client, items) = fifty_items().await;
     let mut scan = client.scan(None);
     let mut found = BTreeSet::new();
@@ -64,7 +64,7 @@ async fn node_that_stops_in_the_middle_is_replaced() {
 }
 
 #[tokio::test]
-async fn only_the_asked_table_is_listed() {
+async fn scan_lists_only_the_requested_table() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let other = Address::new("other".into(), "k".into(), "s".into()).unwrap();
@@ -74,7 +74,7 @@ async fn only_the_asked_table_is_listed() {
 }
 
 #[tokio::test]
-async fn quorum_that_is_missed_for_a_moment_does_not_end_a_scan() {
+async fn transient_quorum_failure_does_not_abort_a_scan() {
     let (cluster, client, items) = fifty_items().await;
     cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::RejectsNext(FailureCode::QuorumNotMet)));
     assert_eq!(scan_all(&client, None).await.len(), items.len());

@@ -1,4 +1,4 @@
-//! Connecting, reconnecting, administration.
+//! Tests of connecting, reconnecting and admin sessions.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use crate::test_util::*;
 use crate::*;
 
 #[tokio::test]
-async fn first_node_that_answers_is_enough() {
+async fn connect_succeeds_if_any_seed_node_responds() {
     let cluster = FakeCluster::start().await;
-    // A port where nobody answers, and a node that is down.
+    // The first two seeds are an unresponsive port and a stopped node.
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     cluster.nodes[0].stop();
     let mut options = cluster.options();
@@ -39,7 +39,7 @@ async fn every_node_that_was_tried_is_in_the_error() {
 }
 
 #[tokio::test]
-async fn certificate_of_another_cluster_is_refused() {
+async fn certificate_of_another_cluster_is_rejected() {
     let (cluster, other) = (FakeCluster::start().await, FakeCluster::start().await);
     let mut options = cluster.options();
     options.nodes = other.addresses();
@@ -47,7 +47,7 @@ async fn certificate_of_another_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn node_that_comes_back_with_other_ports_is_used_again() {
+async fn node_restarted_with_different_ports_is_used_again() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let item = address("item");
@@ -71,7 +71,7 @@ async fn node_that_comes_back_with_other_ports_is_used_again() {
 }
 
 #[tokio::test]
-async fn status_is_asked_by_name_or_id() {
+async fn status_accepts_a_node_name_or_id() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     assert_eq!(client.status("n2").await.unwrap().node, cluster.nodes[1].id);
@@ -80,7 +80,7 @@ async fn status_is_asked_by_name_or_id() {
 }
 
 #[tokio::test]
-async fn only_administrators_create() {
+async fn bootstrap_requests_require_an_admin_certificate() {
     let cluster = FakeCluster::start().await;
     let view = cluster.view.lock().unwrap().clone();
     let spec = ClusterSpec {
@@ -108,7 +108,7 @@ async fn only_administrators_create() {
 }
 
 #[test]
-fn client_works_from_another_runtime_than_its_own() {
+fn client_can_be_used_from_another_runtime() {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (home, away) = (runtime(), runtime());
     let (_cluster, client) = home.block_on(async {
@@ -117,7 +117,7 @@ fn client_works_from_another_runtime_than_its_own() {
         (cluster, client)
     });
     away.block_on(async { client.put(address("item"), "x").send().await.unwrap() });
-    // Its own runtime is gone: nothing hangs.
+    // Requests must fail instead of hanging after the client's runtime has shut down.
     drop(home);
     let error = away.block_on(async {
         client.get(address("item")).timeout(Duration::from_millis(200)).send().await.map(drop).unwrap_err()

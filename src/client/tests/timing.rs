@@ -1,8 +1,7 @@
-//! A measurement, not a check: what a get costs this side and a fake node together.
+//! A microbenchmark of the combined CPU cost of a get in the client and a fake node.
 //!
-//! A best case, good only for comparing this client with itself: one key and so one line, both sides on one thread that
-//! never sleeps, frames batched perfectly, a map for a disk, no replicas asked. It says nothing about a cluster's
-//! throughput.
+//! This is a best case, useful only for comparing versions of the client: one key and connection, both sides on one
+//! busy thread, perfect batching, in-memory storage and no replication. It does not predict cluster throughput.
 //!
 //! `cargo nextest run --release -p quorate-client --run-ignored only --no-capture timing::`
 
@@ -12,7 +11,7 @@ use quorate_protocol::wire::Kind;
 
 use crate::test_util::*;
 
-/// CPU time of this process, all threads, user and system.
+/// Returns the user and system CPU time of all threads of this process.
 fn cpu_time() -> Duration {
     let stat = procfs::process::Process::myself().and_then(|process| process.stat()).unwrap();
     Duration::from_millis((stat.utime + stat.stime) * 10)
@@ -41,7 +40,7 @@ async fn cost_of_a_get() {
             });
         }
         let count = tasks.join_all().await.into_iter().sum::<u64>();
-        // What is counted here was asked there: nothing is measured that did not cross the wire.
+        // Verify that every counted get reached a node.
         let served = cluster.take_requests(Kind::Get).len() as u64;
         assert_eq!(served, count, "gets that the nodes served");
         let count = count as f64;

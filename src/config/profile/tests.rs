@@ -1,4 +1,4 @@
-//! Tests of `config::profile`: what it makes, what it refuses, and in which words.
+//! Tests of client profile discovery, parsing and error messages.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -13,7 +13,7 @@ key = "/secret/app.key"
 ca = "ca.crt"
 "#;
 
-/// A directory with the text as its `.quorate/client.toml`.
+/// Creates a temporary directory whose `.quorate/client.toml` contains `text`.
 fn write_profile(text: &str) -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(PROFILE_PATH);
@@ -30,7 +30,7 @@ fn assert_rejected(text: &str, expected: &str) {
 }
 
 #[test]
-fn good_file_loads_with_its_defaults() {
+fn minimal_profile_loads_with_defaults() {
     let (dir, path) = write_profile(VALID);
     let profile = Profile::load(&path).unwrap();
     let expected = Profile {
@@ -50,7 +50,7 @@ fn good_file_loads_with_its_defaults() {
 }
 
 #[test]
-fn profile_reads_back_as_it_was_written() {
+fn written_profile_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("deep/client.toml");
     let profile = Profile {
@@ -77,7 +77,7 @@ fn profile_reads_back_as_it_was_written() {
 }
 
 #[test]
-fn first_of_the_three_places_wins() {
+fn flag_overrides_variable_which_overrides_default_path() {
     let (dir, _) = write_profile(VALID);
     let other = dir.path().join("other.toml");
     fs::write(&other, VALID.replace("7400", "7500")).unwrap();
@@ -94,7 +94,7 @@ fn first_of_the_three_places_wins() {
 }
 
 #[test]
-fn no_profile_names_all_three_ways() {
+fn missing_profile_error_lists_all_three_sources() {
     let dir = tempfile::tempdir().unwrap();
     let error = Profile::discover_in(None, None, dir.path()).unwrap_err();
     assert!(matches!(error, ProfileError::None(_)), "{error}");
@@ -106,7 +106,7 @@ fn no_profile_names_all_three_ways() {
 
 /// A command that was meant for one cluster must not reach another one.
 #[test]
-fn named_place_without_a_file_is_an_error_even_when_the_next_place_has_one() {
+fn missing_explicit_profile_does_not_fall_back_to_default_path() {
     let (dir, _) = write_profile(VALID);
     let missing = dir.path().join("gone.toml");
     let error = Profile::discover_in(Some(&missing), None, dir.path()).unwrap_err().to_string();
@@ -116,7 +116,7 @@ fn named_place_without_a_file_is_an_error_even_when_the_next_place_has_one() {
 }
 
 #[test]
-fn mistakes_are_shown_with_their_place() {
+fn profile_errors_name_line_field_and_value() {
     let with = |line: &str| format!("{line}{VALID}");
     assert_rejected(&with("node = []"), ":1: unknown field \"node\"; did you mean \"nodes\"?");
     assert_rejected(&with("read_quorum = 8"), ":1: read_quorum = 8: use 1 to 7");
@@ -145,9 +145,9 @@ fn mistakes_are_shown_with_their_place() {
     assert_rejected("", ": the field \"nodes\" is missing; add the line nodes = [\"127.0.0.1:7400\"]");
 }
 
-/// Whoever runs a command in a directory of somebody else's would send his data to whom that one likes.
+/// A profile planted in a shared directory could redirect a user's data to an attacker's cluster.
 #[test]
-fn profile_that_others_could_have_put_there_is_refused_unless_it_is_named() {
+fn profile_writable_by_others_is_rejected_unless_explicit() {
     let (dir, path) = write_profile(VALID);
     assert!(Profile::discover_in(None, None, dir.path()).is_ok());
     for (target, mode, usual) in [(path.as_path(), 0o646, 0o644), (path.parent().unwrap(), 0o775, 0o755)] {

@@ -1,4 +1,4 @@
-//! From the fields as they stand in the file to a [`ServerConfig`]: defaults, limits, and what must fit together.
+//! Converts the raw configuration fields to a [`ServerConfig`]: applies defaults, and checks ranges and combinations.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ const PURGE_AFTER_MIN: Duration = Duration::from_secs(1);
 /// Three times the default of Cassandra's `gc_grace_seconds`. A longer time is probably a wrong unit.
 const PURGE_AFTER_MAX: Duration = Duration::from_secs(30 * 86_400);
 const QUORUM_DEFAULT: u8 = 2;
-/// Far above what a healthy cluster takes, and below what people wait for.
+/// Default threshold of the slow-request log: far above healthy latency, but below what users are willing to wait.
 const SLOW_REQUESTS_DEFAULT: Duration = Duration::from_millis(500);
 const MEMORY_DEFAULT: ByteSize = ByteSize::new(256 << 20);
 const ITEM_CACHE_DEFAULT: ByteSize = ByteSize::new(64 << 20);
@@ -38,7 +38,7 @@ const HINTS_DEFAULT: ByteSize = ByteSize::new(1 << 30);
 const HINTS_MIN: ByteSize = ByteSize::new(1 << 20);
 const READ_THREADS_DEFAULT: usize = 2;
 const MILLISECOND: Duration = Duration::from_millis(1);
-/// Longest host name in DNS, bytes.
+/// Maximum length of a DNS host name, in bytes.
 const HOST_BYTES_MAX: usize = 253;
 
 pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigError> {
@@ -93,7 +93,8 @@ fn address(document: &ConfigDocument, text: &Spanned<String>) -> Result<SocketAd
     })
 }
 
-/// The control endpoint's two addresses: both with room for the shards' ports, the second one reachable.
+/// Returns the listen and advertised addresses of the control port. Both must leave enough port numbers for the shards,
+/// and the advertised address must be a unicast address.
 fn addresses(
     document: &ConfigDocument,
     listen_text: &Spanned<String>,
@@ -160,7 +161,7 @@ fn durability(
     }
 }
 
-/// A time from a millisecond to its limit, or its default.
+/// Returns the value of a duration field, or `default` if it is unset. Fails unless it is between 1 ms and `max`.
 pub(crate) fn duration_in_range(
     document: &ConfigDocument,
     value: &Time,
@@ -176,7 +177,7 @@ pub(crate) fn duration_in_range(
     Err(document.reject(value.span(), format!("use \"1ms\" to \"{max}\"")))
 }
 
-/// The time that a request may take, of a server or of a client.
+/// Validates the request timeout of a server configuration or client profile.
 pub(crate) fn request_timeout(document: &ConfigDocument, value: &Time) -> Result<Duration, ConfigError> {
     duration_in_range(document, value, REQUEST_TIMEOUT_DEFAULT, Duration::from_millis(u64::from(BUDGET_MS_MAX)))
 }
@@ -199,7 +200,7 @@ pub fn validate_purge_after(time: Duration) -> Result<Duration, String> {
     Err(format!("use \"{min}\" to \"{max}\""))
 }
 
-/// The answers that a request needs when it does not say.
+/// Validates a default read or write quorum.
 fn quorum(document: &ConfigDocument, value: Option<&Spanned<i64>>) -> Result<u8, ConfigError> {
     document.int_in_range(value, QUORUM_DEFAULT, 1..=replicas_max())
 }
@@ -306,7 +307,8 @@ fn data_listen(document: &ConfigDocument, text: &Spanned<String>, taken: SocketA
     Ok(HttpData::Tls { listen })
 }
 
-/// Refuses a field of another mode: whoever wrote it believes that it protects something.
+/// Rejects `[http.data]` fields that belong to another mode, because the operator may wrongly rely on them for
+/// security.
 fn reject_unused_fields(document: &ConfigDocument, data: &raw::Data, mode: &str) -> Result<(), ConfigError> {
     let fields = [("loopback", &data.token_file), ("unix", &data.socket), ("tls", &data.listen)];
     for (field_mode, field) in fields {
@@ -323,7 +325,7 @@ fn reject_unused_fields(document: &ConfigDocument, data: &raw::Data, mode: &str)
 
 fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, ConfigError> {
     let Some(text) = &s3.listen else {
-        // The default may be written out.
+        // Spelling out the default is allowed even if the S3 API is disabled.
         let tls = s3.tls.as_ref().filter(|tls| tls.get_ref() != "node");
         return match tls.or(s3.certificate.as_ref()).or(s3.key.as_ref()) {
             None => Ok(None),
@@ -393,7 +395,7 @@ fn log(document: &ConfigDocument, log: &raw::Log) -> Result<LogConfig, ConfigErr
     })
 }
 
-/// A time, or a word for none.
+/// Parses the threshold of the slow-request log. Returns `None` for `"off"` or zero.
 fn slow_requests(document: &ConfigDocument, value: Option<&Spanned<String>>) -> Result<Option<Duration>, ConfigError> {
     let Some(value) = value else { return Ok(Some(SLOW_REQUESTS_DEFAULT)) };
     if matches!(value.get_ref().as_str(), "off" | "0") {

@@ -1,4 +1,4 @@
-//! A node's configuration once it is checked: every field with its meaning, and the limits that hold.
+//! The validated server configuration and the limits of its fields.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,197 +9,195 @@ use quorate_protocol::types::Durability;
 
 use crate::units::ByteSize;
 
-/// Longest label of a node, bytes: it is in every metric and log line.
+/// Maximum length of a node name in bytes. Names are kept short because they appear in metrics and logs.
 pub const LABEL_BYTES_MAX: usize = 32;
 
-/// Most shards: a shard is a thread, and more threads than cores only wait for each other.
+/// Maximum number of shards per node. Each shard is a thread, so more shards than cores only add contention.
 pub const SHARDS_MAX: u16 = 64;
 
-/// Most time between two fsyncs with interval durability. A longer one is `os` in all but name.
+/// Maximum time between fsyncs with `interval` durability. A longer interval is equivalent to `os` durability.
 pub const INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-/// Least block cache: below it every read of a cold partition goes to the disk for its index alone.
+/// Minimum block cache size. With less, every read of a cold partition must load index blocks from the disk.
 pub const BLOCK_CACHE_MIN: ByteSize = ByteSize::new(8 << 20);
 
-/// Least write buffers: below it 64 partitions flush files of a few kilobytes.
+/// Minimum total size of the write buffers. With less, 64 partitions flush files of only a few kilobytes.
 pub const WRITE_BUFFERS_MIN: ByteSize = ByteSize::new(16 << 20);
 
-/// Most memory for either: 1 TiB, a slip of the unit above it.
+/// Upper limit of the size settings in `[storage]`, 1 TiB. A larger value is probably a wrong unit.
 pub const MEMORY_MAX: ByteSize = ByteSize::new(1 << 40);
 
-/// Least reserve of the disk: the log and a few files have to fit.
+/// Minimum disk reserve, which must hold the write-ahead log and a few SST files.
 pub const DISK_RESERVE_MIN: ByteSize = ByteSize::new(16 << 20);
 
-/// Most threads for reads that miss the cache.
+/// Maximum number of threads for reads that miss the cache.
 pub const READ_THREADS_MAX: usize = 64;
 
-/// A node's configuration, checked. Once built, every limit named here holds.
+/// The validated configuration of a node. Loading enforces the limits documented on each field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerConfig {
-    /// `name`: the node's label in logs, metrics and status, 1 to 32 of `a-z 0-9 -`. No default. It names nothing
-    /// else: two nodes with one label work, and confuse people.
+    /// `name`: the node's name in logs, metrics and status, 1 to 32 characters from `a-z 0-9 -`. Required. The name is
+    /// only for display and does not identify the node.
     pub name: String,
-    /// `data_dir`: where the node keeps all that it knows. No default. One directory is one node's: never share or copy
-    /// it. A path on a slow disk costs latency on every `sync` write.
+    /// `data_dir`: the directory for all of the node's data and metadata. Required. It must never be shared with or
+    /// copied to another node. A slow disk adds latency to every `sync` write.
     pub data_dir: PathBuf,
-    /// `listen`: address of the control endpoint (UDP). No default, never port 0. Shard i listens on port + 1 + i of
-    /// the same address, so a node takes `1 + shards` ports in a row.
+    /// `listen`: the UDP address of the control port, which cannot be 0. Required. Shard `i` listens on `port + 1 + i`,
+    /// so a node uses `1 + shards` consecutive ports.
     pub listen: SocketAddr,
-    /// `advertise`: the address under which peers reach `listen`. Default: `listen`. Needed when `listen` is `0.0.0.0`
-    /// or `[::]`, or behind address translation that keeps ports in a row.
+    /// `advertise`: the address at which peers reach the control port. Defaults to `listen`. Required if `listen` is
+    /// `0.0.0.0` or `[::]`, or behind NAT, which must keep the ports consecutive.
     pub advertise: SocketAddr,
-    /// `shards`: threads that own partitions, 1 to 64. Default 1. More use more cores, and cost a socket, its 8 MiB of
-    /// buffers and a connection to each peer's shards; more than cores costs latency.
+    /// `shards`: the number of threads that serve partitions, 1 to 64. Default 1. Each shard needs a socket with 8 MiB
+    /// of buffers and connections to the shards of every peer. More shards than cores increase latency.
     pub shards: u16,
-    /// `durability`: what an acknowledged write has survived. Default `"sync"`.
+    /// `durability`: whether a write is fsynced before it is acknowledged. Default `"sync"`.
     pub durability: Durability,
-    /// `interval`: with `"interval"` durability, the most that a power loss of all replicas takes. Default `"100ms"`.
+    /// `interval`: the time between fsyncs with `"interval"` durability, which bounds the writes lost if all replicas
+    /// lose power. Default `"100ms"`.
     pub interval: Duration,
-    /// `value_bytes_max`: largest value that a client may put: bytes, or a text such as `"4 MiB"`. Default 1 MiB, limit
-    /// 8 MiB. More lets a single request hold a lane and memory for longer, so the latency of small requests grows.
+    /// `value_bytes_max`: the maximum size of a value in bytes, up to 8 MiB. Default 1 MiB. Large values occupy streams
+    /// and memory for longer, which increases the latency of small requests.
     pub value_bytes_max: usize,
-    /// `read_quorum`: replicas that answer a read which names no number itself. Default 2. 1 is faster and may miss the
-    /// newest write; all of them makes a read fail when one node is away.
+    /// `read_quorum`: the number of replicas that must reply to a read (R), unless the request overrides it. Default 2.
+    /// R = 1 is faster but may miss the latest write, and with R = N one unavailable node can fail a read.
     pub read_quorum: u8,
-    /// `write_quorum`: copies that a write needs when it names no number itself. Default 2. Fewer survive fewer
-    /// failures; all of them makes a write wait for the slowest node. `read_quorum + write_quorum > N` makes a read see
-    /// the write.
+    /// `write_quorum`: the number of replicas that must acknowledge a write (W), unless the request overrides it.
+    /// Default 2. A lower W tolerates fewer failures, and W = N waits for the slowest replica. If R + W > N, strict
+    /// reads see all acknowledged strict writes.
     pub write_quorum: u8,
-    /// `request_timeout`: time for a request which names none itself, `"1ms"` to `"60s"`. Default `"2s"`. Shorter fails
-    /// sooner when a node is slow; longer keeps more requests in memory meanwhile.
+    /// `request_timeout`: the timeout of requests that do not specify one, `"1ms"` to `"60s"`. Default `"2s"`. When a
+    /// node is slow, a shorter timeout fails sooner and a longer one keeps more requests in memory.
     pub request_timeout: Duration,
     /// `purge_after`: the minimum time for which tombstones are kept, `"1s"` to `"30days"`. Default `"1h"`.
     pub purge_after: Duration,
-    /// `[tls]`: who this node is.
+    /// `[tls]`: the node's TLS credentials.
     pub tls: CredentialFiles,
-    /// `[http]`: metrics, health, status and, when asked for, data.
+    /// `[http]`: the HTTP API for metrics, health, status and, optionally, data.
     pub http: HttpConfig,
-    /// `[s3]`: the S3 door, when there is one.
+    /// `[s3]`: the S3 API, or `None` if it is disabled.
     pub s3: Option<S3Config>,
-    /// `[storage]`: memory and threads of the disk.
+    /// `[storage]`: the caches, threads and disk limits of the storage engine.
     pub storage: StorageConfig,
-    /// `[log]`: what is written to standard error.
+    /// `[log]`: logging to standard error.
     pub log: LogConfig,
 }
 
-/// `[http]`: the HTTP door.
+/// The `[http]` section, which configures the HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// `listen`: TCP address of `/metrics`, `/healthz`, `/readyz` and the read-only status. Default `127.0.0.1:7480`.
-    /// It must be loopback, because it asks nobody who they are; only with `[http.data] mode = "tls"` may it be
-    /// another.
+    /// `listen`: the TCP address for `/metrics`, `/healthz`, `/readyz` and the read-only status. Default
+    /// `127.0.0.1:7480`. These endpoints are unauthenticated, so the address must be loopback unless `http.data.mode`
+    /// is `"tls"`.
     pub listen: SocketAddr,
-    /// `hosts`: names beyond `localhost`, `127.0.0.1` and `[::1]` that a request's Host may have, without port. Default
-    /// none. Each one is a name under which a web page could try to reach this door.
+    /// `hosts`: names accepted in the `Host` header in addition to [`ALWAYS_ALLOWED_HOSTS`], without a port. Empty by
+    /// default. Keep the list short, because a web page could try to reach the API under any listed name.
     pub hosts: Vec<String>,
     /// `[http.data]`: whether items can be read and written over HTTP.
     pub data: HttpData,
 }
 
-/// Host names that are always allowed.
+/// Host names that the HTTP API always accepts in the `Host` header.
 pub const ALWAYS_ALLOWED_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 
-/// `[http.data] mode`: who may read and write items over HTTP. Default `"off"`.
+/// The access mode for reading and writing items over HTTP (`http.data.mode`). Default `"off"`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HttpData {
-    /// `"off"`: nobody.
+    /// `"off"`: the HTTP data API is disabled.
     Off,
-    /// `"loopback"`: whoever is on this machine and has the bearer token, on `[http] listen`.
+    /// `"loopback"`: serves data on `http.listen` to local clients that present the bearer token.
     Loopback {
-        /// `token_file`: a file with the token on its one line, readable by its owner only.
+        /// `token_file`: a file that holds the bearer token on a single line and that only its owner can read.
         token_file: PathBuf,
     },
-    /// `"unix"`: whoever may open the socket (mode 0660: owner and group).
+    /// `"unix"`: serves data on a Unix socket that its owner and group can access (mode 0660).
     Unix {
-        /// `socket`: where it is made.
+        /// `socket`: the path at which the Unix socket is created.
         socket: PathBuf,
     },
-    /// `"tls"`: whoever has a certificate of the cluster's authority.
+    /// `"tls"`: serves data to clients with a certificate signed by the cluster CA.
     Tls {
-        /// `listen`: TCP address, other than `[http] listen`.
+        /// `listen`: the TCP address of the TLS listener, which must differ from `http.listen`.
         listen: SocketAddr,
     },
 }
 
-/// `[s3]`: the S3 door.
+/// The `[s3]` section, which configures the S3 API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct S3Config {
-    /// `listen`: TCP address. There is no S3 door without it.
+    /// `listen`: the TCP address of the S3 API. Setting it enables the API.
     pub listen: SocketAddr,
-    /// `tls`, `certificate` and `key`: who the door says it is.
+    /// `tls`, `certificate` and `key`: the certificate that the S3 listener presents.
     pub tls: S3Tls,
 }
 
-/// The TLS of the S3 door. Default: the node's own certificate.
+/// The TLS mode of the S3 listener. The default is to use the node's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum S3Tls {
-    /// `"off"`: none, on loopback only.
+    /// `"off"`: plain HTTP, allowed only on a loopback address.
     Off,
-    /// `"node"`: the node's certificate, which clients have to trust by the cluster's authority.
+    /// `"node"`: uses the node's certificate, so S3 clients must trust the cluster CA.
     Node,
-    /// `"files"`: a certificate that the world trusts.
+    /// `"files"`: uses a separate certificate, typically from a public CA.
     Files {
-        /// `certificate`: its chain.
+        /// `certificate`: the path of the certificate chain.
         certificate: PathBuf,
-        /// `key`: its key, mode 0600.
+        /// `key`: the path of the private key, which must have mode 0600.
         key: PathBuf,
     },
 }
 
-/// `[storage]`: memory and threads of `RocksDB`, for the whole node.
+/// The `[storage]` section: node-wide cache sizes, read threads and disk limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StorageConfig {
-    /// `block_cache`: memory for blocks that were read, 8 MiB to 1 TiB. Default 256 MiB. More saves reads from the
-    /// disk; it is taken from the operating system's own cache.
+    /// `block_cache`: the size of the `RocksDB` block cache, 8 MiB to 1 TiB. Default 256 MiB. A larger cache avoids
+    /// disk reads but leaves less memory for the page cache.
     pub block_cache: ByteSize,
-    /// `item_cache`: memory for the items that were read or written last, of all shards together, 1 MiB to 1 TiB.
-    /// Default 64 MiB. An item that is found there is not looked for in `RocksDB`, which is most of what a read costs;
-    /// a small item takes about 300 bytes beside its own.
+    /// `item_cache`: the memory for recently used items, summed over all shards, 1 MiB to 1 TiB. Default 64 MiB. A hit
+    /// avoids the `RocksDB` lookup, which is most of the cost of a read. Each item has about 300 bytes of overhead.
     pub item_cache: ByteSize,
-    /// `write_buffers`: memory for writes that are not yet in files, 16 MiB to 1 TiB. Default 256 MiB. More means
-    /// fewer, larger files and less rewriting; and a longer replay after an unclean stop.
+    /// `write_buffers`: the total size of the memtables, 16 MiB to 1 TiB. Default 256 MiB. Larger buffers mean fewer
+    /// SST files and less compaction, but a longer log replay after an unclean shutdown.
     pub write_buffers: ByteSize,
-    /// `read_threads`: threads for reads that miss the cache, 1 to 64. Default 2. More overlap more disk reads; each
-    /// costs a stack.
+    /// `read_threads`: the number of threads for reads that miss the cache, 1 to 64. Default 2. Each thread allows one
+    /// more concurrent disk read, at the cost of its stack.
     pub read_threads: usize,
-    /// `hint_bytes_max`: disk for writes that this node keeps for one other node while that cannot be reached, 1 MiB to
-    /// 1 TiB. Default 1 GiB. When it is full, further ones are refused and do not count toward W; with more, a longer
-    /// outage is bridged without an exchange.
+    /// `hint_bytes_max`: the disk space for hints per unreachable node, 1 MiB to 1 TiB. Default 1 GiB. Hints beyond the
+    /// limit are rejected and do not count toward W. A higher limit covers a longer outage without anti-entropy.
     pub hint_bytes_max: ByteSize,
-    /// `disk_reserve`: free space below which new values and hints are refused, and below half of which copies that
-    /// make items larger are, 16 MiB to 1 TiB. Default: a fiftieth of the disk, at least 1 GiB, at most an eighth of
-    /// the disk. Less lets the disk fill further, and leaves less for compaction, without which deletes free nothing.
+    /// `disk_reserve`: the free disk space below which new values and hints are rejected, 16 MiB to 1 TiB. Below half
+    /// of the reserve, replication that would enlarge an item is rejected too. The default is 2% of the disk, at least
+    /// 1 GiB and at most an eighth of the disk. Compaction needs the reserve to free the space of deleted data.
     pub disk_reserve: Option<ByteSize>,
 }
 
-/// `[log]`: what is written to standard error.
+/// The `[log]` section, which configures logging to standard error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogConfig {
-    /// `level`: the least important kind of event that is written. Default `"info"`. `"debug"` costs CPU on every
-    /// request.
+    /// `level`: the minimum severity to log. Default `"info"`. `"debug"` costs CPU time on every request.
     pub level: LogLevel,
-    /// `format`: for people or for machines. Default `"auto"`.
+    /// `format`: the log output format. Default `"auto"`.
     pub format: LogFormat,
-    /// `slow_requests`: clients' requests that take this long get a line with where the time went, `"1ms"` to `"60s"`;
-    /// none for `"off"`. Default `"500ms"`. A shorter one finds more, up to a line a second for each shard.
+    /// `slow_requests`: client requests that take at least this long are logged with a timing breakdown, at a sustained
+    /// rate of up to one line per second per shard. `"1ms"` to `"60s"`, or `None` for `"off"`. Default `"500ms"`.
     pub slow_requests: Option<Duration>,
 }
 
-/// How important an event is.
+/// The severity of a log event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogLevel {
-    /// `"error"`: somebody must act.
+    /// `"error"`: a failure that requires operator action.
     Error,
-    /// `"warn"`: somebody should look.
+    /// `"warn"`: a condition that an operator should investigate.
     Warn,
-    /// `"info"`: what an operator wants to know afterwards.
+    /// `"info"`: a normal operational event.
     Info,
-    /// `"debug"`: what a developer wants to know.
+    /// `"debug"`: diagnostic detail for developers.
     Debug,
 }
 
 impl LogLevel {
-    /// As tracing's filters have it.
+    /// Returns the name of the level as used in `tracing` filters.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -211,21 +209,21 @@ impl LogLevel {
     }
 }
 
-/// Form of the log.
+/// The log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// `"auto"`: text on a terminal, the journal's where standard error is the journal, and else JSON.
+    /// `"auto"`: text on a terminal, `"journal"` if standard error is the systemd journal, and JSON otherwise.
     Auto,
-    /// `"text"`: a line for people.
+    /// `"text"`: human-readable lines.
     Text,
-    /// `"json"`: an object a line.
+    /// `"json"`: one JSON object per line.
     Json,
-    /// `"journal"`: text with a priority before it, as systemd takes it from standard error (sd-daemon(3)).
+    /// `"journal"`: text lines with a priority prefix for the systemd journal (see sd-daemon(3)).
     Journal,
 }
 
 impl LogFormat {
-    /// As the file has it.
+    /// Returns the name of the format as written in the configuration file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -237,7 +235,7 @@ impl LogFormat {
     }
 }
 
-/// Port + 1 + shard of the same address.
+/// Returns a shard's address, which is the control address with port `port + 1 + shard`, or `None` on overflow.
 pub(super) fn shard_port(control: SocketAddr, shard: u16) -> Option<SocketAddr> {
     let port = control.port().checked_add(1)?.checked_add(shard)?;
     Some(SocketAddr::new(control.ip(), port))

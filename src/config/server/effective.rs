@@ -1,4 +1,4 @@
-//! A configuration as it is in effect, field by field: to compare two of them, and to show one.
+//! The effective configuration as a list of fields, for display and comparison.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use quorate_protocol::types::Durability;
 
 use super::checked::{HttpData, S3Tls, ServerConfig};
 
-/// A field with its sections, and its value as TOML.
+/// The full name of a configuration field and its effective value as TOML.
 pub type EffectiveField = (&'static str, String);
 
 impl ServerConfig {
-    /// Every field that has a value, in the order of the reference.
+    /// Returns every field that has a value, including defaults, in the order of the reference configuration.
     #[must_use]
     pub fn effective(&self) -> Vec<EffectiveField> {
         let interval = (self.durability == Durability::Interval).then(|| time(self.interval));
@@ -68,7 +68,7 @@ impl ServerConfig {
         fields.into_iter().filter_map(|(field, value)| Some((field, value?))).collect()
     }
 
-    /// The fields in which two configurations differ, in the order of the reference.
+    /// Returns the names of the fields that differ between two configurations.
     #[must_use]
     pub fn changed_fields(&self, other: &Self) -> Vec<&'static str> {
         let (ours, theirs) = (self.effective(), other.effective());

@@ -1,8 +1,8 @@
-//! The file's fields as they stand there, each with its place in the text: the one source of what can be configured.
+//! The unvalidated configuration fields with their source spans. All server settings are declared here.
 //!
-//! A line of a table below makes the field that serde reads, its paragraph in `quorate config reference` (which is
-//! `deploy/quorate.toml`), and the environment variable that overrides it. Everything is optional, so that a missing
-//! field is our error and not serde's.
+//! Each entry in a `section!` defines the field that serde reads, its help in `quorate config reference` (checked in as
+//! `deploy/quorate.toml`), and its environment variable. Every field is an `Option`, so that validation can report a
+//! missing field with a better message than serde's.
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -16,7 +16,8 @@ pub(super) type Bytes = Option<Spanned<ByteSize>>;
 pub(super) type Time = Option<Spanned<ConfigDuration>>;
 pub(super) type List = Option<Vec<Spanned<String>>>;
 
-/// `field: Kind = Shown "value as TOML"`, with its help as documentation; then the sections inside this one.
+/// Declares a configuration section. Each field is written as `name: FieldKind = ReferenceStyle "TOML value"`, with its
+/// help as the doc comment. Nested sections follow as `+ name: Type`.
 macro_rules! section {
     (
         $(#[doc = $head:literal])*
@@ -46,7 +47,7 @@ macro_rules! section {
                 }),*],
             };
 
-            /// What `over` says, and where it says nothing what this says.
+            /// Merges two configuration sections, preferring the fields that are set in `over`.
             pub(super) fn overlay(self, over: Self) -> Self {
                 Self {
                     $($field: over.$field.or(self.$field),)*
@@ -58,53 +59,61 @@ macro_rules! section {
 }
 
 section! {
-    /// /etc/quorate/quorate.toml: one node of Quorate. `quorate server --config FILE` reads it, and refuses unknown
-    /// fields; `quorate config check FILE` only checks it, and `quorate config reference` prints this text.
+    /// Configuration of one Quorate node, usually /etc/quorate/quorate.toml. Validate it with
+    /// `quorate config check FILE` and start the node with `quorate server --config FILE`. `quorate config reference`
+    /// prints this example.
     ///
-    /// What is commented out shows the default, or an example where there is none. Relative paths are relative to this
-    /// file. An environment variable overrides a field: QUORATE_SHARDS, and QUORATE_HTTP_DATA_MODE for mode under
-    /// [http.data]. What a cluster must agree on (partitions, replicas, tables) is not here but in its layout.
+    /// Commented-out settings show the default, or an example if there is no fixed default. Unknown fields are an
+    /// error. Relative paths are resolved against the directory of this file. Environment variables override the file:
+    /// for example, QUORATE_SHARDS sets shards, and QUORATE_HTTP_DATA_MODE sets mode under [http.data].
+    ///
+    /// Cluster-wide settings (partitions, replication factor, tables) are not in this file. See `quorate cluster` and
+    /// `quorate table`.
     Server "" {
-        /// The node's label in logs, metrics and status: 1 to 32 of a-z 0-9 -.
+        /// The node's name in logs, metrics and status: 1 to 32 characters from a-z, 0-9 and "-".
         name: Text = Required "\"n1\"",
 
-        /// All that the node knows. One directory is one node's: never share it, never copy it to another.
+        /// Directory for the node's data and metadata. Never share it with another node or copy it to one.
         data_dir: Text = Required "\"/var/lib/quorate\"",
 
-        /// The control endpoint (UDP). Shard i listens on port + 1 + i, so that a node takes 1 + shards ports in a row:
-        /// 7400 and 7401 here. Open them to the other nodes and to clients.
+        /// UDP address of the control port. Shard i listens on port + 1 + i, so a node uses 1 + shards consecutive
+        /// ports (7400 and 7401 in this example). Other nodes and clients must be able to reach all of these ports.
         listen: Text = Required "\"10.0.0.1:7400\"",
 
-        /// The address under which peers reach `listen`; that one, when not given. Needed when `listen` is 0.0.0.0 or
-        /// [::], or behind address translation.
+        /// Address at which other nodes reach the control port. Defaults to `listen`. Required if `listen` is 0.0.0.0
+        /// or [::], or if the node is behind NAT.
         advertise: Text = Example "\"10.0.0.1:7400\"",
 
-        /// Threads that own partitions, 1 to 64. More use more cores; more than there are cores costs latency.
+        /// Number of threads that serve partitions, 1 to 64. More shards than CPU cores increase latency.
         shards: Number = Default "1",
 
-        /// What an acknowledged write has survived: "sync" (an fsync, shared by the writes of that moment: power loss),
-        /// "interval" (an fsync every so often) or "os" (the end of the process, not of the machine).
+        /// Controls when writes are fsynced. Acknowledged writes survive a process crash in every mode.
+        /// - "sync": before the acknowledgment, so writes also survive a power loss. Concurrent writes share an fsync.
+        /// - "interval": periodically. A power loss can lose the writes of the last interval.
+        /// - "os": left to the operating system. A power loss can lose any write that it has not flushed.
         durability: Text = Default "\"sync\"",
 
-        /// With durability = "interval" only: "1ms" to "10s", "100ms" when not given.
+        /// Time between fsyncs, "1ms" to "10s". Only valid with durability = "interval". Defaults to "100ms".
         interval: Time = Example "\"100ms\"",
 
-        /// Largest value that a client may put, up to 8 MiB. Larger ones make small requests wait longer.
+        /// Maximum size of a value, up to 8 MiB. Large values increase the latency of small requests.
         value_bytes_max: Bytes = Default "\"1 MiB\"",
 
-        /// Answers that a read needs when the request does not say, 1 to 7. With `write_quorum` together more than the
-        /// replicas of a partition, a strict read sees every write that was acknowledged as strict.
+        /// Default number of replicas that must reply to a read (R), 1 to 7. If read_quorum + write_quorum exceeds the
+        /// replication factor, a strict read sees every acknowledged strict write.
         read_quorum: Number = Default "2",
 
-        /// Copies that a write needs when the request does not say, 1 to 7. Fewer survive fewer failures.
+        /// Default number of replicas that must acknowledge a write (W), 1 to 7. With a lower value, an acknowledged
+        /// write survives fewer node failures.
         write_quorum: Number = Default "2",
 
-        /// Time for a request that does not say, "1ms" to "60s".
+        /// Timeout for requests that do not specify one, "1ms" to "60s".
         request_timeout: Time = Default "\"2s\"",
 
-        /// The minimum time for which tombstones are kept and retries are recognized, "1s" to "30days". The longest
-        /// setting among the members applies. A shorter time frees disk space sooner and cannot undo a delete, but all
-        /// partitions are compared 12 times in it, and a copy of a data directory is only usable for a twelfth of it.
+        /// Minimum time for which tombstones are kept and retries are recognized, "1s" to "30days". The longest setting
+        /// among the members applies. A shorter time frees disk space sooner and cannot bring deleted data back.
+        /// However, anti-entropy must compare all partitions 12 times per period, and a copy of a data directory is
+        /// only usable for a twelfth of the period.
         purge_after: Time = Default "\"1h\"",
 
         + tls: Tls,
@@ -116,30 +125,31 @@ section! {
 }
 
 section! {
-    /// Who this node is: `quorate cert node n1` makes the files. There is no unencrypted mode. Changed files are taken
-    /// within seconds, and at once on a reload (SIGHUP).
+    /// The node's TLS credentials. Create them with `quorate cert node n1`. TLS cannot be disabled. Changed files are
+    /// reloaded within seconds, or immediately on SIGHUP.
     Tls "tls" {
         /// The node's certificate.
         certificate: Text = Required "\"/etc/quorate/node.crt\"",
 
-        /// Its key, mode 0600, owned by the user that the node runs as (quorate).
+        /// The node's private key. It must have mode 0600 and belong to the user that runs the node (quorate).
         key: Text = Required "\"/etc/quorate/node.key\"",
 
-        /// The cluster's authority; two of them while one replaces the other.
+        /// The certificate of the cluster CA. During a CA rotation, the file holds the old and the new certificate.
         ca: Text = Required "\"/etc/quorate/ca.crt\"",
 
-        /// Whom the authority has revoked: the list that `quorate cert revoke` makes. Nobody, when not given.
+        /// Certificate revocation list, written by `quorate cert revoke`. If unset, no certificate is revoked.
         crl: Text = Example "\"/etc/quorate/ca.crl\"",
     }
 }
 
 section! {
-    /// Metrics (/metrics), health (/healthz, /readyz) and read-only status (/v1/cluster/status).
+    /// HTTP endpoints for metrics (/metrics), health (/healthz, /readyz) and read-only status (/v1/cluster/status).
     Http "http" {
-        /// It asks nobody who they are, so it is loopback, unless [http.data] mode is "tls".
+        /// TCP address of the HTTP listener. It is unauthenticated, so the address must be loopback unless mode under
+        /// [http.data] is "tls".
         listen: Text = Default "\"127.0.0.1:7480\"",
 
-        /// Names beyond localhost that a request's Host may have, without port.
+        /// Host names, without a port, to accept in the Host header in addition to localhost, 127.0.0.1 and [::1].
         hosts: List = Default "[]",
 
         + data: Data,
@@ -147,82 +157,85 @@ section! {
 }
 
 section! {
-    /// Items over HTTP (/v1/kv/..). Each mode takes the one field of its own.
+    /// HTTP API for reading and writing items (/v1/kv/...). Set only the field that belongs to the chosen mode.
     Data "http.data" {
-        /// "off", "loopback" (with a bearer token), "unix" (a socket, mode 0660) or "tls" (client certificates).
+        /// Access mode: "off", "loopback" (local clients with a bearer token), "unix" (a Unix socket with mode 0660) or
+        /// "tls" (client certificates).
         mode: Text = Default "\"off\"",
 
-        /// With mode = "loopback": a file with the token on its one line, mode 0600.
+        /// Required with mode = "loopback": a file with permissions 0600 that holds the bearer token on a single line.
         token_file: Text = Example "\"/etc/quorate/http.token\"",
 
-        /// With mode = "unix": where the socket is made.
+        /// Required with mode = "unix": the path of the socket to create.
         socket: Text = Example "\"/run/quorate/http.sock\"",
 
-        /// With mode = "tls": a TCP address of its own.
+        /// Required with mode = "tls": the TCP address of the TLS listener. It must differ from listen under [http].
         listen: Text = Example "\"10.0.0.1:7443\"",
     }
 }
 
 section! {
-    /// The S3 door: buckets and objects for every tool that speaks Amazon's S3. `quorate s3 key add` makes keys for it.
+    /// S3-compatible object storage API. Create access keys with `quorate s3 key add`.
     S3 "s3" {
-        /// A TCP address of its own. There is no S3 door without it.
+        /// TCP address of the S3 listener. If unset, the S3 API is disabled.
         listen: Text = Example "\"10.0.0.1:7490\"",
 
-        /// "node" (the node's own certificate), "files" (the pair below) or "off" (none, on loopback only).
+        /// TLS mode: "node" (the node's certificate), "files" (`certificate` and `key` in this section) or "off" (plain
+        /// HTTP, only on a loopback address).
         tls: Text = Default "\"node\"",
 
-        /// With tls = "files": a certificate that clients trust, with its chain. It is read again when it changes.
+        /// Required with tls = "files": a certificate chain that S3 clients trust. It is reloaded when it changes.
         certificate: Text = Example "\"/etc/quorate/s3.crt\"",
 
-        /// With tls = "files": its key, mode 0600.
+        /// Required with tls = "files": the certificate's private key, with mode 0600.
         key: Text = Example "\"/etc/quorate/s3.key\"",
     }
 }
 
 section! {
-    /// Memory and threads of the disk.
+    /// Caches, threads and disk limits of the storage engine. Sizes apply to the node, not to each shard.
     Storage "storage" {
-        /// Memory for blocks that were read: more saves reads from the disk.
+        /// Size of the RocksDB block cache, at least 8 MiB. A larger cache avoids more disk reads.
         block_cache: Bytes = Default "\"256 MiB\"",
 
-        /// Memory for the items that were read or written last: a read that finds its item there costs a third.
+        /// Size of the cache of recently used items, at least 1 MiB. A hit cuts the cost of a read to about a third.
         item_cache: Bytes = Default "\"64 MiB\"",
 
-        /// Memory for writes that are not yet in files: more means fewer files, and a longer start after a power loss.
+        /// Total size of the RocksDB memtables, at least 16 MiB. Larger buffers produce fewer files, but recovery after
+        /// a crash or power loss takes longer.
         write_buffers: Bytes = Default "\"256 MiB\"",
 
-        /// Threads for reads that miss the cache, 1 to 64.
+        /// Number of threads for reads that miss the cache, 1 to 64.
         read_threads: Number = Default "2",
 
-        /// Disk for what is kept for one other node while that cannot be reached; further writes for it are refused.
+        /// Disk space for hinted handoff, per unreachable node. Further hints for that node are rejected.
         hint_bytes_max: Bytes = Default "\"1 GiB\"",
 
-        /// Free space on the disk of data_dir below which new values and hints are refused (507, disk_full), and
-        /// below half of which larger copies are; deletes and reads go on. 16 MiB or more; by default a fiftieth of
-        /// the disk, at least 1 GiB, at most an eighth of the disk. Less leaves less for compaction, without which
-        /// deletes free nothing; and a start has to write what was not flushed, so that a node whose reserve is below
-        /// write_buffers may not come up again on a full disk.
+        /// Free space to keep on the file system of data_dir, at least 16 MiB. Defaults to 2% of the disk, but at least
+        /// 1 GiB and at most an eighth of the disk. Below the reserve, new values and hints are rejected (HTTP 507,
+        /// disk_full). Below half of it, replication that would enlarge an item is rejected too. Reads and deletes
+        /// still work. Compaction needs the reserve to free the space of deleted data. Keep it above write_buffers, or
+        /// the node may be unable to flush its write-ahead log and restart on a full disk.
         disk_reserve: Bytes = Example "\"1 GiB\"",
     }
 }
 
 section! {
-    /// What is written to standard error. RUST_LOG wins over it.
+    /// Logging to standard error. The RUST_LOG environment variable overrides the level.
     Log "log" {
-        /// "error", "warn", "info" or "debug". A reload (SIGHUP) takes a new one at once.
+        /// Log level: "error", "warn", "info" or "debug". Reloaded on SIGHUP.
         level: Text = Default "\"info\"",
 
-        /// "text" for people, "json" for machines, "journal" for systemd's: text with a priority before each line.
-        /// "auto" is text on a terminal, journal where standard error is the journal, and else json.
+        /// Log format: "text", "json", "journal" (text with systemd priority prefixes) or "auto". "auto" selects text
+        /// on a terminal, journal if standard error is the systemd journal, and json otherwise.
         format: Text = Default "\"auto\"",
 
-        /// Requests of clients that take this long get a line that says where the time went, ten at once and then one a
-        /// second for each shard: "1ms" to "60s", or "off". A reload (SIGHUP) takes a new one at once.
+        /// Client requests that take at least this long are logged with a timing breakdown: "1ms" to "60s", or "off".
+        /// Each shard logs a burst of ten requests, then at most one per second. Reloaded on SIGHUP.
         slow_requests: Text = Default "\"500ms\"",
     }
 }
 
-/// All of them, in the order of the reference.
+/// All configuration sections, in the order of the reference configuration.
 pub(super) const SECTIONS: [SectionSpec; 7] =
     [Server::SECTION, Tls::SECTION, Http::SECTION, Data::SECTION, S3::SECTION, Storage::SECTION, Log::SECTION];

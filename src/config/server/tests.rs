@@ -1,4 +1,4 @@
-//! Tests of `config::server`: what it makes, what it refuses, and in which words.
+//! Tests of server configuration parsing, validation and error messages.
 
 use std::fs;
 use std::time::Duration;
@@ -76,27 +76,27 @@ fn parse(text: &str) -> Result<ServerConfig, ConfigError> {
     ServerConfig::parse(Path::new(PATH), text)
 }
 
-/// The refusal of the small file with one line added at its top, or of a text of its own.
+/// Asserts that parsing `text` fails with the file path followed by `expected`.
 #[track_caller]
 fn assert_rejected(text: &str, expected: &str) {
     let error = parse(text).expect_err("the file was taken").to_string();
     assert_eq!(error, format!("{PATH}:{expected}"));
 }
 
-/// The small file with a line before its first one: line 1.
+/// Returns the minimal configuration with `line` as line 1, replacing any other line for the same field.
 fn with_line(line: &str) -> String {
     let field = line.split(" =").next().unwrap_or_default();
     let kept: Vec<&str> = MINIMAL.lines().filter(|old| !old.starts_with(&format!("{field} ="))).collect();
     format!("{line}{}", kept.join("\n"))
 }
 
-/// The small file with a section after it, whose header is line 10.
+/// Returns the minimal configuration with `section` appended. The section header is line 10.
 fn with_section(section: &str) -> String {
     format!("{MINIMAL}{section}\n")
 }
 
 #[test]
-fn small_file_takes_every_default() {
+fn minimal_file_uses_all_defaults() {
     let config = parse(MINIMAL).unwrap();
     let expected = ServerConfig {
         name: "n1".to_owned(),
@@ -137,7 +137,7 @@ fn small_file_takes_every_default() {
 }
 
 #[test]
-fn whole_file_sets_every_field() {
+fn full_file_sets_every_field() {
     let config = parse(FULL).unwrap();
     let expected = ServerConfig {
         name: "n-2".to_owned(),
@@ -189,7 +189,7 @@ fn shards_listen_on_the_ports_after_the_control_port() {
 }
 
 #[test]
-fn other_data_doors_parse() {
+fn loopback_unix_and_off_data_modes_parse() {
     let token = with_section("[http.data]\nmode = \"loopback\"\ntoken_file = \"token\"");
     assert_eq!(parse(&token).unwrap().http.data, HttpData::Loopback { token_file: "/etc/quorate/token".into() });
     let unix = with_section("[http.data]\nmode = \"unix\"\nsocket = \"/run/q.sock\"");
@@ -199,7 +199,7 @@ fn other_data_doors_parse() {
 }
 
 #[test]
-fn missing_file_is_named() {
+fn missing_unreadable_or_oversized_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("server.toml");
     let error = ServerConfig::load(&path, []).unwrap_err().to_string();
@@ -215,7 +215,7 @@ fn missing_file_is_named() {
 }
 
 #[test]
-fn every_missing_field_says_which_line_to_add() {
+fn missing_field_error_suggests_the_line_to_add() {
     let table = [
         ("name", "the field \"name\" is missing; add the line name = \"n1\""),
         ("data_dir", "the field \"data_dir\" is missing; add the line data_dir = \"data\""),
@@ -233,7 +233,7 @@ fn every_missing_field_says_which_line_to_add() {
 }
 
 #[test]
-fn unknown_field_gets_the_near_name() {
+fn unknown_field_error_suggests_a_similar_name() {
     assert_rejected(&with_line("durabilty = \"os\""), "1: unknown field \"durabilty\"; did you mean \"durability\"?");
     assert_rejected(
         &with_section("[http.data]\nmod = \"off\""),
@@ -258,7 +258,7 @@ fn syntax_errors_name_the_line() {
 }
 
 #[test]
-fn values_of_the_wrong_type_are_shown() {
+fn type_errors_quote_the_value() {
     assert_rejected(
         &with_line("shards = \"two\""),
         "1: shards = \"two\": invalid type: string \"two\", expected a whole number",
@@ -281,7 +281,7 @@ fn values_of_the_wrong_type_are_shown() {
 }
 
 #[test]
-fn numbers_outside_their_limits_are_refused_with_them() {
+fn out_of_range_errors_give_the_valid_range() {
     assert_rejected(&with_line("shards = 0"), "1: shards = 0: use 1 to 64");
     assert_rejected(&with_line("shards = 65"), "1: shards = 65: use 1 to 64");
     assert_rejected(&with_line("shards = -1"), "1: shards = -1: use 1 to 64");
@@ -308,7 +308,7 @@ fn numbers_outside_their_limits_are_refused_with_them() {
 }
 
 #[test]
-fn words_outside_their_list_are_refused_with_it() {
+fn unknown_value_errors_list_the_valid_values() {
     assert_rejected(
         &with_line("durability = \"snyc\""),
         "1: durability = \"snyc\": did you mean \"sync\"? it is one of \"sync\", \"interval\", \"os\"",
@@ -332,7 +332,7 @@ fn words_outside_their_list_are_refused_with_it() {
 }
 
 #[test]
-fn labels_and_paths_are_checked() {
+fn invalid_names_and_empty_paths_are_rejected() {
     for name in ["", "N1", "n_1", &"n".repeat(33)] {
         assert_rejected(
             &with_line(&format!("name = \"{name}\"")),
@@ -346,7 +346,7 @@ fn labels_and_paths_are_checked() {
 }
 
 #[test]
-fn addresses_that_cannot_work_are_refused() {
+fn unusable_addresses_are_rejected() {
     assert_rejected(
         &with_line("listen = \"localhost:7400\""),
         "1: listen = \"localhost:7400\": write IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; \
@@ -371,7 +371,7 @@ fn addresses_that_cannot_work_are_refused() {
 }
 
 #[test]
-fn ports_of_the_shards_must_exist() {
+fn shard_ports_above_65535_are_rejected() {
     let highest = with_line("listen = \"10.0.0.1:65531\"").replace("[tls]", "shards = 4\n[tls]");
     assert_eq!(parse(&highest).unwrap().shard_address(3).unwrap().port(), 65535);
     let reason = "4 shards take the ports after it, up to 65535; use a port up to 65531";
@@ -382,7 +382,7 @@ fn ports_of_the_shards_must_exist() {
 }
 
 #[test]
-fn interval_belongs_to_interval_durability() {
+fn interval_requires_interval_durability() {
     let reason = "it has no effect with durability = \"sync\"; write durability = \"interval\" or drop it";
     assert_rejected(&with_line("interval = \"10ms\""), &format!("1: interval = \"10ms\": {reason}"));
     let both = with_line("durability = \"interval\"");
@@ -394,7 +394,7 @@ fn interval_belongs_to_interval_durability() {
 }
 
 #[test]
-fn http_beyond_loopback_needs_tls() {
+fn non_loopback_http_address_requires_tls_mode() {
     let reason = "this door asks nobody who they are, so it must be loopback, such as \"127.0.0.1:7480\"; \
                   to open it wider set mode = \"tls\" under [http.data]";
     for address in ["0.0.0.0:7480", "10.0.0.1:7480", "[::]:7480"] {
@@ -405,7 +405,7 @@ fn http_beyond_loopback_needs_tls() {
 }
 
 #[test]
-fn hosts_are_bare_names() {
+fn hosts_with_scheme_port_or_path_are_rejected() {
     for host in ["http://kv", "kv:7480", "", "[kv]", "a/b"] {
         let error = parse(&with_section(&format!("[http]\nhosts = [\"{host}\"]"))).unwrap_err().to_string();
         assert!(error.contains(&format!("http.hosts = \"{host}\": write a bare host name")), "{error}");
@@ -413,7 +413,7 @@ fn hosts_are_bare_names() {
 }
 
 #[test]
-fn data_door_needs_its_own_field_and_no_other() {
+fn data_mode_requires_its_own_field_and_rejects_others() {
     let needs = |mode: &str, expected: &str| {
         let text = with_section(&format!("[http.data]\nmode = \"{mode}\""));
         assert_rejected(&text, &format!("11: http.data.mode = \"{mode}\": {expected}"));
@@ -437,7 +437,7 @@ fn data_door_needs_its_own_field_and_no_other() {
 }
 
 #[test]
-fn s3_door_without_tls_is_loopback_and_takes_no_idle_field() {
+fn s3_rejects_public_plaintext_listener_and_unused_fields() {
     let section = |text: &str| with_section(&format!("[s3]\n{text}"));
     let own = S3Config { listen: "10.0.0.1:7490".parse().unwrap(), tls: S3Tls::Node };
     assert_eq!(parse(&section("listen = \"10.0.0.1:7490\"")).unwrap().s3, Some(own));

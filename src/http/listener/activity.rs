@@ -1,12 +1,12 @@
-//! What a connection is doing, as its listener has to know: for whom it waits, and since when.
+//! Tracks whether a connection is waiting for its client or for the node, so that idle ones can be evicted.
 //!
 //! ```text
-//!   a request's headers, its body ..    the node waits for the client      may lose its place
-//!   the body's end .. the answer        the client waits for the node      keeps it
-//!   the answer's bytes ..               the node waits for the client      may lose it
+//!   reading headers and body     the node waits for the client     can be evicted
+//!   processing the request       the client waits for the node     cannot be evicted
+//!   writing the response         the node waits for the client     can be evicted
 //! ```
 //!
-//! hyper does not tell, but requests and answers pass by here with their bodies, which know their ends.
+//! hyper does not expose these phases, so they are derived from the requests, bodies and responses that pass through.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,40 +22,37 @@ use hyper::body::{Frame, SizeHint};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// What a connection is doing.
+/// The activity state of one HTTP connection, which the listener uses to choose idle connections to evict.
 #[derive(Debug)]
 pub(crate) struct ConnectionActivity {
-    /// When its last byte came or went: the count of all such moments of the listener, so that no two are the same.
+    /// The logical time of the last read or write. It comes from the listener's counter `clock`, so there are no ties.
     last_active: AtomicU64,
     clock: Arc<AtomicU64>,
-    /// The node works for it.
+    /// Whether the node is processing a request of this connection.
     is_busy: AtomicBool,
-    /// It has asked for something once.
+    /// Whether the connection has delivered the headers of at least one request.
     has_request: AtomicBool,
-    /// Bytes of a request's head that have come, while it is not whole; [`HEADER_COMPLETE`] from then to the answer.
+    /// The number of bytes received of incomplete request headers, or [`HEADER_COMPLETE`] from the end of the headers
+    /// until the response.
     header_bytes: AtomicUsize,
-    /// The connection ends with its next answer.
+    /// Whether to close the connection after the next response.
     close_after_response: AtomicBool,
-    /// How far the newest answer is: [`RESPONSE_NONE`], [`RESPONSE_STREAMING`] or [`RESPONSE_BUFFERED`].
     response_state: AtomicU8,
-    /// It has to go.
+    /// Notified when the connection is evicted.
     evicted: Notify,
-    /// Told when it becomes idle.
+    /// Notified when the connection becomes idle.
     changed: Arc<Notify>,
 }
 
-/// The head is whole: what comes is the body.
+/// The value of `header_bytes` once the request headers are complete and further bytes belong to the body.
 const HEADER_COMPLETE: usize = usize::MAX;
 
-/// Nothing is to be said; all that was has left.
 const RESPONSE_NONE: u8 = 0;
-/// An answer is given to hyper piece by piece.
 const RESPONSE_STREAMING: u8 = 1;
-/// hyper has all of it, the socket maybe not.
 const RESPONSE_BUFFERED: u8 = 2;
 
 impl ConnectionActivity {
-    /// A connection begins. `changed` is told whenever it becomes idle.
+    /// Creates the state of a new connection. `changed` is notified whenever the connection becomes idle.
     pub(crate) fn new(clock: Arc<AtomicU64>, changed: Arc<Notify>) -> Self {
         let activity = Self {
             last_active: AtomicU64::new(0),
@@ -72,17 +69,18 @@ impl ConnectionActivity {
         activity
     }
 
-    /// The moment of its last byte; none while the node works for it.
+    /// Returns the logical time of the connection's last I/O, or `None` while the node is processing its request.
     pub(crate) fn idle_since(&self) -> Option<u64> {
         (!self.is_busy.load(Ordering::Relaxed)).then(|| self.last_active.load(Ordering::Relaxed))
     }
 
-    /// A byte has come or gone.
+    /// Records that the connection has just read or written data.
     pub(crate) fn touch(&self) {
         self.last_active.store(self.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// So many bytes were read. Returns how many there are of a head that is not whole.
+    /// Records a read of `bytes` bytes. Returns the size of the incomplete request headers so far, or 0 if they are
+    /// complete.
     pub(crate) fn on_read(&self, bytes: usize) -> usize {
         let header_bytes = self.header_bytes.load(Ordering::Relaxed);
         if header_bytes == HEADER_COMPLETE {
@@ -92,22 +90,22 @@ impl ConnectionActivity {
         header_bytes + bytes
     }
 
-    /// Has the connection end with its next answer.
+    /// Marks the connection to be closed after its next response.
     pub(crate) fn set_close_after_response(&self) {
         self.close_after_response.store(true, Ordering::Relaxed);
     }
 
-    /// Its place is somebody else's.
+    /// Signals the connection to close because its permit has been revoked.
     pub(crate) fn evict(&self) {
         self.evicted.notify_one();
     }
 
-    /// Resolves when its place is somebody else's.
+    /// Resolves when the connection is evicted.
     pub(crate) async fn evicted(&self) {
         self.evicted.notified().await;
     }
 
-    /// Resolves when so much time is over without a request's headers. Never, if there were some.
+    /// Resolves after `timeout` if no request's headers have arrived by then. Otherwise never resolves.
     pub(crate) async fn first_request_timeout(&self, timeout: Duration) {
         sleep(timeout).await;
         if self.has_request.load(Ordering::Relaxed) {
@@ -115,12 +113,13 @@ impl ConnectionActivity {
         }
     }
 
-    /// The client has said all: now it waits for the node.
+    /// Records that the request has arrived completely, which protects the connection from eviction until the response.
     pub(crate) fn on_request_complete(&self) {
         self.is_busy.store(true, Ordering::Relaxed);
     }
 
-    /// The answer is there: now the node waits for the client.
+    /// Records that the response is ready, which makes the connection evictable again. Adds `Connection: close` if the
+    /// connection is marked for closing.
     pub(crate) fn on_response(self: &Arc<Self>, mut response: Response) -> Response {
         self.header_bytes.store(0, Ordering::Relaxed);
         if self.close_after_response.load(Ordering::Relaxed) {
@@ -133,20 +132,18 @@ impl ConnectionActivity {
         response.map(|body| Body::new(TrackedResponseBody { body, activity: self.clone() }))
     }
 
-    /// Whatever was written has left.
     pub(crate) fn on_flush(&self) {
         if self.response_state.load(Ordering::Relaxed) == RESPONSE_BUFFERED {
             self.response_state.store(RESPONSE_NONE, Ordering::Relaxed);
         }
     }
 
-    /// Whether nothing that the router answered is on its way.
     pub(crate) fn is_flushed(&self) -> bool {
         self.response_state.load(Ordering::Relaxed) == RESPONSE_NONE
     }
 }
 
-/// A request's body, which tells the seat when it is complete.
+/// A request body wrapper that notifies the `ConnectionActivity` when the body is complete.
 #[derive(Debug)]
 pub(crate) struct TrackedRequestBody<B> {
     body: B,
@@ -185,7 +182,6 @@ impl<B: HttpBody + Unpin> HttpBody for TrackedRequestBody<B> {
     }
 }
 
-/// An answer's body, which tells the seat when hyper has all of it.
 #[derive(Debug)]
 struct TrackedResponseBody {
     body: Body,

@@ -1,19 +1,18 @@
-//! Bodies on their way: who gets memory for one, how fast it has to come, and who gives way when memory is short.
+//! Memory admission for request bodies, with a minimum upload rate and eviction of slow uploads.
 //!
-//! A body is charged as a whole before any of it is read: as long as it says that it will be, or as long as a value may
-//! be where it does not say. What came of it piece by piece would be held while it waits for more, by all of them, and
-//! none would ever be whole.
+//! A body is charged in full before any of it is read: its declared length, or the maximum value size if it declares
+//! none. Charging incrementally could deadlock, with every upload holding some memory while waiting for more.
 //!
-//! ```text
-//!   its visitor has room          it is read
-//!   it has none                   it waits, once; of one visitor's, who needs least is next
-//!   still none, ADMISSION_TIMEOUT     429, and nothing of it was read
+//! - If the client is within its quota, the body is read immediately.
+//! - Otherwise the body waits in a queue. Among one client's bodies, the smallest is admitted first.
+//! - If there is still no memory after `ADMISSION_TIMEOUT`, the request gets a 429 and its body is not read.
 //!
-//!   while it is read it owes bytes: each puts off when the next is due, and never further than SLACK
-//!     after due, others wait      it goes, the furthest behind first: of the same visitor, or of one that holds more;
-//!                                 one at a time, so that a quick one is done before its turn comes
-//!     at its end in any case      Deadlines::body, and the time that the slowest pace needs for all of it
-//! ```
+//! Every active upload has a due time for its next byte. Received bytes postpone it, to at most `STALL_GRACE` from now.
+//! While a body waits, the most overdue upload of the same client, or of a client that holds more memory, is evicted.
+//! Evictions happen one at a time, so that a fast upload finishes before it becomes a candidate.
+//!
+//! Even without contention, a body must be complete within `HttpTimeouts::body` plus its transfer time at the minimum
+//! rate.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,20 +26,22 @@ use super::memory_budget::{HttpMemoryBudget, MemoryCharge};
 use crate::error::{ApiError, ErrorCode};
 use crate::identity::ClientIdentity;
 
-/// Half of what the poorest lines carry upwards. 1 MiB may take 16 s, and [`crate::HttpTimeouts::body`] more.
+/// The minimum upload rate: half the upstream bandwidth of the slowest links. At this rate 1 MiB may take 16 s, plus
+/// [`crate::HttpTimeouts::body`].
 const BYTES_PER_SECOND_MIN: u32 = 64 * 1024;
-/// The same from this machine itself, where no line is poor. All programs that use a door on loopback are one visitor,
-/// so among them nothing but pace decides.
+/// The minimum upload rate of local clients, which have no slow link. All programs on loopback share one client
+/// identity, so only their rate distinguishes them.
 const LOCAL_BYTES_PER_SECOND_MIN: u32 = 512 * 1024;
-/// Silence that is nobody's fault: a lost packet and its repetition.
+/// The longest pause that an upload may make without becoming overdue. It allows for retransmitting a lost packet.
 const STALL_GRACE: Duration = Duration::from_millis(500);
-/// How long a body waits for memory: longer than another one takes to fall behind, and to go.
+/// The longest time that a body waits for memory. It is long enough for a stalled upload to become overdue and be
+/// evicted.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two looks who has fallen behind, and between two who go for it.
+/// The interval between checks for overdue uploads, and the minimum interval between evictions.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const _: () = assert!(STALL_GRACE.as_millis() * 2 < ADMISSION_TIMEOUT.as_millis());
 
-/// The bodies on their way to one node, and their memory. Clones are the same ones.
+/// The node-wide memory budget and admission queue for HTTP request bodies. Clones share their state.
 #[derive(Debug, Clone)]
 pub(crate) struct BodyBudget {
     memory: HttpMemoryBudget,
@@ -50,25 +51,25 @@ pub(crate) struct BodyBudget {
 
 #[derive(Debug, Default)]
 struct UploadQueue {
-    /// By visitor, and then by what they need: who needs least is gone first.
+    /// The waiting uploads of each client, keyed by size and ID so that the smallest is admitted first.
     waiting: BTreeMap<ClientIdentity, BTreeMap<(usize, u64), Arc<UploadSignals>>>,
     active: BTreeMap<u64, ActiveUpload>,
     next_id: u64,
-    /// When the next one may be sent away: whoever was let in shall have the time to be quick.
+    /// The earliest time of the next eviction. The delay gives a newly admitted upload time to finish.
     next_eviction_at: Option<Instant>,
 }
 
-/// One that has its memory.
+/// The queue entry of a request body that has been granted memory.
 #[derive(Debug)]
 struct ActiveUpload {
     client: ClientIdentity,
     charge: MemoryCharge,
-    /// When its next byte is owed; none once it is complete.
+    /// The time by which the next byte must arrive, or `None` once the body is complete.
     due: Option<Instant>,
     signals: Arc<UploadSignals>,
 }
 
-/// How an upload is told that something has changed for it.
+/// The notifications that wake an upload when it is admitted or evicted.
 #[derive(Debug, Default)]
 struct UploadSignals {
     admitted: Notify,
@@ -76,7 +77,7 @@ struct UploadSignals {
 }
 
 impl UploadQueue {
-    /// Gives memory to those who wait, as far as there is any.
+    /// Admits waiting uploads while memory is available.
     fn admit_waiting(&mut self, memory: &HttpMemoryBudget, now: Instant) {
         let mut waiting = std::mem::take(&mut self.waiting);
         for (client, client_queue) in &mut waiting {
@@ -94,7 +95,7 @@ impl UploadQueue {
         self.waiting = waiting;
     }
 
-    /// Memory for a body, if need be that of another one which is behind.
+    /// Tries to charge memory for a body, evicting one overdue upload if necessary.
     fn charge_or_evict(
         &mut self,
         memory: &HttpMemoryBudget,
@@ -121,15 +122,15 @@ impl UploadQueue {
     }
 }
 
-/// One body, until it is complete or given up.
+/// A request body that is being received, with its memory reservation and deadline.
 #[derive(Debug)]
 pub(crate) struct Upload {
     reservation: Reservation,
-    /// When it has to be complete.
+    /// The time by which the body must be complete.
     deadline: Instant,
 }
 
-/// Its place among the others, and its memory, until it is dropped.
+/// A request body's entry in the upload queue and its share of the memory budget, both released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     id: u64,
@@ -140,12 +141,12 @@ pub(crate) struct Reservation {
 }
 
 impl BodyBudget {
-    /// Bodies may hold `memory`, and take `patience` longer than the slowest pace.
+    /// Creates a budget that draws on `memory`. A body may take `body_timeout` longer than the minimum rate requires.
     pub(crate) fn new(memory: HttpMemoryBudget, body_timeout: Duration) -> Self {
         Self { memory, queue: Arc::default(), timeout: body_timeout }
     }
 
-    /// A body of so many bytes begins once there is memory for it.
+    /// Waits until `bytes` of memory are reserved for a body. Fails with `Overloaded` after `ADMISSION_TIMEOUT`.
     pub(crate) async fn admit(&self, client: &ClientIdentity, bytes: usize) -> Result<Upload, ApiError> {
         let reservation = self.enqueue(client, bytes);
         let deadline = Instant::now() + ADMISSION_TIMEOUT;
@@ -153,7 +154,7 @@ impl BodyBudget {
             if Instant::now() >= deadline {
                 return Err(self.memory.reject(client));
             }
-            // Called or not: it looks.
+            // Retry even without a notification, because another upload may have become overdue.
             drop(timeout(POLL_INTERVAL, reservation.signals.admitted.notified()).await);
         }
         Ok(Upload { reservation, deadline: Instant::now() + self.timeout + transfer_time(bytes, BYTES_PER_SECOND_MIN) })
@@ -167,7 +168,7 @@ impl BodyBudget {
         Reservation { id, client: client.clone(), bytes, budget: self.clone(), signals }
     }
 
-    /// Whether it has its memory by now.
+    /// Admits waiting uploads if possible, and returns whether upload `id` now has its memory.
     fn try_admit(&self, id: u64) -> bool {
         let mut queue = self.lock();
         queue.admit_waiting(&self.memory, Instant::now());
@@ -175,11 +176,11 @@ impl BodyBudget {
     }
 
     fn lock(&self) -> MutexGuard<'_, UploadQueue> {
-        // Whoever holds it does nothing that panics.
+        // No code panics while holding this lock.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many bytes are free.
+    /// Returns the number of unused bytes in the budget.
     #[cfg(test)]
     pub(crate) fn free(&self) -> usize {
         self.memory.free()
@@ -187,7 +188,7 @@ impl BodyBudget {
 }
 
 impl Upload {
-    /// What `future` brings, unless the upload has to go before.
+    /// Awaits `future`, or fails with `BodyTimedOut` if the upload is evicted or reaches its deadline first.
     pub(crate) async fn run<T>(&self, future: impl Future<Output = T>) -> Result<T, ApiError> {
         let timed_out = |what: String| {
             let text = format!("the body {what}; nothing was written; send it again, faster");
@@ -207,7 +208,7 @@ impl Upload {
         }
     }
 
-    /// Bytes have come: they put the next ones off by what they are worth.
+    /// Records received bytes, which postpone the upload's due time by their transfer time at the minimum rate.
     pub(crate) fn on_received(&self, bytes: usize) {
         let (credit, latest) = (transfer_time(bytes, self.reservation.min_rate()), Instant::now() + STALL_GRACE);
         if let Some(active) = self.reservation.budget.lock().active.get_mut(&self.reservation.id) {
@@ -215,7 +216,7 @@ impl Upload {
         }
     }
 
-    /// The body is complete: it owes nothing more, and keeps memory for so many bytes until it is written.
+    /// Marks the body as complete, so that it can no longer be evicted, and shrinks its reservation to `bytes`.
     pub(crate) fn finish(self, bytes: usize) -> Reservation {
         if let Some(active) = self.reservation.budget.lock().active.get_mut(&self.reservation.id) {
             active.due = None;
@@ -226,7 +227,7 @@ impl Upload {
 }
 
 impl Reservation {
-    /// What is owed while others wait, bytes a second.
+    /// Returns the rate in bytes per second that this upload must sustain while others wait for memory.
     fn min_rate(&self) -> u32 {
         if self.client.is_local() { LOCAL_BYTES_PER_SECOND_MIN } else { BYTES_PER_SECOND_MIN }
     }
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn upload_that_stands_still_gives_its_memory_to_one_that_moves() {
+    async fn stalled_upload_is_evicted_for_a_waiting_one() {
         let body_budget = body_budget(100);
         let stopped = body_budget.admit(&CLIENT_A, 99).await.unwrap();
         stopped.on_received(98);
@@ -277,12 +278,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn uploads_that_move_are_not_sent_away_and_the_newcomer_is_told_to_come_back_once() {
+    async fn progressing_upload_is_kept_and_waiting_one_is_rejected() {
         let body_budget = body_budget(2_000_000);
         let moving = body_budget.admit(&CLIENT_A, 1_500_000).await.unwrap();
         let task: tokio::task::JoinHandle<()> = tokio::spawn(async move {
             loop {
-                // More than it has to: the machine may be busy.
+                // Well above the minimum rate, in case the machine is busy.
                 moving.on_received(200_000);
                 moving.run(tokio::time::sleep(STALL_GRACE / 10)).await.unwrap();
             }
@@ -292,14 +293,14 @@ mod tests {
         assert_eq!(error.code, ErrorCode::Failed(FailureCode::Overloaded));
         assert!(started.elapsed() < ADMISSION_TIMEOUT * 2, "{:?}", started.elapsed());
         assert!(!task.is_finished(), "it was sent away");
-        // Somebody else has room, and takes nothing from one that holds more and is on time.
+        // Another client is within its quota. Admitting it must not evict the larger upload, which is on time.
         drop(body_budget.admit(&CLIENT_B, 400_000).await.unwrap());
         assert!(!task.is_finished(), "it was sent away");
         task.abort();
     }
 
     #[tokio::test]
-    async fn trickle_is_given_up_though_nobody_needs_its_memory() {
+    async fn slow_upload_times_out_even_without_contention() {
         let body_timeout = STALL_GRACE / 5;
         let slow = BodyBudget::new(HttpMemoryBudget::new(100_000, Arc::default()), body_timeout)
             .admit(&CLIENT_A, 1_000)
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_needs_least_is_served_first_when_there_is_room_again() {
+    async fn smallest_waiting_upload_is_admitted_first() {
         let body_budget = body_budget(100);
         let reservation = body_budget.admit(&CLIENT_A, 60).await.unwrap().finish(60);
         let admit = |bytes| {
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn modest_visitor_keeps_a_slow_upload_whatever_a_greedy_one_wants() {
+    async fn heavy_client_cannot_evict_slow_upload_of_light_client() {
         let body_budget = body_budget(100);
         let _slow = body_budget.admit(&CLIENT_B, 10).await.unwrap();
         let reservation = body_budget.admit(&CLIENT_A, 60).await.unwrap().finish(60);

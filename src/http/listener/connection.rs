@@ -1,17 +1,19 @@
-//! Connections: accepted up to a bound, served, and brought to their end.
+//! Accepts, serves and closes HTTP connections.
 //!
 //! ```text
-//!   accept loop, one per listener: accept -> find a place -> task per connection
-//!   task: TLS handshake -> hyper, one request after the other -> linger -> close
-//!   stop: listeners close, idle connections close, requests under way finish within Deadlines::stop, the rest is cut
+//!   per listener:    accept -> acquire a permit -> spawn a task
+//!   per connection:  TLS handshake -> hyper serves requests in sequence -> linger -> close
+//!   shutdown:        close listeners and idle connections -> wait up to HttpTimeouts::shutdown -> abort the rest
 //! ```
 //!
-//! At the bound the longest idle connection goes and the new one is served ([`super::connection_limit`]): whoever
-//! connects and says nothing keeps nobody out.
+//! At the connection limit, the longest-idle connection is evicted in favor of the new one
+//! ([`super::connection_limit`]), so idle connections cannot lock other clients out.
 //!
-//! *Linger.* A request may be refused before its body is read (413, 401). Closing a socket with unread bytes in it
-//! makes the system send a reset, which can overtake the refusal and rob the client of its text. So a connection's
-//! writing half is closed first, and what still comes in is read and dropped for a moment.
+//! # Lingering close
+//!
+//! A request can be rejected before its body is read (413, 401). Closing a socket with unread data makes the kernel
+//! send a reset, which can prevent the client from reading the error response. The write half is therefore shut down
+//! first, and incoming data is read and discarded for a short time.
 
 use std::future::poll_fn;
 use std::io;
@@ -55,17 +57,19 @@ use crate::router::router;
 use crate::state::AppState;
 use crate::{Backend, ClientIdentity, HttpTimeouts, TlsSource};
 
-/// Pause after a failed accept: the process has no file descriptors left, and asking again at once would spin.
+/// The delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a closing connection's client may go on sending.
+/// The longest time for which a closing connection discards incoming data.
 const LINGER: Duration = Duration::from_secs(2);
 
 impl Listeners {
-    /// Serves until `stop` says true (or its sender is gone), then lets the requests under way finish within
-    /// [`HttpTimeouts::shutdown`]. Returns how many connections had to be cut off. Runs on the current tokio runtime.
+    /// Serves connections on the current tokio runtime until `stop` becomes true or its sender is dropped.
+    ///
+    /// Requests in progress then have [`HttpTimeouts::shutdown`] to finish. Returns the number of connections that had
+    /// to be aborted.
     ///
     /// # Errors
-    /// The runtime cannot take the listeners: it is not a tokio runtime with I/O and time.
+    /// Fails if the sockets cannot be registered with the runtime, which must have I/O and time enabled.
     pub async fn serve<D: Backend>(self, backend: D, stop: watch::Receiver<bool>) -> io::Result<usize> {
         let rejected = backend.counters().rejected();
         let body_budget =
@@ -120,7 +124,7 @@ impl Listeners {
     }
 }
 
-/// A listener on the runtime.
+/// A listening socket that is registered with the tokio runtime.
 enum Acceptor {
     Tcp(TcpListener),
     Unix { listener: UnixListener, _file: SocketFile },
@@ -148,7 +152,7 @@ impl Acceptor {
             Self::Unix { listener, .. } => listener.accept().await.map(|(stream, _)| AcceptedStream::Unix(stream)),
             Self::Tls(listener, tls) => {
                 let (stream, _) = listener.accept().await?;
-                // The newest certificate: a renewed one serves from the next connection on.
+                // Use the latest configuration, so that a renewed certificate applies from the next connection on.
                 let mut reloads = tls.clone();
                 let acceptor = TlsAcceptor::from(reloads.borrow_and_update().clone());
                 Ok(AcceptedStream::Tls(stream, acceptor, reloads))
@@ -161,7 +165,7 @@ impl Acceptor {
     }
 }
 
-/// A connection that was accepted.
+/// A newly accepted connection, before any TLS handshake.
 enum AcceptedStream {
     Tcp(tokio::net::TcpStream, IpAddr),
     Unix(tokio::net::UnixStream),
@@ -169,12 +173,12 @@ enum AcceptedStream {
     ServerOnlyTls(tokio::net::TcpStream, IpAddr, TlsAcceptor),
 }
 
-/// How long a connection may last at most.
+/// The limit on how long an HTTP connection may stay open.
 enum ConnectionLifetime {
-    /// Nobody is believed by a certificate.
+    /// No limit, because the client is not authenticated by a certificate.
     Unbounded,
-    /// Until the certificate of its client ends, or that of the door is renewed: then whom the door believes may have
-    /// changed, and a client that is believed connects again.
+    /// Until the client certificate expires or the listener's credentials are reloaded. A reload can change which
+    /// clients are trusted; those that still are reconnect.
     ClientCert { expires_at: Instant, reloads: TlsSource },
 }
 
@@ -183,14 +187,15 @@ impl ConnectionLifetime {
         match self {
             Self::Unbounded => std::future::pending().await,
             Self::ClientCert { expires_at, reloads } => {
-                // Elapsed or renewed: either way it is over.
+                // Expiry and reload both end the connection.
                 drop(timeout_at(*expires_at, reloads.changed()).await);
             }
         }
     }
 }
 
-/// When a connection that begins now has to end, by its client's certificate.
+/// Returns when a new connection must close: when its client certificate expires, but after `SESSION_AGE_MAX` at the
+/// latest.
 fn connection_deadline(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     let not_after =
         chain.and_then(<[_]>::first).and_then(|leaf| Validity::from_certificate(leaf).ok()).map(|v| v.not_after);
@@ -199,12 +204,12 @@ fn connection_deadline(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     Instant::now() + Duration::from_secs(remaining).min(SESSION_AGE_MAX)
 }
 
-/// What every connection of a listener needs.
+/// The router, limits and shutdown signal shared by all connections of one listener.
 #[derive(Clone)]
 struct ListenerContext {
     router: Router,
     format: ErrorFormat,
-    /// Connections at once.
+    /// The maximum number of open connections of this listener.
     connections_max: usize,
     timeouts: HttpTimeouts,
     header_memory: HttpMemoryBudget,
@@ -212,7 +217,7 @@ struct ListenerContext {
     stop: watch::Receiver<bool>,
 }
 
-/// What strangers make a listener say.
+/// The rate limiters for the log lines that unauthenticated clients can trigger on a listener.
 #[derive(Default)]
 struct ListenerLogs {
     accept_failed: RateLimitedLog,
@@ -220,7 +225,7 @@ struct ListenerLogs {
 }
 
 impl ListenerContext {
-    /// Accepts until told to stop, then sees the connections out.
+    /// Accepts connections until shutdown, then drains them. Returns the number of connections that were aborted.
     async fn accept_loop(self, acceptor: Acceptor) -> usize {
         let limit = ConnectionLimit::new(self.connections_max);
         let mut stop = self.stop.clone();
@@ -240,7 +245,7 @@ impl ListenerContext {
                     if let Some(times) = self.logs.accept_failed.record() {
                         tracing::warn!(%error, times, "the HTTP door could not accept a connection");
                     }
-                    // Where descriptors ran out, whoever is idle here has one that others need more.
+                    // If file descriptors ran out, closing an idle connection frees one.
                     limit.evict_idlest();
                     sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
@@ -278,7 +283,7 @@ impl ListenerContext {
     async fn handle_connection(self, stream: AcceptedStream, activity: Arc<ConnectionActivity>) {
         match stream {
             AcceptedStream::Tcp(stream, remote) => {
-                // Answers are written whole: waiting to fill a packet only delays them.
+                // Responses are written in one piece, so Nagle's algorithm would only delay them.
                 drop(stream.set_nodelay(true));
                 self.serve_http(stream, (ClientIdentity::from_ip(remote), activity), ConnectionLifetime::Unbounded)
                     .await;
@@ -337,7 +342,7 @@ impl ListenerContext {
         }
     }
 
-    /// Serves one request after the other until either side has had enough.
+    /// Serves requests on one connection until either side closes it.
     async fn serve_http<T>(
         mut self,
         stream: T,
@@ -367,7 +372,7 @@ impl ListenerContext {
             result = poll_fn(|cx| connection.poll_without_shutdown(cx)) => Some(result),
             () = wait_for_stop(&mut self.stop) => None,
             () = lifetime.wait_expired() => None,
-            // Nothing is lost with it, so nothing is said.
+            // No request has arrived, so close without a response.
             () = activity.first_request_timeout(self.timeouts.first_request) => return,
         };
         let linger = result.is_some();
@@ -385,14 +390,14 @@ impl ListenerContext {
     }
 }
 
-/// TLS with whoever has connected. One who speaks HTTP without it is told so in words: an alert of TLS would say
-/// nothing to a person who forgot the `s` of `https`.
+/// Performs the server side of the TLS handshake. A client that sends plain HTTP gets an HTTP error response, because a
+/// TLS alert would not help a user who typed `http` instead of `https`.
 async fn tls_handshake(
     stream: tokio::net::TcpStream,
     acceptor: &TlsAcceptor,
     format: ErrorFormat,
 ) -> io::Result<TlsStream<tokio::net::TcpStream>> {
-    // A method of HTTP begins with a capital letter, TLS with the number of a record.
+    // An HTTP method starts with an uppercase letter, whereas TLS starts with a record type.
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0].is_ascii_uppercase() {
         let text = "TLS is spoken at this port: write https:// instead of http://; nothing was done";
@@ -402,14 +407,15 @@ async fn tls_handshake(
     acceptor.accept(stream).await
 }
 
-/// Says the last word, if there is one, and closes the stream. Who lingers reads on until the other side has heard it.
+/// Sends `rejection`, if any, and shuts the stream down. With `linger`, then discards input until the client closes, so
+/// that a reset cannot destroy the response.
 async fn close_stream<T>(mut stream: T, rejection: Option<ApiError>, format: ErrorFormat, linger: bool)
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
     let closing = async {
         if let Some(rejection) = rejection {
-            // If it does not arrive, neither does anything else.
+            // If this write fails, there is no other way to reach the client.
             drop(stream.write_all(&encode_error_response(rejection, format)).await);
         }
         if stream.shutdown().await.is_ok() && linger {
@@ -417,11 +423,11 @@ where
             while stream.read(&mut dropped).await.is_ok_and(|count| count > 0) {}
         }
     };
-    // Past this the client loses nothing that it was going to get.
+    // A client that has not read the response by then is not going to.
     drop(timeout(LINGER, closing).await);
 }
 
-/// Resolves when the order to stop is there, or whoever could give it is gone.
+/// Resolves when shutdown is requested or the sender of the signal is dropped.
 async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     drop(stop.wait_for(|stop| *stop).await);
 }

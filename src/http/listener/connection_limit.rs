@@ -1,14 +1,12 @@
-//! The places of a listener: who has them, and whose is given to a newcomer when there is none.
+//! Limits the connections of a listener, and evicts idle ones in favor of new ones.
 //!
-//! ```text
-//!   a place is free               the newcomer takes it
-//!   all are taken                 whoever has kept its connection idle for the longest loses it, at once
-//!   the node works for all        the newcomer waits: answers come within their requests' budgets
-//! ```
+//! - If a permit is free, the new connection takes it.
+//! - Otherwise, the connection that has been idle the longest is evicted immediately.
+//! - If none is idle, the new connection waits. Request deadlines bound that wait.
 //!
-//! *Idle* is whatever waits for its client: for a handshake, a request, the rest of a body, or for an answer to be
-//! read. So a thousand connections that say nothing keep nobody out, and neither do a thousand that say very little:
-//! whoever has just come is the last to go. A client whose kept connection was taken meanwhile opens another one.
+//! A connection is *idle* whenever it waits for its client: for a handshake, a request, the rest of a body, or for the
+//! response to be read. Connections that send little or nothing therefore cannot lock others out, because a new
+//! connection is the last to be evicted. A client whose keep-alive connection was evicted reconnects.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -19,12 +17,12 @@ use tokio::sync::Notify;
 use super::activity::ConnectionActivity;
 use crate::log_limit::RateLimitedLog;
 
-/// The places of one listener. Clones are the same ones.
+/// The limit on open connections of one listener, enforced by evicting idle ones. Clones share their state.
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionLimit {
     max: usize,
     connections: Arc<Mutex<ConnectionTable>>,
-    /// A place became free, or its connection idle.
+    /// Notified when a permit is released or a connection becomes idle.
     changed: Arc<Notify>,
     full_log: Arc<RateLimitedLog>,
     clock: Arc<AtomicU64>,
@@ -36,7 +34,7 @@ struct ConnectionTable {
     next_id: u64,
 }
 
-/// A connection's place, until it is dropped.
+/// The right to hold one of a listener's limited connections, released on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     id: u64,
@@ -55,12 +53,12 @@ impl ConnectionLimit {
         }
     }
 
-    /// A place for a newcomer.
+    /// Returns a permit for a new connection. At the limit, evicts an idle connection or waits for one.
     pub(crate) async fn acquire(&self) -> ConnectionPermit {
         if let Some(permit) = self.try_acquire() {
             return permit;
         }
-        // Whoever has spoken and was not heard yet is not idle: the runtime looks at all sockets first.
+        // Let the runtime poll all sockets first, so that a connection with unread input does not count as idle.
         tokio::task::yield_now().await;
         loop {
             if let Some(permit) = self.try_acquire() {
@@ -84,7 +82,7 @@ impl ConnectionLimit {
         Some(ConnectionPermit { id, activity, limit: self.clone() })
     }
 
-    /// Has the connection end that was idle for the longest. Says whether there was one.
+    /// Evicts the connection that has been idle the longest. Returns `false` if none is idle.
     pub(crate) fn evict_idlest(&self) -> bool {
         let mut table = self.lock();
         let idle = table.entries.iter().filter_map(|(id, activity)| Some((activity.idle_since()?, *id)));
@@ -104,7 +102,7 @@ impl ConnectionLimit {
     }
 
     fn lock(&self) -> MutexGuard<'_, ConnectionTable> {
-        // Every change is one insertion or removal, so the map is whole even if a holder panicked.
+        // Every change is a single insertion or removal, so the map is consistent even after a panic.
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -138,10 +136,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn longest_idle_connection_goes_and_never_one_that_is_served() {
+    async fn longest_idle_connection_is_evicted_but_never_a_busy_one() {
         let limit = ConnectionLimit::new(3);
         let permits = [limit.acquire().await, limit.acquire().await, limit.acquire().await];
-        // The first is served, the second has just said something: the third is the idlest.
+        // The first is busy and the second was just active, so the third has been idle the longest.
         permits[0].activity.on_request_complete();
         permits[1].activity.touch();
         let new_permit = limit.acquire().await;
@@ -150,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn newcomer_waits_while_the_node_works_for_all_and_has_the_first_place_that_is_idle() {
+    async fn new_connection_waits_until_a_busy_one_becomes_idle() {
         let limit = ConnectionLimit::new(2);
         let permits = [limit.acquire().await, limit.acquire().await];
         for permit in &permits {
@@ -160,7 +158,7 @@ mod tests {
         drop(permits[1].activity.on_response(Response::default()));
         let new_permit = limit.acquire().await;
         assert!(is_evicted(&permits[1]).await && !is_evicted(&permits[0]).await);
-        // Whoever was dismissed gives nothing back a second time.
+        // Dropping an evicted permit must not free capacity a second time.
         let [first, second] = permits;
         drop(second);
         assert_eq!(limit.lock().entries.len(), 2);

@@ -1,16 +1,13 @@
-//! Heads of requests that are not whole: hyper gathers them in a buffer, a connection each.
+//! Bounds the memory of incomplete request headers, which hyper collects in one buffer per connection.
 //!
-//! Most have a few hundred bytes, and one with a context of the largest kind 100 KiB. That a thousand connections may
-//! have such a buffer at once would be hundreds of megabytes for whoever finishes none. So a beginning is free, and
-//! more is paid for:
+//! Most headers take a few hundred bytes, but the largest context takes over 100 KiB. A client that sent unfinished
+//! headers on a thousand connections could thus occupy hundreds of megabytes. Therefore:
 //!
-//! ```text
-//!   up to UNCHARGED_BYTES    free: connections are bounded
-//!   more                charged as the largest there is, until the connection ends; it ends with the answer
-//!   not to be had       429, and the connection ends
-//! ```
+//! - The first `UNCHARGED_BYTES` are not charged, because the connection limit already bounds them.
+//! - Beyond that, the maximum buffer size is charged until the connection closes, which it does after the response.
+//! - If the budget is exhausted, the client gets a 429 and the connection is closed.
 //!
-//! hyper keeps a buffer for as long as the connection lives, as large as its reads once were. So they are never large.
+//! hyper keeps a buffer as large as its past reads for the lifetime of the connection, so reads are kept small.
 
 use std::io;
 use std::pin::Pin;
@@ -25,17 +22,17 @@ use crate::error::ApiError;
 use crate::identity::ClientIdentity;
 use crate::limits::BUFFER_BYTES_MAX;
 
-/// Bytes of unfinished heads that are paid for, on all connections together: 128 of them at once.
+/// The memory budget for large request headers across all connections, in bytes. It fits 128 of them.
 pub(crate) const HEADER_BYTES_TOTAL_MAX: usize = 32 * 1024 * 1024;
-/// The beginning of a head that every connection may send.
+/// The number of header bytes that a request may send before it is charged to the header budget.
 const UNCHARGED_BYTES: usize = 16 * 1024;
-/// hyper's buffer doubles as it grows.
+/// The charge for large request headers, rounded up because hyper's buffer grows by doubling.
 const CHARGED_BYTES: usize = BUFFER_BYTES_MAX.next_power_of_two();
-/// Bytes that hyper is given at once.
+/// The maximum number of bytes passed to hyper per read.
 const READ_BYTES_MAX: usize = 32 * 1024;
 const _: () = assert!(CHARGED_BYTES * 2 <= HEADER_BYTES_TOTAL_MAX);
 
-/// A stream whose unfinished heads are paid for.
+/// A stream wrapper that charges large, incomplete request headers to a memory budget.
 #[derive(Debug)]
 pub(crate) struct HeaderBudgetStream<T> {
     stream: T,
@@ -55,12 +52,12 @@ impl<T> HeaderBudgetStream<T> {
         Self { stream, activity, client, memory, charge: None, rejection: None }
     }
 
-    /// Why nothing more was read, if that is so.
+    /// Returns the inner stream and, if the header budget was exhausted, the error to send to the client.
     pub(crate) fn into_parts(self) -> (T, Option<ApiError>) {
         (self.stream, self.rejection)
     }
 
-    /// Pays for what the buffer holds by now.
+    /// Charges the connection's buffer to the budget once its headers exceed `UNCHARGED_BYTES`.
     fn charge_header(&mut self, header_bytes: usize) -> io::Result<()> {
         if header_bytes <= UNCHARGED_BYTES || self.charge.is_some() {
             return Ok(());

@@ -1,11 +1,11 @@
-//! How much memory the values in flight may take, over all connections of a node's door together.
+//! Memory budgets for data in flight across all HTTP connections of a node.
 //!
-//! A connection count alone is no bound worth having: 1,024 connections times an 8 MiB value, or a 16 MiB item in
-//! base64, is more than most machines have. So bytes are charged before they are there, and given back when the last
-//! reference to them is gone: for an answer that is when the socket has taken it.
+//! A connection limit alone is not enough: 1,024 connections with an 8 MiB value or a 16 MiB item in base64 each would
+//! exceed the memory of most machines. Bytes are therefore charged before they are allocated, and released when their
+//! last reference is dropped. For a response, that is when it has been written to the socket.
 //!
-//! A visitor may hold no more than it leaves free ([`accounts`](quorate_transport::client_quota)). What it takes last
-//! may go beyond, so that one value is never too large for an empty purse.
+//! A client may hold at most as many bytes as remain free (see [`quorate_transport::client_quota`]). Its last charge
+//! may exceed that, so a single value always fits into an unused budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -18,20 +18,21 @@ use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 use crate::error::ApiError;
 use crate::identity::ClientIdentity;
 
-/// Bytes of request bodies at once (see `body_budget`): 64 values of the default limit, 8 of the highest. Each is
-/// copied once more into the message to the shard.
+/// The memory budget for request bodies, in bytes. It fits 64 values at the default size limit, or 8 at the highest.
+/// Each body is copied once more into the message to the shard.
 pub const VALUE_BYTES_TOTAL_MAX: usize = 64 * 1024 * 1024;
-/// Bytes of answers at once: the largest frame, in base64, fits beside several items at their limit.
+/// The memory budget for responses, in bytes. It fits the largest frame in base64 plus several items of maximum size.
 pub const REPLY_BYTES_TOTAL_MAX: usize = 256 * 1024 * 1024;
-/// Values up to this size, as most are, may use a margin: whoever has large ones under way still writes small ones.
+/// The largest charge that may use the budget's extra margin, so that a client with large requests in flight can still
+/// make small ones. Most values are this small.
 const SMALL_BYTES: usize = 16 * 1024;
-/// The margin is this part of the purse.
+/// The budget's total size divided by this number is the extra margin for small charges.
 const MARGIN_DIVISOR: usize = 8;
 
 const _: () = assert!(VALUE_BYTES_MAX <= VALUE_BYTES_TOTAL_MAX);
 const _: () = assert!(FRAME_BYTES_MAX + FRAME_BYTES_MAX.div_ceil(3) * 4 <= REPLY_BYTES_TOTAL_MAX);
 
-/// A purse of bytes. Clones are the same one.
+/// A memory budget shared by all HTTP clients, with a quota per client. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct HttpMemoryBudget(Arc<BudgetState>);
 
@@ -43,7 +44,7 @@ struct BudgetState {
     rejected: Arc<AtomicU64>,
 }
 
-/// Bytes taken from a purse, until it is dropped.
+/// A number of bytes charged to an [`HttpMemoryBudget`], released on drop.
 #[derive(Debug)]
 pub struct MemoryCharge {
     memory: HttpMemoryBudget,
@@ -52,17 +53,18 @@ pub struct MemoryCharge {
 }
 
 impl HttpMemoryBudget {
-    /// A purse of `total` bytes. What it does not pay for is counted in `rejected`.
+    /// Creates a budget of `total` bytes that counts rejected requests in `rejected`.
     pub fn new(total: usize, rejected: Arc<AtomicU64>) -> Self {
         Self(Arc::new(BudgetState { total, used: AtomicUsize::new(0), clients: ClientUsage::default(), rejected }))
     }
 
-    /// Takes so many bytes, or says at once that there are not enough.
+    /// Charges `bytes` to `client`, or fails immediately with `Overloaded` if the client's quota is exhausted.
     pub(crate) fn charge(&self, client: &ClientIdentity, bytes: usize) -> Result<MemoryCharge, ApiError> {
         self.try_charge(client, bytes).ok_or_else(|| self.reject(client))
     }
 
-    /// The same for somebody who tries again.
+    /// Charges `bytes` to `client`, or returns `None` if the client's quota is exhausted. Does not count a rejection,
+    /// so the caller can retry.
     #[must_use]
     pub fn try_charge(&self, client: &ClientIdentity, bytes: usize) -> Option<MemoryCharge> {
         let client_used = self.0.clients.get_or_create(client);
@@ -77,18 +79,18 @@ impl HttpMemoryBudget {
         Some(MemoryCharge { memory: self.clone(), client_used, bytes })
     }
 
-    /// What all visitors hold.
+    /// Returns the number of bytes charged to all clients together.
     #[must_use]
     pub fn used(&self) -> usize {
         self.0.used.load(Ordering::Relaxed)
     }
 
-    /// What a visitor holds.
+    /// Returns the number of bytes charged to `client`.
     pub(crate) fn used_by(&self, client: &ClientIdentity) -> usize {
         self.0.clients.get_or_create(client).load(Ordering::Relaxed)
     }
 
-    /// What somebody is told who is not given any.
+    /// Counts a rejection and returns the `Overloaded` error for `client`.
     pub(crate) fn reject(&self, client: &ClientIdentity) -> ApiError {
         self.record_rejected();
         let (client_used, used) = (self.used_by(client), self.0.used.load(Ordering::Relaxed));
@@ -100,12 +102,12 @@ impl HttpMemoryBudget {
         ApiError::failed(FailureCode::Overloaded, text)
     }
 
-    /// Somebody had to go for want of memory.
+    /// Counts a request that was rejected or evicted for lack of memory.
     pub fn record_rejected(&self) {
         self.0.rejected.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many bytes are free.
+    /// Returns the number of unused bytes in the budget.
     #[cfg(test)]
     pub(crate) fn free(&self) -> usize {
         self.0.total.saturating_sub(self.0.used.load(Ordering::Relaxed))
@@ -113,25 +115,25 @@ impl HttpMemoryBudget {
 }
 
 impl MemoryCharge {
-    /// What its visitor holds in all.
+    /// Returns the total number of bytes that this charge's client holds in the budget.
     pub(crate) fn client_usage(&self) -> usize {
         self.client_used.load(Ordering::Relaxed)
     }
 
-    /// Gives back what is more than so many bytes.
+    /// Reduces the charge to at most `bytes` and releases the rest.
     pub(crate) fn shrink(&mut self, bytes: usize) {
         let excess = self.bytes.saturating_sub(bytes);
         self.bytes -= excess;
         self.release(excess);
     }
 
-    /// Takes over what another one of the same purse and visitor holds.
+    /// Absorbs another charge of the same budget and client.
     pub(crate) fn merge(&mut self, mut other: Self) {
         debug_assert!(Arc::ptr_eq(&self.client_used, &other.client_used), "each visitor pays for its own");
         self.bytes += std::mem::take(&mut other.bytes);
     }
 
-    /// The bytes, charged until the last reference to them is dropped.
+    /// Wraps `bytes` so that this charge is held until their last reference is dropped.
     pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(ChargedBytes { bytes, _charge: self })
     }
@@ -164,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_given_back_with_their_last_reference() {
+    fn charge_is_released_with_the_last_reference() {
         let (memory, client) = (HttpMemoryBudget::new(10, Arc::default()), ClientIdentity::UnixUser(1));
         let charge = memory.charge(&client, 7).unwrap();
         assert_eq!(memory.charge(&client, 4).unwrap_err().code.as_str(), "overloaded");
@@ -177,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn visitor_that_takes_all_it_can_leaves_something_to_others_and_is_counted() {
+    fn greedy_client_is_rejected_and_leaves_memory_for_others() {
         const MIB: usize = 1024 * 1024;
         let rejected = Arc::new(AtomicU64::new(0));
         let memory = HttpMemoryBudget::new(100 * MIB, rejected.clone());

@@ -1,15 +1,15 @@
-//! Where the door listens: taken when the node starts, served later.
+//! The HTTP listeners, which are bound when the node starts and served later.
 //!
-//! Binding is apart from serving so that a port in use, a token file that others can read or a socket path that is
-//! taken stop the start, with a text that says which and how to go on, before the node has done anything else.
+//! Binding is separate from serving so that a port in use, an insecure token file or an occupied socket path fails
+//! startup with a clear message before the node has done anything else.
 //!
 //! ```text
-//!   data =            [http] listen                     second listener
-//!   Off               health, status, metrics           -
-//!   OpenLoopback      the same and data                 -
-//!   Loopback          the same and data, with token     -
-//!   Unix              health, status, metrics           unix socket, mode 0660: all
-//!   Tls               health, status, metrics           TCP with client certificates: all
+//!   DataAccess     http.listen serves                      second listener (all routes)
+//!   Off            health, status, metrics                 -
+//!   OpenLoopback   all routes                              -
+//!   Loopback       all routes; data requires the token     -
+//!   Unix           health, status, metrics                 Unix socket, mode 0660
+//!   Tls            health, status, metrics                 TCP with client certificates
 //! ```
 
 pub(crate) mod activity;
@@ -36,31 +36,31 @@ use crate::listener::unix_socket::SocketFile;
 use crate::token::BearerToken;
 use crate::{DataAccess, HttpTimeouts, ListenerConfig, TlsSource};
 
-/// A listener of one of three kinds.
+/// A bound TCP, Unix or TLS listening socket that is not yet registered with the runtime.
 #[derive(Debug)]
 pub(crate) enum BoundSocket {
     /// Plain TCP, on loopback or for status only.
     Tcp(TcpListener),
-    /// A unix socket, with its file.
+    /// A Unix socket, with the guard that removes its file.
     Unix(UnixListener, SocketFile),
-    /// TCP with TLS, for who has a certificate of the cluster.
+    /// TCP with mutual TLS. Clients need a certificate of the cluster.
     Tls(TcpListener, TlsSource),
-    /// TCP with TLS, for everybody: what comes is signed.
+    /// TCP with TLS but without client certificates. Used for the S3 API, whose requests are signed.
     ServerOnlyTls(TcpListener, TlsSource),
 }
 
-/// A listener and its locks.
+/// A bound socket together with its access checks.
 #[derive(Debug)]
 pub(crate) struct BoundListener {
     pub(crate) socket: BoundSocket,
     pub(crate) auth: Authorizer,
 }
 
-/// The door, bound and not yet served: connections queue in the system.
+/// A node's HTTP and S3 listeners, bound but not yet served. Until then, connections wait in the kernel's backlog.
 #[derive(Debug)]
 pub struct Listeners {
     pub(crate) http: Vec<BoundListener>,
-    /// The S3 door, and what stands behind it.
+    /// The socket of the S3 API, which `s3_router` serves.
     pub(crate) s3: Option<BoundSocket>,
     pub(crate) s3_router: Router,
     pub(crate) connections_max: usize,
@@ -69,14 +69,14 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// The same, with what serves the S3 door.
+    /// Sets the router that serves the S3 listener.
     #[must_use]
     pub fn with_s3_router(mut self, router: Router) -> Self {
         self.s3_router = router;
         self
     }
 
-    /// Where `[http] listen` is: the port is known here even when 0 was asked for.
+    /// Returns the bound address of `http.listen`, with the actual port if port 0 was configured.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.http.iter().find_map(|bound| match &bound.socket {
@@ -85,7 +85,7 @@ impl Listeners {
         })
     }
 
-    /// Where data is served with TLS, when it is.
+    /// Returns the bound address of the TLS data listener, if there is one.
     #[must_use]
     pub fn tls_address(&self) -> Option<SocketAddr> {
         self.http.iter().find_map(|bound| match &bound.socket {
@@ -99,10 +99,10 @@ const LISTEN_FIELD: &str = "[http] listen";
 const DATA_FIELD: &str = "[http.data] listen";
 const S3_FIELD: &str = "[s3] listen";
 
-/// Takes the ports, the socket and the token. Needs no runtime and starts nothing.
+/// Binds the configured ports and Unix socket, and loads the bearer token. Needs no runtime and spawns no tasks.
 ///
 /// # Errors
-/// Which of them cannot be had, why, and the way out.
+/// Returns a [`BindError`] if an address, the socket path or the token file cannot be used.
 pub fn bind(config: &ListenerConfig) -> Result<Listeners, BindError> {
     let needs_loopback = !matches!(config.data, DataAccess::Tls { .. });
     if needs_loopback && !config.listen.ip().is_loopback() {
@@ -143,7 +143,7 @@ fn bind_unix(config: &ListenerConfig, path: &Path) -> Result<BoundListener, Bind
 
 fn bind_tls(config: &ListenerConfig, listen: SocketAddr, tls: &TlsSource) -> Result<BoundListener, BindError> {
     let listener = listen_tcp(listen, DATA_FIELD)?;
-    // The handshake lets nobody in without a certificate of this cluster; every role of it may use data.
+    // The handshake already requires a certificate of this cluster, and every role may access data.
     let auth = Authorizer::new(&config.hosts, Some(listen.ip()), "https", AccessMode::Open);
     Ok(BoundListener { socket: BoundSocket::Tls(listener, tls.clone()), auth })
 }

@@ -1,8 +1,8 @@
-//! The unix socket's file: made with its mode from the first moment, and removed when the door closes.
+//! Creates the Unix socket file with the right mode, and removes it when the listener closes.
 //!
-//! `bind` makes the file with whatever the umask leaves, and a `chmod` afterwards leaves a moment in which anyone may
-//! connect. The umask is the whole process's. So the socket is bound under a passing name, given its mode, and renamed:
-//! under its own name it is never seen with another mode. The rename also replaces the file that an unclean stop left.
+//! `bind` applies the process-wide umask, and a later `chmod` would leave a window in which any user can connect. The
+//! socket is therefore bound under a temporary name, given its mode and then renamed, so it never has another mode
+//! under its final name. The rename also replaces a stale socket from an unclean shutdown.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -12,13 +12,14 @@ use std::path::{Path, PathBuf};
 
 use super::bind_error::BindError;
 
-/// Mode of the socket: its owner and its group may connect.
+/// The file mode of the Unix socket, which lets its owner and group connect.
 pub const SOCKET_MODE: u32 = 0o660;
 
-/// Longest path of the socket, bytes. The system's limit is 107, and the passing name may be a few bytes longer.
+/// The maximum length of the socket path in bytes. The system limit is 107, but the temporary name can be a few bytes
+/// longer than the final one.
 const PATH_BYTES_MAX: usize = 96;
 
-/// A socket's file. Dropping it removes the file, unless somebody else's is there by now.
+/// A guard that removes a Unix socket's file on drop, unless another file has replaced it.
 #[derive(Debug)]
 pub(crate) struct SocketFile {
     path: PathBuf,
@@ -26,7 +27,7 @@ pub(crate) struct SocketFile {
 }
 
 impl SocketFile {
-    /// Binds a listener at the path.
+    /// Binds a Unix listener at `path`, replacing a stale socket if there is one.
     pub(crate) fn bind(path: &Path) -> Result<(UnixListener, Self), BindError> {
         let failed = |source| BindError::Socket { path: path.to_owned(), source };
         let bytes = path.as_os_str().len();
@@ -35,7 +36,7 @@ impl SocketFile {
         }
         check_unoccupied(path)?;
         let temp_path = temp_path_for(path);
-        // A process with this number died between the two names.
+        // An earlier process with the same PID may have died before the rename.
         if temp_path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
             remove_quietly(&temp_path);
         }
@@ -53,7 +54,7 @@ impl Drop for SocketFile {
     }
 }
 
-/// Gives the socket its mode, then its name.
+/// Sets the socket's mode and moves it to its final path. Returns its device and inode numbers.
 fn chmod_and_rename(temp_path: &Path, path: &Path) -> io::Result<(u64, u64)> {
     fs::set_permissions(temp_path, Permissions::from_mode(SOCKET_MODE))?;
     let metadata = fs::symlink_metadata(temp_path)?;
@@ -61,12 +62,12 @@ fn chmod_and_rename(temp_path: &Path, path: &Path) -> io::Result<(u64, u64)> {
     Ok((metadata.dev(), metadata.ino()))
 }
 
-/// A name in the same directory that no other running process takes.
+/// Returns a temporary path in the directory of `path` that is unique to this process.
 fn temp_path_for(path: &Path) -> PathBuf {
     path.with_file_name(format!(".{:x}", std::process::id()))
 }
 
-/// Whether something is there that must not be replaced.
+/// Fails if `path` is a socket in use or any other kind of file, neither of which may be replaced.
 fn check_unoccupied(path: &Path) -> Result<(), BindError> {
     let Ok(found) = path.symlink_metadata() else { return Ok(()) };
     if !found.file_type().is_socket() {
@@ -74,13 +75,13 @@ fn check_unoccupied(path: &Path) -> Result<(), BindError> {
     }
     match UnixStream::connect(path) {
         Ok(_) => Err(BindError::SocketInUse { path: path.to_owned() }),
-        // Nobody listens: an unclean stop left it.
+        // The socket is left over from an unclean shutdown.
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
         Err(source) => Err(BindError::Socket { path: path.to_owned(), source }),
     }
 }
 
-/// Removes a file if it is there. What happens next is told by what happens next.
+/// Removes a file and ignores errors. If a failure matters, the next operation on the path reports it.
 fn remove_quietly(path: &Path) {
     drop(fs::remove_file(path));
 }

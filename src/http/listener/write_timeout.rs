@@ -1,7 +1,7 @@
-//! A stream that gives up on a reader who stopped reading, and notes when there was a byte last.
+//! Disconnects clients that stop reading, and records I/O activity.
 //!
-//! hyper bounds how long a client may take to ask, not how long it may take to listen. A client that asks for a large
-//! item and never reads it would keep its place, and the answer's memory, for ever.
+//! hyper limits how long a client may take to send request headers, but not how long it may take to read the response.
+//! A client that requests a large item and never reads it would hold its permit and the response's memory forever.
 
 use std::io;
 use std::pin::Pin;
@@ -14,13 +14,13 @@ use tokio::time::{Sleep, sleep};
 
 use super::activity::ConnectionActivity;
 
-/// A stream whose writes fail when none has made progress for a while.
+/// A stream wrapper whose writes fail if they make no progress within a timeout.
 #[derive(Debug)]
 pub(crate) struct WriteTimeoutStream<T> {
     stream: T,
     activity: Arc<ConnectionActivity>,
     timeout: Duration,
-    /// Runs while a write waits.
+    /// The timer that runs while a write is pending.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -29,7 +29,7 @@ impl<T> WriteTimeoutStream<T> {
         Self { stream, activity, timeout, timer: None }
     }
 
-    /// Passes an outcome on, unless it is "not yet" for too long.
+    /// Passes `result` through, but fails with `TimedOut` once writes have been pending for too long.
     fn poll_timeout<R>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
         if result.is_ready() {
             self.timer = None;

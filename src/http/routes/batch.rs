@@ -1,4 +1,4 @@
-//! Batches: `POST /v1/batch` carries out up to 100 reads and writes of any items side by side.
+//! `POST /v1/batch`: executes up to 100 reads and writes of arbitrary items concurrently.
 //!
 //! ```json
 //! [{"get":    {"table": "carts", "key": "ann", "r": 2, "quorum": "strict"}},
@@ -11,12 +11,11 @@
 //!  {"error": {"code": "quorum_not_met", "message": "..", "retryable": true, "write_id": "00f1.."}}]
 //! ```
 //!
-//! The answers stand in the order of the operations; an item that is not there has no versions. Values are base64, as
-//! in every answer. What an operation may name beside its item are the query and the headers of a single request
-//! (`parameters`), and mean the same.
+//! Results are in the order of the operations, and a missing item has no versions. Values are base64. The optional
+//! fields of an operation mean the same as the query parameters and headers of a single request (`parameters`).
 //!
-//! *Caveats.* It is no transaction: each operation succeeds or fails by itself, and two of one item race as two
-//! requests would. A body that is not of this form is refused as a whole, before anything is done.
+//! A batch is not a transaction. Each operation succeeds or fails independently, and two operations on the same item
+//! race like separate requests. A malformed body is rejected before any operation runs.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -51,12 +50,13 @@ use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes}
 use crate::state::AppState;
 use crate::{Backend, ClientIdentity, body, parameter_names, path};
 
-/// Operations of one batch.
+/// The maximum number of operations in a batch.
 const OPERATIONS_MAX: usize = 100;
-/// Bytes of its body. Its values are there twice more while it is carried out: decoded, and in messages.
+/// The maximum size of a batch's body in bytes. During execution, its values exist in two more copies: decoded, and in
+/// the messages to the shards.
 const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// What to do, and with what.
+/// One get, put or delete in a batch.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "Operation")]
 #[serde(rename_all = "lowercase")]
@@ -69,7 +69,7 @@ pub(crate) enum Operation<'a> {
     Delete(OperationFields<'a>),
 }
 
-/// Everything that operations may name; which of it belongs to which is judged for each by itself.
+/// The fields of a batch operation. A field that does not apply to the kind of operation fails only that operation.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "OperationFields")]
 #[serde(deny_unknown_fields)]
@@ -101,14 +101,14 @@ pub(crate) struct OperationFields<'a> {
     ttl_ms: Option<u64>,
 }
 
-/// A whole number. To JSON `2.0` is one too, and some programs write all their numbers so.
+/// Deserializes an optional integer. Also accepts forms such as `2.0`, which some JSON encoders use for all numbers.
 fn deserialize_integer<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
     let number = Option::<f64>::deserialize(deserializer)?.map(|number| number.to_string());
     let parsed = number.as_ref().map(|text| text.parse());
     parsed.transpose().map_err(|_| D::Error::custom(format!("{} is out of range", number.unwrap_or_default())))
 }
 
-/// The operations of a body, which is read no further than it may go.
+/// The operations of a batch body. Deserialization stops as soon as there are more than `OPERATIONS_MAX`.
 struct Operations<'a>(Vec<Operation<'a>>);
 
 impl<'de> Deserialize<'de> for Operations<'de> {
@@ -138,7 +138,7 @@ impl<'de> Deserialize<'de> for Operations<'de> {
 
 const TOO_MANY: &str = "it has more than 100 operations; send several batches";
 
-/// What became of an operation, and the memory that its answer takes.
+/// The reply to a successful batch operation, with the memory charge of a read.
 enum OperationResult {
     Read(GetReply, MemoryCharge),
     Write(PutReply),
@@ -179,7 +179,7 @@ async fn run_batch<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -
     let Operations(operations) = parse_operations(&buffered.value)?;
     let result = join_all(operations.iter().map(|operation| operation.execute(state, client, timeout))).await;
     let view = state.backend.view();
-    // Each answer is paid for as soon as it is there, and the page of them until the socket has taken it.
+    // Each reply was charged on arrival. The combined charge is held until the response has been written.
     let mut charge = state.reply_memory.charge(client, 0)?;
     let results = result.into_iter().map(|result| match result {
         Ok(OperationResult::Read(reply, reply_charge)) => {
@@ -206,7 +206,7 @@ fn parse_operations(body: &[u8]) -> Result<Operations<'_>, ApiError> {
     })
 }
 
-/// The time that the query gives to all operations; all else belongs to them.
+/// Parses `timeout_ms`, which is the only query parameter of a batch and applies to all of its operations.
 fn parse_query_timeout(query: Option<&str>, default_timeout: Duration) -> Result<Duration, ApiError> {
     let params = parameter_names::BATCH.parse(query)?;
     let timeout = params.iter().find(|(name, _)| *name == "timeout_ms");
@@ -300,7 +300,7 @@ impl OperationFields<'_> {
     }
 }
 
-/// A part of an address that is text, or bytes in base64, or nothing.
+/// Parses a key or sort key that is given as text or as base64. Returns empty bytes if both are absent.
 fn parse_key_part(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Bytes, ApiError> {
     match (text, base64) {
         (Some(_), Some(_)) => {

@@ -1,15 +1,15 @@
-//! Keys: `GET /v1/keys/{table}` lists the keys of a table, in the order of their hashes.
+//! `GET /v1/keys/{table}`: lists the keys of a table in hash order.
 //!
 //! ```json
 //! {"keys": [{"key": "alice"}, {"key_base64": "/wA="}], "next": "AnRoZQBhbGljZQ"}
 //! ```
 //!
-//! The order is the same each time, and no other; `quorate keys` lists the same, with the same cursors. Owners list
-//! what they hold, deleted items included ([`Listing`]), so a key is shown when some item of it shows a value, which is
-//! read as by a range.
+//! The order is stable but otherwise meaningless. `quorate keys` uses the same order and cursors. Owners list every
+//! item that they store, including deleted ones ([`Listing`]), so a key is returned only if a range read finds a live
+//! value under it.
 //!
-//! *Caveat.* All partitions are asked in turn. Where the time ends first, the page ends there, and goes on behind its
-//! last key.
+//! Partitions are scanned one after another. If the timeout expires, the page ends early and its cursor resumes after
+//! the last key examined.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -41,16 +41,16 @@ use crate::response::json;
 use crate::state::AppState;
 use crate::{Backend, ClientIdentity, parameter_names, path};
 
-/// Keys of a page when nothing is said.
+/// The default number of keys per page.
 const KEYS_DEFAULT: u16 = 100;
-/// Keys that are looked at at once.
+/// The maximum number of keys that are checked for live items concurrently.
 const CONCURRENT_KEYS_MAX: usize = 32;
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "KeysPage")]
 pub(crate) struct KeysJson {
     keys: Vec<KeyJson>,
-    /// What the next page is asked `after`; null at the end.
+    /// The cursor to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct KeysJson {
 struct KeyJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
-    /// In place of `key`, where it is not UTF-8.
+    /// The key in base64. Replaces `key` if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
 }
@@ -113,7 +113,7 @@ async fn list<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Res
     Ok(json(axum::http::StatusCode::OK, &body))
 }
 
-/// A way through the partitions of a table.
+/// The state of a scan over all partitions that lists the keys of one table.
 struct KeyScan<'a, D> {
     state: &'a Arc<AppState<D>>,
     client: &'a ClientIdentity,
@@ -122,7 +122,7 @@ struct KeyScan<'a, D> {
 }
 
 impl<D: Backend> KeyScan<'_, D> {
-    /// As many keys as are asked for, and where the next page begins.
+    /// Returns up to `limit` keys that have live items, and the cursor of the next page.
     async fn page(mut self, limit: usize) -> Result<(Vec<Bytes>, Option<KeysCursor>), ApiError> {
         let (mut keys, mut last) = (Vec::new(), None);
         loop {
@@ -153,7 +153,8 @@ impl<D: Backend> KeyScan<'_, D> {
         }
     }
 
-    /// The next key that some owner has items of, deleted ones included: as the address of its first possible item.
+    /// Returns the next key under which an owner stores any item, even a deleted one, as an address with an empty sort
+    /// key.
     async fn next_key(&mut self) -> Result<NextKey, ApiError> {
         while Instant::now() < self.deadline {
             let request = match self.listing.take_next() {
@@ -165,7 +166,7 @@ impl<D: Backend> KeyScan<'_, D> {
                     return Ok(NextKey::Key(path::address(table, key, Bytes::new())?));
                 }
             };
-            // Too little time would fail the last question, and with it the page.
+            // With only the remaining time, the last scan request could time out and fail the entire page.
             let timeout = self.state.request_timeout.max(self.deadline.saturating_duration_since(Instant::now()));
             let kinds = (Kind::Scan, Kind::ScanReply);
             let reply =
@@ -175,7 +176,7 @@ impl<D: Backend> KeyScan<'_, D> {
         Ok(NextKey::TimedOut)
     }
 
-    /// Whether some item of a key shows a value.
+    /// Returns whether any item under the key of `first` has a live value.
     async fn has_items(&self, first: Address) -> Result<bool, ApiError> {
         let store = HttpItemStore::new(self.state, self.client, self.state.request_timeout);
         let mut request = RangeRequest { limit: 1, without_values: true, ..RangeRequest::from(first) };
@@ -190,12 +191,12 @@ impl<D: Backend> KeyScan<'_, D> {
     }
 }
 
-/// How a tour goes on.
+/// The result of advancing a key scan: a key, the end of the table, or a timeout.
 enum NextKey {
     Key(Address),
-    /// There is nothing more.
+    /// The table has no more keys.
     End,
-    /// There may be, and no time for it.
+    /// The deadline passed; more keys may exist.
     TimedOut,
 }
 

@@ -1,15 +1,15 @@
-//! Items: a request for `/v1/kv/..` becomes a message to the shard that coordinates it, and its answer HTTP.
+//! `/v1/kv/..`: translates item requests into messages to the coordinating shard, and its replies into responses.
 //!
 //! ```text
-//!   PUT      Put, want Value        when the client says what it has read, or asks for a sibling (?beside=true),
-//!                  want Replace     when it does not: the coordinator reads a quorum and replaces what that saw
-//!   DELETE   Put, want Delete       when the client says what it has read,
-//!                  want DeleteSeen  when it does not: the coordinator reads a quorum and deletes what that saw
-//!   GET      Get                    HEAD is GET whose body is dropped on the way out
+//!   PUT      with a context or ?sibling=true   WriteMode::Put
+//!            otherwise                         WriteMode::Replace         replaces what a quorum read finds
+//!   DELETE   with a context                    WriteMode::Delete
+//!            otherwise                         WriteMode::DeleteCurrent   deletes what a quorum read finds
+//!   GET      GetRequest; HEAD is the same without the response body
 //! ```
 //!
-//! A write gets its id here when it has none, and every answer about it carries the id, so that a client may repeat
-//! the request with the same id and cannot write twice.
+//! A write without an ID is assigned one here. Every response to a write includes the ID, so that the client can retry
+//! without writing twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,8 @@ use crate::state::AppState;
 use crate::system::{random, wall_clock};
 use crate::{Backend, ClientIdentity, body, path, reply};
 
-/// A node answers within the budget by itself; past this much more the door answers for it.
+/// The extra time beyond a request's timeout after which the HTTP layer stops waiting. The node normally reports a
+/// timeout itself before then.
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 /// Serves `/v1/kv/..`.
@@ -68,7 +69,7 @@ async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response
     Ok(reply::read_response(reply, as_json, charge))
 }
 
-/// Reads an item, and shows no version whose checksum does not match.
+/// Reads an item. Fails with `Unreadable` if any version does not match its checksum.
 pub(crate) async fn get<D: Backend>(
     state: &AppState<D>,
     client: &ClientIdentity,
@@ -144,7 +145,7 @@ pub(crate) fn expiry_from_ttl(is_delete: bool, ttl: Option<Duration>) -> Result<
     }
 }
 
-/// What a write wants that has a context or none.
+/// Selects the `WriteMode` of a put or delete. Rejects `sibling` on a delete or together with a context.
 pub(crate) fn write_mode(is_delete: bool, has_no_context: bool, sibling: bool) -> Result<WriteMode, ApiError> {
     Ok(match (is_delete, has_no_context, sibling) {
         (true, _, true) => return Err(bad_input("a delete has nothing beside it; leave beside out")),
@@ -173,13 +174,13 @@ pub(crate) async fn put<D: Backend>(
     PutReply::decode(reply).map_err(malformed_reply)
 }
 
-/// Whose request it is: its connection says so.
+/// Returns the client identity that the connection attached to the request.
 pub(crate) fn client_identity(parts: &Parts) -> Result<&ClientIdentity, ApiError> {
     let unknown = || ApiError::new(ErrorCode::Internal, "the request came without its visitor; report this");
     parts.extensions.get().ok_or_else(unknown)
 }
 
-/// Asks the node, and insists on the kind of answer that belongs to the question.
+/// Sends a request to the node and returns the body of the reply, which must be of the `expected` kind.
 pub(crate) async fn call_backend<D: Backend>(
     state: &AppState<D>,
     client: &ClientIdentity,
@@ -213,7 +214,7 @@ pub(crate) async fn call_backend<D: Backend>(
     }
 }
 
-/// The node's answer cannot be understood.
+/// Logs a reply from the node that cannot be decoded, and returns an `Internal` error.
 #[expect(clippy::needless_pass_by_value, reason = "it is what map_err hands over")]
 pub(crate) fn malformed_reply(error: WireError) -> ApiError {
     tracing::error!(%error, "the node's answer to the door is malformed");

@@ -1,4 +1,4 @@
-//! The routes of the door, in one table: for the router, for the counts by route, and for the API's own description.
+//! The route table, shared by the router, the per-route stats and the `OpenAPI` document.
 
 pub(crate) mod batch;
 pub(crate) mod keys;
@@ -9,7 +9,7 @@ pub(crate) mod row;
 pub(crate) mod set;
 pub(crate) mod status;
 
-/// A place that requests go to.
+/// An endpoint of the HTTP API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Route {
     Items,
@@ -28,7 +28,6 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    /// All that there is.
     pub(crate) const ALL: [Self; 13] = [
         Self::Items,
         Self::Range,
@@ -45,7 +44,7 @@ impl Route {
         Self::Metrics,
     ];
 
-    /// Its paths as people write them. What stands in braces is bytes, percent-encoded.
+    /// Returns the route's path templates. Each `{placeholder}` is a percent-encoded byte string.
     pub(crate) const fn paths(self) -> &'static [&'static str] {
         match self {
             Self::Items => &["/v1/kv/{table}/{key}", "/v1/kv/{table}/{key}/{sort}"],
@@ -64,7 +63,7 @@ impl Route {
         }
     }
 
-    /// What can be done there, as the header Allow says it.
+    /// Returns the methods that the route supports, in the format of the `Allow` header.
     pub(crate) const fn methods(self) -> &'static str {
         match self {
             Self::Items | Self::Cell => "GET, HEAD, PUT, DELETE",
@@ -82,7 +81,7 @@ impl Route {
         }
     }
 
-    /// The part of its paths that never changes. It names the route where requests are counted.
+    /// Returns the fixed prefix of the route's paths, which is also its name in stats.
     pub(crate) fn name(self) -> &'static str {
         let path = self.paths().first().copied().unwrap_or_default();
         path.split_once("/{").map_or(path, |(name, _)| name)
@@ -97,8 +96,8 @@ impl Route {
         self.paths().iter().any(|path| path.contains('{'))
     }
 
-    /// What the router matches: all that begins with its name, where there are parts. What is wrong with them is said
-    /// by the route itself.
+    /// Returns the patterns to register with the router. A route with parameters matches everything under its prefix,
+    /// so that its handler can explain what is wrong with a malformed path.
     pub(crate) fn patterns(self) -> Vec<String> {
         let name = self.name();
         match self.has_params() {
@@ -107,7 +106,7 @@ impl Route {
         }
     }
 
-    /// The route that a path leads to.
+    /// Returns the route that serves `path`, if any.
     pub(crate) fn from_path(path: &str) -> Option<Self> {
         let matches = |route: &Self| match path.strip_prefix(route.name()) {
             Some("") => true,
@@ -117,7 +116,7 @@ impl Route {
         Self::ALL.into_iter().find(matches)
     }
 
-    /// All paths, for somebody who asked for another one.
+    /// Returns a comma-separated list of all path templates, for the error about an unknown path.
     pub(crate) fn all_paths() -> String {
         Self::ALL.into_iter().flat_map(Self::paths).copied().collect::<Vec<_>>().join(", ")
     }

@@ -1,4 +1,4 @@
-//! Ranges: `GET /v1/range/{table}/{key}` shows the items of one key in the order of their sort keys.
+//! `GET /v1/range/{table}/{key}`: reads the items of one key in sort key order.
 //!
 //! ```json
 //! {"items": [{"sort": "2026-11-25", "context": "AQF5..",
@@ -6,8 +6,8 @@
 //!  "next": "ATIwMjYtMTEtMjU"}
 //! ```
 //!
-//! What a range may be asked for is listed in [`crate::parameter_names`]. A page may be empty and not the end: only a
-//! `next` of null is. A sort key that is not UTF-8 comes as `sort_base64`.
+//! [`crate::parameter_names`] lists the query parameters. A page can be empty even if more follow; only a null `next`
+//! marks the end. A sort key that is not valid UTF-8 is returned as `sort_base64`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ use crate::{Backend, parameter_names, parameters, path};
 #[schemars(rename = "RangePage")]
 pub(crate) struct PageJson {
     items: Vec<ItemJson>,
-    /// What the next page is asked `after`; null at the end.
+    /// The cursor to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct PageJson {
 struct ItemJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     sort: Option<String>,
-    /// In place of `sort`, where it is not UTF-8.
+    /// The sort key in base64. Replaces `sort` if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     sort_base64: Option<String>,
     #[serde(flatten)]
@@ -88,7 +88,7 @@ fn item_json((sort, reply): (Bytes, GetReply)) -> ItemJson {
     ItemJson { sort, sort_base64, versions: VersionsJson::new(&reply.token, &reply.versions) }
 }
 
-/// What the path and the query ask for.
+/// Builds the range request for `key`, and its timeout, from the query string.
 fn parse_request(key: &Address, query: Option<&str>, timeout: Duration) -> Result<(RangeRequest, Duration), ApiError> {
     let mut request = RangeRequest::from(key.clone());
     let (mut timeout, mut after, mut bounds) = (timeout, None, (None, None, None));

@@ -1,14 +1,14 @@
-//! Records: `/v1/record/{table}/{key}[/{sort}]` is an item with named attributes, each of which is changed by itself.
+//! `/v1/record/{table}/{key}[/{sort}]`: an item with named attributes that can be updated independently.
 //!
 //! ```text
-//!   GET, HEAD                                    {"attributes": {"bread": "2", "photo": {"base64": "/wA="}}}, and
-//!                                                "expires_at" for one that was given a time
-//!   PATCH   {"bread": "2", "milk": null}         gives bread a value, takes milk away, and leaves all else
-//!   PUT     {"bread": "2"}                       is all that the record has from then on
+//!   GET, HEAD                              returns {"attributes": {"bread": "2", "photo": {"base64": "/wA="}}},
+//!                                          plus "expires_at" if the record has a TTL
+//!   PATCH   {"bread": "2", "milk": null}   sets bread, removes milk and keeps all other attributes
+//!   PUT     {"bread": "2"}                 replaces all attributes
 //! ```
 //!
-//! A record is deleted as every item, at `/v1/kv`. How a record lies in an item, and what becomes of two changes at the
-//! same moment, is said in [`quorate_model::records`].
+//! A record is deleted through `/v1/kv`, like any item. [`quorate_model::records`] describes the encoding and how
+//! concurrent updates are merged.
 
 use std::sync::Arc;
 
@@ -35,13 +35,13 @@ use crate::parameters::{QueryParams, RequestKind};
 use crate::state::AppState;
 use crate::{Backend, body, path, reply};
 
-/// A record as it is shown.
+/// The attributes and expiry time of a record.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Record")]
 pub(crate) struct RecordJson {
-    /// By name. A value that is not UTF-8 is an object with its `base64`.
+    /// The attribute values by name. A value that is not valid UTF-8 is an object with a `base64` field.
     attributes: Map<String, Value>,
-    /// When the record is over, for one that ever is.
+    /// The time at which the record expires. Absent if it has no TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
 }
@@ -91,7 +91,7 @@ async fn write_with_id<D: Backend>(
     let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Update, state.request_timeout)?;
     let client = client_identity(parts)?;
-    // In base64 a value is a third longer.
+    // Allow for base64, which makes a value a third longer.
     let buffered = body::read(body, 2 * state.backend.value_bytes_max(), &state.body_budget, client).await?;
     let changes = parse_changes(&buffered.value, parts.method == Method::PUT)?;
     let options = QuorumOptions { r: 0, w: parameters.quorum, strictness: parameters.strictness };
@@ -101,7 +101,7 @@ async fn write_with_id<D: Backend>(
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
-/// What a body says.
+/// Parses a JSON object of attributes into a record update. Unless `replace_all` is set, null removes an attribute.
 fn parse_changes(body: &[u8], replace_all: bool) -> Result<RecordUpdate, ApiError> {
     let attributes: Map<String, Value> = serde_json::from_slice(body).map_err(|error| {
         bad_input(format!("the body is no object of attributes ({error}); write {{\"name\": \"value\"}}"))

@@ -1,15 +1,15 @@
-//! Rows: the cells of a key, by family and column.
+//! `/v1/row/..` and `/v1/cell/..`: the cells of a key, by family and column.
 //!
 //! ```text
 //!   /v1/row/{table}/{key}[/{family}]               GET, HEAD, DELETE         all cells, or those of a family
-//!   /v1/cell/{table}/{key}/{family}/{column}       GET, HEAD, PUT, DELETE    a column; its body is the value
+//!   /v1/cell/{table}/{key}/{family}/{column}       GET, HEAD, PUT, DELETE    one column; the PUT body is the value
 //! ```
 //! ```json
 //! {"cells": [{"family": "heat", "column": "celsius", "time_micros": 1764064804000000, "value": "21.5"}], "next": null}
 //! ```
 //!
-//! How cells lie in items is said in [`quorate_model::row`]. A row without cells is an empty list: nothing else says
-//! that it is there.
+//! [`quorate_model::row`] describes how cells are stored as items. A row exists only through its cells, so reading a
+//! row without cells returns an empty list.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -36,29 +36,29 @@ use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeo
 use crate::state::AppState;
 use crate::{Backend, body, parameter_names, path, reply, response};
 
-/// Columns of a page when nothing is said.
+/// The default number of columns per page.
 const COLUMNS_DEFAULT: u16 = 1_000;
 
-/// Some cells of a row.
+/// One page of the cells of a row.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Cells")]
 pub(crate) struct CellsJson {
-    /// By family and column, the newest first, with `expires_at` where one ever is over. Columns and values that are no
-    /// UTF-8 are objects with their `base64`.
+    /// The cells, ordered by family and column, newest version first. Cells with a TTL have `expires_at`. A column name
+    /// or value that is not valid UTF-8 is an object with a `base64` field.
     cells: Vec<Value>,
-    /// What the next page is asked `after`; null at the end.
+    /// The cursor to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
 }
 
-/// What became of a delete.
+/// The result of deleting cells from a row.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Deleted")]
 pub(crate) struct DeletedJson {
-    /// How many cells there were.
+    /// The number of cells that were deleted.
     deleted: usize,
 }
 
-/// What a request is about, and how it is to be done.
+/// The parsed path and query parameters of a row or cell request.
 struct RowParams {
     /// The row's key, with an empty sort key.
     row: Address,

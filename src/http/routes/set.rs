@@ -1,13 +1,13 @@
-//! Sets: `/v1/values/{table}/{key}` is a key with many values, each there once.
+//! `/v1/values/{table}/{key}`: a set of distinct values under one key.
 //!
 //! ```text
-//!   GET, HEAD               {"values": ["ada", {"base64": "/wA="}], "next": "AXb_AA"}
-//!   POST                    adds its body
-//!   POST ?remove=true       removes it
+//!   GET, HEAD               returns {"values": ["ada", {"base64": "/wA="}], "next": "AXb_AA"}
+//!   POST                    adds the request body to the set
+//!   POST ?remove=true       removes the request body from the set
 //! ```
 //!
-//! A value is in the body, for it may be longer than any path. How values lie in items is said in
-//! [`quorate_model::set`].
+//! The value is sent in the body because it can be too long for a path. [`quorate_model::set`] describes how values are
+//! stored as items.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,20 +35,20 @@ use crate::parameters::{RequestKind, parse_bool, parse_limit, parse_quorum, pars
 use crate::state::AppState;
 use crate::{Backend, body, parameter_names, path, reply};
 
-/// Values of a page when nothing is said.
+/// The default number of set values per page.
 const VALUES_DEFAULT: u16 = 100;
 
-/// Some values of a key.
+/// One page of the values of a set.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Values")]
 pub(crate) struct ValuesJson {
-    /// In their order. One that is not UTF-8 is an object with its `base64`.
+    /// The values in sorted order. A value that is not valid UTF-8 is an object with a `base64` field.
     values: Vec<Value>,
-    /// What the next page is asked `after`; null at the end.
+    /// The cursor to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
 }
 
-/// What a request is about, and how it is to be done.
+/// The parsed path and query parameters of a set request.
 struct SetParams {
     key: Address,
     remove: bool,

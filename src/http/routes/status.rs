@@ -1,7 +1,6 @@
-//! `/v1/cluster/status`: the cluster as this node sees it, for people and scripts.
+//! `/v1/cluster/status`: this node's view of the cluster, for operators and scripts.
 //!
-//! Ids are texts here, as everywhere that people meet them: a 128-bit number in JSON is silently rounded by half of
-//! the world's parsers.
+//! IDs are strings, because many JSON parsers silently round 128-bit numbers.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use quorate_protocol::wire::{NodeStatus, PeerStatus};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The whole answer. What a node learns with its cluster is null before.
+/// The status of a node and its cluster. The cluster's fields are null until the node belongs to one.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Status")]
 pub(crate) struct StatusJson {
@@ -27,7 +26,7 @@ pub(crate) struct StatusJson {
     nodes: Vec<MemberJson>,
 }
 
-/// The node that answers.
+/// The identity and status of the node that served the request.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Node")]
 struct NodeJson {
@@ -37,7 +36,7 @@ struct NodeJson {
     condition: NodeCondition,
 }
 
-/// How a node is, in the words that `quorate status --json` has too.
+/// A node's health and resource usage, with the same fields as in `quorate status --json`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct NodeCondition {
     version: String,
@@ -46,22 +45,23 @@ pub struct NodeCondition {
     shards: u16,
     durability: String,
     unverified: bool,
-    /// `plenty`, `reserve` or `emergency`.
+    /// The level of free disk space: `plenty`, `reserve` or `emergency`.
     disk: String,
     disk_free_bytes: u64,
     disk_reserve_bytes: u64,
     stored_bytes: u64,
     hints: u64,
     hint_bytes: u64,
-    /// Since every partition here last agreed with its other owners' copies; null until all of them once did.
+    /// The repair age: milliseconds since every partition on this node last matched its other owners' copies. Null
+    /// until all of them have matched once.
     in_sync_age_ms: Option<u64>,
-    /// Partitions that were not compared with all their other owners yet.
+    /// The number of partitions that have not yet been compared with all of their other owners.
     never_in_sync: u32,
-    /// How far its clock is ahead of most members', or behind them when negative.
+    /// The offset of this node's clock from that of most members, in milliseconds. Positive means ahead.
     clock_error_ms: i64,
     uptime_s: u64,
     generation: u64,
-    /// Null until the node is a member.
+    /// The state of tombstone purging. Null until the node is a member.
     purge: Option<PurgeCondition>,
 }
 
@@ -165,7 +165,7 @@ fn member_name(status: &NodeStatus, member: NodeId) -> String {
     names.find(|(id, _)| *id == member).map_or_else(|| member.to_string(), |(_, name)| name.clone())
 }
 
-/// One member of the roster.
+/// A cluster member, as seen by the node that served the request.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Member")]
 struct MemberJson {
@@ -174,15 +174,16 @@ struct MemberJson {
     address: String,
     zone: String,
     weight: u32,
-    /// Partitions that it owns.
+    /// The number of partitions that the member owns.
     partitions: usize,
-    /// Those of them whose requests it is the first to be asked to coordinate.
+    /// The number of partitions for which the member is the first owner, and thus the preferred coordinator.
     primaries: usize,
-    /// Whether the answering node has a connection to it, or is it.
+    /// Whether the serving node is connected to the member. Always true for the serving node itself.
     connected: bool,
-    /// Why there is none, if there is none.
+    /// The reason why the member is not connected, if any.
     error: Option<String>,
-    /// What the answering node believes of it: `alive`, `suspect` or `unreachable`; empty while nothing is known.
+    /// The member's state according to the serving node's failure detector: `alive`, `suspect` or `unreachable`. Empty
+    /// while unknown.
     standing: String,
 }
 

@@ -1,4 +1,4 @@
-//! Who is let in: Host, Origin, token, socket, and doors that cannot be opened.
+//! Tests of access control (Host, Origin, bearer token, Unix socket) and of bind errors.
 
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
@@ -26,7 +26,7 @@ fn token_file(directory: &Path, text: &str, mode: u32) -> PathBuf {
 }
 
 #[test]
-fn host_must_be_a_name_of_the_door() {
+fn host_header_must_be_a_configured_name() {
     let server = TestServer::with(&ListenerConfig { hosts: vec!["kv1.example.org".to_owned()], ..open_config() });
     let port = server.address.port();
     let own = ["localhost", "LocalHost:1", "127.0.0.1", "[::1]", "[::1]:80", "kv1.example.org", "KV1.example.org:9"];
@@ -51,7 +51,7 @@ fn host_must_be_a_name_of_the_door() {
 }
 
 #[test]
-fn request_without_host_is_refused_unless_it_is_as_old_as_that() {
+fn missing_host_is_rejected_except_in_http_1_0() {
     let server = TestServer::open();
     let bare = b"GET /healthz HTTP/1.1\r\nConnection: close\r\n\r\n";
     exchange(connect(server.address), bare).assert_error(400, "bad_input", &["no Host", "Host: localhost"]);
@@ -59,7 +59,7 @@ fn request_without_host_is_refused_unless_it_is_as_old_as_that() {
 }
 
 #[test]
-fn pages_of_other_origins_are_refused() {
+fn cross_origin_requests_are_rejected() {
     let server = TestServer::open();
     let host = format!("localhost:{}", server.address.port());
     let own = format!("http://{host}");
@@ -80,7 +80,7 @@ fn pages_of_other_origins_are_refused() {
 }
 
 #[test]
-fn data_that_is_off_says_how_to_open_it() {
+fn disabled_data_routes_explain_how_to_enable_them() {
     let server = TestServer::with(&with_data(DataAccess::Off));
     for call in [get("/v1/kv/t/k"), put("/v1/kv/t/k", "x"), call("POST", "/v1/kv/t/k"), get("/v1/kv")] {
         server.send(&call).assert_error(403, "not_allowed", &["[http.data]", "token_file", "unix", "tls"]);
@@ -140,10 +140,10 @@ fn token_file_must_be_private_and_hold_a_token() {
 }
 
 #[test]
-fn unix_socket_has_its_mode_serves_data_and_goes_with_the_door() {
+fn unix_socket_has_mode_0660_serves_data_and_is_removed_on_stop() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("http.sock");
-    // What an unclean stop leaves.
+    // Leave a stale socket, as an unclean shutdown would.
     drop(UnixListener::bind(&socket).unwrap());
     let server = TestServer::with(&with_data(DataAccess::Unix { socket: socket.clone() }));
     let metadata = fs::symlink_metadata(&socket).unwrap();
@@ -160,7 +160,7 @@ fn unix_socket_has_its_mode_serves_data_and_goes_with_the_door() {
 }
 
 #[test]
-fn socket_that_is_taken_is_left_alone() {
+fn unusable_socket_path_fails_bind_and_is_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("http.sock");
     let unix = |socket: &Path| bind(&with_data(DataAccess::Unix { socket: socket.to_owned() }));
@@ -181,7 +181,7 @@ fn socket_that_is_taken_is_left_alone() {
 }
 
 #[test]
-fn port_in_use_is_told_at_start() {
+fn port_in_use_or_non_loopback_address_fails_bind() {
     let taken = TcpListener::bind(ANY_PORT).unwrap();
     let listen = taken.local_addr().unwrap();
     let error = bind(&ListenerConfig { listen, ..open_config() }).unwrap_err();
@@ -198,7 +198,7 @@ fn port_in_use_is_told_at_start() {
 }
 
 #[test]
-fn configuration_opens_what_it_says() {
+fn each_configured_data_mode_maps_to_its_access_mode() {
     let (_, tls) = tokio::sync::watch::channel(super::tls::server_tls());
     let of = |data: HttpData| {
         let http = HttpConfig { listen: ANY_PORT, hosts: vec!["kv1".to_owned()], data };

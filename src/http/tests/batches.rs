@@ -1,4 +1,4 @@
-//! Batches: many operations in one request, each with its own answer.
+//! Tests of `POST /v1/batch`.
 
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ fn batch(server: &TestServer, operations: &Value) -> TestResponse {
 }
 
 #[test]
-fn reads_writes_and_deletes_are_answered_in_their_order() {
+fn batch_results_are_in_operation_order() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/read", "x")).assert_status(200);
     server.send(&put("/v1/kv/t/gone", "y")).assert_status(200);
@@ -36,16 +36,15 @@ fn reads_writes_and_deletes_are_answered_in_their_order() {
     assert_eq!(server.send(&get("/v1/kv/t/new/%FF%00")).assert_status(200).text(), "zz");
     server.send(&get("/v1/kv/t/gone")).assert_error(404, "not_found", &["deleted"]);
 
-    // What was read is replaced, as by a single request.
+    // A context replaces the versions that were read, as in a single request.
     let context = &json[0]["context"];
     let put = json!([{"put": {"table": "t", "key": "read", "value": "", "context": context}}]);
     assert_eq!(batch(&server, &put).assert_status(200).json()[0]["versions"], 1);
     assert_eq!(server.send(&get("/v1/kv/t/read")).assert_status(200).text(), "");
 }
 
-/// Nobody's mistake costs the others their answer.
 #[test]
-fn operation_that_is_refused_says_why_and_the_others_are_done() {
+fn invalid_operation_fails_without_affecting_the_others() {
     let server = TestServer::open();
     let large = "eHh4".repeat(VALUE_BYTES_MAX / 3 + 1);
     let wrong = [
@@ -75,7 +74,7 @@ fn operation_that_is_refused_says_why_and_the_others_are_done() {
 }
 
 #[test]
-fn batch_that_is_none_is_refused_before_anything_is_done() {
+fn malformed_batch_is_rejected_before_any_operation_runs() {
     let server = TestServer::open();
     let put = json!({"put": {"table": "t", "key": "k", "value": "eA=="}});
     let many = Value::from(vec![put.clone(); 101]);
@@ -93,7 +92,7 @@ fn batch_that_is_none_is_refused_before_anything_is_done() {
 }
 
 #[test]
-fn damaged_version_is_an_error_of_its_operation() {
+fn corrupt_version_fails_its_batch_operation() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/k", "x")).assert_status(200);
     server.backend.script(ScriptedReply::Corrupt);

@@ -1,13 +1,13 @@
-//! An HTTP client that can be as rude as a test needs.
+//! A minimal HTTP client that can also send invalid requests.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// No test waits this long unless it fails.
+/// A timeout that only a failing test reaches.
 pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 
-/// A request, with `Host: localhost` and `Connection: close` unless other ones are given.
+/// A test request, with `Host: localhost` and `Connection: close` by default.
 #[derive(Debug, Clone)]
 pub(super) struct TestRequest {
     pub(super) method: &'static str,
@@ -71,7 +71,8 @@ pub(super) fn connect(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Sends, and reads to the end. A peer that answers before it has read everything may refuse the rest.
+/// Sends a request and reads the response until EOF. Ignores write errors, because the server may respond and close
+/// before it has read everything.
 pub(super) fn exchange(mut stream: impl Read + Write, request: &[u8]) -> TestResponse {
     drop(stream.write_all(request).and_then(|()| stream.flush()));
     read_reply(&mut stream)
@@ -124,7 +125,8 @@ impl TestResponse {
         self
     }
 
-    /// An error of this status and code whose text has all these words.
+    /// Asserts that the response is an error with this status and code, and that its message contains all of
+    /// `expected`.
     #[track_caller]
     pub(super) fn assert_error(&self, status: u16, code: &str, expected: &[&str]) -> &Self {
         self.assert_status(status);

@@ -1,4 +1,4 @@
-//! A node in memory: real messages, contexts, siblings and checksums, one copy, no disk.
+//! An in-memory node with real messages, contexts, siblings and checksums, but no replication or disk.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,20 +19,20 @@ use quorate_protocol::wire::{
 use crate::system::wall_clock;
 use crate::{Backend, ClientIdentity, HttpCounters};
 
-/// What the node says next, instead of what it would.
+/// An override for the fake node's next reply.
 #[derive(Debug, Clone)]
 pub(super) enum ScriptedReply {
-    /// This answer.
+    /// Returns the given result.
     Reply(Result<Frame, Failure>),
-    /// It never answers.
+    /// Never replies.
     Hang,
-    /// What it would, after this long.
+    /// Replies normally after a delay.
     Delay(Duration),
-    /// What it would, with a bit of the first value flipped.
+    /// Replies normally, but with one bit of a value flipped.
     Corrupt,
 }
 
-/// What the node was asked.
+/// The options of a request that the fake node received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RecordedRequest {
     pub(super) quorum: u8,
@@ -52,7 +52,7 @@ struct State {
     not_ready: Option<String>,
 }
 
-/// The node. Clones are the same node.
+/// An in-memory `Backend`. Clones share their state.
 #[derive(Debug, Clone)]
 pub(super) struct FakeBackend {
     view: Option<Arc<View>>,
@@ -102,7 +102,7 @@ impl FakeBackend {
         self.script(ScriptedReply::Reply(Ok(Frame::new(header, encode_control(&failure)))));
     }
 
-    /// Whether the script is still to come.
+    /// Returns whether a scripted reply is still unused.
     pub(super) fn is_scripted(&self) -> bool {
         self.state.lock().unwrap().script.is_some()
     }
@@ -111,7 +111,7 @@ impl FakeBackend {
         self.state.lock().unwrap().requests.last().expect("nothing was asked").clone()
     }
 
-    /// Who asked last.
+    /// Returns the client that sent the latest request.
     pub(super) fn last_client(&self) -> ClientIdentity {
         self.state.lock().unwrap().clients.last().expect("nothing was asked").clone()
     }
@@ -128,7 +128,7 @@ impl FakeBackend {
         self.state.lock().unwrap().not_ready = Some(reason.to_owned());
     }
 
-    /// The value of the one version at an address.
+    /// Returns the value of the first live version at `address`.
     pub(super) fn value(&self, address: &Address) -> Option<Bytes> {
         let state = self.state.lock().unwrap();
         state

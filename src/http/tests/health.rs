@@ -1,4 +1,4 @@
-//! Health, readiness, numbers, status, and everything that is not there.
+//! Tests of health, readiness, metrics, status and unknown paths.
 
 use serde_json::json;
 
@@ -7,7 +7,7 @@ use super::fake_node::{FakeBackend, node};
 use super::{TestServer, bind, open_config};
 
 #[test]
-fn health_says_alive_and_readiness_says_why_not() {
+fn unready_node_is_healthy_and_readyz_gives_the_reason() {
     let server = TestServer::open();
     assert_eq!(server.send(&get("/healthz")).assert_status(200).text(), "ok\n");
     assert_eq!(server.send(&get("/readyz")).assert_status(200).text(), "ready\n");
@@ -51,7 +51,7 @@ fn status_shows_nodes_partitions_and_layout() {
 }
 
 #[test]
-fn node_that_waits_says_so() {
+fn node_without_cluster_reports_waiting_and_rejects_data() {
     let server = TestServer::with_backend(FakeBackend::uninitialized(), bind(&open_config()).unwrap());
     let status = server.send(&get("/v1/cluster/status")).assert_status(200).json();
     assert_eq!((&status["cluster"], &status["layout"]), (&json!(null), &json!(null)));
@@ -61,7 +61,7 @@ fn node_that_waits_says_so() {
 }
 
 #[test]
-fn unknown_path_lists_what_there_is() {
+fn unknown_path_returns_404_with_valid_paths() {
     let server = TestServer::open();
     for path in ["/", "/v2/kv/t/k", "/v1", "/v1/cluster", "/v1/cluster/create", "/healthz/", "/%2e%2e/etc"] {
         for method in ["GET", "POST"] {

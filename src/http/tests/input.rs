@@ -1,4 +1,4 @@
-//! Bad input: each a clear error that names the limit and the way out, and nothing is asked of the node.
+//! Tests that invalid input gets an error with the limit and the remedy, without reaching the node.
 
 use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
 
@@ -6,7 +6,7 @@ use super::TestServer;
 use super::client::{call, delete, get, put};
 
 #[test]
-fn path_that_is_no_address_is_refused() {
+fn invalid_item_path_is_rejected() {
     let server = TestServer::open();
     let long = |bytes: usize| "k".repeat(bytes);
     let cases = [
@@ -40,7 +40,7 @@ fn path_that_is_no_address_is_refused() {
 }
 
 #[test]
-fn query_that_is_not_understood_is_refused() {
+fn invalid_query_parameters_are_rejected() {
     let server = TestServer::open();
     for (query, expected) in [
         ("x=1", &["unknown name \"x\"", "knows r, quorum and timeout_ms"][..]),
@@ -72,7 +72,7 @@ fn query_that_is_not_understood_is_refused() {
 }
 
 #[test]
-fn write_id_that_is_none_is_refused() {
+fn malformed_write_id_is_rejected() {
     let server = TestServer::open();
     for id in ["", "12", "000102030405060708090a0b0c0d0e0g", "000102030405060708090a0b0c0d0e0f0"] {
         let reply = server.send(&put("/v1/kv/t/k", "x").header("Quorate-Write-Id", id));
@@ -84,7 +84,7 @@ fn write_id_that_is_none_is_refused() {
 }
 
 #[test]
-fn context_that_is_garbage_truncated_forged_foreign_or_old_is_refused() {
+fn malformed_forged_or_foreign_context_is_rejected() {
     let server = TestServer::open();
     let context = server.send(&put("/v1/kv/t/k", "x")).context();
     let other = server.send(&put("/v1/kv/t/other", "x")).context();
@@ -116,7 +116,7 @@ fn context_that_is_garbage_truncated_forged_foreign_or_old_is_refused() {
 }
 
 #[test]
-fn value_over_the_limit_is_refused_announced_or_not() {
+fn oversized_value_is_rejected_with_or_without_content_length() {
     let server = TestServer::open();
     let limit = super::fake_node::VALUE_BYTES_MAX;
     let expected: &[&str] = &["the limit here is 65536", "value_bytes_max"];
@@ -139,7 +139,7 @@ fn value_over_the_limit_is_refused_announced_or_not() {
 }
 
 #[test]
-fn body_that_ends_early_or_belongs_to_nothing_is_refused() {
+fn malformed_unexpected_or_partial_body_is_rejected() {
     let server = TestServer::open();
     let chunked = call("PUT", "/v1/kv/t/k").header("Transfer-Encoding", "chunked");
     server.send(&chunked.body("zz\r\n")).assert_error(400, "bad_input", &["malformed", "nothing was written"]);
@@ -150,7 +150,7 @@ fn body_that_ends_early_or_belongs_to_nothing_is_refused() {
 }
 
 #[test]
-fn method_that_a_place_does_not_have_is_refused() {
+fn unsupported_method_returns_405() {
     let server = TestServer::open();
     for method in ["POST", "PATCH", "OPTIONS", "BREW"] {
         let reply = server.send(&call(method, "/v1/kv/t/k"));
@@ -168,7 +168,7 @@ fn method_that_a_place_does_not_have_is_refused() {
 }
 
 #[test]
-fn bytes_that_are_no_http_do_not_hurt() {
+fn server_survives_input_that_is_not_http() {
     let server = TestServer::open();
     for rubbish in [&b"\x16\x03\x01\x02\x00\x01\x00"[..], b"GET\r\n\r\n", b"\r\n\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n"] {
         use std::io::{Read, Write};

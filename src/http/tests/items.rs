@@ -1,4 +1,4 @@
-//! Put, get, delete: what is stored is shown, and every answer says what it must.
+//! Tests of put, get and delete, including the headers and fields of their responses.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +13,7 @@ use super::fake_node::{ScriptedReply, node};
 use crate::path::parse_address;
 
 #[test]
-fn value_that_was_put_is_shown_with_its_context() {
+fn get_returns_the_written_value_and_a_context() {
     let server = TestServer::open();
     let written = server.send(&put("/v1/kv/users/ann", b"\x00\xffvalue"));
     let json = written.assert_status(200).json();
@@ -36,7 +36,7 @@ fn value_that_was_put_is_shown_with_its_context() {
 }
 
 #[test]
-fn two_writers_leave_two_versions_and_a_third_with_the_context_one() {
+fn siblings_return_300_and_are_resolved_with_their_context() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/k", "x")).assert_status(200);
     assert_eq!(server.backend.last_request().want, Some(WriteMode::Replace));
@@ -57,7 +57,7 @@ fn two_writers_leave_two_versions_and_a_third_with_the_context_one() {
 }
 
 #[test]
-fn json_is_shown_to_whoever_accepts_it() {
+fn accept_json_returns_versions_with_status_200() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/k", "x")).assert_status(200);
     for accept in ["application/json", "text/html, Application/JSON;q=0.9"] {
@@ -71,7 +71,7 @@ fn json_is_shown_to_whoever_accepts_it() {
 }
 
 #[test]
-fn put_without_a_context_replaces_and_says_which_ways_there_are() {
+fn put_without_context_replaces_and_sibling_misuse_is_rejected() {
     let server = TestServer::open();
     for value in ["a", "b"] {
         assert_eq!(server.send(&put("/v1/kv/t/greeting", value)).assert_status(200).json()["versions"], 1);
@@ -94,7 +94,7 @@ fn put_without_a_context_replaces_and_says_which_ways_there_are() {
 }
 
 #[test]
-fn value_with_a_time_says_when_it_is_over() {
+fn value_with_ttl_reports_its_expiry() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/k?ttl_ms=3600000", "x")).assert_status(200);
     let read = server.send(&get("/v1/kv/t/k"));
@@ -116,12 +116,12 @@ fn value_with_a_time_says_when_it_is_over() {
 }
 
 #[test]
-fn absent_item_is_404_and_has_a_context_as_a_deleted_one_has() {
+fn missing_and_deleted_items_return_404_with_a_context() {
     let server = TestServer::open();
     let absent = server.send(&get("/v1/kv/t/k"));
     absent.assert_error(404, "not_found", &["no such item"]);
     server.send(&get("/v1/kv/t/k").header("Accept", "application/json")).assert_error(404, "not_found", &[]);
-    // Two clients that make the same item at once, each after it found none.
+    // Two clients create the item concurrently, each after reading that it is missing.
     for value in ["bread", "milk"] {
         server.send(&put("/v1/kv/t/k", value).header("Quorate-Context", absent.context())).assert_status(200);
     }
@@ -137,7 +137,7 @@ fn absent_item_is_404_and_has_a_context_as_a_deleted_one_has() {
 }
 
 #[test]
-fn delete_with_a_context_deletes_what_it_saw() {
+fn delete_with_context_removes_only_covered_versions() {
     let server = TestServer::open();
     let first = server.send(&put("/v1/kv/t/k", "x"));
     server.send(&put("/v1/kv/t/k?beside=true", "y")).assert_status(200);
@@ -159,7 +159,7 @@ fn head_is_get_without_the_body() {
 }
 
 #[test]
-fn query_reaches_the_node() {
+fn query_parameters_are_passed_to_the_node() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/k?w=3&quorum=strict&timeout_ms=500", "x")).assert_status(200);
     let request = server.backend.last_request();
@@ -175,7 +175,7 @@ fn query_reaches_the_node() {
 }
 
 #[test]
-fn write_id_is_the_clients_or_made_and_always_told() {
+fn write_responses_include_the_supplied_or_generated_write_id() {
     let server = TestServer::open();
     let id = "000102030405060708090a0b0c0d0e0f";
     let brought = server.send(&put("/v1/kv/t/k", "x").header("Quorate-Write-Id", id));
@@ -193,7 +193,7 @@ fn write_id_is_the_clients_or_made_and_always_told() {
 }
 
 #[test]
-fn every_failure_has_its_status() {
+fn failure_codes_map_to_http_statuses() {
     use FailureCode::*;
     let server = TestServer::open();
     for (code, status, retryable) in [
@@ -211,7 +211,7 @@ fn every_failure_has_its_status() {
         (Conflict, 409, false),
     ] {
         server.backend.fail(code, "the reason", vec![]);
-        // Not all of them are said of a read, and so not described there.
+        // Bypass the OpenAPI check, because some of these codes are not documented for reads.
         let reply = get("/v1/kv/t/k").send_to(server.address);
         reply.assert_error(status, code.as_str(), &["the reason"]);
         assert_eq!(reply.json()["error"]["retryable"], retryable);
@@ -221,7 +221,7 @@ fn every_failure_has_its_status() {
 }
 
 #[test]
-fn failed_quorum_says_which_copies_exist() {
+fn quorum_failure_lists_the_stored_copies() {
     let server = TestServer::open();
     let copy = |number, primary| StoredCopy { node: node(number), primary, fsynced: false };
     server.backend.fail(FailureCode::QuorumNotMet, "1 of 2", vec![copy(2, true), copy(77, false)]);
@@ -232,7 +232,7 @@ fn failed_quorum_says_which_copies_exist() {
 }
 
 #[test]
-fn damaged_version_is_not_shown() {
+fn corrupt_version_is_not_returned() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/k", "precious")).assert_status(200);
     for accept in ["*/*", "application/json"] {
@@ -245,7 +245,7 @@ fn damaged_version_is_not_shown() {
 }
 
 #[test]
-fn node_that_answers_nonsense_or_nothing_is_reported() {
+fn malformed_node_reply_returns_500_and_no_reply_504() {
     let server = TestServer::open();
     let layout = quorate_protocol::ring::LayoutId::default();
     for (kind, body) in [(Kind::Pong, &b""[..]), (Kind::GetReply, b"\x00"), (Kind::Error, b"\xff")] {
@@ -257,7 +257,7 @@ fn node_that_answers_nonsense_or_nothing_is_reported() {
 }
 
 #[test]
-fn connection_serves_one_request_after_the_other() {
+fn keep_alive_connection_serves_consecutive_requests() {
     let server = TestServer::open();
     let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
     let url = format!("http://{}/v1/kv/t/k", server.address);
@@ -272,7 +272,7 @@ fn connection_serves_one_request_after_the_other() {
 }
 
 #[test]
-fn chunked_value_is_put_together() {
+fn chunked_body_is_reassembled() {
     let server = TestServer::open();
     let chunked = call("PUT", "/v1/kv/t/k").header("Transfer-Encoding", "chunked");
     server.send(&chunked.body("3\r\nabc\r\n1\r\nd\r\n4\r\nefgh\r\n0\r\nTrailer: x\r\n\r\n")).assert_status(200);
@@ -280,7 +280,7 @@ fn chunked_value_is_put_together() {
 }
 
 #[test]
-fn empty_value_is_a_value() {
+fn empty_value_round_trips() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/k", "")).assert_status(200);
     let read = server.send(&get("/v1/kv/t/k"));
@@ -288,7 +288,7 @@ fn empty_value_is_a_value() {
 }
 
 #[test]
-fn awkward_keys_are_keys() {
+fn keys_with_special_characters_round_trip() {
     let server = TestServer::open();
     let named = |key: &'static [u8], sort: &'static [u8]| Address::new("t".into(), key.into(), sort.into()).unwrap();
     for (target, address) in [
@@ -306,16 +306,16 @@ fn awkward_keys_are_keys() {
     }
 }
 
-/// The path that an ordinary encoder writes for an address.
+/// Percent-encodes a path segment. With `all`, also encodes unreserved characters.
 fn encoded(bytes: &[u8], all: bool) -> String {
     let fine = |b: u8| !all && (b.is_ascii_alphanumeric() || b"-._~".contains(&b));
     bytes.iter().map(|b| if fine(*b) { char::from(*b).to_string() } else { format!("%{b:02x}") }).collect()
 }
 
 proptest! {
-    /// Every key and sort key has a path, and the path names exactly them.
+    /// Every key and sort key can be encoded as a path that parses back to the same address.
     #[test]
-    fn any_bytes_make_a_path_and_come_back(
+    fn any_address_round_trips_through_its_path(
         table in "[a-z0-9._-]{1,64}",
         key in prop::collection::vec(any::<u8>(), 1..1025),
         sort in prop::collection::vec(any::<u8>(), 0..1025),
@@ -331,9 +331,9 @@ proptest! {
         prop_assert_eq!(parse_address(&path).unwrap(), address);
     }
 
-    /// No path panics, and what is taken is written by an encoder as something that means the same.
+    /// No path causes a panic, and an accepted path still names the same address after re-encoding.
     #[test]
-    fn any_path_is_an_address_or_a_refusal(rest in "[a-z%/0-9fF.+]{0,40}") {
+    fn arbitrary_path_parses_consistently_or_is_rejected(rest in "[a-z%/0-9fF.+]{0,40}") {
         if let Ok(address) = parse_address(&format!("/v1/kv/{rest}")) {
             let again = format!(
                 "/v1/kv/{}/{}/{}",

@@ -1,4 +1,4 @@
-//! Bounds in bytes and in time, and the end.
+//! Tests of size limits, timeouts and shutdown.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -19,7 +19,7 @@ fn with_timeouts(change: impl FnOnce(&mut HttpTimeouts)) -> ListenerConfig {
     ListenerConfig { timeouts, ..open_config() }
 }
 
-/// Reads until the peer closes; what was read, and how long that took.
+/// Reads until the peer closes. Returns the bytes and the elapsed time.
 fn read_until_closed(mut stream: TcpStream) -> (Vec<u8>, Duration) {
     let (mut bytes, started) = (Vec::new(), Instant::now());
     drop(stream.read_to_end(&mut bytes));
@@ -29,9 +29,9 @@ fn read_until_closed(mut stream: TcpStream) -> (Vec<u8>, Duration) {
 }
 
 #[test]
-fn headers_have_a_bound_that_every_context_fits() {
+fn header_limit_fits_any_context_and_larger_headers_return_431() {
     let server = TestServer::open();
-    // The longest context that there can be: it is judged by the node, not by its length.
+    // The longest possible context passes the size check and is validated by the node.
     let token = "A".repeat(131_152);
     let longest = put("/v1/kv/t/k", "x").header("Quorate-Context", &token);
     server.send(&longest).assert_error(400, "bad_input", &["format 0"]);
@@ -39,7 +39,7 @@ fn headers_have_a_bound_that_every_context_fits() {
     server.send(&over).assert_error(431, "headers_too_large", &["the limit is 147456"]);
     let target = get(format!("/healthz?{}", "x".repeat(60_000))).header("X-Filler", "x".repeat(90_000));
     server.send(&target).assert_error(431, "headers_too_large", &[]);
-    // Past what is parsed at all, the answer is the same for all.
+    // Beyond its own limits, hyper responds without a body.
     let huge = server.send(&get("/healthz").header("X-Filler", "x".repeat(1 << 20)));
     huge.assert_error(431, "headers_too_large", &["147456 bytes", "100 headers"]);
     let many = (0..200).fold(get("/healthz"), |call, at| call.header(&format!("X-{at}"), "x"));
@@ -48,7 +48,7 @@ fn headers_have_a_bound_that_every_context_fits() {
 }
 
 #[test]
-fn request_that_cannot_be_parsed_is_answered_with_a_reason() {
+fn unparsable_request_returns_400() {
     let server = TestServer::open();
     for malformed in ["GET /healthz HTTP/1.1\r\nHost localhost\r\n\r\n", "GET\r\n\r\n", "\0\r\n\r\n"] {
         let reply = exchange(connect(server.address), malformed.as_bytes());
@@ -75,7 +75,7 @@ fn value_that_looks_like_a_bare_answer_is_not_changed() {
 }
 
 #[test]
-fn connection_that_asks_nothing_is_dropped_before_one_that_waits_between_two_requests() {
+fn first_request_timeout_spares_keep_alive_connections() {
     let server = TestServer::with(&with_timeouts(|timeouts| timeouts.first_request = SHORT));
     let mut kept = connect(server.address);
     let request = get("/healthz").header("Connection", "keep-alive").to_bytes();
@@ -113,7 +113,7 @@ fn client_that_sends_headers_slowly_is_dropped() {
 }
 
 #[test]
-fn body_that_does_not_arrive_is_given_up() {
+fn incomplete_body_times_out_with_408() {
     let server = TestServer::with(&with_timeouts(|timeouts| timeouts.body = SHORT));
     let stream = connect(server.address);
     let request = call("PUT", "/v1/kv/t/k").header("Content-Length", "10").body("half").to_bytes();
@@ -123,9 +123,9 @@ fn body_that_does_not_arrive_is_given_up() {
     assert_eq!(server.backend.request_count(), 0);
 }
 
-/// Without the linger the client would be reset while it still sends, and would never see why.
+/// Without the lingering close, the client would get a reset while still sending and never see the error.
 #[test]
-fn refusal_reaches_a_client_that_sends_everything_first() {
+fn early_error_reaches_a_client_that_is_still_sending() {
     let server = TestServer::open();
     let mut stream = connect(server.address);
     stream.write_all(&put("/v1/kv/t/k", vec![7; 16 << 20]).to_bytes()).unwrap();
@@ -144,9 +144,9 @@ fn reader_that_stops_reading_is_dropped() {
     for _ in 0..4 {
         stream.write_all(&get("/v1/kv/t/k").header("Connection", "keep-alive").to_bytes()).unwrap();
     }
-    // It is made by now, which takes a busy machine seconds.
+    // Wait until the response has been built, which can take seconds on a busy machine.
     stream.peek(&mut [0]).unwrap();
-    // Not reading is what is tested: the pause must be longer than the patience, however slow the machine is.
+    // This pause is the behavior under test. It must exceed `write_stall` even on a slow machine.
     std::thread::sleep(SHORT * 4);
     let received = read_until_closed(stream).0.len();
     assert!(received < 4 * 64 * value.len(), "{received} bytes came all the same");
@@ -154,7 +154,7 @@ fn reader_that_stops_reading_is_dropped() {
 }
 
 #[test]
-fn idle_connections_close_at_once_when_the_door_does() {
+fn shutdown_closes_idle_connections_immediately() {
     let server = TestServer::open();
     let mut idle = connect(server.address);
     idle.write_all(&get("/healthz").header("Connection", "keep-alive").to_bytes()).unwrap();
@@ -170,21 +170,21 @@ fn idle_connections_close_at_once_when_the_door_does() {
 }
 
 #[test]
-fn request_under_way_is_finished_when_the_door_closes() {
+fn shutdown_lets_requests_in_progress_finish() {
     let server = TestServer::open();
     server.backend.script(ScriptedReply::Delay(Duration::from_millis(500)));
     let mut stream = connect(server.address);
     let request = put("/v1/kv/t/k", "x").header("Connection", "keep-alive").to_bytes();
     stream.write_all(&request).unwrap();
     let backend = server.backend.clone();
-    // The script is taken when the node is asked.
+    // The backend consumes the script when the request arrives.
     wait_for("the request", || !backend.is_scripted());
     assert_eq!(server.stop().0, 0);
     read_reply(&mut stream).assert_status(200);
 }
 
 #[test]
-fn request_that_takes_too_long_is_cut_off_when_the_door_closes() {
+fn shutdown_aborts_requests_after_its_timeout() {
     let server = TestServer::with(&with_timeouts(|timeouts| timeouts.shutdown = SHORT));
     server.backend.script(ScriptedReply::Hang);
     let mut stream = connect(server.address);
@@ -196,7 +196,7 @@ fn request_that_takes_too_long_is_cut_off_when_the_door_closes() {
 }
 
 #[test]
-fn door_closes_when_nobody_can_tell_it_to() {
+fn server_stops_when_the_stop_sender_is_dropped() {
     let TestServer { runtime, task, stop, .. } = TestServer::open();
     drop(stop);
     let ended = runtime.block_on(async { tokio::time::timeout(DEADLINE, task).await });
@@ -204,7 +204,7 @@ fn door_closes_when_nobody_can_tell_it_to() {
 }
 
 #[test]
-fn pipelined_requests_are_answered_in_order() {
+fn pipelined_requests_get_responses_in_order() {
     let server = TestServer::open();
     let first = put("/v1/kv/t/k", "one").header("Connection", "keep-alive").to_bytes();
     let bytes = [first, get("/v1/kv/t/k").to_bytes()].concat();

@@ -1,4 +1,4 @@
-//! The door over real sockets, before a node in memory that speaks the real messages.
+//! Tests of the HTTP API over real sockets, against an in-memory node that uses the real wire messages.
 
 mod auth;
 mod batches;
@@ -27,7 +27,7 @@ use crate::{ListenerConfig, Listeners, bind};
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A door that is being served.
+/// A running HTTP server backed by a `FakeBackend`.
 struct TestServer {
     runtime: Runtime,
     backend: FakeBackend,
@@ -38,7 +38,7 @@ struct TestServer {
 }
 
 impl TestServer {
-    /// Data open on loopback.
+    /// Starts a server that serves data on loopback without authentication.
     fn open() -> Self {
         Self::with(&open_config())
     }
@@ -61,7 +61,7 @@ impl TestServer {
         reply
     }
 
-    /// Stops and returns how many connections were cut off, and how long it took.
+    /// Stops the server. Returns the number of aborted connections and the duration of the shutdown.
     fn stop(self) -> (usize, Duration) {
         let started = Instant::now();
         self.stop.send(true).unwrap();
@@ -74,7 +74,7 @@ fn open_config() -> ListenerConfig {
     ListenerConfig::open_loopback(ANY_PORT, REQUEST_TIMEOUT)
 }
 
-/// Waits until something is true.
+/// Polls until `condition` holds, and panics after `DEADLINE`.
 #[track_caller]
 fn wait_for(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();

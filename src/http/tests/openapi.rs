@@ -1,5 +1,5 @@
-//! The API's own description is true: every answer that any test of the door gets is held against it, and every name
-//! that it has is one that the door knows.
+//! Checks that the `OpenAPI` document is accurate: the responses in all HTTP tests must be documented, and every
+//! documented parameter must be accepted.
 
 use std::sync::LazyLock;
 
@@ -11,9 +11,9 @@ use crate::openapi;
 
 static DOCUMENT: LazyLock<Json> = LazyLock::new(|| serde_json::from_str(openapi::document()).unwrap());
 
-/// The operation that a call is one of; none for what is described nowhere.
+/// Returns the `OpenAPI` operation that matches a request, if any.
 fn operation(call: &TestRequest) -> Option<&'static Json> {
-    // A target may be a whole address.
+    // The target can be an absolute URL.
     let path = call.target.trim_start_matches("http://localhost").split('?').next().unwrap_or_default();
     let matches_template = |template: &str| {
         let mut parts = path.split('/');
@@ -26,7 +26,7 @@ fn operation(call: &TestRequest) -> Option<&'static Json> {
 }
 
 fn segment_matches(expected: &str, part: &str) -> bool {
-    // An empty sort key is one.
+    // Only the sort key may be empty.
     expected == part || (expected.starts_with('{') && (!part.is_empty() || expected == "{sort}"))
 }
 
@@ -35,7 +35,7 @@ fn param_names<'a>(operation: &'a Json, location: &str) -> Vec<&'a str> {
     parameters.map(|parameter| parameter["name"].as_str().unwrap()).collect()
 }
 
-/// Fails when an answer is none that the description has for this call.
+/// Asserts that the `OpenAPI` document describes this response to this request.
 #[track_caller]
 pub(super) fn assert_documented(call: &TestRequest, reply: &TestResponse) {
     let Some(operation) = operation(call) else {
@@ -75,7 +75,7 @@ pub(super) fn assert_documented(call: &TestRequest, reply: &TestResponse) {
 }
 
 #[test]
-fn every_name_that_is_described_is_known() {
+fn every_documented_query_parameter_is_accepted() {
     let server = TestServer::open();
     let mut checked = 0;
     for (path, methods) in DOCUMENT["paths"].as_object().unwrap() {
@@ -87,7 +87,7 @@ fn every_name_that_is_described_is_known() {
             let Some(method) = method else { continue };
             for name in param_names(operation, "query") {
                 let reply = server.send(&call(method, format!("{path}?{name}=%01")).body(""));
-                // A value that makes no sense is refused, but not as a name that nobody knows.
+                // The invalid value may be rejected, but the name must be recognized.
                 assert!(!reply.text().contains("unknown name"), "{method} {path} {name}: {}", reply.text());
                 checked += 1;
             }
@@ -100,7 +100,7 @@ fn every_name_that_is_described_is_known() {
 }
 
 #[test]
-fn description_is_served_and_names_every_route() {
+fn openapi_document_is_served_and_matches_the_routes() {
     let server = TestServer::open();
     let documented = server.send(&call("GET", "/v1/openapi.json")).assert_status(200).text();
     assert_eq!(documented, openapi::document());

@@ -1,4 +1,4 @@
-//! Records: what is changed, what is kept, and what is said of a body that makes no sense.
+//! Tests of record reads and updates, and of invalid record and row requests.
 
 use quorate_protocol::wire::{FailureCode, WriteMode};
 use serde_json::json;
@@ -13,7 +13,7 @@ fn patch(body: &serde_json::Value) -> TestRequest {
 }
 
 #[test]
-fn attributes_are_changed_one_by_one_or_all_at_once() {
+fn patch_updates_attributes_and_put_replaces_them() {
     let server = TestServer::open();
     server.send(&get(CART)).assert_error(404, "not_found", &[]);
     server.send(&patch(&json!({"bread": "2", "photo": {"base64": "/wA="}, "never": null}))).assert_status(200);
@@ -23,13 +23,13 @@ fn attributes_are_changed_one_by_one_or_all_at_once() {
     server.send(&put(CART, r#"{"photo": {"base64": "/wA="}}"#)).assert_status(200);
     assert_eq!(server.backend.last_request().want, Some(WriteMode::Replace));
     assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"photo": {"base64": "/wA="}}}));
-    // It is an item like any other.
+    // A record is deleted like any other item.
     server.send(&call("DELETE", "/v1/kv/carts/ann")).assert_status(200);
     server.send(&get(CART)).assert_error(404, "not_found", &[]);
 }
 
 #[test]
-fn change_is_written_beside_what_nobody_could_read() {
+fn sloppy_update_writes_a_sibling_when_its_read_fails() {
     let server = TestServer::open();
     server.send(&patch(&json!({"bread": "2", "milk": "1 l"}))).assert_status(200);
     server.backend.fail(FailureCode::QuorumNotMet, "the owners are away", Vec::new());
@@ -44,7 +44,7 @@ fn change_is_written_beside_what_nobody_could_read() {
 }
 
 #[test]
-fn what_is_no_record_is_refused_and_left_alone() {
+fn invalid_body_or_plain_item_is_rejected_without_a_write() {
     let server = TestServer::open();
     for (body, expected) in [
         ("", "the body is no object of attributes"),
@@ -65,7 +65,7 @@ fn what_is_no_record_is_refused_and_left_alone() {
 }
 
 #[test]
-fn record_lives_as_long_as_its_last_change_says() {
+fn record_ttl_comes_from_its_latest_update() {
     let server = TestServer::open();
     let ends = || {
         let read = server.send(&get(CART)).assert_status(200).json()["expires_at"].as_str().map(str::to_owned);
@@ -86,7 +86,7 @@ fn record_lives_as_long_as_its_last_change_says() {
 }
 
 #[test]
-fn path_of_a_cell_names_its_column() {
+fn invalid_row_and_cell_paths_are_rejected() {
     let server = TestServer::open();
     for path in ["/v1/cell/t/k/f", "/v1/cell/t/k/f/c/d", "/v1/row/t/k/f/c", "/v1/row/t"] {
         server.send(&get(path)).assert_error(400, "bad_input", &["neither a row nor a cell", "/{family}/{column}"]);

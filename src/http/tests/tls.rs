@@ -1,4 +1,4 @@
-//! Data behind client certificates.
+//! Tests of data access over mutual TLS.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -72,12 +72,12 @@ fn every_role_of_the_cluster_may_use_data() {
 }
 
 #[test]
-fn nobody_else_gets_anything() {
+fn client_without_a_cluster_certificate_is_rejected() {
     let authority = authority();
     let (server, _reload) = tls_server(&authority);
     let other_ca = Authority::generate(ClusterId::new(7), 10 * HOUR, CertTime::now()).unwrap();
     let good = client(&credentials(&authority, Role::client("app").unwrap()));
-    // The right trust in the server, a certificate of another authority that claims the same cluster.
+    // The client trusts the server, but its own certificate is from another CA with the same cluster ID.
     let mut wrong = good.clone();
     let leaf = other_ca.issue("x", Role::client("app").unwrap(), HOUR, CertTime::now()).unwrap();
     let own = Credentials::from_leaf(&other_ca, &leaf, CertTime::now()).unwrap();
@@ -91,7 +91,7 @@ fn nobody_else_gets_anything() {
         assert!(result.is_err(), "{}", String::from_utf8_lossy(&response));
         assert!(response.is_empty());
     }
-    // Plain HTTP at the TLS port is told so, whatever it asks.
+    // Plain HTTP on the TLS port gets an explanation, regardless of the path.
     let mut plain = connect(server.tls_address.unwrap());
     plain.write_all(&get("/healthz").to_bytes()).unwrap();
     let mut response = String::new();
@@ -115,7 +115,7 @@ impl rustls::client::ResolvesClientCert for NoCertificate {
 }
 
 #[test]
-fn renewed_certificate_serves_from_the_next_connection_on() {
+fn renewed_certificate_applies_to_new_connections() {
     let authority = authority();
     let (server, reload) = tls_server(&authority);
     let first = client(&credentials(&authority, Role::client("app").unwrap()));
@@ -128,7 +128,7 @@ fn renewed_certificate_serves_from_the_next_connection_on() {
 }
 
 #[test]
-fn only_a_node_may_open_the_door() {
+fn tls_listener_needs_a_node_certificate_and_a_free_port() {
     let client = credentials(&authority(), Role::client("app").unwrap());
     assert!(tls_config(&client).unwrap_err().to_string().contains("certificate of a node"));
     let (_, tls) = watch::channel(server_tls());

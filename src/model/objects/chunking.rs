@@ -1,4 +1,4 @@
-//! A stream of bytes as it comes, cut into chunks.
+//! Splits a byte stream into fixed-size chunks.
 
 use std::io;
 
@@ -8,20 +8,20 @@ use futures_util::{Stream, StreamExt as _};
 
 use super::extent::CHUNK_BYTES;
 
-/// Bytes that somebody sends.
+/// A stream that supplies the contents of an object being uploaded.
 pub trait ByteSource: Stream<Item = io::Result<Bytes>> + Send + Unpin {}
 
 impl<S: Stream<Item = io::Result<Bytes>> + Send + Unpin> ByteSource for S {}
 
-/// Cuts a source into chunks. Holds one of them, and what came last.
+/// An adapter that splits a `ByteSource` into fixed-size chunks. It buffers one chunk and the latest input.
 pub(super) struct Chunker<S> {
-    /// Some panic when they are asked again after their end.
+    /// Fused, because some streams panic if they are polled after their end.
     source: Fuse<S>,
     pending: Bytes,
     chunk: BytesMut,
 }
 
-/// From here on a chunk gets its whole room at once.
+/// The size in bytes above which a chunk's buffer is grown to the full chunk size in one step.
 const PREALLOCATE_THRESHOLD: usize = 64 * 1024;
 
 impl<S: ByteSource> Chunker<S> {
@@ -29,8 +29,9 @@ impl<S: ByteSource> Chunker<S> {
         Self { source: source.fuse(), pending: Bytes::new(), chunk: BytesMut::new() }
     }
 
-    /// The next chunk; only the last one is shorter than the others. None at the end. May be given up and begun again:
-    /// nothing that came is lost.
+    /// Returns the next chunk, or `None` at the end of the stream. Only the last chunk can be short.
+    ///
+    /// This method is cancel safe: no received bytes are lost.
     pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         while self.chunk.len() < CHUNK_BYTES {
             if self.pending.is_empty() {
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn source_is_not_asked_again_after_its_end() {
+    fn source_is_not_polled_after_its_end() {
         let source = stream::unfold(Some(Bytes::from_static(b"hello")), async |left| Some((Ok(left?), None)));
         let mut chunks = Chunker::new(Box::pin(source));
         let mut next = || chunks.next().now_or_never().unwrap().unwrap();
@@ -72,9 +73,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(16))]
 
-        /// However the bytes come, the chunks are the same.
         #[test]
-        fn chunks_do_not_depend_on_how_the_bytes_came(
+        fn chunks_are_independent_of_input_boundaries(
             sizes in prop::collection::vec(
                 prop_oneof![0..5_usize, 60_000..70_000_usize, CHUNK_BYTES - 1..2 * CHUNK_BYTES],
                 0..8,

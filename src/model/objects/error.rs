@@ -1,4 +1,4 @@
-//! What can go wrong with objects.
+//! Errors of object and bucket operations.
 
 use std::io;
 
@@ -7,74 +7,76 @@ use super::manifest::{LabelError, PARTS_MAX};
 use super::names::{BucketName, NameError, ObjectName};
 use super::record::FormatError;
 
-/// Why something was not done with an object. `E` is what the requests behind it fail with.
+/// An error from an object or bucket operation. `E` is the error type of the underlying item store.
 #[derive(Debug, thiserror::Error)]
 pub enum ObjectError<E: std::error::Error + 'static> {
-    /// A name that cannot be one. Nothing was sent. Whose fault: the caller's.
+    /// The bucket or object name is invalid. No request was sent.
     #[error(transparent)]
     Name(NameError),
-    /// Too much is said of the object. Nothing was sent. Whose fault: the caller's.
+    /// The object's headers or metadata are invalid or too large. No request was sent.
     #[error(transparent)]
     Labels(LabelError),
-    /// Nothing changed. Whose fault: the caller's.
+    /// The bucket does not exist. Nothing changed.
     #[error("there is no bucket {0}")]
     NoSuchBucket(BucketName),
-    /// Nothing changed. Whose fault: the caller's.
+    /// The bucket to create already exists. Nothing changed.
     #[error("the bucket {0} is there already")]
     BucketExists(BucketName),
-    /// Nothing changed: only an empty bucket is deleted. Whose fault: the caller's.
+    /// The bucket to delete still contains objects. Nothing changed.
     #[error("the bucket {0} has objects; delete them first")]
     BucketNotEmpty(BucketName),
     /// The bucket has no object of that name. Nothing changed.
     #[error("the bucket {0} has no object {1:?}")]
     NoSuchObject(BucketName, ObjectName),
-    /// The object stays as it was. Whose fault: the caller's, unless the upload rested for a week.
+    /// The multipart upload does not exist, or expired after a week of inactivity. The object is unchanged.
     #[error("there is no such upload under way: it was finished, given up, or rested for longer than a week")]
     NoSuchUpload,
-    /// The object stays as it was. Whose fault: the caller's.
+    /// A selected part was not uploaded or has a different `ETag`. The object is unchanged.
     #[error("part {0} did not arrive, or has another ETag; list the parts to see those that did")]
     NoSuchPart(u16),
-    /// The object stays as it was. Whose fault: the caller's.
+    /// The part numbers are missing, out of range or not ascending. The object is unchanged.
     #[error("the parts are out of order, or none; name them by rising numbers from 1 to {PARTS_MAX}")]
     InvalidPartOrder,
-    /// The object stays as it was. Whose fault: the caller's.
+    /// A part other than the last is below the minimum size. The object is unchanged.
     #[error("part {number} has {found} bytes; every part but the last has at least {min}")]
     PartTooSmall {
-        /// Which part.
+        /// The part number.
         number: u16,
-        /// The size of the part, bytes.
+        /// The size of the part in bytes.
         found: u64,
-        /// Bytes that it needs.
+        /// The minimum part size in bytes.
         min: u64,
     },
-    /// The object stays as it was. Whose fault: the caller's.
+    /// The upload exceeds the maximum object size. The stored object is unchanged.
     #[error("the object has more than {OBJECT_BYTES_MAX} bytes, which is the limit; store it as several")]
     TooLarge,
-    /// Whoever sends the bytes could not go on, or they are not those that were announced. The object stays as it was.
+    /// The source stream failed, or its data did not match what the sender declared. The object is unchanged.
     #[error("the object's bytes could not be read: {0}")]
     Source(io::Error),
-    /// A slow writer was taken for one that is gone. The object may have changed: look at it before writing it again.
+    /// The upload was so slow that object GC treated it as abandoned. The object may have changed, so check it before
+    /// retrying.
     #[error(
         "nothing was heard of this upload for so long that it was given up; look at the object, and upload it anew"
     )]
     UploadAbandoned,
-    /// Retry: what is there now is whole.
+    /// The object was replaced or deleted during the read, and its old chunks were collected. A retry reads the current
+    /// object.
     #[error("the object was replaced or deleted more than an hour ago, while it was read; read it again")]
     Replaced,
-    /// A chunk cannot be read at present, and the object still names it. Retry when more nodes run.
+    /// A chunk that the object still references cannot be read. Retry when more nodes are available.
     #[error(
         "{found} bytes of a chunk were found where {expected} should be; too few of its owners answer, or it is lost"
     )]
     Incomplete {
-        /// Bytes that are there.
+        /// The number of bytes that were read.
         found: usize,
-        /// Bytes that should be.
+        /// The expected size of the chunk in bytes.
         expected: usize,
     },
-    /// What lies there is no record of an object.
+    /// A value in one of the object tables cannot be decoded.
     #[error(transparent)]
     Record(FormatError),
-    /// A request did not succeed. Whether anything changed is said there.
+    /// A request to the item store failed. The inner error indicates whether anything changed.
     #[error(transparent)]
     Store(Box<E>),
 }

@@ -1,12 +1,12 @@
-//! Pieces: runs of bytes that were written together, each in chunks of 1 MiB.
+//! Extents: runs of bytes that were written together and are stored in chunks of 1 MiB.
 //!
 //! ```text
-//!   piece 7, 2.5 MiB      chunk 7/0   1 MiB     chunk 7/1   1 MiB     chunk 7/2   0.5 MiB
+//!   extent 7, 2.5 MiB      chunk 7/0   1 MiB     chunk 7/1   1 MiB     chunk 7/2   0.5 MiB
 //! ```
 //!
-//! A chunk is an item whose key is the piece's random number and its own place in it, so the chunks of one piece lie
-//! all over the ring. It is written once and never changed: who writes the same bytes again draws another number. So a
-//! reader who goes from manifest to chunks cannot meet the bytes of another object.
+//! A chunk is an item whose key is the extent's random ID and the chunk's index, so the chunks of an extent are spread
+//! over the ring. Chunks are immutable: uploading the same bytes again uses a new ID. A reader that follows a manifest
+//! therefore never finds the bytes of another object.
 
 use std::ops::Range;
 
@@ -15,46 +15,46 @@ use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use serde::{Deserialize, Serialize};
 
-/// Bytes of every chunk of a piece but the last: what nodes take unless they are told to take less.
+/// The size in bytes of every chunk of an extent except the last. It equals the nodes' default value size limit.
 pub const CHUNK_BYTES: usize = VALUE_BYTES_MAX_DEFAULT;
-/// The same as a length of something long.
+/// [`CHUNK_BYTES`] as a `u64`, for calculations with object offsets.
 pub(super) const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
-/// Largest object, bytes: 5 TiB, as at Amazon.
+/// The maximum object size in bytes: 5 TiB, as in Amazon S3.
 pub const OBJECT_BYTES_MAX: u64 = 5 << 40;
-/// The table of the chunks.
+/// The table that stores object chunks.
 pub(super) const CHUNKS_TABLE: &str = "quorate.object-chunks";
 
-/// The number of any chunk is a u32.
+/// Every chunk index must fit in a `u32`.
 const _: () = assert!(OBJECT_BYTES_MAX / CHUNK_BYTES_U64 <= u32::MAX as u64);
 
-/// A run of bytes in chunks.
+/// A run of an object's bytes, stored in consecutively numbered chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
-    /// Its random number.
+    /// The extent's random ID, which is the prefix of its chunks' keys.
     pub id: u128,
-    /// The size of the piece, bytes.
+    /// The size of the extent in bytes.
     pub size: u64,
 }
 
-/// Some bytes of one chunk.
+/// A byte range within one chunk of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ChunkSlice {
     pub(super) extent: u128,
     pub(super) number: u32,
-    /// Which of the chunk's bytes.
+    /// The byte range, relative to the start of the chunk.
     pub(super) bytes: Range<usize>,
-    /// How many the chunk has.
+    /// The expected length of the entire chunk in bytes.
     pub(super) chunk_len: usize,
 }
 
 impl Extent {
-    /// How many chunks it has.
+    /// Returns the number of chunks in the extent.
     #[must_use]
     pub fn chunks(&self) -> u32 {
         u32::try_from(self.size.div_ceil(CHUNK_BYTES_U64)).unwrap_or(u32::MAX)
     }
 
-    /// The slices of chunks that these bytes of the piece lie in.
+    /// Returns the chunk slices that cover the byte range `range` of this extent.
     fn slices(self, range: Range<u64>) -> impl Iterator<Item = ChunkSlice> {
         let (first, end) = (range.start / CHUNK_BYTES_U64, range.end.div_ceil(CHUNK_BYTES_U64));
         let within = move |offset: u64, chunk: u64| {
@@ -73,8 +73,8 @@ impl Extent {
     }
 }
 
-/// The slices of chunks that these bytes of an object lie in, in order. Nothing is laid out before it is asked for: an
-/// object may have five million chunks.
+/// Returns the chunk slices that cover a byte range of an object, in order. The iterator is lazy because an object can
+/// have five million chunks.
 pub(super) fn slices(extents: Vec<Extent>, range: Range<u64>) -> impl Iterator<Item = ChunkSlice> + Send {
     let with_offsets = extents.into_iter().scan(0_u64, |end, extent| {
         let start = *end;
@@ -87,7 +87,7 @@ pub(super) fn slices(extents: Vec<Extent>, range: Range<u64>) -> impl Iterator<I
     })
 }
 
-/// Where a chunk lies.
+/// Returns the address of the item that stores chunk `number` of an extent.
 pub(super) fn chunk_address(extent: u128, number: u32) -> Address {
     let key = [extent.to_be_bytes().as_slice(), number.to_be_bytes().as_slice()].concat();
     Address::new(CHUNKS_TABLE.into(), key.into(), Bytes::new()).expect("a key of 20 bytes is none too long")
@@ -100,10 +100,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Against the object written out, one number for each byte's place: any range of any pieces is found whole, in
-        /// order, and nothing else is.
+        /// For any extents and any range, the slices are contiguous, in order and within their chunks.
         #[test]
-        fn slices_are_the_range(
+        fn slices_cover_exactly_the_requested_range(
             sizes in prop::collection::vec(
                 prop_oneof![
                 0..3_u64,

@@ -1,6 +1,6 @@
-//! Sweeping: chunks that no manifest names any more go, when that is sure ([`gc_record`](super::gc_record)).
+//! Object GC: deletes chunks once it is certain that no manifest references them ([`gc_record`](super::gc_record)).
 //!
-//! Anybody may sweep at any time, also two at once: whatever is done twice is done once.
+//! Every step is idempotent, so any number of collectors may run concurrently.
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, WallTime};
@@ -15,14 +15,14 @@ use super::store::{ObjectStore, StoreError, malformed, newest};
 use super::upload::{FIRST_PART, Upload, part_address, parts_table_address, upload_address};
 use crate::item_store::ItemStore;
 
-/// What a sweep did.
+/// The work done by one object garbage collection pass over a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct GcStats {
-    /// Chunks that were deleted.
+    /// The number of chunks deleted.
     pub chunks: u64,
-    /// Uploads that were taken for abandoned.
+    /// The number of idle uploads that were marked as abandoned.
     pub abandoned: u64,
-    /// Notes that stay for another time.
+    /// The number of GC records that were postponed to a later pass.
     pub deferred: u64,
 }
 
@@ -40,13 +40,15 @@ pub struct GcCursor {
 }
 
 impl<I: ItemStore> ObjectStore<I> {
-    /// All buckets, those included that were deleted and have left something.
+    /// Returns the buckets that garbage collection must visit, including deleted ones that are not yet cleaned up.
     pub async fn gc_buckets(&self) -> Result<Vec<BucketName>, StoreError<I>> {
         Ok(self.all_buckets().await?.into_iter().map(|(bucket, _)| bucket.name).collect())
     }
 
-    /// Sweeps a bucket. What could not be looked at stays for the next time; the first such error is returned at the
-    /// end.
+    /// Runs a full garbage collection pass over a bucket.
+    ///
+    /// Uploads and GC records that cannot be processed are left for the next pass. The first such error is returned at
+    /// the end.
     pub async fn collect_garbage(&self, bucket: &BucketName) -> Result<GcStats, StoreError<I>> {
         self.collect_garbage_from(bucket, &mut GcCursor::default()).await
     }
@@ -95,7 +97,8 @@ impl<I: ItemStore> ObjectStore<I> {
         error.map_or(Ok(stats), Err)
     }
 
-    /// Ends what a bucket was that is deleted, or brings it back when somebody has put an object into it meanwhile.
+    /// Removes the records of deleted buckets that have no data left. Restores a deleted bucket if a concurrent put has
+    /// added an object to it.
     pub async fn collect_deleted_buckets(&self) -> Result<(), StoreError<I>> {
         for (bucket, deleted) in self.all_buckets().await? {
             if deleted && self.has_objects(&bucket.name).await? {
@@ -124,7 +127,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(false)
     }
 
-    /// Ends the record of an upload whose writer is gone. Whether it did.
+    /// Abandons an upload that has been idle for its grace period. Returns whether the upload was abandoned.
     async fn abandon_if_idle(
         &self,
         bucket: &BucketName,
@@ -141,7 +144,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(true)
     }
 
-    /// Carries out what follows from a note. How many chunks went; none when it stays.
+    /// Processes a GC record that is due. Returns the number of deleted chunks, or `None` if the record was postponed.
     async fn process_gc_record(
         &self,
         bucket: &BucketName,
@@ -155,7 +158,7 @@ impl<I: ItemStore> ObjectStore<I> {
             GcAction::Collect => Some(self.delete_upload_data(gc_record).await?),
             GcAction::Keep => Some(0),
             GcAction::Wait(until) => {
-                // The later note first: one of the two is always there.
+                // Write the postponed record before deleting this one, so that one of them always exists.
                 self.write(gc_record_address(bucket, until, gc_record.upload), gc_record.encode(), Bytes::new())
                     .await?;
                 None
@@ -165,7 +168,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(collected)
     }
 
-    /// What there is of an upload.
+    /// Determines the state of a GC record's upload from the upload record and the object's manifest.
     async fn upload_state(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<UploadState, StoreError<I>> {
         let name = ObjectName::new(&gc_record.name)?;
         let state_of = |versions: &[_]| match references_upload(versions, gc_record.upload)? {
@@ -179,15 +182,15 @@ impl<I: ItemStore> ObjectStore<I> {
         if !record.versions.is_empty() {
             return Ok(UploadState::InProgress);
         }
-        // Nothing may be known of it: its tombstone is purged. Only then is no older hint left that could bring the
-        // manifest, and only all owners can say that none of them has it.
+        // Wait until the upload record's tombstone is purged, which proves that no older hint can still deliver the
+        // manifest. Then read from all owners, because a single one could have it.
         if !CausalContext::is_empty_token(&record.token) {
             return Ok(UploadState::Tombstoned);
         }
         state_of(&self.read_with_quorum(manifest_address(bucket, &name), self.items.replicas()).await?.versions)
     }
 
-    /// Deletes the chunks, and what lists them.
+    /// Deletes an upload's chunks, part records and part lists. Returns the number of deleted chunks.
     async fn delete_upload_data(&self, gc_record: &GcRecord) -> Result<u64, StoreError<I>> {
         let upload = gc_record.upload;
         let mut chunks = self.delete_extent(upload, gc_record.chunks).await?;
@@ -210,8 +213,10 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 }
 
-/// An upload in parts whose record has outlived its object could be finished again while its chunks go. It is given
-/// up, and goes that way. Whether it was such a one.
+/// Aborts a multipart upload whose upload record has outlived its replaced object, and returns whether it did so.
+///
+/// Such an upload could otherwise be completed again while its chunks are being deleted. It is collected later as an
+/// abandoned upload.
 async fn abort_stale_upload<I: ItemStore>(
     objects: &ObjectStore<I>,
     bucket: &BucketName,

@@ -1,23 +1,26 @@
-//! What is no longer named, and when its chunks may go.
+//! GC records, and the rules that decide when the chunks of an upload may be deleted.
 //!
 //! ```text
-//!   quorate.object-garbage    bucket    due u64 | upload    why the chunks of an upload may be garbage
+//!   table                     key       sort key            value
+//!   quorate.object-garbage    bucket    due u64 | upload    why the upload's chunks may be garbage
 //! ```
 //!
-//! An acknowledged object keeps its chunks, whatever surfaces late. There are two ways to become garbage:
+//! An acknowledged object keeps its chunks, even if delayed writes arrive later. An upload can become garbage in two
+//! ways:
 //!
-//! - **Replaced.** Whoever puts a manifest in the place of another, or deletes it, notes the other's upload first. That
-//!   manifest was read by a quorum. Once a quorum does not show it any more it was replaced, and a write that was
-//!   replaced never returns (I8). Its chunks stay an hour longer, for readers under way. As long as it is shown,
-//!   the write that was to replace it may still surface, and the note stays.
-//! - **Abandoned.** A writer is gone, and nobody knows whether its manifest was written. It may lie as a hint on some
-//!   node, and would replace a good object by one without chunks. So first the upload's record is deleted. Its
-//!   tombstone is purged only after every member has delivered its older hints, finished its older requests and
-//!   repaired its partitions (`src/docs/deletes.md`). So a record of which there is *no trace* proves that nothing is
-//!   on its way, and then a read of *all* owners tells whether the manifest is there.
+//! - **Replaced.** Before a writer replaces or deletes a manifest, it writes a GC record for that manifest's upload. A
+//!   quorum read returned the manifest, so once a quorum read no longer does, it has been replaced and cannot come
+//!   back, by I8 (deletes are permanent). Its chunks are kept for an hour, for reads in progress. While the manifest is
+//!   still visible, the replacing write may yet take effect, so the GC record is kept.
+//! - **Abandoned.** The writer has disappeared, and it is unknown whether its manifest was written. The manifest could
+//!   exist as a hint and later replace a good object with one that has no chunks. The collector therefore deletes the
+//!   upload record first. That tombstone is purged only after every member has delivered its older hints, finished its
+//!   older requests and repaired its partitions (`src/docs/deletes.md`). A *purged* upload record thus proves that no
+//!   write is in flight, and a read from *all* owners then shows whether the manifest exists.
 //!
-//! A writer that was only slow finds its record gone after its manifest is written, and does not acknowledge it. It
-//! reads the record after the manifest, and the sweeper the manifest after the record: one of them sees the other.
+//! A writer that was merely slow finds its upload record deleted after writing the manifest, and does not acknowledge
+//! the object. The writer reads the upload record after writing the manifest, and the collector reads the manifest
+//! after deleting the upload record, so at least one of them observes the other.
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, WallTime};
@@ -26,37 +29,37 @@ use serde::{Deserialize, Serialize};
 use super::names::BucketName;
 use super::record::{self, FormatError};
 
-/// The table of the notes.
+/// The table that stores GC records.
 const GC_TABLE: &str = "quorate.object-garbage";
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// How long things are left alone, milliseconds.
+/// The waiting periods of object garbage collection, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcGracePeriods {
-    /// Chunks that nobody names any more: a download that takes longer, of an object that was replaced meanwhile, has
-    /// to begin again.
+    /// The time for which the chunks of a replaced or deleted object are kept. A download that takes longer must start
+    /// over.
     pub readers_ms: u64,
-    /// A writer that says nothing: then it is gone.
+    /// The inactivity after which a single-part upload is considered abandoned.
     pub idle_writer_ms: u64,
-    /// An upload in parts, which may rest between them: whoever began it goes on within this time.
+    /// The inactivity after which a multipart upload is considered abandoned. Clients may pause this long between
+    /// parts.
     pub idle_multipart_ms: u64,
-    /// Chunks of an upload whose record was ended, before the first look at them: longer than any request is on its
-    /// way.
+    /// The delay between abandoning an upload and first checking its GC record. It exceeds the lifetime of any request.
     pub in_flight_ms: u64,
-    /// A note about an object that is still there: a write that was to replace it and did not surface in this time
-    /// never will. If it does, some chunks stay that nobody needs.
+    /// The time for which a GC record is kept while its object is still visible. After that, the replacing write is
+    /// assumed to be lost; if it still takes effect, the old chunks leak.
     pub late_write_ms: u64,
-    /// Between two looks at a note, at least.
+    /// The minimum interval between two checks of a GC record.
     pub recheck_ms_min: u64,
-    /// The longest time between two looks.
+    /// The maximum interval between two checks of a GC record.
     pub recheck_ms_max: u64,
 }
 
 impl GcGracePeriods {
-    /// What a cluster goes by. No request is on its way for longer than a minute.
+    /// The grace periods used in production, where no request is in flight for more than a minute.
     pub const DEFAULT: Self = Self {
         readers_ms: HOUR,
         idle_writer_ms: DAY,
@@ -68,62 +71,62 @@ impl GcGracePeriods {
     };
 }
 
-/// Why an upload's chunks may be garbage.
+/// The reason why the chunks of an upload may be garbage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GcCause {
-    /// Its manifest was, or is about to be, replaced or deleted.
+    /// The upload's manifest was, or is about to be, replaced or deleted.
     Replaced,
-    /// Its writer is gone.
+    /// The upload was aborted, or its writer has been inactive for too long.
     Abandoned,
 }
 
-/// A note that the chunks of an upload may be garbage.
+/// A stored marker that schedules the chunks of an upload for a garbage collection check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRecord {
-    /// The object that they belong to, or were to.
+    /// The name of the object that the upload was for.
     pub name: String,
-    /// The upload.
+    /// The upload's ID.
     pub upload: u128,
-    /// Why its chunks may be named by nobody.
+    /// The reason why the upload's chunks may be unreferenced.
     pub cause: GcCause,
-    /// Chunks that may exist of the upload's own piece.
+    /// An upper bound on the number of chunks in the upload's own extent, which excludes multipart parts.
     pub chunks: u32,
-    /// It came in parts.
+    /// Whether the upload is a multipart upload.
     pub multipart: bool,
-    /// When this was noted, milliseconds since 1970.
+    /// The creation time of this GC record, in milliseconds since the Unix epoch.
     pub created: u64,
 }
 
-/// What is found of an upload in the cluster.
+/// The state of an upload, as the garbage collector observes it in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UploadState {
-    /// A manifest names it.
+    /// A manifest references the upload.
     Referenced,
-    /// Its record is there: its writer is, too.
+    /// The upload record exists, so its writer may still be active.
     InProgress,
-    /// Its record was deleted, and not everybody has forgotten it.
+    /// The upload record was deleted, but its tombstone has not been purged yet.
     Tombstoned,
-    /// Nothing. Of an abandoned one, all owners say so, and no older hint is left anywhere.
+    /// No manifest references the upload. For an abandoned upload, all owners confirm this and no older hint remains.
     Gone,
 }
 
-/// What is to be done with a note.
+/// The garbage collector's decision about one GC record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GcAction {
-    /// The chunks go, and then the note.
+    /// Delete the chunks, and then the GC record.
     Collect,
-    /// The chunks stay, and the note goes.
+    /// Keep the chunks and delete the GC record.
     Keep,
-    /// Look again then.
+    /// Check the GC record again at the given time.
     Wait(WallTime),
 }
 
 impl GcRecord {
-    /// What follows from a look at the cluster.
+    /// Decides whether to delete the upload's chunks, keep them or check again later, given its observed `state`.
     #[must_use]
     pub fn decide(&self, state: UploadState, now: WallTime, grace: &GcGracePeriods) -> GcAction {
         let age = now.as_millis().saturating_sub(self.created);
-        // Each look later than the one before it: as long again as it took so far.
+        // Back off exponentially: the delay equals the record's age.
         let delay = age.clamp(grace.recheck_ms_min, grace.recheck_ms_max);
         let later = || GcAction::Wait(WallTime::from_millis(now.as_millis().saturating_add(delay)));
         match (self.cause, state) {
@@ -134,7 +137,7 @@ impl GcRecord {
         }
     }
 
-    /// When it is looked at first.
+    /// Returns the time at which the collector should first check this record.
     #[must_use]
     pub const fn first_due(&self, grace: &GcGracePeriods) -> WallTime {
         WallTime::from_millis(self.created.saturating_add(match self.cause {
@@ -152,7 +155,7 @@ impl GcRecord {
     }
 }
 
-/// Where a note lies that is due then.
+/// Returns the address of the GC record for `upload` that is due at `due`.
 pub(super) fn gc_record_address(bucket: &BucketName, due: WallTime, upload: u128) -> Address {
     let sort = [due.as_millis().to_be_bytes().as_slice(), upload.to_be_bytes().as_slice()].concat();
     Address::new(GC_TABLE.into(), bucket.to_key(), sort.into()).expect("a sort key of 24 bytes")
@@ -170,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_go_only_where_there_is_no_trace_however_old_the_note_is() {
+    fn only_gone_uploads_are_collected_regardless_of_age() {
         for cause in [GcCause::Replaced, GcCause::Abandoned] {
             for (state, age) in STATES.into_iter().flat_map(|state| [0, HOUR, 1000 * DAY].map(|age| (state, age))) {
                 let action = gc_record(cause).decide(state, WallTime::from_millis(DAY + age), &GcGracePeriods::DEFAULT);
@@ -183,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn note_of_an_object_that_is_still_there_waits_for_the_write_that_replaces_it() {
+    fn record_of_a_visible_object_waits_for_the_replacing_write() {
         let decide = |at| {
             gc_record(GcCause::Replaced).decide(
                 UploadState::Referenced,
@@ -193,7 +196,7 @@ mod tests {
         };
         assert_eq!(decide(DAY + 2 * HOUR), GcAction::Wait(WallTime::from_millis(DAY + 4 * HOUR)));
         assert_eq!(decide(DAY + GcGracePeriods::DEFAULT.late_write_ms), GcAction::Keep);
-        // A clock that was put back.
+        // The clock was set back.
         assert_eq!(decide(0), GcAction::Wait(WallTime::from_millis(HOUR)));
     }
 }

@@ -1,7 +1,8 @@
-//! Listing the objects of a bucket, in the order of their names.
+//! Lists the objects of a bucket in name order.
 //!
-//! Names with a delimiter behind the prefix are shown as one: `photos/` for `photos/1.jpg` and `photos/2.jpg`. The
-//! listing goes on behind all names of such a group, so a group costs one item, however many objects it has.
+//! Names that contain the delimiter after the prefix are grouped into a common prefix, as in S3: `photos/` for
+//! `photos/1.jpg` and `photos/2.jpg`. The listing then seeks past the group, so its cost does not depend on the number
+//! of objects in it.
 
 use bytes::Bytes;
 use quorate_protocol::types::Address;
@@ -15,32 +16,32 @@ use super::store::{ObjectStore, StoreError, malformed, newest, successor};
 use super::upload::{FIRST_NAME, OBJECTS_TABLE};
 use crate::item_store::ItemStore;
 
-/// What is asked of a bucket.
+/// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ListOptions {
-    /// Only names that begin with this.
+    /// The prefix that listed names must have.
     pub prefix: String,
-    /// Names that have this behind the prefix are shown as one; empty for none.
+    /// The delimiter that groups names into common prefixes, or empty for no grouping.
     pub delimiter: String,
-    /// Where to begin: [`ObjectListing::next`] of the page before, or [`ListOptions::start_after`] a name.
+    /// The start position: [`ObjectListing::next`] of the previous page, or the result of [`ListOptions::start_after`].
     pub from: Bytes,
-    /// At most so many names and groups.
+    /// The maximum number of objects and common prefixes together.
     pub limit: usize,
 }
 
-/// A page of a bucket.
+/// One page of the objects in a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObjectListing {
-    /// Objects, by name.
+    /// The objects, in name order.
     pub objects: Vec<ObjectInfo>,
-    /// Groups of objects: what their names have in common, the delimiter included.
+    /// The prefixes shared by groups of objects, each including the delimiter.
     pub common_prefixes: Vec<String>,
-    /// Where the next page begins; none when there is nothing behind this one.
+    /// The start position of the next page, or `None` on the last page.
     pub next: Option<Bytes>,
 }
 
 impl ListOptions {
-    /// Where the names behind this one begin; behind all of its group when it is what a group is shown as.
+    /// Returns the listing position just after `name`. If `name` is a common prefix, skips all names under it.
     #[must_use]
     pub fn start_after(&self, name: &str) -> Bytes {
         match self.common_prefix(name) {
@@ -49,7 +50,7 @@ impl ListOptions {
         }
     }
 
-    /// The group that a name is shown in.
+    /// Returns the common prefix under which `name` is listed, if any.
     fn common_prefix<'a>(&self, name: &'a str) -> Option<&'a str> {
         let rest = name.strip_prefix(&self.prefix).filter(|_| !self.delimiter.is_empty())?;
         let end = rest.find(&self.delimiter)? + self.delimiter.len();
@@ -57,7 +58,8 @@ impl ListOptions {
     }
 }
 
-/// Behind all names that begin with this. No text ends with the highest byte.
+/// Returns the first sort key above all names with this prefix. The increment cannot overflow, because UTF-8 never
+/// contains 0xFF.
 fn prefix_end(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -67,7 +69,7 @@ fn prefix_end(prefix: &str) -> Bytes {
 }
 
 impl<I: ItemStore> ObjectStore<I> {
-    /// A page of a bucket's objects.
+    /// Returns one page of a bucket's objects, in name order.
     pub async fn list(&self, bucket: &BucketName, options: &ListOptions) -> Result<ObjectListing, StoreError<I>> {
         self.find_bucket(bucket).await?;
         let start = options.from.as_ref().max(options.prefix.as_bytes()).max(FIRST_NAME);
@@ -83,9 +85,9 @@ impl<I: ItemStore> ObjectStore<I> {
                 break;
             }
             let wanted = options.limit - page.objects.len() - page.common_prefixes.len();
-            // With groups most of what is read may be passed over.
+            // With a delimiter, most of the items read may be skipped, so read fewer.
             let limit = if options.delimiter.is_empty() { wanted } else { wanted.min(DELIMITED_PAGE_ITEMS) };
-            // A name at its longest has nothing directly behind it but by its last byte.
+            // The successor of a maximum-length name is too long for a sort key, which `start_address` handles.
             let Some(first) = start_address(bucket, &from) else { return Err(malformed(OBJECT_NAME)) };
             let range = RangeRequest {
                 until: until.clone(),
@@ -118,11 +120,12 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 }
 
-/// Items that are read at once where groups are passed over.
+/// The maximum number of items per range read in a listing with a delimiter.
 const DELIMITED_PAGE_ITEMS: usize = 100;
 const OBJECT_NAME: &str = "name of an object";
 
-/// The first item from a sort key on; one that is too long for an item is cut, and then raised.
+/// Returns the first valid address at or after the sort key `from`. A key that is too long is truncated and its last
+/// byte incremented.
 fn start_address(bucket: &BucketName, from: &Bytes) -> Option<Address> {
     use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
     let from = match from.get(..SORT_KEY_BYTES_MAX) {

@@ -1,10 +1,10 @@
-//! The manifest: all that is known of an object, and where its bytes are.
+//! Manifests, which describe an object and locate its bytes.
 //!
-//! It is the item whose sort key is the object's name, under the bucket's name as key. Whoever puts a manifest in the
-//! place of another has changed the object, as a whole and at once.
+//! A manifest is the item whose key is the bucket name and whose sort key is the object name. Replacing it replaces the
+//! object atomically.
 //!
-//! A small object is in its manifest. The list of the parts of a large one is an item of its own: it may have 240 KiB,
-//! and manifests are what is read to list a bucket.
+//! A small object is stored inline in its manifest. The part list of a multipart object is a separate item, because it
+//! can reach 240 KiB and listing a bucket reads every manifest.
 
 use std::collections::BTreeMap;
 
@@ -14,77 +14,78 @@ use serde::{Deserialize, Serialize};
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::record::{self, FormatError};
 
-/// Largest manifest, bytes: a thousand of them are a page of a listing.
+/// The maximum size of an encoded manifest in bytes. A page of a listing holds a thousand manifests.
 pub(super) const MANIFEST_BYTES_MAX: usize = 4096;
-/// Names and values of what its owner says of an object, bytes, as at Amazon.
+/// The maximum total size of the names and values of an object's user metadata in bytes, as in Amazon S3.
 pub const METADATA_BYTES_MAX: usize = 2048;
-/// Names and values of its standard headers, bytes.
+/// The maximum total size of the names and values of an object's standard HTTP headers in bytes.
 pub const HEADER_BYTES_MAX: usize = 1024;
-/// Longest ETag: 32 hexadecimal digits, a hyphen, and a number of parts.
+/// The maximum length of an ETag: 32 hexadecimal digits, a hyphen and the number of parts.
 const ETAG_BYTES_MAX: usize = 40;
-/// Parts of an object at most, as at Amazon.
+/// The maximum number of parts of a multipart object, as in Amazon S3.
 pub const PARTS_MAX: u16 = 10_000;
 
-/// A seal's ETag and checksums, with names and lengths, bytes.
+/// The maximum encoded size of an `ObjectDigest` in bytes, including header names and length prefixes.
 pub(super) const DIGEST_BYTES_MAX: usize = ETAG_BYTES_MAX + 256;
-/// A manifest without content has room, whatever its headers: names and lengths take the rest.
+/// A manifest without inline content must fit with any valid labels. 512 bytes cover its other fields and lengths.
 const _: () = assert!(METADATA_BYTES_MAX + HEADER_BYTES_MAX + DIGEST_BYTES_MAX + 512 <= MANIFEST_BYTES_MAX);
-/// Headers and entries of metadata at most, so that their lengths fit, too.
+/// The maximum number of headers and metadata entries together, which bounds the space for their length prefixes.
 const ENTRIES_MAX: usize = 64;
 
-/// An object is described by too much. Whose fault: the caller's. Nothing changed.
+/// The error for object headers or metadata that exceed a limit. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    /// Metadata over the limit.
+    /// The user metadata exceeds [`METADATA_BYTES_MAX`].
     #[error("the object's metadata has {0} bytes of names and values; the limit is {METADATA_BYTES_MAX}")]
     Metadata(usize),
-    /// Standard headers over the limit.
+    /// The standard headers exceed [`HEADER_BYTES_MAX`].
     #[error("the object's headers have {0} bytes of names and values; the limit is {HEADER_BYTES_MAX}")]
     Headers(usize),
-    /// Too many of both.
+    /// The object has too many headers and metadata entries in total.
     #[error("the object has {0} headers and entries of metadata; the limit is {ENTRIES_MAX}")]
     Entries(usize),
 }
 
-/// What is said of an object beside its bytes. Names are lower case.
+/// The HTTP headers and user metadata stored with an object. Names are lower case.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ObjectLabels {
-    /// Standard headers of HTTP that are given back with the object, such as `content-type`.
+    /// Standard HTTP headers that are returned with the object, such as `content-type`.
     pub headers: BTreeMap<String, String>,
-    /// Whatever its owner wants to note.
+    /// User-defined name-value pairs.
     pub metadata: BTreeMap<String, String>,
 }
 
-/// An object.
+/// The stored description of an object: its size, ETag, labels and the location of its bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Manifest {
-    /// The size of the object, bytes.
+    /// The size of the object in bytes.
     pub(super) size: u64,
-    /// A name for its content: another content has another one.
+    /// The entity tag, which changes whenever the content does.
     pub(super) etag: String,
-    /// What is said of it.
+    /// The object's HTTP headers and user metadata.
     pub(super) labels: ObjectLabels,
-    /// Where its bytes are.
+    /// The location of the object's bytes.
     pub(super) content: ManifestContent,
 }
 
-/// Where an object's bytes are.
+/// The location of an object's bytes: inline, in one extent, or in a list of parts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ManifestContent {
-    /// The bytes lie in the manifest itself.
+    /// The bytes are stored in the manifest itself.
     Inline(Vec<u8>),
-    /// In the chunks of one piece, which has the upload's number.
+    /// The bytes are in a single extent, whose ID is the upload ID.
     Extent(u128),
-    /// In the pieces of the upload's list with this hash: two who finish an upload at once may choose different parts.
+    /// The bytes are in the extents of the upload's part list with this hash. The hash is needed because concurrent
+    /// completions of one upload can select different parts.
     Multipart { upload: u128, list_hash: u128 },
 }
 
-/// What is known of an object's bytes when all have come.
+/// The ETag and checksums of an object's content, known once all of it has been received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObjectDigest {
-    /// A name for its content: another content has another one.
+    /// The entity tag, which changes whenever the content does.
     pub etag: String,
-    /// Headers that say more of them: checksums, one or two.
+    /// The content's checksums (typically one or two), keyed by HTTP header name.
     pub headers: BTreeMap<String, String>,
 }
 
@@ -95,16 +96,16 @@ impl From<String> for ObjectDigest {
 }
 
 impl ObjectLabels {
-    /// Only a content type.
+    /// Creates labels that contain only a `content-type` header.
     #[must_use]
     pub fn with_content_type(content_type: &str) -> Self {
         Self { headers: [("content-type".to_owned(), content_type.to_owned())].into(), metadata: BTreeMap::new() }
     }
 
-    /// Checks the limits.
+    /// Checks the size and number of the headers and metadata entries.
     ///
     /// # Errors
-    /// Which limit is passed, and by what.
+    /// Returns a [`LabelError`] for the first limit that is exceeded.
     pub fn validate(&self) -> Result<(), LabelError> {
         let bytes = |map: &BTreeMap<String, String>| map.iter().map(|(name, value)| name.len() + value.len()).sum();
         let (headers, metadata): (usize, usize) = (bytes(&self.headers), bytes(&self.metadata));
@@ -118,15 +119,15 @@ impl ObjectLabels {
 }
 
 impl Manifest {
-    /// As the value of its item.
+    /// Encodes the manifest as an item value.
     pub(super) fn encode(&self) -> Bytes {
         record::encode(self)
     }
 
-    /// The manifest that a value is.
+    /// Decodes and validates a manifest from an item value.
     ///
     /// # Errors
-    /// It is none, or one of a newer program.
+    /// Fails if the value is malformed or has a newer format.
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
         let malformed = Err(FormatError::Malformed { what: MANIFEST });
         if value.len() > MANIFEST_BYTES_MAX {
@@ -140,7 +141,7 @@ impl Manifest {
         }
     }
 
-    /// The upload that its bytes came with, when they are in chunks.
+    /// Returns the ID of the upload that wrote the object's chunks, or `None` for an inline object.
     pub(super) const fn upload(&self) -> Option<u128> {
         match self.content {
             ManifestContent::Inline(_) => None,
@@ -149,12 +150,12 @@ impl Manifest {
     }
 }
 
-/// The pieces of an object, in order, as the value of an item.
+/// Encodes the ordered extents of a multipart object as an item value.
 pub(super) fn encode_extents(extents: &[Extent]) -> Bytes {
     record::encode(&extents)
 }
 
-/// The pieces that an item lists for an object of this size.
+/// Decodes a part list and checks that its extents add up to `size` bytes.
 pub(super) fn decode_extents(value: &[u8], size: u64) -> Result<Vec<Extent>, FormatError> {
     let extents: Vec<Extent> = record::decode(EXTENT_LIST, value)?;
     let total = extents.iter().try_fold(0_u64, |sum, extent| sum.checked_add(extent.size));
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn manifest_comes_back_and_nothing_else_is_taken_for_one() {
+    fn manifest_round_trips_and_invalid_values_are_rejected() {
         for content in [
             ManifestContent::Inline(b"abc".to_vec()),
             ManifestContent::Extent(u128::MAX),
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn fullest_labels_leave_the_manifest_within_its_bound() {
+    fn largest_labels_fit_in_a_manifest() {
         let fill = |count: usize, bytes: usize| -> BTreeMap<String, String> {
             (0..count).map(|n| (format!("{n:02}"), "x".repeat(bytes / count - 2))).collect()
         };
@@ -210,7 +211,7 @@ mod tests {
         };
         let bytes = manifest.encode().len();
         assert!(bytes <= MANIFEST_BYTES_MAX);
-        // And every checksum that there is, in base64.
+        // Add every supported checksum, with its length in base64.
         let checksums = [("crc32", 8), ("crc32c", 8), ("crc64nvme", 12), ("sha1", 28), ("sha256", 44)];
         let mut with_checksums = manifest;
         with_checksums
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_list_of_parts_is_a_value() {
+    fn longest_part_list_fits_in_one_value() {
         let extents = vec![Extent { id: u128::MAX, size: 5 << 30 }; usize::from(PARTS_MAX)];
         let value = encode_extents(&extents);
         assert!(value.len() <= quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT, "{}", value.len());

@@ -1,21 +1,25 @@
-//! Buckets of objects: opaque, of any size up to 5 TiB, and seldom changed.
+//! Buckets of opaque, rarely modified objects of up to 5 TiB.
 //!
 //! ```text
-//!   table                     key            sort key              value
-//!   quorate.buckets           all            bucket                when it was made
-//!   quorate.objects           bucket         name                  manifest: size, ETag, labels, where the bytes are
-//!                             bucket         00 name 00 upload     an upload under way
-//!   quorate.object-chunks     piece number                         1 MiB
-//!   quorate.object-parts      upload         part piece            a part that has come; without sort key, the chosen
-//!   quorate.object-garbage    bucket         due upload            chunks that may be garbage then
+//!   table                    key             sort key            value
+//!   quorate.buckets          all             bucket              creation time
+//!   quorate.objects          bucket          name                manifest: size, ETag, labels, location of the bytes
+//!                            bucket          00 name 00 upload   an upload in progress
+//!   quorate.object-chunks    extent index                        up to 1 MiB of data
+//!   quorate.object-parts     upload          part extent         an uploaded part
+//!                            upload                              the list of parts in the completed object
+//!   quorate.object-garbage   bucket          due upload          GC record: chunks that may be garbage when due
 //! ```
 //!
-//! A reader sees the old object or the new one, never a mixture. Chunks that nobody names go, and an acknowledged
-//! object keeps its own ([`gc_record`]).
+//! A reader sees either the old or the new object, never a mixture. Unreferenced chunks are eventually deleted, but an
+//! acknowledged object keeps its chunks ([`gc_record`]).
 //!
-//! *Caveats.* All names of a bucket lie in one partition: a bucket is as fast as three nodes are, its bytes as all. Of
-//! two objects that are put under one name at the same moment the later one is shown, by the clocks of the nodes; the
-//! next write or delete covers both.
+//! # Limitations
+//!
+//! - All names of a bucket are in one partition, so its owners limit the bucket's request rate. Chunks are spread over
+//!   all nodes.
+//! - Of two concurrent puts to one name, reads return the later one according to the nodes' clocks. The next write or
+//!   delete replaces both.
 
 mod chunking;
 mod error;

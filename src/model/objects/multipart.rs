@@ -1,8 +1,8 @@
-//! Objects that come in parts: begun, sent part by part and in any order, and finished at once.
+//! Multipart uploads, whose parts are sent in any order and then combined atomically.
 //!
-//! Each attempt of a part has chunks of its own, so two at once cannot mix. What is finished is a list of parts,
-//! written before the manifest that names it. Attempts that it leaves out stay as long as the object: nobody can know
-//! that no other list has them, whose manifest is still on its way.
+//! Each attempt to upload a part has its own chunks, so concurrent attempts cannot mix. Completion writes a part list,
+//! and then the manifest that references it. Attempts that the list omits are kept as long as the object, because a
+//! delayed manifest from another completion could reference them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,25 +27,26 @@ use super::upload::{
 use super::write::UploadLease;
 use crate::item_store::ItemStore;
 
-/// Least bytes of every part but the last, as at Amazon.
+/// The minimum size in bytes of every part except the last, as in Amazon S3.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
-/// Chunks that the record of a new part allows: most parts have 5 to 64 MiB.
+/// The number of chunks that a new part record reserves. Most parts are 5 to 64 MiB.
 const PART_RESERVED_CHUNKS: u32 = 64;
-/// The record of an upload is written again after this part of the time that it may rest: ten minutes.
+/// The multipart idle period divided by this number is the minimum interval between refreshes of an upload record: ten
+/// minutes by default.
 const REFRESH_DIVISOR: u64 = 1000;
 
-/// A part that is to belong to the object.
+/// A part to include when completing a multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartSelection {
     /// The number of the part in its upload.
     pub number: u16,
-    /// The ETag that it was acknowledged with; the newest attempt when none.
+    /// The ETag returned when the part was uploaded, or `None` to select its newest attempt.
     pub etag: Option<String>,
 }
 
 impl<I: ItemStore> ObjectStore<I> {
-    /// Begins an object that comes in parts. Returns the number by which the upload is known; `resume_key` is for who
-    /// wants to find it again.
+    /// Starts a multipart upload and returns its ID. `resume_key` is an arbitrary string by which the caller can find
+    /// the upload again.
     pub async fn create_upload(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
@@ -69,7 +70,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(id)
     }
 
-    /// An upload that is under way.
+    /// Returns a multipart upload that is in progress, or fails with [`ObjectError::NoSuchUpload`].
     pub async fn find_upload(&self, bucket: &BucketName, name: &ObjectName, id: u128) -> Result<Upload, StoreError<I>> {
         let found = self.read(upload_address(bucket, name, id)).await?;
         let version = newest(&found.versions).ok_or(ObjectError::NoSuchUpload)?;
@@ -77,7 +78,8 @@ impl<I: ItemStore> ObjectStore<I> {
         if upload.multipart.is_some() { Ok(upload) } else { Err(ObjectError::NoSuchUpload) }
     }
 
-    /// Stores a part. `etag` as for [`put`](ObjectStore::put).
+    /// Stores one part of a multipart upload. `etag` is called after all bytes have been read, like `digest` in
+    /// [`put`](ObjectStore::put).
     pub async fn put_part<S: Into<ObjectDigest>>(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
@@ -112,12 +114,12 @@ impl<I: ItemStore> ObjectStore<I> {
             checksums,
         };
         self.write(lease.address, part.encode(), found.token).await?;
-        // So that the upload does not rest, and is there yet.
+        // Mark the upload as active, and check that it still exists.
         self.refresh(&upload_address(bucket, name, upload)).await?;
         Ok(completed)
     }
 
-    /// The parts that have arrived, by number; of several attempts the last one.
+    /// Lists the completed parts of an upload by number, with only the newest attempt of each.
     pub async fn parts(
         &self,
         bucket: &BucketName,
@@ -135,8 +137,10 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(newest.into_values().collect())
     }
 
-    /// Makes the object of its parts. `etag` names the whole by what it consists of, or refuses it. Whoever does not
-    /// know whether it was done may do it again.
+    /// Completes a multipart upload by creating the object from the `selected` parts.
+    ///
+    /// `etag` computes the object's ETag from those parts, or rejects them. The call can be retried safely if its
+    /// outcome is unknown.
     pub async fn complete(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
@@ -167,7 +171,7 @@ impl<I: ItemStore> ObjectStore<I> {
         let labels = record.multipart.unwrap_or_default();
         let address = upload_address(bucket, name, upload);
         match self.refresh(&address).await {
-            // Somebody did the same, and is done.
+            // A concurrent call may have just completed the upload.
             Err(ObjectError::NoSuchUpload) => return self.find_completed((bucket, name, upload), &etag).await,
             refreshed => refreshed?,
         }
@@ -181,7 +185,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(ObjectInfo::new(name, manifest, self.items.now()))
     }
 
-    /// The object that an upload became, when it was finished already with the same content.
+    /// Returns the object if this upload was already completed with the same ETag.
     async fn find_completed(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
@@ -197,8 +201,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Err(ObjectError::NoSuchUpload)
     }
 
-    /// Whether somebody else has named an upload, too, and may have ended its record. `own_write` is the write that
-    /// named it here, unless another one had done so before.
+    /// Returns whether another call also wrote a manifest for this upload, and so may have deleted the upload record.
+    /// `own_write` is this call's manifest write, or `None` if a manifest for the upload existed before it.
     async fn is_committed_by_another(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
@@ -210,13 +214,14 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(references_upload(&versions, upload)?)
     }
 
-    /// Gives an upload up. Its parts go later: somebody may be finishing it at this moment.
+    /// Aborts a multipart upload. Object GC deletes its parts later, because another client may be completing it
+    /// concurrently.
     pub async fn abort(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<(), StoreError<I>> {
         let record = self.find_upload(bucket, name, upload).await?;
         self.abandon(bucket, &record, (upload_address(bucket, name, upload), Bytes::new())).await
     }
 
-    /// Ends an upload's record as far as the token has seen it, and notes its chunks.
+    /// Writes a GC record for an upload's chunks, then deletes the versions of its upload record that `token` covers.
     pub(super) async fn abandon(
         &self,
         bucket: &BucketName,
@@ -235,14 +240,15 @@ impl<I: ItemStore> ObjectStore<I> {
         self.remove(address, token).await
     }
 
-    /// Uploads in parts that are under way, by the names of their objects.
+    /// Lists the multipart uploads in progress in a bucket, ordered by object name.
     pub async fn uploads(&self, bucket: &BucketName) -> Result<Vec<Upload>, StoreError<I>> {
         self.find_bucket(bucket).await?;
         let all = self.all_uploads(bucket).await?;
         Ok(all.into_iter().map(|(.., upload)| upload).filter(|upload| upload.multipart.is_some()).collect())
     }
 
-    /// Says that an upload does not rest, unless somebody has just done so: many parts may come at once.
+    /// Rewrites an upload record to mark the upload as active. Skips the write if the record is recent, because many
+    /// parts can finish concurrently.
     async fn refresh(&self, address: &Address) -> Result<(), StoreError<I>> {
         let found = self.read(address.clone()).await?;
         let version = newest(&found.versions).ok_or(ObjectError::NoSuchUpload)?;
@@ -257,7 +263,7 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Every upload under way, where its record lies, and a token that has seen it.
+    /// Returns every upload in progress in a bucket, with the address and context token of its record.
     pub(super) async fn all_uploads(
         &self,
         bucket: &BucketName,
@@ -275,7 +281,7 @@ impl<I: ItemStore> ObjectStore<I> {
             let (items, rest) = self.read_page(range).await?;
             for (sort, found) in items {
                 let Some(version) = newest(&found.versions) else { continue };
-                // By the clock of a node: a writer's may be days behind, and it would be taken for one that is gone.
+                // Use the node's timestamp. If the writer's clock were days behind, the upload would seem abandoned.
                 let touched = version.hlc.wall_time().as_millis();
                 let upload = Upload { touched, ..Upload::decode(&version.value)? };
                 all.push((address(sort)?, found.token, upload));
@@ -285,7 +291,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(all)
     }
 
-    /// Every attempt of every part.
+    /// Returns the record of every attempt of every part of an upload, keyed by part number and extent ID.
     pub(super) async fn part_attempts(&self, upload: u128) -> Result<Vec<((u16, u128), PartRecord)>, StoreError<I>> {
         let (mut attempts, mut next) = (Vec::new(), Some(Bytes::from_static(FIRST_PART)));
         while let Some(from) = next {
@@ -316,7 +322,7 @@ fn completed_part(((number, extent), part): ((u16, u128), PartRecord)) -> Option
     })
 }
 
-/// The attempts that were chosen, in order.
+/// Resolves each selected part to an uploaded attempt, and validates the order and sizes of the parts.
 fn select_parts<E: std::error::Error + 'static>(
     attempts: &[ListedPart],
     selected: &[PartSelection],

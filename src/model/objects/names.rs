@@ -1,48 +1,48 @@
-//! Names of buckets and objects: what Amazon's S3 allows, so that every tool can reach what any other has stored.
+//! Bucket and object names. They follow the rules of Amazon S3, so that every tool can access every object.
 
 use std::fmt;
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 
-/// Shortest and longest name of a bucket, bytes.
+/// The valid lengths of a bucket name in bytes.
 const BUCKET_BYTES: std::ops::RangeInclusive<usize> = 3..=63;
-/// Longest name of an object, bytes: it is a sort key.
+/// The maximum length of an object name in bytes. The name must fit in a sort key.
 const NAME_BYTES_MAX: usize = SORT_KEY_BYTES_MAX;
 
-/// Whose fault: the caller's. Nothing changed; the same request never succeeds.
+/// The error for an invalid bucket or object name. Nothing changed, and a retry cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// The name of a bucket that cannot be one.
+    /// The bucket name violates the S3 naming rules.
     #[error(
         "{0:?} cannot be a bucket: use 3 to 63 of a-z 0-9 . - that begin and end with a letter or digit, without two \
          dots in a row, and no IP address"
     )]
     InvalidBucket(String),
-    /// An object without a name.
+    /// The object name is empty.
     #[error("the object has no name; it needs 1 to {NAME_BYTES_MAX} bytes")]
     Empty,
-    /// An object's name over the limit.
+    /// The object name is too long. Holds its length in bytes.
     #[error("the object's name has {0} bytes; the limit is {NAME_BYTES_MAX}")]
     TooLong(usize),
-    /// A zero byte: names end with it where something follows them.
+    /// The object name contains a zero byte, which is reserved as a terminator in sort keys.
     #[error("the object's name has a zero byte; leave it out")]
     NulByte,
 }
 
-/// A bucket's name.
+/// A bucket name that satisfies the S3 naming rules.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BucketName(String);
 
-/// An object's name in its bucket: text of 1 to 1,024 bytes. Slashes mean nothing here, only to those who list.
+/// The name of an object within its bucket: 1 to 1,024 bytes of UTF-8. Slashes matter only as delimiters in listings.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectName(String);
 
 impl BucketName {
-    /// Checks the name.
+    /// Validates a bucket name.
     ///
     /// # Errors
-    /// It cannot be one.
+    /// Returns [`NameError::InvalidBucket`] if the name violates the S3 naming rules.
     pub fn new(name: &str) -> Result<Self, NameError> {
         let allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-');
         let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
@@ -55,7 +55,7 @@ impl BucketName {
         Err(NameError::InvalidBucket(name.chars().take(*BUCKET_BYTES.end() + 1).collect()))
     }
 
-    /// The name.
+    /// Returns the bucket name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -67,10 +67,10 @@ impl BucketName {
 }
 
 impl ObjectName {
-    /// Checks the name.
+    /// Validates an object name.
     ///
     /// # Errors
-    /// What is wrong with it, and the limit.
+    /// Fails if the name is empty, is longer than 1,024 bytes or contains a zero byte.
     pub fn new(name: &str) -> Result<Self, NameError> {
         match name.len() {
             0 => Err(NameError::Empty),
@@ -80,7 +80,7 @@ impl ObjectName {
         }
     }
 
-    /// The name.
+    /// Returns the object name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_amazon() {
+    fn names_follow_the_s3_rules() {
         for good in ["abc", "my.bucket-1", "0a0", &"a".repeat(63)] {
             assert_eq!(BucketName::new(good).map(|name| name.to_string()), Ok(good.to_owned()));
         }

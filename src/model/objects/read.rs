@@ -1,7 +1,7 @@
 //! Reading objects.
 //!
-//! A chunk is never changed, so one copy of it is enough; only where that is missing a majority is asked. What is read
-//! belongs to one manifest from the first byte to the last.
+//! Chunks are immutable, so reading one replica is enough; a majority is read only if that replica lacks the chunk. All
+//! bytes of a read belong to the same manifest.
 
 use std::ops::Range;
 
@@ -18,25 +18,25 @@ use super::store::{ObjectStore, StoreError, newest};
 use super::upload::{OBJECTS_TABLE, part_list_address};
 use crate::item_store::ItemStore;
 
-/// Chunks that are read ahead of whoever takes them.
+/// The number of chunks that an object read fetches ahead of its consumer.
 const READ_AHEAD_CHUNKS: usize = 4;
 
-/// What is known of an object beside its bytes.
+/// The name, size, ETag, modification time and labels of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectInfo {
-    /// Its name.
+    /// The object's name within its bucket.
     pub name: String,
-    /// The size of the object, bytes.
+    /// The size of the object in bytes.
     pub size: u64,
-    /// A name for its content: another content has another one.
+    /// The entity tag, which changes whenever the content does.
     pub etag: String,
-    /// When it was written.
+    /// The time at which the object was written.
     pub modified: WallTime,
-    /// What its writer said of it.
+    /// The HTTP headers and user metadata stored with the object.
     pub labels: ObjectLabels,
 }
 
-/// An object that was found: what is read of it is of this one, also when another takes its place meanwhile.
+/// A handle for reading one version of an object, even if the object is replaced in the meantime.
 #[derive(Debug, Clone)]
 pub struct Object<I> {
     objects: ObjectStore<I>,
@@ -52,7 +52,7 @@ enum ObjectData {
     Extents { upload: u128, extents: Vec<Extent> },
 }
 
-/// Where an object's manifest lies.
+/// Returns the address of an object's manifest.
 pub(super) fn manifest_address(bucket: &BucketName, name: &ObjectName) -> Address {
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), name.to_sort_key()).expect("both names were checked")
 }
@@ -65,7 +65,7 @@ impl ObjectInfo {
 }
 
 impl<I: ItemStore> ObjectStore<I> {
-    /// Finds an object.
+    /// Opens the current version of an object for reading. Fails if the bucket or the object does not exist.
     pub async fn open(&self, bucket: &BucketName, name: &ObjectName) -> Result<Object<I>, StoreError<I>> {
         loop {
             let found = self.read(manifest_address(bucket, name)).await?;
@@ -85,7 +85,7 @@ impl<I: ItemStore> ObjectStore<I> {
                         if self.is_referenced(bucket, name, *upload).await? {
                             return Err(ObjectError::Incomplete { found: 0, expected: 1 });
                         }
-                        // Replaced and cleaned up between the two reads: what is there now has its list.
+                        // The object was replaced and collected between the two reads. Retry with the new manifest.
                         continue;
                     };
                     ObjectData::Extents { upload: *upload, extents: decode_extents(&list.value, manifest.size)? }
@@ -96,18 +96,19 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Whether an object still has the bytes of this upload.
+    /// Returns whether a current manifest of the object references `upload`.
     async fn is_referenced(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<bool, StoreError<I>> {
         let found = self.read(manifest_address(bucket, name)).await?;
         Ok(references_upload(&found.versions, upload)?)
     }
 
-    /// A slice of a chunk; none when there is no such chunk.
+    /// Reads a slice of a chunk. If the chunk is missing or has the wrong length, the inner `Err` holds the length
+    /// found.
     async fn read_slice(&self, slice: &ChunkSlice) -> Result<Result<Bytes, usize>, StoreError<I>> {
         let address = chunk_address(slice.extent, slice.number);
         let extract = |bytes: &Bytes| (bytes.len() == slice.chunk_len).then(|| bytes.slice(slice.bytes.clone()));
         let any = GetRequest { address: address.clone(), r: 1, strictness: Strictness::Sloppy };
-        // A copy that cannot be read is as good as none: others may have one.
+        // Treat a failed read like a missing copy, because other replicas may have the chunk.
         if let Ok(found) = self.items.get(any).await
             && let Some(bytes) = found.versions.iter().find_map(|version| extract(&version.value))
         {
@@ -119,7 +120,7 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 }
 
-/// Whether one of these manifests names an upload.
+/// Returns whether any of the manifests in `versions` references `upload`.
 pub(super) fn references_upload(
     versions: &[quorate_protocol::version::Version],
     upload: u128,
@@ -133,17 +134,17 @@ pub(super) fn references_upload(
 }
 
 impl<I: ItemStore> Object<I> {
-    /// What is known of it.
+    /// Returns the object's name, size, ETag and other properties.
     #[must_use]
     pub const fn info(&self) -> &ObjectInfo {
         &self.info
     }
 
-    /// The parts that it came in, in order; none when it came whole.
+    /// Returns the parts of the object in order, or `None` if it was not a multipart upload.
     #[must_use]
     pub fn parts(&self) -> Option<&[Extent]> {
         match &self.data {
-            // What came whole is one piece, which has the upload's number.
+            // A single-part upload has one extent, whose ID is the upload ID.
             ObjectData::Extents { upload, extents } if extents.iter().all(|extent| extent.id != *upload) => {
                 Some(extents)
             }
@@ -151,7 +152,7 @@ impl<I: ItemStore> Object<I> {
         }
     }
 
-    /// Some of its bytes, in order. What lies beyond its end is left out.
+    /// Streams a byte range of the object. The range is clamped to the object's size.
     pub fn read(self, range: Range<u64>) -> impl Stream<Item = Result<Bytes, StoreError<I>>> + Send + 'static {
         let range = range.start.min(self.info.size)..range.end.min(self.info.size);
         let (inline, extents) = match &self.data {

@@ -1,4 +1,4 @@
-//! How the records of objects lie in the values of items: a byte that names the format, then postcard.
+//! The encoding of manifests and other object records as item values: a format byte followed by postcard.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -7,32 +7,32 @@ use serde::de::DeserializeOwned;
 /// The only format so far.
 const FORMAT: u8 = 1;
 
-/// What an item has is no record of this kind. Nothing changed.
+/// An error decoding a stored manifest or another record of the object store. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// Whose fault: nobody's; a newer program wrote it.
+    /// The record has an unknown format, because a newer version of Quorate wrote it.
     #[error("the {what} is written in format {found}, which this program does not know: it is older than its writer")]
     UnsupportedFormat {
-        /// Which record.
+        /// The kind of record, such as `object manifest`.
         what: &'static str,
-        /// Its format.
+        /// The format number of the stored record.
         found: u8,
     },
-    /// Whose fault: whoever wrote it. Its checksum is right, so it is no damage.
+    /// The record is invalid. Its checksum matched, so it was written that way rather than corrupted.
     #[error("the {what} makes no sense; something else than this program has written it")]
     Malformed {
-        /// Which record.
+        /// The kind of record, such as `object manifest`.
         what: &'static str,
     },
 }
 
-/// A record as a value.
+/// Encodes a record of the object store as an item value.
 pub(super) fn encode(record: &impl Serialize) -> Bytes {
     let out = postcard::to_extend(record, vec![FORMAT]);
     out.expect("our own records have no type that postcard cannot write").into()
 }
 
-/// The record that a value is.
+/// Decodes a record of the object store from an item value. `what` names the kind of record in errors.
 pub(super) fn decode<T: DeserializeOwned>(what: &'static str, value: &[u8]) -> Result<T, FormatError> {
     match value.split_first() {
         Some((&FORMAT, record)) => match postcard::take_from_bytes(record) {
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_record_is_told_apart() {
+    fn malformed_values_and_unknown_formats_have_distinct_errors() {
         let value = encode(&(7_u64, "seven"));
         assert_eq!(decode::<(u64, String)>("pair", &value), Ok((7, "seven".to_owned())));
         for torn in [&value[..value.len() - 1], &[&value[..], &[0]].concat(), &[]] {

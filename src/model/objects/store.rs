@@ -1,7 +1,7 @@
-//! Objects over items: how every record is read and written, and the buckets.
+//! The object store's access to items, and its bucket operations.
 //!
-//! All records are read by a majority of their owners and written to one, and stand-ins do not count: whoever reads
-//! sees what was acknowledged before, whatever the cluster's usual quorums are.
+//! All records are read from and written to a strict majority of their owners. A read therefore sees every write that
+//! was acknowledged before it, regardless of the cluster's default quorums.
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Expiry, Strictness, WallTime};
@@ -16,39 +16,39 @@ use super::record;
 use super::upload::{FIRST_NAME, OBJECTS_TABLE};
 use crate::item_store::{ItemStore, QuorumOptions, read_page};
 
-/// Buckets of objects, on top of items. Clones are the same.
+/// An S3-style store of buckets and objects, built on an [`ItemStore`]. Clones access the same data.
 #[derive(Debug, Clone)]
 pub struct ObjectStore<I> {
     pub(super) items: I,
     pub(super) grace: GcGracePeriods,
 }
 
-/// A bucket as it is listed.
+/// The name and creation time of a bucket in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedBucket {
-    /// Its name.
+    /// The bucket's name.
     pub name: BucketName,
-    /// When it was made.
+    /// The time at which the bucket was created.
     pub created: WallTime,
 }
 
-/// A bucket's record.
+/// The stored state of a bucket: its creation time and whether it was deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct BucketRecord {
-    /// Milliseconds since 1970.
+    /// The creation time in milliseconds since the Unix epoch.
     created: u64,
-    /// What its objects have left is still being cleaned up.
+    /// Whether the bucket was deleted. The record remains until object GC has removed the bucket's data.
     deleted: bool,
 }
 
-/// The table of the buckets; they all lie under one key.
+/// The table that stores bucket records, all under one key.
 const BUCKETS_TABLE: &str = "quorate.buckets";
 const BUCKETS_KEY: &str = "all";
 const BUCKET_RECORD: &str = "record of a bucket";
 
 pub(super) type StoreError<I> = ObjectError<<I as ItemStore>::Error>;
 
-/// The version that is shown of several: the last one written.
+/// Returns the sibling with the latest write time, which is the one that readers of the object store see.
 pub(super) fn newest(versions: &[Version]) -> Option<&Version> {
     versions.iter().max_by_key(|version| (version.write_time(), version.dot))
 }
@@ -59,40 +59,40 @@ fn bucket_address(name: &str) -> Address {
 }
 
 impl<I: ItemStore> ObjectStore<I> {
-    /// The objects of the cluster that these items are of.
+    /// Creates an object store on top of `items`, with the default GC grace periods.
     #[must_use]
     pub const fn new(items: I) -> Self {
         Self::with_grace_periods(items, GcGracePeriods::DEFAULT)
     }
 
-    /// The same where time is short: in a simulated world.
+    /// Creates an object store with custom GC grace periods, such as the short ones of the simulator.
     #[must_use]
     pub const fn with_grace_periods(items: I, grace: GcGracePeriods) -> Self {
         Self { items, grace }
     }
 
-    /// So many of an item's owners that any two such groups have one in common.
+    /// Returns strict majority quorums, so that any two quorums overlap.
     fn quorum(&self) -> QuorumOptions {
         let majority = self.items.replicas() / 2 + 1;
         QuorumOptions { r: majority, w: majority, strictness: Strictness::Strict }
     }
 
-    /// What a majority shows.
+    /// Reads an item from a majority of its owners.
     pub(super) async fn read(&self, address: Address) -> Result<GetReply, StoreError<I>> {
         self.read_with_quorum(address, self.quorum().r).await
     }
 
-    /// What so many owners show.
+    /// Reads an item from `r` of its owners.
     pub(super) async fn read_with_quorum(&self, address: Address, r: u8) -> Result<GetReply, StoreError<I>> {
         self.items.get(QuorumOptions { r, ..self.quorum() }.get(address)).await.map_err(store_error)
     }
 
-    /// Writes over what the token has seen; beside everything without one.
+    /// Writes a value that replaces the versions covered by `token`. With an empty token, adds a sibling.
     pub(super) async fn write(&self, address: Address, value: Bytes, token: Bytes) -> Result<PutReply, StoreError<I>> {
         self.put_item(address, WriteMode::Put, value, token).await
     }
 
-    /// Deletes what the token has seen, or what a majority shows without one.
+    /// Deletes the versions covered by `token`. With an empty token, deletes those that a majority read finds.
     pub(super) async fn remove(&self, address: Address, token: Bytes) -> Result<(), StoreError<I>> {
         let want = if token.is_empty() { WriteMode::DeleteCurrent } else { WriteMode::Delete };
         self.put_item(address, want, Bytes::new(), token).await.map(drop)
@@ -106,12 +106,12 @@ impl<I: ItemStore> ObjectStore<I> {
         token: Bytes,
     ) -> Result<PutReply, StoreError<I>> {
         let write_id = self.items.new_write_id();
-        // An object ends when somebody deletes it, manifest and chunks in their order. Its tables give nothing a time.
+        // Objects never expire, because a manifest must be deleted before its chunks. Their tables have no default TTL.
         let request = self.quorum().put((address, write_id), want, (value, Expiry::NEVER), token);
         self.items.put(request).await.map_err(store_error)
     }
 
-    /// A page of a key's items, and where the next one begins.
+    /// Reads a page of a key's items from a majority. Also returns the first sort key of the next page, if any.
     pub(super) async fn read_page(
         &self,
         request: RangeRequest,
@@ -121,7 +121,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok((page.items, page.last_key.map(|last_key| successor(&last_key))))
     }
 
-    /// Makes a bucket.
+    /// Creates a bucket, or fails with [`ObjectError::BucketExists`].
     pub async fn create_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
         let address = bucket_address(name.as_str());
         let found = self.read(address.clone()).await?;
@@ -132,7 +132,7 @@ impl<I: ItemStore> ObjectStore<I> {
         self.write(address, record::encode(&bucket), found.token).await.map(drop)
     }
 
-    /// When a bucket was made.
+    /// Returns the creation time of a bucket, or fails with [`ObjectError::NoSuchBucket`].
     pub async fn find_bucket(&self, name: &BucketName) -> Result<WallTime, StoreError<I>> {
         let found = self.read(bucket_address(name.as_str())).await?;
         match Self::decode_bucket(&found)? {
@@ -141,7 +141,7 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Deletes an empty bucket. An object that somebody puts into it at this moment brings it back.
+    /// Deletes an empty bucket. If an object is put into it concurrently, object GC later restores the bucket.
     pub async fn delete_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
         self.find_bucket(name).await?;
         if self.has_objects(name).await? {
@@ -150,13 +150,13 @@ impl<I: ItemStore> ObjectStore<I> {
         self.set_deleted(name, true).await
     }
 
-    /// All buckets, by name.
+    /// Lists all buckets in name order.
     pub async fn buckets(&self) -> Result<Vec<ListedBucket>, StoreError<I>> {
         let all = self.all_buckets().await?;
         Ok(all.into_iter().filter_map(|(bucket, deleted)| (!deleted).then_some(bucket)).collect())
     }
 
-    /// All buckets, and whether they are deleted.
+    /// Lists all buckets, including deleted ones, each with a flag that is true if it was deleted.
     pub(super) async fn all_buckets(&self) -> Result<Vec<(ListedBucket, bool)>, StoreError<I>> {
         let (mut all, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(from) = next {
@@ -176,7 +176,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(all)
     }
 
-    /// Whether a bucket has an object.
+    /// Returns whether a bucket contains at least one object.
     pub(super) async fn has_objects(&self, bucket: &BucketName) -> Result<bool, StoreError<I>> {
         let mut next = Some(Bytes::from_static(FIRST_NAME));
         while let Some(from) = next {
@@ -192,7 +192,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(false)
     }
 
-    /// Says that a bucket is deleted, or that it is not after all.
+    /// Sets or clears the deleted flag of a bucket.
     pub(super) async fn set_deleted(&self, name: &BucketName, deleted: bool) -> Result<(), StoreError<I>> {
         let address = bucket_address(name.as_str());
         let found = self.read(address.clone()).await?;
@@ -200,18 +200,18 @@ impl<I: ItemStore> ObjectStore<I> {
         self.write(address, record::encode(&BucketRecord { deleted, ..bucket }), found.token).await.map(drop)
     }
 
-    /// Forgets a bucket that was deleted and has left nothing.
+    /// Removes the record of a deleted bucket that has no data left.
     pub(super) async fn purge_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
         let address = bucket_address(name.as_str());
         let found = self.read(address.clone()).await?;
-        // Somebody may have made it again.
+        // The bucket may have been created again in the meantime.
         match Self::decode_bucket(&found)? {
             Some(BucketRecord { deleted: true, .. }) => self.remove(address, found.token).await,
             _ => Ok(()),
         }
     }
 
-    /// Of two that were written at once, the one that is not deleted.
+    /// Decodes a bucket record. Among siblings, one that is not deleted wins, and then the oldest.
     fn decode_bucket(found: &GetReply) -> Result<Option<BucketRecord>, StoreError<I>> {
         let buckets =
             found.versions.iter().map(|version| record::decode::<BucketRecord>(BUCKET_RECORD, &version.value));
@@ -224,12 +224,12 @@ fn store_error<E: std::error::Error + 'static>(error: E) -> ObjectError<E> {
     ObjectError::Store(Box::new(error))
 }
 
-/// An item lies where this program puts none.
+/// Returns the error for an item that the object store could not have written. `what` names the kind of record.
 pub(super) const fn malformed<E: std::error::Error + 'static>(what: &'static str) -> ObjectError<E> {
     ObjectError::Record(record::FormatError::Malformed { what })
 }
 
-/// The first sort key behind this one.
+/// Returns the smallest sort key that is greater than `sort`.
 pub(super) fn successor(sort: &[u8]) -> Bytes {
     [sort, &[0]].concat().into()
 }

@@ -1,13 +1,16 @@
-//! Uploads under way, and the parts of those that come in parts.
+//! The records of uploads in progress and of their parts.
 //!
 //! ```text
-//!   quorate.objects        bucket    00 | name, 1,006 bytes of it | 00 | upload    an upload; names have no zero byte
-//!   quorate.object-parts   upload    number u16 | piece                            a part, each attempt of it
-//!                                    0 u16 | its hash                              a list of those that were chosen
+//!   table                  key      sort key                                      value
+//!   quorate.objects        bucket   00 | name (first 1,006 bytes) | 00 | upload   an upload record
+//!   quorate.object-parts   upload   number u16 | extent                           one attempt of a part
+//!                                   0 u16 | hash of the list                      a list of selected parts
 //! ```
 //!
-//! A record says how many chunks may exist before the first of them is written, so whoever cleans up behind a writer
-//! that is gone knows which. It lies beside the manifests, in their partition, and has to: see
+//! Object names contain no zero byte, so upload records cannot collide with manifests.
+//!
+//! A record reserves a number of chunks before they are written, so the collector knows which chunks an abandoned
+//! upload may have left. Upload records must be in the same partition as the manifests; see
 //! [`gc_record`](super::gc_record).
 
 use std::collections::BTreeMap;
@@ -22,83 +25,83 @@ use super::manifest::{ObjectLabels, PARTS_MAX};
 use super::names::{BucketName, ObjectName};
 use super::record::{self, FormatError};
 
-/// The table of the manifests and the uploads under way.
+/// The table that stores manifests and upload records.
 pub(super) const OBJECTS_TABLE: &str = "quorate.objects";
-/// The table of the parts.
+/// The table that stores the part records and part lists of multipart uploads.
 pub(super) const PARTS_TABLE: &str = "quorate.object-parts";
-/// Before and behind the name in an upload's sort key.
+/// The separator before and after the object name in an upload record's sort key.
 const ZERO: u8 = 0;
 /// The first sort key that a manifest may have.
 pub(super) const FIRST_NAME: &[u8] = &[ZERO + 1];
 /// The first sort key that a part may have.
 pub(super) const FIRST_PART: &[u8] = &[0, 1];
-/// Bytes of a name that an upload's sort key has room for. The record has all of it.
+/// The number of bytes of the object name that fit in an upload's sort key. The record itself has the full name.
 const NAME_BYTES: usize = SORT_KEY_BYTES_MAX - 2 - size_of::<u128>();
 
-/// An upload under way.
+/// The stored record of an object upload that is in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
-    /// The object that it is to be.
+    /// The name of the object being uploaded.
     pub name: String,
-    /// Its random number.
+    /// The upload's random ID.
     pub id: u128,
-    /// When it began, milliseconds since 1970.
+    /// The start time of the upload, in milliseconds since the Unix epoch.
     pub created: u64,
-    /// When its writer last said that it is there.
+    /// The time of the writer's last recorded activity, in milliseconds since the Unix epoch.
     pub touched: u64,
-    /// Chunks that may exist of its own piece.
+    /// An upper bound on the number of chunks in the upload's own extent, which excludes multipart parts.
     pub reserved: u32,
-    /// What is said of the object, when it comes in parts.
+    /// The labels of the future object for a multipart upload, or `None` for a single-part upload.
     pub multipart: Option<ObjectLabels>,
-    /// Whatever whoever began it knows it by again.
+    /// A string chosen by the client so that it can find and resume the upload.
     pub resume_key: String,
 }
 
-/// A part of an upload, or an attempt of it.
+/// The stored record of one attempt to upload a part of a multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PartRecord {
-    /// Chunks that may exist of its piece.
+    /// An upper bound on the number of chunks in the part's extent.
     pub(super) reserved: u32,
-    /// When its writer last said that it is there.
+    /// The time of the writer's last recorded activity, in milliseconds since the Unix epoch.
     pub(super) touched: u64,
-    /// What it is, once it is whole.
+    /// The size and ETag of the part, once all of its bytes are stored.
     pub(super) completed: Option<UploadedPart>,
-    /// The checksums that it came with, by their headers.
+    /// The part's checksums, keyed by HTTP header name.
     pub(super) checksums: BTreeMap<String, String>,
 }
 
-/// A part that has arrived.
+/// The size and ETag of a completely stored part of a multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadedPart {
-    /// The size of the part, bytes.
+    /// The size of the part in bytes.
     pub size: u64,
-    /// A name for its content.
+    /// The entity tag that identifies the part's content.
     pub etag: String,
 }
 
-/// A part as it is listed.
+/// A completed part in the listing of a multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedPart {
-    /// Its place, 1 to 10,000.
+    /// The part number, from 1 to 10,000.
     pub number: u16,
-    /// Its bytes are there.
+    /// The extent that stores the part's bytes.
     pub extent: Extent,
-    /// A name for its content.
+    /// The entity tag that identifies the part's content.
     pub etag: String,
-    /// When it was whole, milliseconds since 1970.
+    /// The time at which the part was completed, in milliseconds since the Unix epoch.
     pub modified: u64,
-    /// The checksums that it came with, by their headers.
+    /// The part's checksums, keyed by HTTP header name.
     pub checksums: BTreeMap<String, String>,
 }
 
-/// Where a bucket's manifests begin: all of them have the same owners.
+/// Returns the lowest possible manifest address of a bucket. All of the bucket's manifests have the same owners.
 #[must_use]
 pub fn first_manifest_address(bucket: &BucketName) -> Address {
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), Bytes::from_static(FIRST_NAME))
         .expect("a bucket's name is a key")
 }
 
-/// Where an upload's record lies.
+/// Returns the address of an upload record.
 pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -> Address {
     let name = name.as_str().as_bytes();
     let name = name.get(..NAME_BYTES).unwrap_or(name);
@@ -107,13 +110,13 @@ pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -
         .expect("the name was cut to what there is room for")
 }
 
-/// Where an attempt of a part lies.
+/// Returns the address of the record of one attempt to upload a part.
 pub(super) fn part_address(upload: u128, number: u16, extent: u128) -> Address {
     let sort = [number.to_be_bytes().as_slice(), extent.to_be_bytes().as_slice()].concat();
     parts_table_address(upload, sort.into())
 }
 
-/// Where a list of parts lies, by its hash: before all parts.
+/// Returns the address of the part list with this hash. Part lists sort before all parts.
 pub(super) fn part_list_address(upload: u128, hash: u128) -> Address {
     part_address(upload, 0, hash)
 }
@@ -123,7 +126,7 @@ pub(super) fn parts_table_address(upload: u128, sort: Bytes) -> Address {
     Address::new(PARTS_TABLE.into(), key, sort).expect("a key and a sort key of a few bytes")
 }
 
-/// Number and piece of a part, by its sort key. None of the list.
+/// Parses the part number and extent ID from a sort key. Returns `None` for a part list or an invalid key.
 pub(super) fn parse_part_key(sort: &[u8]) -> Option<(u16, u128)> {
     let (number, extent) = sort.split_first_chunk()?;
     let number = u16::from_be_bytes(*number);
@@ -155,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upload_lies_before_all_manifests_and_by_its_objects_name() {
+    fn upload_records_sort_by_name_and_before_manifests() {
         let bucket = BucketName::new("photos").unwrap();
         let sort_key = |name: &str, id| upload_address(&bucket, &ObjectName::new(name).unwrap(), id).sort().clone();
         let long = "x".repeat(SORT_KEY_BYTES_MAX);
@@ -165,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn part_is_known_by_its_sort_key() {
+    fn part_key_round_trips_and_excludes_part_lists() {
         assert_eq!(parse_part_key(part_address(7, 10_000, u128::MAX).sort()), Some((10_000, u128::MAX)));
         assert_eq!(parse_part_key(part_list_address(7, 1).sort()), None);
         assert_eq!(parse_part_key(part_address(7, 0, 1).sort()), None, "parts count from one");

@@ -1,11 +1,15 @@
 //! Writing objects.
 //!
-//! ```text
-//!   small      read the manifest that is there -> note what it leaves -> put the new one in its place
-//!   larger     a record of the upload -> chunks, four at a time -> the same -> the record is still there? it goes
-//! ```
+//! 1. Write an upload record.
+//! 2. Write the chunks, four at a time.
+//! 3. Read the current manifest and write a GC record for its chunks.
+//! 4. Replace the manifest.
+//! 5. Check that the upload record still exists, and delete it.
 //!
-//! A reader sees the old object or the new one: the manifest is one item, and no chunk is ever written over.
+//! A small object is stored inline and needs only steps 3 and 4.
+//!
+//! A reader sees either the old or the new object, because the manifest is a single item and chunks are never
+//! overwritten.
 
 use std::io;
 
@@ -26,24 +30,24 @@ use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
 use crate::item_store::ItemStore;
 
-/// Chunks of one upload on their way at once: enough to keep all owners busy, and 8 MiB at most with their frames.
+/// The number of concurrent chunk writes per upload. It keeps all owners busy and uses at most 8 MiB, including frames.
 const WRITE_CONCURRENCY: usize = 4;
-/// Chunks that a new record allows. Then as many again, ..
+/// The number of chunks that a new upload record reserves. The reservation doubles whenever it is used up.
 const RESERVED_INITIAL: u32 = 16;
-/// .. up to so many at a time: 1 GiB.
+/// The maximum number of chunks by which an upload's reservation grows at a time (1 GiB).
 const RESERVED_STEP_MAX: u32 = 1024;
-/// A writer says that it is there at least this often, milliseconds: long before it is taken for one that is gone, and
-/// before a request of it could have been forgotten on its way.
+/// The interval at which a writer renews its upload lease, in milliseconds. It is well below the GC grace periods for
+/// idle writers and for requests in flight.
 const LEASE_RENEWAL_MS: u64 = 600_000;
 
-/// Times that a manifest is written at most when too many write its name at once. An item takes 64 versions, so as many
-/// come through each time; a door has 1,024 connections.
+/// The maximum number of attempts to write a manifest whose item is full of siblings. An item holds 64 versions, so
+/// each round admits 64 writers, and 16 rounds cover the 1,024 connections of a listener.
 const COMMIT_ATTEMPTS_MAX: usize = 16;
 
-/// Chunks that are deleted at once.
+/// The number of chunks that are deleted concurrently.
 const DELETE_CONCURRENCY: usize = 8;
 
-/// The right to write chunks: a record that says how many there may be.
+/// A writer's renewable permission to store up to `reserved` chunks, backed by an upload or part record.
 pub(super) struct UploadLease {
     pub(super) address: Address,
     pub(super) reserved: u32,
@@ -51,8 +55,10 @@ pub(super) struct UploadLease {
 }
 
 impl<I: ItemStore> ObjectStore<I> {
-    /// Stores an object, in the place of one that has the name. `digest` is asked once all bytes have come: it names
-    /// them, or says that they are not what was announced; then nothing changes.
+    /// Stores an object, replacing any object with the same name.
+    ///
+    /// `digest` is called after all bytes have been read. It returns the ETag and checksums, or an error if the data
+    /// does not match what the sender declared, in which case the existing object is unchanged.
     pub async fn put<S: Into<ObjectDigest>>(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
@@ -100,7 +106,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(ObjectInfo::new(name, manifest, self.items.now()))
     }
 
-    /// Deletes an object. False when there was none.
+    /// Deletes an object. Returns `false` if it did not exist.
     pub async fn delete(&self, bucket: &BucketName, name: &ObjectName) -> Result<bool, StoreError<I>> {
         let address = manifest_address(bucket, name);
         let found = self.read(address.clone()).await?;
@@ -113,7 +119,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(true)
     }
 
-    /// Writes a piece, chunk by chunk. Returns its size.
+    /// Writes the chunks of an extent, renewing `lease` as needed. Returns the extent's size in bytes.
     pub(super) async fn write_extent<S: ByteSource>(
         &self,
         extent: u128,
@@ -139,10 +145,10 @@ impl<I: ItemStore> ObjectStore<I> {
             }
             in_flight.push(self.write(chunk_address(extent, number), chunk, Bytes::new()));
             number += 1;
-            // Those that are under way go on while the next one comes.
+            // Keep polling the writes in flight while waiting for the next chunk.
             next = loop {
                 tokio::select! {
-                    // In one order, so that the simulated world sees the same each time.
+                    // A fixed polling order keeps the simulator deterministic.
                     biased;
                     Some(written) = in_flight.next() => drop(written?),
                     chunk = chunks.next() => break chunk.map_err(ObjectError::Source)?,
@@ -155,7 +161,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(size)
     }
 
-    /// Says that the writer is there, when that was long ago.
+    /// Renews the upload lease if the last renewal was at least `LEASE_RENEWAL_MS` ago.
     pub(super) async fn renew_lease_if_due(
         &self,
         lease: &mut UploadLease,
@@ -167,7 +173,7 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Writes the claim's record anew, unless somebody has taken the writer for gone.
+    /// Rewrites the lease's record, or fails with `UploadAbandoned` if object GC has deleted it.
     async fn renew_lease(
         &self,
         lease: &mut UploadLease,
@@ -181,8 +187,8 @@ impl<I: ItemStore> ObjectStore<I> {
         self.write(lease.address.clone(), record(lease.reserved, lease.touched), found.token).await.map(drop)
     }
 
-    /// Puts a manifest in the place of what has its name. Returns by which write, unless the same upload had been named
-    /// before.
+    /// Writes a manifest that replaces the object's current versions. Returns the ID of that write, or `None` if a
+    /// manifest for the same upload already existed.
     pub(super) async fn commit_manifest(
         &self,
         bucket: &BucketName,
@@ -204,17 +210,18 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// The manifest of an upload is written. Had its record gone before that, its chunks might go, too.
+    /// Deletes the upload record after the manifest has been written. Fails with `UploadAbandoned` if the record is
+    /// already gone, because object GC might then delete the chunks.
     pub(super) async fn finish_upload(&self, upload: Address) -> Result<(), StoreError<I>> {
         let found = self.read(upload.clone()).await?;
         if found.versions.is_empty() {
             return Err(ObjectError::UploadAbandoned);
         }
-        // The object is there. A record that stays is looked at by the sweeper, which finds that, too.
+        // The object is stored, so ignore a failure. Object GC removes a leftover record and keeps the chunks.
         self.remove(upload, found.token).await.or(Ok(()))
     }
 
-    /// Notes what is left of the objects that are about to be replaced.
+    /// Writes GC records for the chunks of the manifests in `found`, which are about to be replaced or deleted.
     async fn schedule_replaced_gc(
         &self,
         bucket: &BucketName,
@@ -240,7 +247,7 @@ impl<I: ItemStore> ObjectStore<I> {
         deleted.buffer_unordered(DELETE_CONCURRENCY).try_fold(0, async |count, ()| Ok(count + 1)).await
     }
 
-    /// Notes that chunks may be garbage.
+    /// Stores a GC record under the time at which it is first due.
     pub(super) async fn schedule_gc(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<(), StoreError<I>> {
         let address = gc_record_address(bucket, gc_record.first_due(&self.grace), gc_record.upload);
         self.write(address, gc_record.encode(), Bytes::new()).await.map(drop)

@@ -1,4 +1,4 @@
-//! The laws of merging, and records against the changes that made them, one by one.
+//! Tests of the merge laws, and of concurrent record updates against a sequential model.
 
 use std::collections::BTreeSet;
 
@@ -17,13 +17,13 @@ fn any_attributes() -> impl Strategy<Value = Attributes> {
     let state = state.prop_map(|(stamp, value)| AttributeState { stamp, value });
     let expiry = (0..3_u64).prop_map(WallTime::from_millis);
     let all = (prop::option::of(stamps()), prop::collection::btree_map("[abcd]", state, 0..4), expiry);
-    // What is older than the record as a whole is in no record that was read.
+    // Merging drops the attributes older than `replaced_at`, which a real record never contains.
     all.prop_map(|(replaced_at, by_name, expiry)| {
         Attributes { replaced_at, by_name, expiry, ..Attributes::default() }.merge(&Attributes::default())
     })
 }
 
-/// One writer's step: with which of the states that were ever there in hand, and what it does.
+/// One simulated update: the past state that its writer read, a delay and the changes.
 #[derive(Debug, Clone)]
 struct Step {
     read: prop::sample::Index,
@@ -38,10 +38,10 @@ fn any_step() -> impl Strategy<Value = Step> {
     (any::<prop::sample::Index>(), 0..4_u64, changes).prop_map(|(read, waited, changes)| Step { read, waited, changes })
 }
 
-/// A version, and all steps that its writer knew, itself included.
+/// A version, with the indexes of all steps in its causal history, including its own.
 type TrackedVersion = (WriteStamp, Bytes, BTreeSet<usize>);
 
-/// The steps one by one, the earlier ones first.
+/// Applies the `known` steps in stamp order, as the reference model.
 fn apply_sequentially(known: &BTreeSet<usize>, done: &[(WriteStamp, RecordUpdate)]) -> BTreeMap<String, Bytes> {
     let mut steps: Vec<&(WriteStamp, RecordUpdate)> = known.iter().map(|step| &done[*step]).collect();
     steps.sort_by_key(|(stamp, _)| *stamp);
@@ -78,9 +78,9 @@ proptest! {
         prop_assert_eq!(a.clone().merge(&a), a);
     }
 
-    /// Writers who have read what is there, or something older, write over what they have read and nothing else.
+    /// Each writer reads the current or an older state, and replaces only the versions that it read.
     #[test]
-    fn many_at_once_make_what_their_changes_make_one_by_one(steps in prop::collection::vec(any_step(), 1..12)) {
+    fn concurrent_updates_match_sequential_application(steps in prop::collection::vec(any_step(), 1..12)) {
         let mut states: Vec<Vec<TrackedVersion>> = vec![Vec::new()];
         let mut done = Vec::new();
         for (at, Step { read: with, waited, changes }) in steps.into_iter().enumerate() {
@@ -93,7 +93,7 @@ proptest! {
             let stamp = stamp(latest + 1 + waited, at as u64 + 1);
             let value = changes.apply_to(&record).unwrap();
             known.insert(at);
-            // Nobody removes what was not shown to him.
+            // A removal affects only attributes that its writer read.
             let acts = |(name, value): &(String, Option<Bytes>)| value.is_some() || before.contains_key(name);
             let by_name = changes.by_name.into_iter().filter(acts);
             done.push((stamp, RecordUpdate { replace: changes.replace, by_name: by_name.collect() }));
@@ -107,14 +107,14 @@ proptest! {
     }
 
     #[test]
-    fn what_is_no_record_is_not_taken_for_one(value in prop::collection::vec(any::<u8>(), 0..80), cut in 0..60_usize) {
+    fn invalid_encodings_are_rejected(value in prop::collection::vec(any::<u8>(), 0..80), cut in 0..60_usize) {
         let mut changes = RecordUpdate::default();
         changes.set("name", "value");
         changes.remove("other");
         let record = changes.encode_blind().unwrap();
         prop_assert!(Attributes::decode(stamp(1, 1), record.slice(..cut.min(record.len() - 1))).is_none());
         prop_assert!(Attributes::decode(stamp(1, 1), [&record[..], b"x"].concat().into()).is_none());
-        // Must not panic, and what it takes for a record has a name for each attribute.
+        // Arbitrary bytes must not cause a panic or decode to an empty attribute name.
         let read = Attributes::decode(stamp(1, 1), value.into());
         prop_assert!(read.is_none_or(|read| read.by_name.keys().all(|name| !name.is_empty())));
     }
@@ -126,22 +126,22 @@ fn set(name: &str, value: &str) -> RecordUpdate {
     changes
 }
 
-/// A node whose clock was a year ahead has written; others' changes must not be older than what they replace for ever.
+/// A write from a node whose clock is far ahead must not keep winning over the changes that replace it.
 #[test]
 fn later_change_wins_though_a_clock_was_ahead() {
     let far = (stamp(9_000_000, 1), set("a", "far").apply_to(&Attributes::default()).unwrap());
     let of = |stamp: WriteStamp, value: &Bytes| Attributes::read([(stamp, value)]).unwrap();
     let next = (stamp(5, 2), set("a", "next").apply_to(&of(far.0, &far.1)).unwrap());
-    // Somebody who still has the old one changes something else at the same moment.
+    // A concurrent writer that read the old version changes another attribute.
     let concurrent = (stamp(6, 3), set("b", "beside").apply_to(&of(far.0, &far.1)).unwrap());
     let both = Attributes::read([(next.0, &next.1), (concurrent.0, &concurrent.1)]).unwrap();
     assert_eq!(both.get("a").unwrap(), "next");
     assert_eq!(both.get("b").unwrap(), "beside");
 }
 
-/// Of two who wrote at the same moment the one that gave it more time has the last word: until then there is a record.
+/// With siblings, the record exists until the longest-lived one expires.
 #[test]
-fn record_is_over_with_the_last_of_its_versions() {
+fn record_expires_with_its_last_sibling() {
     let value = set("a", "1").apply_to(&Attributes::default()).unwrap();
     let until = |ends: &[Option<u64>]| {
         let version = |(counter, end): (u64, &Option<u64>)| StampedValue {
@@ -158,7 +158,7 @@ fn record_is_over_with_the_last_of_its_versions() {
 }
 
 #[test]
-fn too_many_attributes_are_refused_and_a_removal_makes_room() {
+fn attribute_count_and_name_length_limits_are_enforced() {
     let mut many = RecordUpdate::default();
     (0..ATTRIBUTES_MAX).for_each(|number| many.set(format!("{number}"), ""));
     let full = many.apply_to(&Attributes::default()).unwrap();
@@ -176,7 +176,7 @@ fn too_many_attributes_are_refused_and_a_removal_makes_room() {
 }
 
 #[test]
-fn removal_is_known_to_who_could_not_read() {
+fn blind_removal_wins_over_an_older_sibling() {
     let old = (stamp(1, 1), set("a", "old").apply_to(&Attributes::default()).unwrap());
     let mut changes = set("b", "new");
     changes.remove("a");
@@ -199,7 +199,7 @@ fn churn(number: u64) -> RecordUpdate {
     update
 }
 
-/// The horizon stands still, and a sibling from before the first removal arrives at the end.
+/// The purge horizon does not advance, and a sibling from before the first removal arrives at the end.
 #[test]
 fn churn_keeps_a_record_small_and_its_removals_permanent() {
     let mut current = [write(&churn(1), &[], 1)];
@@ -237,7 +237,7 @@ fn record_that_siblings_have_overfilled_can_still_be_updated() {
 }
 
 #[test]
-fn imported_record_keeps_its_attributes_beside_one_written_after_its_delete() {
+fn imported_attributes_survive_a_sibling_written_after_the_delete() {
     let write_twice = |first: u64, names: [&str; 2]| {
         let [one, two] = names.map(|name| {
             let mut update = RecordUpdate::default();

@@ -1,4 +1,4 @@
-//! Changing a record: read it, and write the whole of it over what was read.
+//! The read-modify-write loop that applies a record update.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::{Attributes, RecordError, RecordUpdate};
 use crate::item_store::{Attempt, QuorumOptions, TimedItemStore};
 
-/// How long a change waits at most to be shown what it changes, before it is written beside that.
+/// The longest time that a sloppy update waits to read the record before it writes its changes as a sibling instead.
 const SLOPPY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The upper bound of the first random delay before an update starts over: about one write.
@@ -18,7 +18,8 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 /// The upper bound of later delays, which leaves several rounds within the default timeout.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(320);
 
-/// Of the time that a change has, the part for reading the record. A strict one cannot do without.
+/// Returns the part of an update's timeout that its read may use. A strict update waits longer, because it cannot
+/// proceed without the read.
 fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
     match strictness {
         Strictness::Strict => timeout / 2,
@@ -27,8 +28,10 @@ fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
 }
 
 impl RecordUpdate {
-    /// Carries the changes out, within `timeout`. The record lives for `ttl` from its writing on, or as its table says.
-    /// A change that was not acknowledged may still surface; to make it anew does no harm.
+    /// Applies the update to a stored record within `timeout`.
+    ///
+    /// The record expires `ttl` after this write, or according to the table's default. An update that was not
+    /// acknowledged may still take effect, and repeating it is harmless.
     ///
     /// If concurrent updates have filled the item with siblings, the update starts over and merges them. `attempt` is
     /// `Repeat` if the user supplied `write_id`.
@@ -43,7 +46,7 @@ impl RecordUpdate {
     ) -> Result<PutReply, I::Error> {
         let deadline = Instant::now() + timeout;
         let is_own_id = attempt == Attempt::First;
-        // Many updates of one large record can fill the queues between its owners, and then miss their quorums at once.
+        // Many updates of one large record can fill the queues between its owners, so that quorums fail immediately.
         let may_be_congested = |error: &I::Error, delay: Duration| {
             I::failure_code(error) == Some(FailureCode::QuorumNotMet) && Instant::now() + delay + timeout / 2 < deadline
         };
@@ -71,7 +74,7 @@ impl RecordUpdate {
                 Err(error) => error,
             };
             let needs_new_id = match I::failure_code(&error) {
-                // Another attempt may still be under way, and only a receipt for the same ID stops it.
+                // Another attempt may still be in flight, and only a receipt for the same ID stops it.
                 Some(FailureCode::TooManySiblings) => false,
                 // The item now rejects delayed attempts with this ID. If one was applied, the new write supersedes it.
                 Some(FailureCode::OutcomeUnknown) if is_own_id => true,

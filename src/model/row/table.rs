@@ -1,4 +1,4 @@
-//! The cells of a row over the items of its key.
+//! Reads, writes and deletes the cells of a row through an item store.
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -8,21 +8,21 @@ use quorate_protocol::wire::{Cursor, CursorError, GetReply, PutReply, RANGE_ITEM
 use super::{Cell, CellError, CellSelection, ColumnFamily, RowBuilder, Timestamp};
 use crate::item_store::{ItemStore, ItemsPage, QuorumOptions, read_page};
 
-/// Cells that are deleted at once.
+/// The number of cells that are deleted concurrently.
 const DELETE_CONCURRENCY: usize = 32;
 
-/// The cells of one row, wherever its items are.
+/// A handle for reading and writing the cells of one row through an [`ItemStore`].
 #[derive(Debug, Clone)]
 pub struct RowStore<I> {
-    /// The items of the cluster.
+    /// The item store that holds the cells.
     pub items: I,
     /// The row's key, with an empty sort key.
     pub row: Address,
-    /// What each read and write is to reach.
+    /// The quorum options of every read and write.
     pub quorum: QuorumOptions,
 }
 
-/// A sort key, and what lies there.
+/// An item's sort key and its versions.
 type KeyedReply = (Bytes, GetReply);
 
 fn parse_cell((sort, reply): &KeyedReply) -> Option<Cell> {
@@ -33,7 +33,7 @@ impl<I> RowStore<I>
 where
     I: ItemStore<Error: From<CellError> + From<CursorError> + From<ExpiryError>>,
 {
-    /// Reads cells into a page, and says where the next one begins.
+    /// Reads the selected cells until `page` is full. Returns them with the cursor of the next page, if any.
     pub async fn read(
         &self,
         selection: &CellSelection,
@@ -55,8 +55,8 @@ where
         }
     }
 
-    /// Writes a cell. In a family of more than one version the column is read before, and what is beyond its newest
-    /// versions deleted behind. `now` is the cell's time when none is named.
+    /// Writes a cell with the timestamp `time`, which defaults to `now`. If the family keeps several versions, reads
+    /// the column first and deletes its excess versions afterward.
     pub async fn put(
         &self,
         (family, column): (&ColumnFamily, Bytes),
@@ -85,12 +85,12 @@ where
             self.quorum.put((self.address(sort_key)?, write_id), WriteMode::Replace, (value, expires_at), Bytes::new());
         let written = self.items.put(request).await?;
         existing.retain(|(sort, _)| excess.contains(sort));
-        // The cell is written. Readers do not see old ones that stay, and the next write deletes them.
+        // The cell is already written, so ignore a failure. The next write deletes any leftover versions.
         drop(self.delete_all(existing).await);
         Ok(written)
     }
 
-    /// Deletes cells, with all their versions, and says how many there were. Those that are written meanwhile stay.
+    /// Deletes all versions of the selected cells and returns their number. Concurrently written cells survive.
     pub async fn delete(&self, selection: &CellSelection) -> Result<usize, I::Error> {
         let (mut next, mut deleted) = (Some(self.key_range(selection)?), 0);
         while let Some(range) = next.take() {
@@ -102,14 +102,14 @@ where
         Ok(deleted)
     }
 
-    /// A page of cells without their values, and the range behind it.
+    /// Reads a page of cells without their values. Also returns the request for the next page, if any.
     async fn read_key_page(&self, range: RangeRequest) -> Result<(Vec<KeyedReply>, Option<RangeRequest>), I::Error> {
         let ItemsPage { mut items, last_key } = read_page(&self.items, range.clone()).await?;
         items.retain(|item| parse_cell(item).is_some());
         Ok((items, last_key.map(|last_key| range.after(&Cursor::after(last_key))).transpose()?))
     }
 
-    /// Deletes exactly what was read, up to the first error.
+    /// Deletes exactly the versions in `found`, stopping at the first error.
     async fn delete_all(&self, found: Vec<KeyedReply>) -> Result<(), I::Error> {
         let delete = |(sort, reply): KeyedReply| async move {
             let at = (self.address(sort)?, self.items.new_write_id());

@@ -1,4 +1,4 @@
-//! Rows against a map of columns, each a map of times.
+//! Tests of rows against a model that maps each column to its values by timestamp.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ fn any_column() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop_oneof![Just(0), Just(1), Just(254), Just(255), any::<u8>()], 0..4)
 }
 
-/// The items of a row: what is stored and by which stamp.
+/// The items of an in-memory row: the stamp and value for each sort key.
 #[derive(Debug, Default)]
 struct FakeRow(BTreeMap<Bytes, (WriteStamp, Bytes)>);
 
@@ -27,7 +27,7 @@ impl FakeRow {
         self.cells().filter(|cell| cell.sort.starts_with(&prefix)).collect()
     }
 
-    /// As a client does it, at a time of the nodes' clocks.
+    /// Writes a cell as a client would, at the node time `now` in milliseconds.
     fn put(&mut self, family: &ColumnFamily, name: &[u8], time: Option<Timestamp>, now: u64, value: Bytes) {
         let existing = self.column(family, name);
         let sort_key = family.sort_key(name.to_vec().into(), time, &existing, Timestamp(now * 1_000)).unwrap();
@@ -46,7 +46,7 @@ impl FakeRow {
     }
 }
 
-/// What a cell shows.
+/// The family, column, timestamp and value of a cell.
 type CellSummary = (String, Vec<u8>, u64, Bytes);
 
 fn summarize(cells: Vec<Cell>) -> Vec<CellSummary> {
@@ -55,9 +55,9 @@ fn summarize(cells: Vec<Cell>) -> Vec<CellSummary> {
 }
 
 proptest! {
-    /// Against a map of columns, each a map of times.
+    /// Compares full and paged reads with the model.
     #[test]
-    fn row_shows_the_newest_versions_of_each_column_in_order(
+    fn row_returns_the_newest_versions_of_each_column_in_order(
         puts in prop::collection::vec((0..3_usize, any_column(), prop::option::of(0..30_u64), "[xyz]"), 0..40),
         wanted in 1..3_u16,
         columns_max in 1..5_usize,
@@ -75,7 +75,7 @@ proptest! {
                 1 => *column = BTreeMap::from([(now * 1_000, value)]),
                 _ => drop(column.insert(time.unwrap_or(newest.max(now * 1_000)), value)),
             }
-            // A cell that was named an old time may stay until the next write of its column.
+            // A cell with an old explicit timestamp may remain until the next write to its column.
             prop_assert!(items.column(family, &key.1).len() <= usize::from(family.versions()) + 1);
         }
         let expected: Vec<CellSummary> = model.iter().flat_map(|((family, name), column)| {
@@ -100,7 +100,7 @@ proptest! {
 }
 
 #[test]
-fn cells_are_told_from_all_else_and_keep_within_a_sort_key() {
+fn cell_sort_keys_round_trip_and_invalid_input_is_rejected() {
     let family = ColumnFamily::new("f", 2).unwrap();
     let sort_key = family.sort_key(Bytes::from_static(b"a\0b"), Some(Timestamp(7)), &[], Timestamp(0)).unwrap();
     let column = Column { family: "f".into(), name: Bytes::from_static(b"a\0b") };
@@ -121,7 +121,7 @@ fn cells_are_told_from_all_else_and_keep_within_a_sort_key() {
 }
 
 #[test]
-fn a_time_is_a_number_or_what_people_write() {
+fn timestamp_parses_from_microseconds_and_rfc_3339() {
     for text in ["1764064804000000", "2026-11-25T10:00:04Z", "2026-11-25 10:00:04"] {
         let time: Timestamp = text.parse().unwrap();
         assert_eq!(time.to_string().parse::<Timestamp>().unwrap(), time);
@@ -129,9 +129,9 @@ fn a_time_is_a_number_or_what_people_write() {
     assert!("yesterday".parse::<Timestamp>().unwrap_err().to_string().contains("microseconds since 1970"));
 }
 
-/// Three writers in a row whose clocks stand still or go back: the last one's word is the newest all the same.
+/// Of three consecutive writes, the last is the newest even if the clock stops or goes backward.
 #[test]
-fn last_writer_is_shown_though_the_clocks_go_back() {
+fn last_write_is_newest_even_if_clocks_go_backward() {
     let (family, mut items) = (ColumnFamily::new("f", 2).unwrap(), FakeRow::default());
     for (now, value) in [(9, "first"), (5, "second"), (5, "third")] {
         items.put(&family, b"q", None, now, value.into());

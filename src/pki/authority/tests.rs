@@ -1,4 +1,4 @@
-//! Tests of `pki::authority`: what it makes, what it refuses, and in which words.
+//! Tests of CA creation, loading and certificate issuing.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +9,7 @@ const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
 
 impl Authority {
-    /// A leaf that [`Authority::issue`] would refuse to make.
+    /// Issues a leaf with arbitrary URIs and key usages, bypassing the checks of [`Authority::issue`].
     pub(crate) fn forge(&self, uris: &[&str], purposes: &[ExtendedKeyUsagePurpose]) -> Leaf {
         let validity = Validity::starting(CertTime::now(), HOUR);
         let mut params = base_params("forged", "spiffe://".to_owned(), validity).unwrap();
@@ -33,7 +33,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn authority_loads_as_it_was_made() {
+fn ca_round_trips_through_its_files() {
     let dir = tempfile::tempdir().unwrap();
     let made = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap();
     let loaded = Authority::load(dir.path()).unwrap();
@@ -45,7 +45,7 @@ fn authority_loads_as_it_was_made() {
 }
 
 #[test]
-fn files_of_a_leaf_have_their_modes() {
+fn leaf_key_and_directory_are_private() {
     let dir = tempfile::tempdir().unwrap();
     let inside = dir.path().join("a/b");
     let authority = Authority::create(&inside, CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap();
@@ -57,7 +57,7 @@ fn files_of_a_leaf_have_their_modes() {
 }
 
 #[test]
-fn nothing_is_ever_overwritten() {
+fn existing_files_are_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap();
     let error = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap_err().to_string();
@@ -69,12 +69,12 @@ fn nothing_is_ever_overwritten() {
     assert!(error.contains("n1.key exists already"), "{error}");
     assert_eq!(fs::read_to_string(dir.path().join("n1.key")).unwrap(), "precious");
     assert!(!dir.path().join("n1.crt").exists(), "half of a pair was written");
-    // A leaf that is named as the authority would take its files.
+    // A leaf named `ca` would overwrite the CA's files.
     assert!(leaf.write(dir.path(), "ca").is_err());
 }
 
 #[test]
-fn leaf_never_outlives_its_authority() {
+fn leaf_never_outlives_its_ca() {
     let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
     let leaf = authority.issue("n1", Role::Node(NodeId::new(1)), LEAF_LIFETIME, now).unwrap();
@@ -87,7 +87,7 @@ fn leaf_never_outlives_its_authority() {
 }
 
 #[test]
-fn only_a_node_may_serve() {
+fn only_node_certificates_have_server_auth() {
     let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
     let roles =
@@ -104,7 +104,7 @@ fn only_a_node_may_serve() {
 }
 
 #[test]
-fn name_that_is_no_identity_is_refused() {
+fn invalid_name_is_rejected() {
     let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
     let wrong = Role::Client("../escape".to_owned());
@@ -116,7 +116,7 @@ fn name_that_is_no_identity_is_refused() {
 }
 
 #[test]
-fn leaf_and_strange_key_do_not_load_as_an_authority() {
+fn leaf_certificate_or_mismatched_key_does_not_load_as_ca() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let now = CertTime::now();
     let authority = Authority::create(dir.path(), CLUSTER, HOUR, now).unwrap();
@@ -131,7 +131,7 @@ fn leaf_and_strange_key_do_not_load_as_an_authority() {
     let error = Authority::load(third.path()).unwrap_err();
     assert!(matches!(error, AuthorityError::Identity { .. }), "{error}");
 
-    // The authority's own URI, but no right to sign.
+    // This certificate has the CA's URI but may not sign.
     let forged = authority.forge(&[&authority_uri(CLUSTER)], &[]);
     let fourth = tempfile::tempdir().unwrap();
     forged.write(fourth.path(), "ca").unwrap();
@@ -140,7 +140,7 @@ fn leaf_and_strange_key_do_not_load_as_an_authority() {
 }
 
 #[test]
-fn bundle_of_two_authorities_loads_the_one_of_the_key() {
+fn ca_bundle_loads_the_certificate_matching_the_key() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     Authority::create(old.path(), CLUSTER, HOUR, CertTime::now()).unwrap();
     let made = Authority::create(new.path(), CLUSTER, HOUR, CertTime::now()).unwrap();
@@ -157,7 +157,7 @@ fn debug_form_shows_no_key() {
 }
 
 #[test]
-fn hosts_stand_beside_the_one_identity() {
+fn hosts_are_validated_and_added_as_alternative_names() {
     use x509_parser::extensions::GeneralName;
     let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();

@@ -1,4 +1,4 @@
-//! Tests of `pki::credentials`: what it makes, what it refuses, and in which words.
+//! Tests of credential validation and its error messages.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +13,7 @@ const CLUSTER: ClusterId = ClusterId::new(7);
 const OTHER: ClusterId = ClusterId::new(8);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A directory with an authority and a node's pair.
+/// A temporary directory with a CA and one node's certificate and key.
 struct CertDir {
     dir: TempDir,
     authority: Authority,
@@ -37,7 +37,7 @@ impl CertDir {
     }
 }
 
-/// The text of the refusal, which names the file.
+/// Asserts that loading fails with an error that contains `expected` and the path `named`.
 #[track_caller]
 fn assert_rejected(paths: &CredentialFiles, now: CertTime, named: &Path, expected: &str) {
     let error = Credentials::load_at(paths, now).expect_err("the credentials were taken").to_string();
@@ -46,7 +46,7 @@ fn assert_rejected(paths: &CredentialFiles, now: CertTime, named: &Path, expecte
 }
 
 #[test]
-fn good_files_load() {
+fn valid_files_load() {
     let fixture = CertDir::new(CLUSTER);
     let paths = fixture.paths();
     let credentials = Credentials::load(&paths.certificate, &paths.key, &paths.ca).unwrap();
@@ -59,7 +59,7 @@ fn good_files_load() {
 }
 
 #[test]
-fn missing_and_empty_files_are_named() {
+fn errors_for_missing_and_invalid_files_include_the_path() {
     let fixture = CertDir::new(CLUSTER);
     let now = CertTime::now();
     let good = fixture.paths();
@@ -88,7 +88,7 @@ fn missing_and_empty_files_are_named() {
 }
 
 #[test]
-fn key_that_others_can_read_is_refused_with_its_mode() {
+fn key_accessible_to_other_users_is_rejected() {
     let fixture = CertDir::new(CLUSTER);
     let paths = fixture.paths();
     for mode in [0o640, 0o604, 0o660, 0o644, 0o601] {
@@ -101,14 +101,14 @@ fn key_that_others_can_read_is_refused_with_its_mode() {
 }
 
 #[test]
-fn key_of_another_certificate_is_refused() {
+fn key_of_another_certificate_is_rejected() {
     let (fixture, other) = (CertDir::new(CLUSTER), CertDir::new(CLUSTER));
     let paths = CredentialFiles { key: other.path("n1.key"), ..fixture.paths() };
     assert_rejected(&paths, CertTime::now(), &paths.key, "does not belong to the certificate");
 }
 
 #[test]
-fn certificate_outside_its_dates_is_refused_with_the_date() {
+fn certificate_outside_its_validity_period_is_rejected() {
     let fixture = CertDir::new(CLUSTER);
     let paths = fixture.paths();
     let validity = Credentials::load_at(&paths, CertTime::now()).unwrap().validity;
@@ -123,14 +123,14 @@ fn certificate_outside_its_dates_is_refused_with_the_date() {
 }
 
 #[test]
-fn other_authority_of_the_same_cluster_is_refused() {
+fn different_ca_of_the_same_cluster_is_rejected() {
     let (fixture, other) = (CertDir::new(CLUSTER), CertDir::new(CLUSTER));
     let paths = CredentialFiles { ca: other.path("ca.crt"), ..fixture.paths() };
     assert_rejected(&paths, CertTime::now(), &paths.ca, "is not signed by the authority");
 }
 
 #[test]
-fn other_trust_domain_is_refused_with_both() {
+fn trust_domain_mismatch_error_names_both_clusters() {
     let (fixture, other) = (CertDir::new(CLUSTER), CertDir::new(OTHER));
     let paths = CredentialFiles { ca: other.path("ca.crt"), ..fixture.paths() };
     let expected = format!("is of trust domain {CLUSTER}, but the authority");
@@ -139,7 +139,7 @@ fn other_trust_domain_is_refused_with_both() {
 }
 
 #[test]
-fn bundle_of_one_cluster_is_trusted_and_of_two_refused() {
+fn ca_bundle_must_belong_to_one_cluster() {
     let (fixture, second, other_cluster) = (CertDir::new(CLUSTER), CertDir::new(CLUSTER), CertDir::new(OTHER));
     let bundle = |other: &CertDir| {
         let path = fixture.path("bundle.crt");
@@ -153,7 +153,7 @@ fn bundle_of_one_cluster_is_trusted_and_of_two_refused() {
 }
 
 #[test]
-fn certificate_without_identity_is_refused() {
+fn certificate_without_identity_is_rejected() {
     let fixture = CertDir::new(CLUSTER);
     let leaf = fixture.authority.forge(&[], &[]);
     let error = Credentials::from_leaf(&fixture.authority, &leaf, CertTime::now()).unwrap_err().to_string();
@@ -161,14 +161,14 @@ fn certificate_without_identity_is_refused() {
 }
 
 #[test]
-fn leaf_in_place_of_the_authority_is_refused() {
+fn leaf_certificate_as_ca_is_rejected() {
     let fixture = CertDir::new(CLUSTER);
     let paths = CredentialFiles { ca: fixture.path("n1.crt"), ..fixture.paths() };
     assert_rejected(&paths, CertTime::now(), &paths.ca, "is not a Quorate authority");
 }
 
 #[test]
-fn node_without_server_purpose_is_refused() {
+fn node_certificate_without_server_auth_is_rejected() {
     let fixture = CertDir::new(CLUSTER);
     let identity = Identity { cluster: CLUSTER, role: Role::Node(NodeId::new(1)) };
     let purposes = [rcgen::ExtendedKeyUsagePurpose::ClientAuth];
@@ -178,7 +178,7 @@ fn node_without_server_purpose_is_refused() {
 }
 
 #[test]
-fn credentials_from_memory_are_those_from_files() {
+fn in_memory_credentials_keep_the_identity_and_hide_the_key() {
     let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
     let leaf = authority.issue("app", Role::client("app").unwrap(), HOUR, now).unwrap();

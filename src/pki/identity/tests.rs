@@ -1,4 +1,4 @@
-//! Tests of `pki::identity`: what it makes, what it refuses, and in which words.
+//! Tests of identity parsing and its error messages.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn parse(text: &str) -> Result<Identity, IdentityError> {
 }
 
 #[test]
-fn identity_prints_as_the_text_that_it_came_from() {
+fn identity_round_trips_through_its_uri() {
     for path in [format!("node/{NODE}"), "client/app-1.blue_green".to_owned(), "admin/ops".to_owned()] {
         let text = format!("spiffe://{CLUSTER}/{path}");
         assert_eq!(parse(&text).unwrap().to_string(), text);
@@ -22,7 +22,7 @@ fn identity_prints_as_the_text_that_it_came_from() {
 }
 
 #[test]
-fn identity_refuses_every_other_spelling() {
+fn non_canonical_identities_are_rejected() {
     let upper = NODE.to_uppercase();
     let cluster_upper = CLUSTER.to_uppercase();
     let long = "a".repeat(NAME_BYTES_MAX + 1);
@@ -52,7 +52,7 @@ fn identity_refuses_every_other_spelling() {
 }
 
 #[test]
-fn error_shows_at_most_128_characters_of_a_foreign_text() {
+fn error_quotes_at_most_128_characters_of_the_input() {
     let error = parse(&"x".repeat(1 << 20)).unwrap_err().to_string();
     assert!(error.len() < 256, "{} bytes", error.len());
 }
@@ -69,7 +69,7 @@ fn certificate_needs_exactly_one_uri() {
 }
 
 #[test]
-fn garbage_is_no_certificate() {
+fn garbage_does_not_parse_as_a_certificate() {
     for bytes in [&b""[..], b"\x30", b"\x30\x82\xff\xff", b"hello"] {
         let error = Identity::from_certificate(&CertificateDer::from(bytes)).unwrap_err();
         assert!(matches!(error, IdentityError::Certificate(_)), "{error}");
@@ -77,7 +77,7 @@ fn garbage_is_no_certificate() {
 }
 
 #[test]
-fn every_damaged_certificate_is_judged_without_panic() {
+fn corrupt_certificates_never_cause_a_panic() {
     let authority = Authority::generate(CLUSTER.parse().unwrap(), HOUR, CertTime::now()).unwrap();
     let leaf = authority.issue("app", Role::client("app").unwrap(), HOUR, CertTime::now()).unwrap();
     let der = leaf.certificate().as_ref();
@@ -86,7 +86,7 @@ fn every_damaged_certificate_is_judged_without_panic() {
         assert!(Identity::from_certificate(&cut).is_err(), "cut at {end}");
         let mut corrupt = der.to_vec();
         corrupt[end] ^= 0x55;
-        // Some bytes carry no meaning for the identity (the signature); none may panic.
+        // Parsing may succeed, for example if the byte is in the signature, but it must not panic.
         drop(Identity::from_certificate(&CertificateDer::from(corrupt)));
     }
     let mut long = der.to_vec();

@@ -1,4 +1,4 @@
-//! Tests of `pki::revocation`: who is on a list is refused in both directions, and nobody else is.
+//! Tests of certificate revocation lists.
 
 use quorate_protocol::types::{ClusterId, NodeId};
 
@@ -8,7 +8,7 @@ use crate::{CredentialFiles, Credentials, Leaf, PeerError, Role};
 const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A directory with an authority, and leaves in it.
+/// A temporary directory with a CA and the certificates that it issues.
 struct CertDir {
     dir: tempfile::TempDir,
     authority: Authority,
@@ -38,7 +38,7 @@ impl CertDir {
 }
 
 #[test]
-fn revoked_client_and_revoked_node_are_refused_and_nobody_else() {
+fn only_revoked_clients_and_nodes_are_rejected() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
     let (n2, app) =
@@ -54,13 +54,13 @@ fn revoked_client_and_revoked_node_are_refused_and_nobody_else() {
     assert_eq!(n1.verify_client(&chain(&n2), CertTime::now()), Err(revoked(&n2)));
     assert_eq!(n1.verify_node(&chain(&n2), CertTime::now()), Err(revoked(&n2)));
     assert_eq!(n1.verify_client(&chain(&other), CertTime::now()).as_ref(), Ok(other.identity()));
-    // Without the list everybody is believed.
+    // Without the CRL, revoked certificates are accepted.
     let trusting = Credentials::load_at(&fixture.files("n1", false), CertTime::now()).unwrap();
     assert!(trusting.verify_node(&chain(&n2), CertTime::now()).is_ok());
 }
 
 #[test]
-fn certificate_of_the_same_name_that_was_issued_again_is_believed() {
+fn reissued_certificate_with_the_same_name_is_accepted() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
     let stolen = fixture.issue("app", Role::Client("app".to_owned()));
@@ -83,7 +83,7 @@ fn revoking_twice_changes_nothing() {
 }
 
 #[test]
-fn who_is_on_the_newest_list_is_refused_wherever_it_stands_in_the_file() {
+fn newest_crl_applies_regardless_of_its_position_in_the_file() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
     let [gone, stolen, third] =
@@ -101,17 +101,17 @@ fn who_is_on_the_newest_list_is_refused_wherever_it_stands_in_the_file() {
         }
         assert!(n1.verify_client(&[third.certificate().clone()], CertTime::now()).is_ok());
     }
-    // The next list goes on from the newest, too.
+    // A further revocation also extends the newest CRL.
     fs::write(&path, [older, newer].concat()).unwrap();
     assert_eq!(fixture.revoke(&third).count, 3);
 }
 
 #[test]
-fn two_lists_of_which_neither_is_the_newest_are_refused_by_name() {
+fn different_crls_with_the_same_number_are_rejected() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
     let [one, other] = ["one", "other"].map(|name| fixture.issue(name, Role::client(name).unwrap()));
-    // Two copies of the authority's directory, in each of which somebody else was revoked.
+    // Simulate two copies of the CA directory that each revoked a different certificate.
     let path = fixture.revoke(&one).crl_path;
     let first = fs::read(&path).unwrap();
     fs::remove_file(&path).unwrap();
@@ -120,13 +120,13 @@ fn two_lists_of_which_neither_is_the_newest_are_refused_by_name() {
     fs::write(&path, [first.clone(), second].concat()).unwrap();
     let error = Credentials::load_at(&fixture.files("n1", true), CertTime::now()).unwrap_err().to_string();
     assert!(error.contains("both number 1") && error.contains("revoke again"), "{error}");
-    // The same one twice is one.
+    // Identical duplicates are allowed.
     fs::write(&path, [first.clone(), first].concat()).unwrap();
     assert!(Credentials::load_at(&fixture.files("n1", true), CertTime::now()).is_ok());
 }
 
 #[test]
-fn list_past_its_date_still_revokes() {
+fn expired_crl_still_applies() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
     let app = fixture.issue("app", Role::Client("app".to_owned()));
@@ -138,7 +138,7 @@ fn list_past_its_date_still_revokes() {
 }
 
 #[test]
-fn lists_of_others_and_damaged_ones_are_refused_by_name() {
+fn foreign_and_corrupt_crls_are_rejected() {
     let (fixture, other) = (CertDir::new(), CertDir::new());
     let app = other.issue("app", Role::Client("app".to_owned()));
     fixture.issue("n1", Role::Node(NodeId::new(1)));
@@ -158,7 +158,7 @@ fn lists_of_others_and_damaged_ones_are_refused_by_name() {
 }
 
 #[test]
-fn two_authorities_of_one_cluster_keep_lists_apart() {
+fn crl_of_one_ca_does_not_affect_the_other_ca() {
     let (old, new) = (CertDir::new(), CertDir::new());
     let stolen = old.issue("app", Role::Client("app".to_owned()));
     let kept = new.issue("app2", Role::Client("app2".to_owned()));

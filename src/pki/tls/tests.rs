@@ -1,4 +1,4 @@
-//! Handshakes in memory for every refusal, and over real loopback QUIC for what only quinn can show.
+//! TLS handshake tests: in memory for each rejection, and over loopback QUIC for the behavior of quinn.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,7 +20,7 @@ const OTHER: ClusterId = ClusterId::new(8);
 const N1: NodeId = NodeId::new(1);
 const N2: NodeId = NodeId::new(2);
 const HOUR: Duration = Duration::from_secs(3600);
-/// No test waits this long unless it fails.
+/// Time after which a waiting test fails.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 fn authority(cluster: ClusterId) -> Authority {
@@ -40,14 +40,14 @@ fn client(authority: &Authority) -> Credentials {
     credentials(authority, Role::client("app").unwrap())
 }
 
-/// A certificate that ended an hour ago, in credentials that were loaded before.
+/// Returns credentials whose certificate was valid when loaded but expired an hour ago.
 fn expired(authority: &Authority, role: Role) -> Credentials {
     let then = CertTime::now().before(2 * HOUR);
     let leaf = authority.issue("x", role, HOUR, then).unwrap();
     Credentials::from_leaf(authority, &leaf, then).unwrap()
 }
 
-/// A server that shows any certificate, as an attacker's would.
+/// Returns a server configuration that presents an arbitrary certificate, as an attacker could.
 fn rogue_server(trusting: &Credentials, leaf: &Leaf) -> ServerConfig {
     let key = crate::provider::certified_key(vec![leaf.certificate().clone()], leaf.key());
     let Ok(key) = key else { panic!("the leaf does not fit its key") };
@@ -56,14 +56,14 @@ fn rogue_server(trusting: &Credentials, leaf: &Leaf) -> ServerConfig {
     config
 }
 
-/// Which end refused the other, and in which words.
+/// The side that rejected a handshake, with its error message.
 #[derive(Debug, PartialEq)]
 enum HandshakeFailure {
     ByClient(String),
     ByServer(String),
 }
 
-/// Runs a handshake in memory until nothing more is said, and returns how it was done.
+/// Runs a handshake in memory and returns whether it was full or resumed.
 fn handshake(client: ClientConfig, server: ServerConfig) -> Result<HandshakeKind, HandshakeFailure> {
     handshake_shared(&Arc::new(client), &Arc::new(server))
 }
@@ -88,7 +88,7 @@ fn handshake_shared(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> R
     Ok(client.handshake_kind().unwrap())
 }
 
-/// Everything that one end has to say, into the other.
+/// Moves all pending TLS bytes from one side to the other.
 fn transfer(
     mut write: impl FnMut(&mut dyn io::Write) -> io::Result<usize>,
     mut read: impl FnMut(&mut dyn io::Read) -> io::Result<usize>,
@@ -119,7 +119,7 @@ fn assert_server_rejects(client: ClientConfig, server: &Credentials, message: &s
 }
 
 #[test]
-fn every_role_is_let_in_and_the_expected_node_is_believed() {
+fn handshake_with_the_expected_node_succeeds_for_every_role() {
     let authority = authority(CLUSTER);
     let server = node(&authority, N1);
     for role in [Role::Node(N2), Role::client("app").unwrap(), Role::admin("ops").unwrap()] {
@@ -132,7 +132,7 @@ fn every_role_is_let_in_and_the_expected_node_is_believed() {
 }
 
 #[test]
-fn client_refuses_another_node_than_the_expected_one() {
+fn client_rejects_an_unexpected_node() {
     let authority = authority(CLUSTER);
     let server = server_config(&node(&authority, N2), ALPN_QUIC).unwrap();
     let message = format!("the peer is node {N2} but {N1} was expected at this address");
@@ -140,7 +140,7 @@ fn client_refuses_another_node_than_the_expected_one() {
 }
 
 #[test]
-fn client_refuses_another_trust_domain() {
+fn client_rejects_another_trust_domain() {
     let (ours, theirs) = (authority(CLUSTER), authority(OTHER));
     let server = server_config(&node(&theirs, N1), ALPN_QUIC).unwrap();
     let message = format!("the peer's certificate is of trust domain {OTHER}, ours is {CLUSTER}");
@@ -148,14 +148,14 @@ fn client_refuses_another_trust_domain() {
 }
 
 #[test]
-fn client_refuses_our_cluster_id_under_another_authority() {
+fn client_rejects_same_cluster_id_signed_by_another_ca() {
     let (ours, theirs) = (authority(CLUSTER), authority(CLUSTER));
     let server = server_config(&node(&theirs, N1), ALPN_QUIC).unwrap();
     assert_client_rejects(&client(&ours), ExpectedNode::Node(N1), server, "is not signed by our authority");
 }
 
 #[test]
-fn client_refuses_another_trust_domain_under_our_authority() {
+fn client_rejects_another_trust_domain_signed_by_its_ca() {
     let authority = authority(CLUSTER);
     let uri = Identity { cluster: OTHER, role: Role::Node(N1) }.to_string();
     let forged = authority.forge(&[&uri], &[ExtendedKeyUsagePurpose::ServerAuth]);
@@ -164,7 +164,7 @@ fn client_refuses_another_trust_domain_under_our_authority() {
 }
 
 #[test]
-fn client_refuses_an_expired_node() {
+fn client_rejects_an_expired_node_certificate() {
     let authority = authority(CLUSTER);
     let server = expired(&authority, Role::Node(N1));
     let message = format!("expired at {}", server.not_after());
@@ -173,14 +173,14 @@ fn client_refuses_an_expired_node() {
 }
 
 #[test]
-fn client_refuses_a_client_or_administrator_that_serves() {
+fn client_rejects_a_server_with_a_client_or_admin_certificate() {
     let authority = authority(CLUSTER);
     let honest = node(&authority, N1);
     for role in [Role::client("app").unwrap(), Role::admin("ops").unwrap()] {
         let message = format!("the peer is {role}, but only a node may serve");
         let leaf = authority.issue("x", role.clone(), HOUR, CertTime::now()).unwrap();
         assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, rogue_server(&honest, &leaf), &message);
-        // Even one whose certificate says that it may serve.
+        // The role is rejected even if the certificate has `serverAuth`.
         let uri = Identity { cluster: CLUSTER, role }.to_string();
         let leaf = authority.forge(&[&uri], &[ExtendedKeyUsagePurpose::ServerAuth]);
         assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, rogue_server(&honest, &leaf), &message);
@@ -188,7 +188,7 @@ fn client_refuses_a_client_or_administrator_that_serves() {
 }
 
 #[test]
-fn client_refuses_a_node_certificate_that_may_not_serve() {
+fn client_rejects_a_node_certificate_without_server_auth() {
     let authority = authority(CLUSTER);
     let uri = Identity { cluster: CLUSTER, role: Role::Node(N1) }.to_string();
     let leaf = authority.forge(&[&uri], &[ExtendedKeyUsagePurpose::ClientAuth]);
@@ -197,7 +197,7 @@ fn client_refuses_a_node_certificate_that_may_not_serve() {
 }
 
 #[test]
-fn client_refuses_a_certificate_without_identity() {
+fn client_rejects_a_certificate_without_identity() {
     let authority = authority(CLUSTER);
     let leaf = authority.forge(&[], &[ExtendedKeyUsagePurpose::ServerAuth]);
     let server = rogue_server(&node(&authority, N1), &leaf);
@@ -205,10 +205,10 @@ fn client_refuses_a_certificate_without_identity() {
 }
 
 #[test]
-fn server_refuses_strangers_and_the_expired() {
+fn server_rejects_foreign_and_expired_certificates() {
     let (ours, theirs, forged) = (authority(CLUSTER), authority(OTHER), authority(CLUSTER));
     let server = node(&ours, N1);
-    // Each of them trusts our authority, so that it is the server who refuses.
+    // Each client trusts the server's CA, so that the rejection comes from the server.
     let trusting = |presented: &Credentials| {
         let mut config = client_config(&client(&ours), ALPN_QUIC, ExpectedNode::AnyNode).unwrap();
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(presented.key().clone()));
@@ -220,7 +220,7 @@ fn server_refuses_strangers_and_the_expired() {
 }
 
 #[test]
-fn server_refuses_a_client_without_certificate() {
+fn server_rejects_a_client_without_certificate() {
     let authority = authority(CLUSTER);
     let verifier = Arc::new(NodeVerifier::new(client(&authority).trust(), ExpectedNode::AnyNode));
     let mut config = ClientConfig::builder_with_provider(provider())
@@ -235,7 +235,7 @@ fn server_refuses_a_client_without_certificate() {
 }
 
 #[test]
-fn other_protocol_name_is_refused() {
+fn unknown_alpn_protocol_is_rejected() {
     let authority = authority(CLUSTER);
     let client = client_config(&client(&authority), b"quorate/2", ExpectedNode::AnyNode).unwrap();
     assert_server_rejects(client, &node(&authority, N1), "support any known protocol");
@@ -263,7 +263,7 @@ fn early_data_tickets_and_key_log_are_off() {
     assert!(!client.key_log.will_log("CLIENT_RANDOM"));
 }
 
-/// A client that would like to resume: it keeps the last ticket of each server.
+/// A client session store that keeps every resumption ticket.
 #[derive(Debug, Default)]
 struct Tickets(Mutex<Vec<Tls13ClientSessionValue>>);
 
@@ -285,17 +285,17 @@ impl ClientSessionStore for Tickets {
     }
 }
 
-/// A resumed session takes over the old identity without a look at the certificate: a removed or expired client would
-/// stay in.
+/// A resumed session inherits its identity without a certificate check, so a removed or expired client would keep
+/// access.
 #[test]
-fn eager_client_gets_no_ticket_and_a_full_handshake_each_time() {
+fn server_issues_no_tickets_and_never_resumes_a_session() {
     let authority = authority(CLUSTER);
     let tickets = Arc::new(Tickets::default());
     let mut eager = client_config(&client(&authority), ALPN_QUIC, ExpectedNode::Node(N1)).unwrap();
     eager.resumption = Resumption::store(tickets.clone());
     let eager = Arc::new(eager);
 
-    // The control: with rustls' defaults on the server this client does resume, so the test can see it.
+    // Control case: this client does resume with the server defaults of rustls, so the test can detect resumption.
     let mut lax = server_config(&node(&authority, N1), ALPN_QUIC).unwrap();
     lax.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
     lax.send_tls13_tickets = 2;
@@ -312,7 +312,7 @@ fn eager_client_gets_no_ticket_and_a_full_handshake_each_time() {
 }
 
 #[test]
-fn our_client_makes_a_full_handshake_even_when_it_is_offered_tickets() {
+fn client_never_resumes_even_when_offered_tickets() {
     let authority = authority(CLUSTER);
     let mut lax = server_config(&node(&authority, N1), ALPN_QUIC).unwrap();
     lax.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
@@ -324,7 +324,7 @@ fn our_client_makes_a_full_handshake_even_when_it_is_offered_tickets() {
     }
 }
 
-/// A server endpoint on a free loopback port.
+/// Binds a server endpoint to a free loopback port.
 fn listen(credentials: &Credentials) -> (quinn::Endpoint, SocketAddr) {
     let config = quinn::ServerConfig::with_crypto(Arc::new(quic_server_config(credentials).unwrap()));
     let endpoint = quinn::Endpoint::server(config, (Ipv4Addr::LOCALHOST, 0).into()).unwrap();
@@ -332,7 +332,7 @@ fn listen(credentials: &Credentials) -> (quinn::Endpoint, SocketAddr) {
     (endpoint, address)
 }
 
-/// A client endpoint, and a connection attempt from it.
+/// Creates a client endpoint and starts a connection from it.
 fn dial(
     credentials: &Credentials,
     expected: ExpectedNode,
@@ -349,7 +349,7 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test]
-async fn mutual_tls_over_quic_tells_each_end_who_the_other_is() {
+async fn mutual_tls_over_quic_identifies_both_peers() {
     let authority = authority(CLUSTER);
     let (server, client) = (node(&authority, N1), client(&authority));
     let (endpoint, address) = listen(&server);
@@ -375,7 +375,7 @@ async fn mutual_tls_over_quic_tells_each_end_who_the_other_is() {
 }
 
 #[tokio::test]
-async fn refusal_by_the_client_is_one_sentence_at_both_ends() {
+async fn rejection_by_the_client_is_described_on_both_sides() {
     let authority = authority(CLUSTER);
     let (endpoint, address) = listen(&node(&authority, N2));
     let accepted = tokio::spawn(async move { endpoint.accept().await.unwrap().await.map(|_| ()) });
@@ -389,7 +389,7 @@ async fn refusal_by_the_client_is_one_sentence_at_both_ends() {
 }
 
 #[tokio::test]
-async fn refusal_by_the_server_reaches_the_client_as_a_sentence() {
+async fn rejection_by_the_server_is_described_on_both_sides() {
     let (ours, theirs) = (authority(CLUSTER), authority(OTHER));
     let (endpoint, address) = listen(&node(&ours, N1));
     let accepted = tokio::spawn(async move { endpoint.accept().await.unwrap().await.map(|_| ()) });
@@ -397,7 +397,7 @@ async fn refusal_by_the_server_reaches_the_client_as_a_sentence() {
     config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(client(&theirs).key().clone()));
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
     let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-    // The client is through before the server has seen its certificate; the refusal follows.
+    // The client's handshake can complete before the server checks and rejects its certificate.
     let error = match within(endpoint.connect_with(config, address, SERVER_NAME).unwrap()).await {
         Ok(connection) => within(connection.closed()).await,
         Err(error) => error,

@@ -1,4 +1,4 @@
-//! One exchange, as the replica sees it that began it.
+//! The state machine of the replica that initiates an anti-entropy exchange.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,91 +6,96 @@ use bytes::Bytes;
 
 use crate::merkle::{FANOUT, MerkleTree, running_hash};
 
-/// Items on their way at once.
+/// The maximum number of items that one exchange syncs concurrently.
 const SYNCS_IN_FLIGHT_MAX: usize = 8;
 
-/// One of the two replicas of an exchange.
+/// One of the two replicas in an anti-entropy exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExchangeSide {
-    /// This replica's.
+    /// This replica, which initiated the exchange.
     Local,
-    /// The other one's.
+    /// The peer replica.
     Remote,
 }
 
-/// An item that is not the same on both sides.
+/// An item that differs between the two replicas in an anti-entropy exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemDiff {
-    /// Its key.
+    /// The item's storage key.
     pub key: Bytes,
-    /// The other replica has something there.
+    /// Whether the peer has a copy of the item.
     pub on_remote: bool,
 }
 
-/// What the exchange wants next.
+/// An action that the caller must perform to advance an anti-entropy exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExchangeStep {
-    /// The other replica's sums of the leaves below these inner nodes; when there are none, of the inner nodes, unless
-    /// the roots are equal: then none.
+    /// Request the peer's leaf sums below the listed inner nodes. An empty list requests the inner sums instead, which
+    /// the peer omits if the roots are equal.
     Compare(Vec<u8>),
-    /// A pause, then [`Exchange::handle_pause`].
+    /// Wait for writes in flight to arrive, then call [`Exchange::handle_pause`].
     Pause,
-    /// A page of this replica's items of a leaf, after a key.
+    /// List one page of the local items in the given leaf, starting after the given key.
     ListLocal(u16, Bytes),
-    /// The other replica's items of a stretch, unless they are the same.
+    /// Request the peer's items in a key range, unless their hash matches the local one.
     MatchRemote(LeafRange),
-    /// An item made the same on both sides, then [`Exchange::handle_synced`].
+    /// Merge the item on both replicas, then call [`Exchange::handle_synced`].
     Sync(ItemDiff),
-    /// It is over.
+    /// The exchange has ended.
     Done(ExchangeOutcome),
 }
 
-/// A stretch of a leaf, and what this replica has in it: what a page of 1,024 items comes down to when both have the
-/// same ones, however many items a wide key has.
+/// A key range within a Merkle leaf, with the hash of the local items in that range.
+///
+/// If the replicas agree, this one hash replaces a listing of up to 1,024 items. That keeps exchanges cheap for keys
+/// with many items, which all fall into one leaf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeafRange {
-    /// Which leaf.
+    /// The index of the Merkle leaf.
     pub leaf: u16,
-    /// Strictly after this key; empty for the leaf's beginning.
+    /// The exclusive lower bound, or empty for the start of the leaf.
     pub after: Bytes,
-    /// Up to this key, inclusive; empty for the leaf's end.
+    /// The inclusive upper bound, or empty for the end of the leaf.
     pub until: Bytes,
-    /// The running hash of this replica's items in it.
+    /// The running hash of the local items in the range.
     pub hash: u64,
 }
 
-/// How an exchange ended.
+/// The result of an anti-entropy exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExchangeOutcome {
-    /// Everything that differed and could be read was made equal.
+    /// All differing items that were readable have been synced.
     Completed {
-        /// So many items.
+        /// The number of items synced.
         synced: u64,
-        /// So many could not be read on one side, or are lost there: they have to be restored before the two agree.
+        /// The number of items that are unreadable or lost on one replica. The replicas do not agree until these items
+        /// are repaired.
         unreadable: u64,
     },
-    /// Something could not be read, sent or confirmed.
+    /// The exchange was aborted because a read or a request failed.
     Failed,
 }
 
-/// What became of an item that was to be made the same on both sides.
+/// The result of syncing one item between two replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncResult {
-    /// It is the same.
+    /// Both replicas have the same copy.
     Synced,
-    /// One side's copy is damaged, or its disk has no room for it: the two do not agree, and others may be moved.
+    /// One replica's copy is corrupt, or its disk is too full to store the item. The exchange continues with other
+    /// items.
     Unreadable,
-    /// It was not sent, or not confirmed.
+    /// The item was not sent or not acknowledged.
     Failed,
 }
 
-/// One side's items of the leaf that is being compared.
+/// A position in one replica's item listing for the Merkle leaf being compared.
 #[derive(Debug, Default)]
 struct LeafCursor {
     items: VecDeque<(Bytes, u64)>,
-    /// Everything up to this key is known.
+    /// The key up to which items have been listed.
     last_key: Bytes,
-    /// Ours: there is nothing in the leaf after these. Theirs: everything up to the last of ours was told.
+    /// For the local cursor, the leaf has no more items. For the remote cursor, the peer has listed everything up to
+    /// the end of the local page.
     exhausted: bool,
     requested: bool,
 }
@@ -105,19 +110,19 @@ enum ExchangeStage {
     Done,
 }
 
-/// One exchange.
+/// The state machine for one anti-entropy round between two replicas of a partition.
 #[derive(Debug)]
 pub struct Exchange {
     stage: ExchangeStage,
-    /// Inner nodes that differ.
+    /// The indexes of the inner Merkle nodes that differ.
     inner: Vec<u8>,
-    /// Leaves that differed the first time, and both sides' sums.
+    /// The leaves that differed in the first comparison, with their local and remote sums.
     differing_leaves: BTreeMap<u16, (u64, u64)>,
-    /// Leaves whose sums were the same the second time: nobody writes there.
+    /// The differing leaves whose sums did not change during the pause, so they are not being written.
     idle_leaves: BTreeSet<u16>,
-    /// Leaves to be compared item by item; the first is being compared.
+    /// The leaves to compare item by item. The first one is in progress.
     leaves: VecDeque<u16>,
-    /// Some item of that one is not the same on both sides.
+    /// Whether a differing item has been found in the current leaf.
     leaf_differs: bool,
     local: LeafCursor,
     remote: LeafCursor,
@@ -136,7 +141,7 @@ impl Default for Exchange {
 }
 
 impl Exchange {
-    /// Begins by asking for the inner sums.
+    /// Creates an exchange whose first step requests the peer's inner sums.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -157,18 +162,18 @@ impl Exchange {
         }
     }
 
-    /// Whether one of the two disks has lost something without a word.
+    /// Returns whether the exchange found that one replica's disk has silently lost a record.
     #[must_use]
     pub const fn found_corruption(&self) -> bool {
         self.found_corruption
     }
 
-    /// What is to be done next, in order.
+    /// Returns the next step for the caller to perform, if any.
     pub fn next_step(&mut self) -> Option<ExchangeStep> {
         self.steps.pop_front()
     }
 
-    /// The other replica's sums came. Too few or too many are no answer.
+    /// Handles the peer's Merkle sums. The exchange fails if their number is wrong.
     pub fn handle_sums(&mut self, ours: &MerkleTree, theirs: &[u64]) {
         if !ours.is_ready() {
             return self.finish(ExchangeOutcome::Failed);
@@ -208,7 +213,7 @@ impl Exchange {
         }
     }
 
-    /// The pause is over.
+    /// Resumes the exchange after [`ExchangeStep::Pause`].
     pub fn handle_pause(&mut self) {
         if matches!(self.stage, ExchangeStage::Pause) {
             self.stage = ExchangeStage::RecheckLeaves;
@@ -216,7 +221,8 @@ impl Exchange {
         }
     }
 
-    /// A page of a side's items came. One that does not rise ends the exchange: it would never end by itself.
+    /// Handles a page of one replica's item listing. The exchange fails unless the keys ascend, because it might
+    /// otherwise never end.
     pub fn handle_items(&mut self, side: ExchangeSide, items: Vec<(Bytes, u64)>, more: bool) {
         let until = self.range_end();
         let cursor = match side {
@@ -239,7 +245,7 @@ impl Exchange {
         cursor.last_key = last;
         cursor.items.extend(items);
         match side {
-            // A new stretch: of the other side nothing is known in it.
+            // A local page starts a new key range, which the peer has not listed yet.
             ExchangeSide::Local => self.remote.exhausted = false,
             ExchangeSide::Remote if self.remote.exhausted => self.remote.last_key = until,
             ExchangeSide::Remote => {}
@@ -247,7 +253,7 @@ impl Exchange {
         self.compare_items();
     }
 
-    /// The other replica has the same items in the stretch.
+    /// Handles the peer's confirmation that it has the same items in the current key range.
     pub fn handle_match(&mut self) {
         if !self.remote.requested {
             return;
@@ -259,12 +265,12 @@ impl Exchange {
         self.compare_items();
     }
 
-    /// Up to where the present stretch goes; empty for the leaf's end.
+    /// Returns the last key of the current range, or an empty key for the end of the leaf.
     fn range_end(&self) -> Bytes {
         if self.local.exhausted { Bytes::new() } else { self.local.last_key.clone() }
     }
 
-    /// An item is the same on both sides now, or could not be made so.
+    /// Handles the result of an [`ExchangeStep::Sync`].
     pub fn handle_synced(&mut self, result: SyncResult) {
         if matches!(self.stage, ExchangeStage::Done) {
             return;
@@ -278,7 +284,7 @@ impl Exchange {
         self.compare_items();
     }
 
-    /// Something that the exchange needs cannot be had.
+    /// Aborts the exchange because a step could not be performed.
     pub fn fail(&mut self) {
         self.finish(ExchangeOutcome::Failed);
     }
@@ -299,11 +305,11 @@ impl Exchange {
     fn start_leaf(&mut self) {
         self.leaf_differs = false;
         self.local = LeafCursor::default();
-        // Of no stretch is everything known.
+        // There is no key range yet, so there is nothing for the peer to list.
         self.remote = LeafCursor { exhausted: true, ..LeafCursor::default() };
     }
 
-    /// Asks for what is compared next: a page of ours, then theirs of the same stretch.
+    /// Requests the next listing: first a local page, then the peer's items in the same key range.
     fn request_page(&mut self) {
         let Some(leaf) = self.leaves.front().copied() else { return };
         if self.local.requested || self.remote.requested {
@@ -320,7 +326,7 @@ impl Exchange {
         self.steps.push_back(ExchangeStep::MatchRemote(LeafRange { leaf, after, until, hash }));
     }
 
-    /// Walks both lists in step, as far as both are known.
+    /// Compares the local and remote listings as far as both are known, and starts syncing the differences.
     fn compare_items(&mut self) {
         while !self.leaves.is_empty() {
             let unknown = self.remote.items.is_empty() && !self.remote.exhausted;
@@ -329,14 +335,14 @@ impl Exchange {
                 self.request_page();
                 break;
             }
-            // The next keys are compared only when there is room for what may come of it.
+            // Stop comparing while the queue of differences is full.
             if self.pending.len() >= SYNCS_IN_FLIGHT_MAX {
                 break;
             }
             match (self.local.items.front(), self.remote.items.front()) {
                 (None, None) => {
-                    // A tree says what should be on its disk, and a list what is there. Where the trees differ, nobody
-                    // writes, and the lists are equal, a disk has silently lost a record.
+                    // A tree describes what should be on the disk, and a listing what actually is. If an idle leaf
+                    // differs although its listings are equal, a disk has silently lost a record.
                     let idle = self.leaves.pop_front().is_some_and(|leaf| self.idle_leaves.contains(&leaf));
                     self.unreadable += u64::from(idle && !self.leaf_differs);
                     self.found_corruption |= idle && !self.leaf_differs;

@@ -1,18 +1,18 @@
-//! Anti-entropy (Dynamo 4.7): what keeps replicas equal when nobody reads.
+//! Anti-entropy (Dynamo 4.7): keeps replicas equal even if their items are never read.
 //!
-//! ```text
-//!   roots -> inner sums -> sums of the leaves below the inner nodes that differ
-//!     -> a pause, and the leaves that differ again      (a write in flight is no difference)
-//!     -> of each a page of 1,024 of our items, and its running hash: the same there, or the other side's items
-//!     -> whole items, both ways
-//! ```
+//! An exchange between two replicas of a partition has these steps:
 //!
-//! [`Exchange`] is one such round as seen by the replica that began it; the other one only answers.
-//! [`ExchangeSchedule`] says with whom to compare which partition next: every pair in turn, those that were disturbed
-//! at once.
+//! 1. Compare the Merkle roots, then the inner nodes, then the leaves below the inner nodes that differ.
+//! 2. Pause and compare the differing leaves again, to ignore writes that were in flight.
+//! 3. For each leaf that still differs, send the hash of each page of 1,024 local items. The peer confirms the hash or
+//!    lists its own items in that key range.
+//! 4. Send the differing items in both directions.
 //!
-//! *Caveats.* Nothing is remembered between two rounds: one that was broken off begins anew, and what it moved is equal
-//! by then.
+//! [`Exchange`] is the state machine of the initiating replica; the peer only replies. [`ExchangeSchedule`] chooses the
+//! next partition and peer: every pair periodically, and pairs that may have missed a write immediately.
+//!
+//! No state is kept between exchanges. An interrupted exchange starts over, but the items that it synced no longer
+//! differ.
 
 mod exchange;
 mod schedule;

@@ -1,51 +1,52 @@
-//! Which partition to compare with whom next.
+//! Chooses the partition and peer for the next anti-entropy exchange.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::{Instant, PartitionId, backoff};
 
-/// A partition and another owner of it, by the caller's number.
+/// A partition and the peer with which anti-entropy compares it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExchangePair {
-    /// The partition.
+    /// The partition to compare.
     pub partition: PartitionId,
-    /// The other owner.
+    /// The peer index of the other owner.
     pub peer: u16,
 }
 
-/// Both ends compare, so a pair that agrees is compared about every ten seconds: two small frames.
+/// The mean interval between exchanges of one pair. Both replicas initiate exchanges, so they are compared about every
+/// ten seconds, which costs two small frames if they agree.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
-/// After a failure, doubled up to [`EXCHANGE_INTERVAL`].
+/// The initial delay after a failed exchange. It doubles up to [`EXCHANGE_INTERVAL`].
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
-/// Exchanges under way at once: most of one is a pause and round trips.
+/// The maximum number of concurrent exchanges per shard. An exchange spends most of its time waiting.
 pub const RUNNING_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy)]
 struct ScheduleEntry {
     due: Instant,
     running: bool,
-    /// Something may have been missed since the last round began.
+    /// Whether a write may have been missed since the last exchange started.
     dirty: bool,
-    /// It was disturbed while it was running: the round under way may have come too early.
+    /// Whether the pair became dirty during the running exchange, which may therefore miss the difference.
     rerun: bool,
     failures: u32,
-    /// When the last round began that completed.
+    /// The start time of the last completed exchange.
     synced_at: Option<Instant>,
     started_at: Instant,
 }
 
-/// Every pair of a shard, and when it is due.
+/// The schedule of a shard's anti-entropy exchanges, with a due time for each partition and peer.
 #[derive(Debug, Default)]
 pub struct ExchangeSchedule {
     pairs: BTreeMap<ExchangePair, ScheduleEntry>,
-    /// Those that are not running, by when they are due: a large cluster has thousands, and few are due at a time.
+    /// The idle pairs, ordered by due time. A large cluster has thousands, of which few are due.
     waiting: BTreeSet<(Instant, ExchangePair)>,
     running: usize,
 }
 
 impl ExchangeSchedule {
-    /// Takes a pair in, due at once; a disturbed one before all that are not.
+    /// Adds a pair whose exchange is due immediately. Dirty pairs, which may have missed a write, run first.
     pub fn add(&mut self, pair: ExchangePair, now: Instant, dirty: bool) {
         let entry = ScheduleEntry {
             due: now,
@@ -63,8 +64,8 @@ impl ExchangeSchedule {
         self.waiting.insert((now, pair));
     }
 
-    /// Forgets the pairs of a partition. One that is running gives its place back: its exchange is over, even if it
-    /// ends later.
+    /// Removes all pairs of a partition. Their running exchanges immediately stop counting toward [`RUNNING_MAX`], even
+    /// if they finish later.
     pub fn remove(&mut self, partition: PartitionId) {
         let pairs: Vec<ExchangePair> = self.pairs.range(pairs_of(partition)).map(|(pair, _)| *pair).collect();
         for pair in pairs {
@@ -74,7 +75,7 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Something may have been missed between these two: all partitions with the peer are due at once.
+    /// Makes all exchanges with `peer` due immediately, because either node may have missed writes.
     pub fn mark_peer_dirty(&mut self, peer: u16, now: Instant) {
         let pairs: Vec<ExchangePair> = self.pairs.keys().copied().filter(|pair| pair.peer == peer).collect();
         for pair in pairs {
@@ -82,7 +83,7 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Something was missed in one partition.
+    /// Makes the pair's exchange due immediately, because one of its replicas missed a write.
     pub fn mark_dirty(&mut self, pair: ExchangePair, now: Instant) {
         let Some(entry) = self.pairs.get_mut(&pair) else { return };
         let before = entry.due;
@@ -92,7 +93,7 @@ impl ExchangeSchedule {
         }
     }
 
-    /// A pair that is not running is due by then at the latest, however often it has failed.
+    /// Makes an idle pair due no later than `deadline`, regardless of its backoff.
     pub fn expedite(&mut self, pair: ExchangePair, deadline: Instant) {
         if let Some(entry) = self.pairs.get_mut(&pair)
             && self.waiting.remove(&(entry.due, pair))
@@ -102,9 +103,10 @@ impl ExchangeSchedule {
         }
     }
 
-    /// The next pair to compare, if one that can be is due and there is room; it is running from here on. Of those that
-    /// are due the awaited come first, for reads or a move wait for them; then the disturbed, and those that waited for
-    /// a whole round, so that a stream of disturbances starves nobody.
+    /// Returns the next eligible pair that is due and marks it as running, unless [`RUNNING_MAX`] is reached.
+    ///
+    /// Awaited pairs come first, because they block reads or a move. Dirty pairs come next, together with pairs that
+    /// are overdue by a full interval, so that dirty pairs cannot starve the others.
     pub fn start_next(
         &mut self,
         now: Instant,
@@ -126,7 +128,7 @@ impl ExchangeSchedule {
         Some(pair)
     }
 
-    /// When the next pair that can be compared is due, if there is room for it.
+    /// Returns the due time of the next eligible pair, or `None` if there is none or [`RUNNING_MAX`] is reached.
     #[must_use]
     pub fn next_due(&self, is_eligible: impl Fn(ExchangePair) -> bool) -> Option<Instant> {
         if self.running >= RUNNING_MAX {
@@ -135,7 +137,8 @@ impl ExchangeSchedule {
         self.waiting.iter().find(|(_, pair)| is_eligible(*pair)).map(|(due, _)| *due)
     }
 
-    /// A round is over. `jitter` is 0 to 1,023: so that the pairs of one node do not come all at once.
+    /// Records the end of an exchange and schedules the next one. `jitter` (0 to 1,023) spreads a node's exchanges over
+    /// time.
     pub fn finish(&mut self, pair: ExchangePair, completed: bool, now: Instant, jitter: u32) {
         let Some(entry) = self.pairs.get_mut(&pair).filter(|entry| entry.running) else { return };
         entry.running = false;
@@ -153,26 +156,27 @@ impl ExchangeSchedule {
         self.waiting.insert((entry.due, pair));
     }
 
-    /// Since when the pair is known to agree on all that there was then.
+    /// Returns the start time of the pair's last completed exchange. The replicas agree on all earlier writes.
     #[must_use]
     pub fn synced_at(&self, pair: ExchangePair) -> Option<Instant> {
         self.pairs.get(&pair)?.synced_at
     }
 
-    /// The oldest such time of a partition's pairs; `None` while one has never completed.
+    /// Returns the time up to which the partition is in sync with all peers, or `None` if some peer has never completed
+    /// an exchange.
     #[must_use]
     pub fn partition_synced_at(&self, partition: PartitionId) -> Option<Instant> {
         self.pairs.range(pairs_of(partition)).map(|(_, entry)| entry.synced_at).min().flatten()
     }
 
-    /// Exchanges under way.
+    /// Returns the number of running exchanges.
     #[must_use]
     pub fn running(&self) -> usize {
         self.running
     }
 }
 
-/// The pairs of a partition.
+/// Returns the range that contains all exchange pairs of a partition.
 fn pairs_of(partition: PartitionId) -> std::ops::RangeInclusive<ExchangePair> {
     ExchangePair { partition, peer: 0 }..=ExchangePair { partition, peer: u16::MAX }
 }

@@ -1,4 +1,4 @@
-//! Exchanges between two maps, and the order of the schedule.
+//! Tests of exchanges between two in-memory maps, and of the exchange schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +14,7 @@ type Map = BTreeMap<Bytes, u64>;
 
 fn key(at: u64) -> Bytes {
     let mut out = vec![1];
-    // A few keys share a hash, as the items of a wide key do.
+    // Groups of four share a key hash, like items that differ only in their sort key.
     out.put_u64((at / 4) << 50);
     out.put_u64(at);
     out.into()
@@ -40,8 +40,8 @@ fn page(map: &Map, leaf: u16, after: &Bytes, until: &Bytes, limit: usize) -> (Ve
     (all.into_iter().take(limit).collect(), more)
 }
 
-/// Runs an exchange to its end; a move takes the greater hash to both sides. Says how it ended, what it moved, and how
-/// many items the other side listed.
+/// Runs an exchange to completion, syncing an item by copying the greater value to both maps. Returns the outcome, the
+/// synced keys and the number of items that the peer listed.
 fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (ExchangeOutcome, Vec<Bytes>, usize) {
     let mut exchange = Exchange::new();
     let mut synced = Vec::new();
@@ -91,7 +91,7 @@ fn maps() -> impl Strategy<Value = (Map, Map)> {
 
 proptest! {
     #[test]
-    fn exchange_moves_exactly_the_differing_items_and_leaves_both_sides_equal(
+    fn exchange_syncs_exactly_the_differing_items(
         (ours, theirs) in maps(),
         limit in 1_usize..9,
     ) {
@@ -108,7 +108,7 @@ proptest! {
     }
 }
 
-/// A wide key of 100,000 items in which one differs: the page with that one is listed, and no other.
+/// One of 100,000 items under a single key differs. The peer must list only the page that contains it.
 #[test]
 fn only_the_page_that_differs_is_listed() {
     let wide = |at: u64| {
@@ -137,7 +137,7 @@ fn only_the_page_that_differs_is_listed() {
 }
 
 #[test]
-fn equal_roots_end_the_exchange_with_one_question() {
+fn equal_roots_complete_the_exchange_in_one_request() {
     let map: Map = [(key(1), 1)].into();
     let mut exchange = Exchange::new();
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(vec![])));
@@ -146,7 +146,7 @@ fn equal_roots_end_the_exchange_with_one_question() {
 }
 
 #[test]
-fn write_in_flight_is_no_difference() {
+fn in_flight_write_is_not_synced() {
     let mut exchange = Exchange::new();
     let ours: Map = [(key(1), 1)].into();
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(vec![])));
@@ -156,16 +156,15 @@ fn write_in_flight_is_no_difference() {
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Pause));
     exchange.handle_pause();
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(inner.clone())));
-    // It arrived meanwhile.
+    // The write arrived during the pause.
     exchange.handle_sums(&tree(&ours), tree(&ours).leaves(usize::from(inner[0])));
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0 })));
 }
 
-/// A tree says what should be on a disk and a list what is there: a record that was lost without a word is in the one
-/// and not in the other. Taken for equal, the two replicas would count as repaired. A write that comes between
-/// the sums and the lists looks the same but for this: it changes the sums.
+/// A silently lost record is in the Merkle tree but not in the listing, and the replicas must not count as repaired. A
+/// write between the sums and the listings looks similar, except that it changes the sums.
 #[test]
-fn leaf_that_stays_different_while_its_items_are_equal_is_damage() {
+fn idle_differing_leaf_with_equal_listings_is_corruption() {
     for (sums, unreadable) in [([7, 7], 1), ([7, 8], 0)] {
         let ours: Map = [(key(1), 1)].into();
         let mut exchange = Exchange::new();
@@ -182,7 +181,7 @@ fn leaf_that_stays_different_while_its_items_are_equal_is_damage() {
 }
 
 #[test]
-fn confused_answers_end_the_exchange() {
+fn wrong_sum_count_or_unready_tree_fails_the_exchange() {
     for sums in [vec![1; 1], vec![1; FANOUT - 1], vec![1; FANOUT + 1]] {
         let mut exchange = Exchange::new();
         exchange.next_step();
@@ -196,7 +195,7 @@ fn confused_answers_end_the_exchange() {
 }
 
 #[test]
-fn list_that_does_not_rise_ends_the_exchange() {
+fn unsorted_listing_fails_the_exchange() {
     let ours: Map = [(key(1), 1)].into();
     let mut exchange = Exchange::new();
     exchange.handle_sums(&tree(&ours), &tree(&Map::new()).inner());
@@ -210,7 +209,7 @@ fn list_that_does_not_rise_ends_the_exchange() {
 }
 
 #[test]
-fn list_that_goes_beyond_its_stretch_ends_the_exchange() {
+fn listing_beyond_its_range_fails_the_exchange() {
     let ours: Map = [(key(1), 1), (key(2), 1)].into();
     let mut exchange = Exchange::new();
     exchange.handle_sums(&tree(&ours), &tree(&Map::new()).inner());
@@ -229,7 +228,7 @@ fn pair(partition: u16, peer: u16) -> ExchangePair {
 }
 
 #[test]
-fn disturbed_pairs_come_first_and_every_pair_comes() {
+fn every_pair_runs_and_dirty_pairs_run_early() {
     let mut schedule = ExchangeSchedule::default();
     let mut now = Instant::from_nanos(0);
     let all = [pair(0, 1), pair(0, 2), pair(1, 1), pair(1, 2)];
@@ -257,7 +256,7 @@ fn disturbed_pairs_come_first_and_every_pair_comes() {
 }
 
 #[test]
-fn pair_disturbed_while_it_runs_is_compared_again_at_once() {
+fn pair_marked_dirty_while_running_reruns_immediately() {
     let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(5);
     schedule.add(pair(0, 1), now, false);
@@ -267,10 +266,10 @@ fn pair_disturbed_while_it_runs_is_compared_again_at_once() {
     assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 1)));
 }
 
-/// Each partition that moved away in the middle of a step of its exchange took one of the sixteen places with it, and
-/// after sixteen of them nothing was compared any more (seed 3445, with debug assertions).
+/// Regression test (seed 3445, with debug assertions): each partition that moved away during an exchange leaked one of
+/// the 16 concurrency slots, until anti-entropy stopped entirely.
 #[test]
-fn partition_that_is_forgotten_while_it_is_compared_gives_its_place_back() {
+fn removing_partition_during_exchange_releases_its_slot() {
     let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(5);
     schedule.add(pair(0, 1), now, false);
@@ -282,7 +281,7 @@ fn partition_that_is_forgotten_while_it_is_compared_gives_its_place_back() {
 }
 
 #[test]
-fn doubted_partitions_come_first_of_those_that_are_due() {
+fn unverified_partitions_run_first_among_due_pairs() {
     let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(9);
     schedule.add(pair(0, 1), Instant::from_nanos(1), false);
@@ -298,7 +297,7 @@ fn doubted_partitions_come_first_of_those_that_are_due() {
 }
 
 #[test]
-fn disturbed_pairs_overtake_those_that_are_merely_due_but_starve_nobody() {
+fn dirty_pairs_run_first_without_starving_others() {
     let mut schedule = ExchangeSchedule::default();
     let start = Instant::from_nanos(0);
     schedule.add(pair(0, 1), start, false);

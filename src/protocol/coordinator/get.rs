@@ -1,116 +1,117 @@
-//! Whether a read has heard enough, and what it saw.
+//! Counts and merges the replies to a quorum read.
 //!
-//! Of a large item most replicas send the *head*: which versions there are, without their values. Versions compare by
-//! heads as well as by copies, so quorum, merge and repair are decided alike; only nobody may be shown, or sent, a
-//! merge that lacks a value. What it lacks is fetched from who has it:
+//! For a large item, most replicas send only the *item header*, which lists the versions without their values. Headers
+//! are enough to count the quorum, merge and decide on read repair. A merged item that lacks a value must never be
+//! returned or sent, so missing values are fetched from a replica that has them:
 //!
 //! ```text
-//!   whole copy {a}  +  head {a}     merge {a}, complete: nothing to fetch
-//!   whole copy {a}  +  head {a, b}  merge {a, b}, lacks b -> next_fetch: b from the sender of the head
-//!   the sender cannot               -> it answered nothing useful: its head is forgotten
+//!   full copy {a} + header {a}      merged {a} is complete: nothing to fetch
+//!   full copy {a} + header {a, b}   merged {a, b} lacks b: next_fetch requests b from the header's sender
+//!   the fetch fails                 the sender counts as unknown, and its header is discarded
 //! ```
 //!
-//! *Caveat.* That a later read shows no less than an earlier one needs 2 R > N, as 2 of 3 has: two reads then have an
-//! owner in common, and the first stored the merge of what differed before it answered. With R = 1 there is nothing to
-//! differ.
+//! Monotonic reads require 2R > N, such as R = 2 and N = 3. Any two reads then have an owner in common, and the first
+//! read has written back any differences before it replied. With R = 1, a read never sees a difference.
 
 use super::{JointQuorum, QuorumStatus, Slot, SlotSet};
 use crate::version::{ConflictPolicy, Dot, Siblings};
 
-/// One replica's answer to a read.
+/// One replica's reply to a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaRead {
-    /// Its copy; an absent item is an empty one.
+    /// The replica's full copy. An absent item is represented as an empty one.
     Full {
-        /// What it holds.
+        /// The replica's copy of the item.
         item: Siblings,
-        /// It may have lost acknowledged writes: it adds data but does not count toward R (I4).
+        /// Whether the replica may have lost acknowledged writes. If so, its data is merged but does not count toward
+        /// R: I4 (unknown is not absent).
         unverified: bool,
     },
-    /// The head of its copy: a promise that it has these versions, and that their values were verified.
+    /// The header of the replica's copy. The replica has these versions and has verified their checksums.
     Header {
-        /// What it holds, with empty values.
+        /// The replica's copy, with empty values.
         item: Siblings,
-        /// The versions that have a value which is not here.
+        /// The dots of the versions whose values were omitted.
         missing_values: Vec<Dot>,
         /// The replica may lack acknowledged writes (I4).
         unverified: bool,
     },
-    /// It did not answer, or cannot read its copy. Unknown is not absent (I4).
+    /// The replica did not reply or cannot read its copy. See I4 (unknown is not absent).
     Unknown,
 }
 
-/// What to do once a read has heard enough.
+/// The coordinator's next action once a read quorum is met or has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GetResponse {
-    /// All answers agree, or one was asked for: tell the client.
+    /// All replies agree, so the coordinator can reply to the client.
     Reply,
-    /// The answers differ: W owners must hold the merge before the client is told, or a later read could go back
-    /// behind this one (I9). These hold it already.
+    /// The replies differ. W owners must store the merged item before the client gets it, or a later read could return
+    /// older data: I9 (strict reads are monotonic).
     Store {
-        /// Slots whose own copy equals the merge.
+        /// The slots of the replicas that already have the merged item.
         holders: Vec<Slot>,
     },
     /// The quorum cannot be met.
     Fail {
-        /// Answers that counted.
+        /// The number of replies that counted toward R.
         answers: u8,
-        /// Slots that did not answer usefully.
+        /// The slots of the replicas that failed or are unverified.
         unknown: Vec<Slot>,
     },
 }
 
-/// What is left to do after the client was told.
+/// The read repair that remains after the coordinator has replied to a get.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GetFinalAction {
-    /// Nothing is left to do.
+    /// No replica needs read repair.
     Nothing,
-    /// These slots answered with less than the merge.
+    /// The replicas in these slots returned stale copies.
     Repair(Vec<Slot>),
 }
 
-/// The decision of one read.
+/// The state machine that counts and merges the replicas' replies to one read.
 #[derive(Debug, Clone)]
 pub struct ReadQuorum {
     quorums: JointQuorum,
     policy: ConflictPolicy,
     merged: Siblings,
     replies: Vec<(Slot, SlotReply)>,
-    /// What stand-ins said, apart from the owners.
+    /// The merged replies of the fallbacks alone.
     fallback_merged: Siblings,
-    /// Versions that have a value, as heads say. One that is empty here is lacking.
+    /// The dots whose values were omitted from a header. If such a version is empty in `merged`, its value must be
+    /// fetched.
     dots_with_values: Vec<Dot>,
     fetches: Vec<ValueFetch>,
-    /// Somebody may still answer in place of an owner that cannot.
+    /// Whether a fallback may still reply in place of a failed owner.
     fallbacks_expected: bool,
-    /// And an owner of another crew may, too.
+    /// Whether an owner in another replica set may count in place of a failed owner.
     lending: bool,
 }
 
 #[derive(Debug, Clone)]
 struct SlotReply {
     counts: bool,
-    /// Its copy, or the head of it; `None` for unknown.
+    /// The replica's copy or header, or `None` if the replica failed.
     item: Option<Siblings>,
 }
 
-/// Values on their way.
+/// An outstanding request for values that a replica omitted from its read reply.
 #[derive(Debug, Clone)]
 struct ValueFetch {
     from: Slot,
     dots: Vec<Dot>,
-    /// Somebody else may be asked for the same.
+    /// Whether the fetch is overdue, so that another replica may be queried for the same values.
     slow: bool,
 }
 
 impl ReadQuorum {
-    /// A read of `r` of `n` replicas.
+    /// Creates the state of a read that needs `r` of `n` replicas.
     #[must_use]
     pub fn new(n: u8, r: u8, policy: ConflictPolicy) -> Self {
         Self::joint(JointQuorum::single(n, r), policy)
     }
 
-    /// A read of a partition that may be on the move.
+    /// Creates the state of a read that needs a quorum in each replica set of a partition.
     #[must_use]
     pub fn joint(quorums: JointQuorum, policy: ConflictPolicy) -> Self {
         Self {
@@ -126,15 +127,17 @@ impl ReadQuorum {
         }
     }
 
-    /// The same for a request that may be stood in for: while the partition moves, owners of one crew also do that for
-    /// those of another who cannot answer.
+    /// Sets whether an owner in one replica set may count in place of a failed owner in another. Sloppy reads allow
+    /// this while a partition moves.
     #[must_use]
     pub fn with_lending(self, lending: bool) -> Self {
         Self { lending, ..self }
     }
 
-    /// Takes one replica's answer. A second answer of the same slot is a duplicate and ignored, unless values were
-    /// fetched from it: then a copy takes the place of its head, and "unknown" takes the head back.
+    /// Records one replica's reply.
+    ///
+    /// A second reply from the same slot is ignored, unless values are being fetched from that replica. In that case a
+    /// full copy replaces its header, and [`ReplicaRead::Unknown`] discards the header.
     pub fn add_result(&mut self, slot: Slot, reply: ReplicaRead) {
         if self.has_replied(slot) {
             return self.handle_fetch_miss(slot, reply);
@@ -160,16 +163,16 @@ impl ReadQuorum {
         }
     }
 
-    /// A replica that was asked for values answered with something else.
+    /// Handles a replica that replied to a value fetch with something other than the requested values.
     fn handle_fetch_miss(&mut self, slot: Slot, reply: ReplicaRead) {
         if !self.fetches.iter().any(|fetch| fetch.from == slot) {
             return;
         }
         let answer = match reply {
             ReplicaRead::Full { item, unverified } => SlotReply { counts: !unverified, item: Some(item) },
-            // A promise that was not kept.
+            // The replica cannot deliver the values that its header listed.
             ReplicaRead::Unknown => SlotReply { counts: false, item: None },
-            // The first answer once more.
+            // A duplicate of the first reply.
             ReplicaRead::Header { .. } => return,
         };
         self.fetches.retain(|fetch| fetch.from != slot);
@@ -180,7 +183,7 @@ impl ReadQuorum {
         self.remerge();
     }
 
-    /// Takes values that were fetched: these versions of a slot's copy, whose checksums were verified.
+    /// Adds values fetched from the replica in `slot`. The caller must have verified their checksums.
     pub fn add_values(&mut self, slot: Slot, values: &Siblings) {
         self.fetches.retain(|fetch| fetch.from != slot);
         let item = self
@@ -194,13 +197,13 @@ impl ReadQuorum {
         }
     }
 
-    /// Whether the merge has all its values: only then may it be shown, sent or stored.
+    /// Returns whether the merged item has all its values. Until then it must not be returned, sent or stored.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.dots_with_values.is_empty() || self.missing_values().next().is_none()
     }
 
-    /// The versions of the merge whose values are known to no copy here.
+    /// Returns the dots of the merged versions whose values have not been received.
     fn missing_values(&self) -> impl Iterator<Item = Dot> {
         let is_missing = |version: &&crate::version::Version| {
             !version.tombstone && version.value.is_empty() && self.dots_with_values.contains(&version.dot)
@@ -208,7 +211,8 @@ impl ReadQuorum {
         self.merged.versions().iter().filter(is_missing).map(|version| version.dot)
     }
 
-    /// Which values to fetch from whom, unless all that is lacking is on its way.
+    /// Returns the next replica to fetch missing values from, and their dots. Returns `None` if there is nothing more
+    /// to request.
     pub fn next_fetch(&mut self) -> Option<(Slot, Vec<Dot>)> {
         let is_in_flight = |dot: &Dot| self.fetches.iter().any(|fetch| !fetch.slow && fetch.dots.contains(dot));
         let unrequested: Vec<Dot> = self.missing_values().filter(|dot| !is_in_flight(dot)).collect();
@@ -226,23 +230,25 @@ impl ReadQuorum {
         Some((slot, dots))
     }
 
-    /// The values on their way are late: they may be fetched from others, too.
+    /// Marks all outstanding value fetches as overdue, so that the values may also be fetched from other replicas.
     pub fn mark_fetches_slow(&mut self) {
         self.fetches.iter_mut().for_each(|fetch| fetch.slow = true);
     }
 
-    /// Slots that were asked for values and have not sent them.
+    /// Returns the slots with an outstanding value fetch.
     pub fn fetching(&self) -> impl Iterator<Item = Slot> {
         self.fetches.iter().map(|fetch| fetch.from)
     }
 
-    /// Says whether somebody may still answer in place of an owner that cannot: then the read has not failed yet.
+    /// Sets whether a fallback may still reply in place of a failed owner, which keeps the read from failing.
     pub fn expect_fallbacks(&mut self, expected: bool) {
         self.fallbacks_expected = expected;
     }
 
-    /// Takes what a stand-in keeps for an owner that could not answer usefully. An empty answer is none (I4): a
-    /// stand-in knows nothing of what it was not told.
+    /// Merges a fallback's hints and counts them in place of a failed owner.
+    ///
+    /// An empty reply does not count, because a fallback knows only the writes that it received: I4 (unknown is not
+    /// absent).
     pub fn add_fallback(&mut self, item: &Siblings) {
         if item.is_empty() {
             return;
@@ -254,39 +260,40 @@ impl ReadQuorum {
         }
     }
 
-    /// What a slot answered, when it could.
+    /// Returns the copy or header that the replica in `slot` sent, if any.
     #[must_use]
     pub fn copy_of(&self, slot: Slot) -> Option<&Siblings> {
         self.replies.iter().find(|(reply_slot, _)| *reply_slot == slot)?.1.item.as_ref()
     }
 
-    /// Whether the slot has answered, usefully or not.
+    /// Returns whether a reply or a failure has been recorded for the slot.
     #[must_use]
     pub fn has_replied(&self, slot: Slot) -> bool {
         self.replies.iter().any(|(reply_slot, _)| *reply_slot == slot)
     }
 
-    /// Whether the slot's answer counts toward R.
+    /// Returns whether the slot's reply counts toward R.
     #[must_use]
     pub fn is_counted(&self, slot: Slot) -> bool {
         self.replies.iter().any(|(reply_slot, answer)| *reply_slot == slot && answer.counts)
     }
 
-    /// Answers that count toward R.
+    /// Returns the number of replies that count toward R.
     #[must_use]
     pub fn answers(&self) -> u8 {
         let count = self.replies.iter().filter(|(_, answer)| answer.counts).count();
         u8::try_from(count).expect("a slot answers once, and there are at most SLOTS_MAX of them")
     }
 
-    /// How many more answers are needed if all who were asked answer usefully, and from which slots they may come.
+    /// Returns the number of further replies needed if all outstanding reads in `queried` succeed, and the slots that
+    /// could provide them.
     #[must_use]
     pub fn missing(&self, queried: SlotSet) -> (usize, SlotSet) {
         let (counting, uncounted) = self.classify_slots();
         self.quorums.missing(queried.difference(uncounted).union(counting))
     }
 
-    /// Who has answered: those whose answers count, and the others.
+    /// Splits the slots that have replied into those that count toward R and those that do not.
     fn classify_slots(&self) -> (SlotSet, SlotSet) {
         let (mut counting, mut uncounted) = (SlotSet::default(), SlotSet::default());
         for (slot, answer) in &self.replies {
@@ -295,7 +302,7 @@ impl ReadQuorum {
         (counting, uncounted)
     }
 
-    /// Whether the quorum is met, can be, or cannot be.
+    /// Returns whether the read quorum is met, pending or failed.
     #[must_use]
     pub fn status(&self) -> QuorumStatus {
         let (counting, uncounted) = self.classify_slots();
@@ -306,19 +313,20 @@ impl ReadQuorum {
         }
     }
 
-    /// Whether every replica has answered, usefully or not.
+    /// Returns whether every replica has replied or failed.
     #[must_use]
     pub fn all_replied(&self) -> bool {
         self.replies.len() >= self.quorums.slots().count()
     }
 
-    /// What all answers together say. Its values are there when [`ReadQuorum::is_complete`] says so.
+    /// Returns the merge of all replies. It may lack values unless [`ReadQuorum::is_complete`] is true.
     #[must_use]
     pub fn merged(&self) -> &Siblings {
         &self.merged
     }
 
-    /// What to do now. Meaningful once [`ReadQuorum::status`] is not `Pending`, or when the time is over.
+    /// Returns the coordinator's next action. Call this once [`ReadQuorum::status`] is not `Pending`, or at the
+    /// deadline.
     #[must_use]
     pub fn response(&self) -> GetResponse {
         if self.status() != QuorumStatus::Met {
@@ -332,7 +340,7 @@ impl ReadQuorum {
         if differ { GetResponse::Store { holders } } else { GetResponse::Reply }
     }
 
-    /// What is left to do for the replicas that answered.
+    /// Returns the read repair needed by the replicas that have replied.
     #[must_use]
     pub fn final_action(&self) -> GetFinalAction {
         let stale = self.slots_where(|item| !item.same_metadata(&self.merged));
@@ -345,7 +353,7 @@ impl ReadQuorum {
     }
 }
 
-/// Joins an answer into what was merged so far; either may lack values that the other has.
+/// Joins `item` into `merged`. Either may lack values that the other has.
 fn merge_into(merged: &mut Siblings, item: &Siblings, policy: ConflictPolicy) {
     if merged.is_empty() {
         item.clone_into(merged);

@@ -1,13 +1,13 @@
-//! One request's decision, as a value (Dynamo 4.5; the shape is that of `riak_kv`'s get and put cores).
+//! Quorum state machines for a single get or put (Dynamo 4.5), modeled on the get and put cores of `riak_kv`.
 //!
-//! A decision is told one replica's answer at a time (`add_result`), says whether it knows enough (`enough`), then
-//! what to tell the client (`response`) and what is left to do (`final_action`). It has no timer, no socket and no
-//! storage; the shard around it waits and sends. Replicas are *slots*: positions in the partition's list of owners.
+//! The caller feeds in one replica's reply at a time (`add_result`) and checks the quorum (`status`). It then obtains
+//! the client's response (`response`) and any follow-up work (`final_action`). Timers, networking and storage belong to
+//! the shard. Replicas are identified by *slots*: positions in the partition's list of owners.
 //!
 //! ```text
-//!   Get  Wait --R answers, equal--> Reply        Put  Wait --W copies--> Reply
-//!        Wait --R answers, differ-> Store, then Reply  Wait --too many unknown--> Fail
-//!        Wait --too many unknown--> Fail
+//!   Get  Wait --R replies, equal---> Reply               Put  Wait --W acks------------> Reply
+//!        Wait --R replies, differ--> Store, then Reply        Wait --too many unknown--> Fail
+//!        Wait --too many unknown---> Fail
 //! ```
 
 mod get;

@@ -1,84 +1,86 @@
-//! Whether a write has copies enough, and where they are.
+//! Counts the acknowledgments of a quorum write and tracks which nodes store the copies.
 
 use super::{JointQuorum, QuorumStatus, Slot, SlotSet};
 use crate::types::Strictness;
 
-/// One replica's answer to a merge, or a stand-in's to a hint.
+/// The reply of an owner or a fallback to a replicated write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaAck {
-    /// It holds the item.
+    /// The node stored the item.
     Stored {
-        /// And it survives a power loss.
+        /// Whether the copy has been fsynced and survives a power loss.
         fsynced: bool,
     },
-    /// It did not answer, or refused. It may hold the item all the same.
+    /// The node did not reply or returned an error. It may still have stored the item.
     Unknown,
 }
 
-/// Who holds a copy in a slot.
+/// The role of a node that acknowledged a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyHolder {
     /// The slot's owner.
     Owner,
-    /// An owner too, which counts for one of another crew: a read quorum of that crew may do without it.
+    /// An owner counted in place of an owner in another replica set. A read quorum of that set may miss this copy.
     Lent,
-    /// A fallback that keeps it as a hint, by the caller's number for it.
+    /// A fallback that stores the write as a hint, identified by its peer index.
     Fallback(u16),
 }
 
-/// A confirmed copy.
+/// A copy of a write that an owner or a fallback has acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AckedCopy {
-    /// Whose copy it is, or whose it stands for.
+    /// The slot of the owner that stores the copy, or for which a fallback stores it.
     pub slot: Slot,
-    /// Who holds it.
+    /// The role of the node that stores the copy.
     pub holder: CopyHolder,
-    /// It survives a power loss of its holder.
+    /// Whether the copy has been fsynced and survives a power loss.
     pub fsynced: bool,
 }
 
-/// What to tell the client.
+/// The outcome of a quorum write, to be reported to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PutResponse {
-    /// W copies exist.
+    /// The write quorum is met.
     Reply {
-        /// In the order in which they were confirmed.
+        /// The copies, in order of acknowledgment.
         copies: Vec<AckedCopy>,
     },
-    /// They do not, as far as is known.
+    /// Fewer than W copies have been acknowledged.
     Fail {
-        /// Copies that were confirmed all the same: from them the write may still surface.
+        /// The acknowledged copies, through which the failed write may still become visible.
         copies: Vec<AckedCopy>,
     },
 }
 
-/// The decision of one write (Dynamo 4.6). A slot counts once, by its owner's copy or, when the request is sloppy, by
-/// that of a stand-in; and it counts in every crew that has the slot's owner.
+/// The state machine that counts the acknowledgments of one write (Dynamo 4.6).
+///
+/// A slot counts once, through its owner or, for a sloppy request, through a fallback. It counts in every replica set
+/// that contains its owner.
 #[derive(Debug, Clone)]
 pub struct WriteQuorum {
     quorums: JointQuorum,
     strictness: Strictness,
     /// Owners that hold the item.
     stored: SlotSet,
-    /// Owners that did not answer, or refused.
+    /// Owners that did not reply or returned an error.
     unknown: SlotSet,
-    /// Slots for which a stand-in holds it.
+    /// Slots for which a fallback has stored a hint.
     on_fallback: SlotSet,
-    /// Slots for which nobody is left to ask.
+    /// Slots for which no fallback is left to try.
     exhausted: SlotSet,
-    /// Who was asked to stand in, and has not answered.
+    /// The fallbacks that have been sent a hint and have not replied.
     pending_fallbacks: Vec<(Slot, u16)>,
     copies: Vec<AckedCopy>,
 }
 
 impl WriteQuorum {
-    /// A write that needs `w` of `n` copies.
+    /// Creates the state of a write that needs `w` of `n` acknowledgments.
     #[must_use]
     pub fn new(n: u8, w: u8, strictness: Strictness) -> Self {
         Self::joint(JointQuorum::single(n, w), strictness)
     }
 
-    /// A write to a partition that may be on the move.
+    /// Creates the state of a write that needs a quorum in each replica set of a partition.
     #[must_use]
     pub fn joint(quorums: JointQuorum, strictness: Strictness) -> Self {
         let none = SlotSet::default();
@@ -87,7 +89,7 @@ impl WriteQuorum {
         Self { quorums, strictness, stored, unknown, on_fallback, exhausted, pending_fallbacks: Vec::new(), copies }
     }
 
-    /// Takes an owner's answer. A copy confirmed after an unknown counts: the owner was only late.
+    /// Records an owner's reply. A late acknowledgment counts even if the owner was already recorded as unknown.
     pub fn add_result(&mut self, slot: Slot, result: ReplicaAck) {
         match result {
             _ if self.stored.contains(slot) => {}
@@ -100,8 +102,8 @@ impl WriteQuorum {
         }
     }
 
-    /// An owner cannot be reached any more. What it confirmed is unknown again: the write is not acknowledged yet, and
-    /// its holder may come back without its disk.
+    /// Stops counting the acknowledgment of an owner that became unreachable before the client got its reply. The owner
+    /// might return without its disk.
     pub fn revoke_ack(&mut self, slot: Slot) {
         if self.stored.contains(slot) {
             self.stored.remove(slot);
@@ -109,7 +111,8 @@ impl WriteQuorum {
         }
     }
 
-    /// The same of a stand-in.
+    /// Stops counting the acknowledgment of a fallback that became unreachable, and treats its hint as outstanding
+    /// again.
     pub fn revoke_fallback_ack(&mut self, fallback: u16) {
         let is_on_fallback = |copy: &&AckedCopy| copy.holder == CopyHolder::Fallback(fallback);
         let Some(slot) = self.copies.iter().find(is_on_fallback).map(|copy| copy.slot) else { return };
@@ -117,13 +120,13 @@ impl WriteQuorum {
         self.assign_fallback(slot, fallback);
     }
 
-    /// Notes who is asked to stand in for a slot's owner.
+    /// Records that `fallback` was sent a hint for the owner in `slot`.
     pub fn assign_fallback(&mut self, slot: Slot, fallback: u16) {
         self.clear_fallback(slot);
         self.pending_fallbacks.push((slot, fallback));
     }
 
-    /// Notes that nobody is left to stand in for a slot's owner.
+    /// Records that no fallback is left to try for the owner in `slot`.
     pub fn mark_fallbacks_exhausted(&mut self, slot: Slot) {
         self.clear_fallback(slot);
         self.exhausted.insert(slot);
@@ -135,7 +138,7 @@ impl WriteQuorum {
         self.pending_fallbacks.retain(|(pending, _)| *pending != slot);
     }
 
-    /// Takes a stand-in's answer; the slot it stood in for, if it was asked for one and now somebody else has to be.
+    /// Records a fallback's reply. If the fallback failed, returns the slot that now needs another one.
     pub fn add_fallback(&mut self, fallback: u16, result: ReplicaAck) -> Option<Slot> {
         let slot =
             self.pending_fallbacks.iter().filter(|(_, pending)| *pending == fallback).map(|(slot, _)| *slot).min()?;
@@ -150,36 +153,38 @@ impl WriteQuorum {
         }
     }
 
-    /// Whether the slot's owner has answered, usefully or not.
+    /// Returns whether the slot's owner has replied or failed.
     #[must_use]
     pub const fn has_replied(&self, slot: Slot) -> bool {
         self.stored.union(self.unknown).contains(slot)
     }
 
-    /// Whether the slot's owner holds the item.
+    /// Returns whether the slot's owner has acknowledged the write.
     #[must_use]
     pub const fn is_stored(&self, slot: Slot) -> bool {
         self.stored.contains(slot)
     }
 
-    /// Whether the slot has neither its owner's copy nor somebody who stands in, or was asked to.
+    /// Returns whether the slot has no copy and no outstanding hint, and a fallback may still be tried.
     #[must_use]
     pub fn needs_fallback(&self, slot: Slot) -> bool {
         let is_pending = self.pending_fallbacks.iter().any(|(pending, _)| *pending == slot);
         !is_pending && !self.stored.union(self.on_fallback).union(self.exhausted).contains(slot)
     }
 
-    /// Whether nothing is being waited for: each slot has a copy, or nobody left who could make one. A failed write is
-    /// reported only then, or when its time is over: "how many copies exist" must count those that are just being made.
+    /// Returns whether every slot has a copy or has no node left to try.
+    ///
+    /// A failed write is reported only then or at its deadline, so that the reported count includes copies that were in
+    /// flight.
     #[must_use]
     pub fn all_replied(&self) -> bool {
-        // An owner whom nobody could stand in for may still be only late.
+        // An owner that has no fallback but has not failed may still reply.
         let abandoned = self.unknown.intersection(self.exhausted);
         let all = self.quorums.slots();
         self.stored.union(self.on_fallback).union(abandoned).intersection(all) == all
     }
 
-    /// Whether the quorum is met, can be, or cannot be.
+    /// Returns whether the write quorum is met, pending or failed.
     #[must_use]
     pub fn status(&self) -> QuorumStatus {
         match self.strictness {
@@ -191,7 +196,7 @@ impl WriteQuorum {
         }
     }
 
-    /// What to tell the client now: the truth so far.
+    /// Returns the client's response, based on the acknowledgments so far.
     #[must_use]
     pub fn response(&self) -> PutResponse {
         let mut copies = self.copies.clone();
@@ -206,7 +211,7 @@ impl WriteQuorum {
         }
     }
 
-    /// Copies that count toward W.
+    /// Returns the number of copies that count toward W.
     #[must_use]
     pub fn counted(&self) -> usize {
         self.counted_slots().count()
@@ -219,7 +224,8 @@ impl WriteQuorum {
         }
     }
 
-    /// Slots whose owner may still lack the item, with nobody standing in: to be hinted or left to an exchange.
+    /// Returns the slots whose owner may lack the item and has no fallback. The caller stores hints for them or leaves
+    /// them to anti-entropy.
     #[must_use]
     pub fn final_action(&self) -> Vec<Slot> {
         self.quorums.slots().iter().filter(|slot| self.needs_fallback(*slot)).collect()

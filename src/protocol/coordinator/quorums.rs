@@ -1,24 +1,24 @@
-//! Where an operation needs its quorum.
+//! Joint quorums over the replica sets of a partition.
 //!
-//! Mostly that is the one crew that owns the partition. While it moves, others are taking over (`ring::ReplicaConfig`),
-//! and an operation needs its quorum in each of them. Owners that two crews have in common count in both:
+//! A partition normally has one replica set. While it moves, it also has pending sets (`ring::ReplicaConfig`), and an
+//! operation needs a quorum in each set: H2 (quorums are joint). An owner counts in every set that contains it:
 //!
 //! ```text
-//!   slot    0  1  2  3       W = 2
-//!   crew    a  b  c          a and b: both have 2
-//!   crew    a  b     m       a and c: the second has 1, so the write waits for b or m
+//!   slot      0  1  2  3     W = 2
+//!   current   a  b  c        acks from a and b: both sets have 2
+//!   pending   a  b     m     acks from a and c: the pending set has 1, so the write waits for b or m
 //! ```
 
 use crate::types::limits::REPLICAS_MAX;
 
-/// Whether a decision has heard enough.
+/// The progress of a read or write toward its quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QuorumStatus {
-    /// More answers may still help.
+    /// Further replies may still complete the quorum.
     Pending,
     /// The quorum is met.
     Met,
-    /// The quorum cannot be met any more.
+    /// The quorum can no longer be met.
     Failed,
 }
 
@@ -27,81 +27,81 @@ pub enum QuorumStatus {
 pub struct Slot(u8);
 
 impl Slot {
-    /// The slot with this number.
+    /// Creates the slot for position `at` in the list of owners.
     ///
     /// # Panics
-    /// When an operation cannot have so many slots.
+    /// Panics if `at` is not below [`SLOTS_MAX`].
     #[must_use]
     pub fn new(at: usize) -> Self {
         assert!(at < SLOTS_MAX, "slot {at} is beyond {SLOTS_MAX}");
         Self(u8::try_from(at).expect("SLOTS_MAX fits a byte"))
     }
 
-    /// The slot as an index.
+    /// Returns the slot as an index into the list of owners.
     #[must_use]
     pub fn as_index(self) -> usize {
         usize::from(self.0)
     }
 }
 
-/// Some of an operation's slots.
+/// A bit set of replicas, identified by their positions in a partition's list of owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SlotSet(u32);
 
-/// Slots that an operation may have: the owners of a partition's live crews, each once.
+/// The maximum number of distinct owners across a partition's current and pending replica sets.
 pub const SLOTS_MAX: usize = 32;
 const _: () = assert!(REPLICAS_MAX <= SLOTS_MAX);
 const _: () = assert!(SLOTS_MAX <= u32::BITS as usize, "a slot is a bit");
 
 impl SlotSet {
-    /// The slots 0 to `count - 1`.
+    /// Returns the set of slots 0 to `count - 1`.
     #[must_use]
     pub fn first(count: usize) -> Self {
         assert!(count <= SLOTS_MAX, "{count} slots are more than {SLOTS_MAX}");
         Self(u32::try_from((1_u64 << count) - 1).expect("SLOTS_MAX bits fit"))
     }
 
-    /// Adds one.
+    /// Adds a slot to the set.
     pub const fn insert(&mut self, slot: Slot) {
         self.0 |= 1 << slot.0;
     }
 
-    /// Takes one out.
+    /// Removes a slot from the set.
     pub const fn remove(&mut self, slot: Slot) {
         self.0 &= !(1 << slot.0);
     }
 
-    /// Whether it is among them.
+    /// Returns whether the set contains `slot`.
     #[must_use]
     pub const fn contains(self, slot: Slot) -> bool {
         self.0 & (1 << slot.0) != 0
     }
 
-    /// How many there are.
+    /// Returns the number of slots in the set.
     #[must_use]
     pub const fn count(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    /// Those that are in either.
+    /// Returns the slots that are in either set.
     #[must_use]
     pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// Those that are in both.
+    /// Returns the slots that are in both sets.
     #[must_use]
     pub const fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    /// Those that are not in the other.
+    /// Returns the slots that are in `self` but not in `other`.
     #[must_use]
     pub const fn difference(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// All of them, rising.
+    /// Iterates over the slots in ascending order.
     pub fn iter(self) -> impl Iterator<Item = Slot> {
         (0..SLOTS_MAX).map(Slot::new).filter(move |slot| self.contains(*slot))
     }
@@ -115,24 +115,25 @@ impl FromIterator<Slot> for SlotSet {
     }
 }
 
-/// The quorums that an operation needs, all of them.
+/// A quorum requirement that must be met in a partition's current replica set and in every pending one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JointQuorum {
     required: u8,
     current: SlotSet,
-    /// Crews that are taking over. Mostly none, so it allocates nothing.
+    /// The pending replica sets. Usually empty, which needs no allocation.
     pending: Vec<SlotSet>,
 }
 
 impl JointQuorum {
-    /// `required` of the `n` owners that a partition has in calm times.
+    /// Creates a quorum of `required` out of `n` owners, for a partition that is not moving.
     #[must_use]
     pub fn single(n: u8, required: u8) -> Self {
         assert!(required >= 1 && required <= n, "a quorum is 1 to n owners, checked when the request was accepted");
         Self { required, current: SlotSet::first(usize::from(n)), pending: Vec::new() }
     }
 
-    /// `required` of each crew; all of one that is smaller. A cluster that begins with one node has crews of one.
+    /// Creates a quorum of `required` owners in each replica set. A smaller set, such as that of a one-node cluster,
+    /// needs all of its owners.
     #[must_use]
     pub fn joint(required: u8, current: SlotSet, pending: Vec<SlotSet>) -> Self {
         assert!(required >= 1, "a quorum has somebody in it");
@@ -140,14 +141,14 @@ impl JointQuorum {
         Self { required, current, pending }
     }
 
-    /// All slots, each once.
+    /// Returns the union of all replica sets.
     #[must_use]
     pub fn slots(&self) -> SlotSet {
         self.pending.iter().fold(self.current, |all, set| all.union(*set))
     }
 
-    /// How many more the crew needs that is furthest from its quorum, when these count; and the slots of all crews that
-    /// need any. In calm times those are all, or none.
+    /// Returns the largest number of replies that any replica set needs in addition to `counted`, and the slots of all
+    /// sets that lack a quorum.
     #[must_use]
     pub fn missing(&self, counted: SlotSet) -> (usize, SlotSet) {
         let shortfall = |set: &SlotSet| {
@@ -158,7 +159,7 @@ impl JointQuorum {
             .fold((0, SlotSet::default()), |(most, slots), (missing, set)| (most.max(missing), slots.union(set)))
     }
 
-    /// Whether all quorums are met, can be, or cannot be: `counted` have what is needed, `failed_slots` never will.
+    /// Returns the status of the joint quorum, given the slots that have succeeded (`counted`) and failed.
     #[must_use]
     pub fn status(&self, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
         let mut worst = self.status_of_set(self.current, counted, failed_slots);
@@ -172,8 +173,8 @@ impl JointQuorum {
         worst
     }
 
-    /// The same when an owner of another crew may stand in for one that is hopeless: where a cluster of three nodes
-    /// becomes one of four, nobody else is left to do that.
+    /// Like [`Self::status`], but lets an owner in another replica set count in place of a failed owner. When a cluster
+    /// grows from three nodes to four, there is no other fallback.
     #[must_use]
     pub fn status_with_lending(&self, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
         let all = self.slots();
@@ -193,7 +194,7 @@ impl JointQuorum {
         }
     }
 
-    /// Those of `counted` that only stand in: some crew has its quorum with their help alone.
+    /// Returns the slots in `counted` that act as fallbacks for a replica set that has no quorum of its own.
     #[must_use]
     pub fn lent(&self, counted: SlotSet) -> SlotSet {
         let sets = [self.current].into_iter().chain(self.pending.iter().copied());

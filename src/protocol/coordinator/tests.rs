@@ -1,4 +1,4 @@
-//! Decisions, answer by answer.
+//! Tests of the read and write quorum state machines.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ fn slot(at: usize) -> Slot {
 }
 
 #[test]
-fn equal_answers_are_told_at_once() {
+fn equal_replies_need_no_write_back() {
     let mut get = get(2);
     get.add_result(slot(0), copy(item(1)));
     assert_eq!(get.status(), QuorumStatus::Pending);
@@ -54,7 +54,7 @@ fn equal_answers_are_told_at_once() {
 }
 
 #[test]
-fn differing_answers_are_stored_before_they_are_told() {
+fn differing_replies_require_write_back() {
     let mut get = get(2);
     get.add_result(slot(0), copy(item(1)));
     get.add_result(slot(1), copy(item(2)));
@@ -79,7 +79,7 @@ fn unknown_is_not_absent() {
 }
 
 #[test]
-fn unverified_answer_adds_data_but_does_not_count() {
+fn unverified_reply_adds_data_but_does_not_count() {
     let mut get = get(2);
     get.add_result(slot(0), ReplicaRead::Full { item: item(1), unverified: true });
     get.add_result(slot(1), copy(Siblings::default()));
@@ -91,7 +91,7 @@ fn unverified_answer_adds_data_but_does_not_count() {
 }
 
 #[test]
-fn duplicate_answer_is_counted_once() {
+fn duplicate_reply_is_counted_once() {
     let mut get = get(2);
     get.add_result(slot(0), copy(item(1)));
     get.add_result(slot(0), copy(item(1)));
@@ -103,7 +103,7 @@ fn duplicate_answer_is_counted_once() {
 }
 
 #[test]
-fn failed_write_says_which_copies_exist() {
+fn failed_write_reports_acknowledged_copies() {
     let mut put = WriteQuorum::new(3, 3, Strictness::Strict);
     put.add_result(slot(1), ReplicaAck::Stored { fsynced: true });
     put.add_result(slot(2), ReplicaAck::Unknown);
@@ -114,7 +114,7 @@ fn failed_write_says_which_copies_exist() {
 }
 
 #[test]
-fn stand_in_counts_for_a_sloppy_write_and_never_for_a_strict_one() {
+fn fallback_counts_only_for_sloppy_writes() {
     let stored = ReplicaAck::Stored { fsynced: true };
     for (strictness, expected) in [(Strictness::Sloppy, QuorumStatus::Met), (Strictness::Strict, QuorumStatus::Failed)]
     {
@@ -132,7 +132,7 @@ fn stand_in_counts_for_a_sloppy_write_and_never_for_a_strict_one() {
 }
 
 #[test]
-fn owner_and_its_stand_in_count_as_one_copy() {
+fn owner_and_its_fallback_count_as_one_copy() {
     let mut put = WriteQuorum::new(3, 2, Strictness::Sloppy);
     put.assign_fallback(slot(0), 7);
     assert_eq!(put.add_fallback(7, ReplicaAck::Stored { fsynced: true }), None);
@@ -141,7 +141,7 @@ fn owner_and_its_stand_in_count_as_one_copy() {
 }
 
 #[test]
-fn stand_in_that_refuses_is_followed_by_the_next_until_nobody_is_left() {
+fn sloppy_write_fails_only_when_fallbacks_are_exhausted() {
     let mut put = WriteQuorum::new(3, 3, Strictness::Sloppy);
     put.add_result(slot(2), ReplicaAck::Unknown);
     put.assign_fallback(slot(2), 7);
@@ -152,7 +152,7 @@ fn stand_in_that_refuses_is_followed_by_the_next_until_nobody_is_left() {
 }
 
 #[test]
-fn empty_answer_of_a_stand_in_does_not_count() {
+fn empty_fallback_reply_does_not_count() {
     let mut get = get(2);
     get.expect_fallbacks(true);
     get.add_result(slot(0), copy(item(1)));
@@ -166,9 +166,10 @@ fn empty_answer_of_a_stand_in_does_not_count() {
 }
 
 proptest! {
-    /// Whatever the order, a decision is met exactly when the quorum answered, and failed exactly when it cannot.
+    /// In any reply order, a quorum is met exactly when enough replicas have succeeded, and fails exactly when too few
+    /// remain.
     #[test]
-    fn decisions_depend_on_the_answers_and_not_on_their_order(
+    fn quorum_status_is_independent_of_reply_order(
         n in 1_u8..6,
         quorum in 1_u8..6,
         answers in prop::collection::vec((0_usize..6, any::<bool>()), 0..20),
@@ -199,14 +200,14 @@ proptest! {
     }
 }
 
-/// What became of one owner's copy.
+/// The result of replicating a write to one owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SlotOutcome {
     Stored,
     Unknown,
-    /// The owner does not answer, a stand-in holds the item.
+    /// The owner did not reply, and a fallback stored the item.
     OnFallback,
-    /// The owner does not answer, and nobody is left to stand in.
+    /// The owner did not reply, and no fallback is left.
     Exhausted,
 }
 
@@ -219,16 +220,16 @@ fn any_outcome() -> impl Strategy<Value = SlotOutcome> {
     ]
 }
 
-/// A few different nodes.
+/// Generates a replica set of one to four distinct nodes.
 fn any_replica_set() -> impl Strategy<Value = Vec<usize>> {
     prop::sample::subsequence((0..7).collect::<Vec<usize>>(), 1..5)
 }
 
 proptest! {
-    /// A partition on the move, by the letter: W copies among the owners of each crew, or all of a smaller one, where a
-    /// stand-in's counts for the owner that it stands for.
+    /// Compares joint quorums with their definition: W copies in each replica set, or all owners of a smaller set. A
+    /// fallback's copy counts for its hint target.
     #[test]
-    fn an_operation_needs_its_quorum_in_every_crew(
+    fn operation_needs_a_quorum_in_every_replica_set(
         replica_sets in prop::collection::vec(any_replica_set(), 1..4),
         fates in prop::collection::vec((0_usize..7, any_outcome()), 0..12),
         required in 1_u8..5,
@@ -267,7 +268,7 @@ proptest! {
                     let required = usize::from(required).min(replica_set.len());
                     let having = replica_set.iter().filter(|at| known[**at].is_some_and(has)).count();
                     let failed_slots = replica_set.iter().filter(|at| known[**at].is_some_and(never_will)).count();
-                    // In place of the hopeless, where that is allowed.
+                    // With lending, owners in other sets count in place of failed owners.
                     let others = || all_nodes.iter().filter(|at| !replica_set.contains(at));
                     let lent = |count: usize| if lends { count.min(failed_slots) } else { 0 };
                     let have = lent(others().filter(|at| known[**at].is_some_and(has)).count());
@@ -298,9 +299,9 @@ proptest! {
     }
 }
 
-/// A partition moves from a b c to a b m, b is away and m is slow: nobody else is left to stand in.
+/// A partition moves from {a, b, c} to {a, b, m}. Node b is down, m is slow, and there is no other fallback.
 #[test]
-fn owner_of_another_crew_stands_in_where_nobody_else_is_left() {
+fn owner_in_another_replica_set_acts_as_last_fallback() {
     let replica_sets = || {
         JointQuorum::joint(
             2,
@@ -320,7 +321,7 @@ fn owner_of_another_crew_stands_in_where_nobody_else_is_left() {
             put.mark_fallbacks_exhausted(slot(at));
         }
         assert_eq!(put.status(), expected);
-        // The client is told that no quorum of a b m has it: a strict read may miss it.
+        // The reply must show that {a, b, m} has no quorum, because a strict read may miss the write.
         let stored = |at, holder| AckedCopy { slot: slot(at), holder, fsynced: true };
         assert_eq!(
             put.response(),
@@ -340,7 +341,7 @@ fn owner_of_another_crew_stands_in_where_nobody_else_is_left() {
     }
 }
 
-/// A version of a write, with a value that says whose it is.
+/// Returns a version whose value spells out its dot.
 fn version(actor: u64, counter: u64) -> Version {
     let value = Bytes::from(format!("{actor}-{counter}"));
     Version {
@@ -357,8 +358,7 @@ fn version(actor: u64, counter: u64) -> Version {
     }
 }
 
-/// Copies of three replicas that were written to one at a time, with or without what they knew, and merged now and
-/// then.
+/// Builds the copies of three replicas from a sequence of merges and of writes with or without a context.
 fn copies(steps: &[(usize, usize, u8)], policy: ConflictPolicy) -> [Siblings; 3] {
     let mut all: [Siblings; 3] = Default::default();
     for (counter, (at, from, what)) in (1..).zip(steps) {
@@ -383,10 +383,10 @@ fn header_reply(item: &Siblings, unverified: bool) -> ReplicaRead {
 }
 
 proptest! {
-    /// Whoever answers with a head and whoever with a copy, in whatever order: what is shown, who is taken to hold it
-    /// and who is repaired are the same as if all had sent copies; and nothing is fetched that is not shown.
+    /// Any mix and order of headers and full copies gives the same result, write-back and read repair as full copies
+    /// alone. Only values that appear in the result are fetched.
     #[test]
-    fn heads_and_copies_decide_alike(
+    fn headers_and_full_copies_give_the_same_result(
         steps in prop::collection::vec((0_usize..3, 0_usize..3, 0_u8..3), 0..12),
         order in Just(vec![0_usize, 1, 2]).prop_shuffle(),
         heads in prop::collection::vec(any::<bool>(), 3),
@@ -418,7 +418,7 @@ proptest! {
             mixed.add_values(from, &items[from.as_index()].select(&required));
         }
         if late && !mixed.is_complete() {
-            // Nobody else has them: the late one answers after all.
+            // No other replica has the values, so the slow one finally replies.
             let from = mixed.fetching().next().unwrap();
             mixed.add_values(from, &items[from.as_index()]);
         }
@@ -428,9 +428,9 @@ proptest! {
         prop_assert_eq!(mixed.final_action(), full.final_action());
     }
 
-    /// A head whose sender cannot send the values is as good as no answer.
+    /// A header does not count if its sender cannot deliver the values.
     #[test]
-    fn head_that_is_taken_back_leaves_what_the_others_said(
+    fn failed_fetch_discards_header_and_keeps_other_replies(
         steps in prop::collection::vec((0_usize..3, 0_usize..3, 0_u8..3), 1..12),
     ) {
         let items = copies(&steps, ConflictPolicy::Siblings);

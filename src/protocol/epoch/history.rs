@@ -1,12 +1,14 @@
-//! A line of lives: all that one data directory knows of itself.
+//! The disk epoch history of one data directory.
 
 use crate::wire::{DiskEpoch, EpochCheck};
 
-/// Lives that a directory remembers of itself. A member that was away for longer than so many starts takes it for an
-/// older copy, which costs a comparison and no data. 3 KiB in a frame.
+/// Maximum number of disk epochs in a data directory's history, about 3 KiB in a frame.
+///
+/// A peer that missed more restarts than this mistakes the directory for an older copy. That costs a verification by
+/// anti-entropy, but loses no data.
 pub const EPOCH_HISTORY_MAX: usize = 256;
 
-/// The lives of a directory that somebody may have heard of, oldest first, and those that it lacks and knows to lack.
+/// The disk epochs of this data directory that peers may have seen, oldest first, including those recorded as lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct EpochHistory {
     previous: Vec<DiskEpoch>,
@@ -14,17 +16,17 @@ pub(super) struct EpochHistory {
 }
 
 impl EpochHistory {
-    /// A process goes on with a directory that has this past.
+    /// Starts a new epoch with the ID `process` after the `previous` epochs.
     pub(super) fn new(previous: Vec<DiskEpoch>, process: u64) -> Self {
         Self { previous, current: DiskEpoch { process, counter: 0 } }
     }
 
-    /// What a member is asked to vouch for.
+    /// Returns the epoch check that presents this history to a peer.
     pub(super) fn to_check(&self) -> EpochCheck {
         EpochCheck { current: self.current, previous: self.previous.clone() }
     }
 
-    /// All of it: the past of the next process.
+    /// Returns the newest [`EPOCH_HISTORY_MAX`] epochs, including the current one, to persist for the next process.
     pub(super) fn all_epochs(&self) -> Vec<DiskEpoch> {
         let mut epochs = self.previous.clone();
         epochs.push(self.current);
@@ -35,7 +37,8 @@ impl EpochHistory {
         covers_epoch(self.current, &self.previous, epoch)
     }
 
-    /// The directory lacks what another one had, or a later state of it, and that is noted: all of that process's.
+    /// Records that this directory lacks `epoch`, which belongs to another disk or to a later state of this one. The
+    /// entry for another process covers all of that process's counter values.
     pub(super) fn record_missing(&mut self, epoch: DiskEpoch) {
         if epoch.process == self.current.process {
             self.current.counter = self.current.counter.max(epoch.counter);
@@ -43,12 +46,13 @@ impl EpochHistory {
         }
         self.previous.retain(|known| known.process != epoch.process);
         self.previous.push(DiskEpoch { counter: u32::MAX, ..epoch });
-        // As many as the next process will remember, whatever a member says.
+        // Apply the limit of the persisted history, so that a peer cannot grow the list without bound.
         self.previous.drain(..self.previous.len().saturating_sub(EPOCH_HISTORY_MAX));
     }
 }
 
-/// Whether a directory that was where it says has been, or has atoned for, this life.
+/// Returns whether a history contains the process of `epoch` with at least the same counter, because the directory
+/// either went through that epoch or has recorded its loss.
 pub(super) fn covers_epoch(current: DiskEpoch, previous: &[DiskEpoch], epoch: DiskEpoch) -> bool {
     let covers = |known: &DiskEpoch| known.process == epoch.process && known.counter >= epoch.counter;
     covers(&current) || previous.iter().any(covers)

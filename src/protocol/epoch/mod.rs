@@ -1,35 +1,44 @@
-//! Lives of data directories: whether what a node finds on its disk is all that it has acknowledged (I4).
+//! Detects a data directory that was rolled back, cloned or replaced, for I4 (unknown is not absent).
 //!
-//! A directory that comes back as it once was looks whole: it has forgotten writes, and nothing in it says so. Two
-//! things can tell. The process itself sees whether the directory still lies where the last one left it, and how that
-//! one ended ([`DiskStatus`]). And the other members remember: each process on a directory is a *life* of it, with a
-//! number drawn at random and a count that goes up while it writes.
+//! A directory that was restored to an earlier state looks intact, although it has lost acknowledged writes. Two checks
+//! detect this. At startup, the process checks whether the directory was moved and how the previous process ended
+//! ([`DiskStatus`]). In addition, each process opens a new *disk epoch*: a random ID with a counter that rises while
+//! the process writes. Peers remember the latest epoch that they saw, and compare it with the node's history.
 //!
 //! ```text
-//!   X --Vouch {now: c:0, past: a:7 b:3}--> Y, who remembers of X   b:3   known: Y vouches, and remembers c:0
-//!                                                                  b:9   a later state: "unknown: b:9"
-//!                                                                  d:1   another disk:  "unknown: d:1"
-//!   X is *lost*, notes that it lacks b and d, and asks again: now they are in its past, and may be forgotten
+//!   X --EpochCheck {current: c:0, previous: a:7 b:3}--> Y
+//!
+//!   Y remembers b:3    in X's history    Y confirms, and remembers c:0 from now on
+//!   Y remembers b:9    a later state     Y replies "unknown: b:9"
+//!   Y remembers d:1    another disk      Y replies "unknown: d:1"
 //! ```
 //!
-//! | the directory | its answers count toward R |
+//! After an "unknown" reply, X becomes [`Verification::Lost`], adds the missing epochs to its history and repeats the
+//! check. Y can then forget those epochs.
+//!
+//! | The directory | Its replies count toward R |
 //! |---|---|
-//! | lies where it was ([`Verification::Resumed`]) | once those who answer have vouched: nobody waits for who is gone |
-//! | is new ([`Verification::Fresh`]) | once all other members have vouched |
-//! | was moved, or its machine lost its power without `sync` | once it was compared with all other owners |
-//! | is unknown to somebody, at any time | the same |
+//! | is unchanged ([`Verification::Resumed`]) | once all reachable members have confirmed it |
+//! | is new ([`Verification::Fresh`]) | once all other members have confirmed it |
+//! | was moved, or lost power without `sync` durability | after an exchange with every other owner |
+//! | lacks an epoch that a peer reports, at any time | after an exchange with every other owner |
 //!
-//! Members tell each other what they remember of those that are away, so that any one that is up can contradict.
+//! Members share the epochs that they remember for disconnected nodes, so that any running member can detect a
+//! rollback.
 //!
-//! Invariants: a life is on the disk before anybody hears of it, so a start that reaches nobody leaves no trace, and no
-//! number of them makes a directory look newer than it is. A member forgets a life only for a directory that knows it.
-//! So neither an answer that gets lost nor a sudden end in between makes an old directory pass for a whole one.
+//! # Invariants
 //!
-//! *Caveats.* The count is renewed every few seconds (`RENEW_INTERVAL`). That a directory was moved is seen by files
-//! that a copy has anew; a *snapshot of the volume* that is put back has them all. Then only the members can tell, and
-//! when the one that remembers more is away they cannot either: a power cut after which one machine stays dark looks
-//! the same to those that come back, and they must serve. Whoever puts such a snapshot back removes the file `lock` in
-//! it.
+//! An epoch is persisted just before it is first sent to a peer. A start that reaches no peer therefore leaves no
+//! trace, and repeated starts cannot make a directory appear newer than it is. A member forgets an epoch only when the
+//! directory's history covers it. Neither a lost reply nor a crash can thus make an old directory appear complete.
+//!
+//! # Limitations
+//!
+//! The counter advances only every few seconds (`RENEW_INTERVAL`). A copied directory is recognized by the changed
+//! identity of its files, but a restored *volume snapshot* preserves that identity. Only peers can detect such a
+//! restore, and they cannot while the member that remembers a later epoch is down. To the other nodes, that case looks
+//! like a power failure after which one machine stays down, and they must serve requests. An operator who restores a
+//! volume snapshot must therefore remove its `lock` file.
 
 mod history;
 mod verification;
@@ -45,40 +54,42 @@ pub use self::verification::{DiskStatus, UnverifiedReason, Verification};
 use crate::types::{Instant, NodeId};
 use crate::wire::{AbsentMember, DiskEpoch, EpochCheck, EpochCheckReply, WireError, decode_control, encode_control};
 
-/// How often a life is renewed while the node writes: one fsync and a small frame to each member.
+/// Interval at which the epoch counter advances while the node writes. Each renewal is fsynced and sends a small frame
+/// to every member.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
-/// A question is asked again after so long: its answer is an fsync away.
+/// Time after which an epoch check without a reply is resent. The reply needs only one fsync on the peer.
 const CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Who has no connection for so long is gone, or comes later: nobody waits for its word. Longer makes a cluster that
-/// starts without one of its nodes serve later; shorter may miss one that is only slow to start.
+/// Time without a connection after which a restarted node stops waiting for a peer's confirmation. A longer timeout
+/// delays a cluster that starts without one of its nodes; a shorter one may skip a node that is only slow to start.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Lives remembered of one member: one, and what others say of it while it is away.
+/// Maximum number of disk epochs remembered per peer: the one that it sent, plus those that other members report while
+/// it is disconnected.
 const PEER_EPOCHS_MAX: usize = 16;
 
-/// What is kept on the disk.
+/// The kinds of record that an [`EpochTracker`] persists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EpochRecordKind {
-    /// How the node stands toward its disk.
+    /// This node's [`Verification`] state.
     Verification,
-    /// The directory's own lives.
+    /// The disk epochs of this node's data directory.
     History,
-    /// Those that are remembered of the other members.
+    /// The disk epochs remembered for the other members.
     Members,
 }
 
-/// What a process finds of these records.
+/// The persisted state of an [`EpochTracker`], as read from disk at startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EpochRecords {
-    /// [`EpochRecordKind::Verification`].
+    /// The encoded [`Verification`] state, if it was ever stored.
     pub verification: Option<Bytes>,
-    /// [`EpochRecordKind::History`].
+    /// The encoded disk epochs of this data directory, if they were ever stored.
     pub history: Option<Bytes>,
-    /// [`EpochRecordKind::Members`].
+    /// The encoded disk epochs of the other members, if they were ever stored.
     pub members: Option<Bytes>,
 }
 
 impl EpochRecords {
-    /// A record was kept.
+    /// Replaces the record of the given kind with `bytes`.
     pub fn put(&mut self, record: EpochRecordKind, bytes: Bytes) {
         let field = match record {
             EpochRecordKind::Verification => &mut self.verification,
@@ -89,51 +100,51 @@ impl EpochRecords {
     }
 }
 
-/// Something to do, in this order.
+/// An action that the caller of an [`EpochTracker`] must perform, in the order of output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EpochOutput {
-    /// Put a record on the disk, and go on once it is safe there.
+    /// Write the record to disk, and wait until it is durable before handling the next output.
     Persist(EpochRecordKind, Bytes),
-    /// Ask a member to vouch.
+    /// Send an epoch check to the member.
     SendCheck(NodeId, EpochCheck),
-    /// The node stands otherwise toward its disk; why, when it has to be doubted.
+    /// Apply the node's new verification state. The reason is present if the node may have lost writes.
     SetVerification(Verification, Option<UnverifiedReason>),
 }
 
-/// Another member.
+/// The connection state of one peer and the progress of the epoch check with it.
 #[derive(Debug, Clone, Copy)]
 struct PeerEpochState {
     up: bool,
-    /// Since when it is up, or away.
+    /// The time at which `up` last changed.
     since: Instant,
-    /// It owes an answer since.
+    /// The time at which the outstanding epoch check was sent, if there is one.
     check_sent_at: Option<Instant>,
-    /// It has vouched to this process.
+    /// Whether the peer has confirmed this process's epoch history.
     confirmed: bool,
-    /// A member that answers says that it is gone.
+    /// Whether another member reports that the peer has been disconnected for `DOWN_TIMEOUT`.
     reported_down: bool,
 }
 
-/// The lives of a node's own directory and of all other members', as one process sees them.
+/// A state machine that compares disk epochs with peers to detect a rolled-back or replaced data directory.
 #[derive(Debug)]
 pub struct EpochTracker {
     verification: Verification,
     history: EpochHistory,
-    /// The present life is on the disk, and somebody may have heard of it.
+    /// Whether the current epoch has been persisted, and may have been sent to a peer.
     announced: bool,
     peers: BTreeMap<NodeId, PeerEpochState>,
     peer_epochs: BTreeMap<NodeId, Vec<DiskEpoch>>,
     renewed_at: Instant,
-    /// What had been written when the life was renewed, its own records included.
+    /// The write count at the last renewal, plus the records that this tracker has persisted since.
     written: u64,
     outputs: VecDeque<EpochOutput>,
 }
 
 impl EpochTracker {
-    /// A process takes over a directory.
+    /// Creates the tracker for a process that has just opened its data directory.
     ///
     /// # Errors
-    /// A record is not what this version writes.
+    /// Returns an error if a stored record cannot be decoded.
     pub fn new(now: Instant, disk_status: &DiskStatus, records: &EpochRecords) -> Result<Self, WireError> {
         let previous = records.history.as_ref().map(|record| decode_control(record, "lives")).transpose()?;
         let members = records.members.as_ref().map(|record| decode_control(record, "members' lives")).transpose()?;
@@ -156,8 +167,10 @@ impl EpochTracker {
         Ok(tracker)
     }
 
-    /// The node belongs to a cluster with these other members. `created` says that it did not before this moment: there
-    /// is nothing on its disk, though it may have had another one.
+    /// Starts tracking `peers`, the other members of this node's cluster.
+    ///
+    /// `created` means that the directory belonged to no cluster until now. It is then empty, but the node may have had
+    /// another disk before.
     pub fn join(&mut self, now: Instant, peers: impl IntoIterator<Item = NodeId>, created: bool) {
         self.peers.clear();
         if created {
@@ -166,7 +179,7 @@ impl EpochTracker {
         self.set_peers(now, peers);
     }
 
-    /// The other members are these from now on. What is known of those that stay, stays.
+    /// Replaces the set of peers, keeping the state of those that remain.
     pub fn set_peers(&mut self, now: Instant, peers: impl IntoIterator<Item = NodeId>) {
         let new = PeerEpochState { up: false, since: now, check_sent_at: None, confirmed: false, reported_down: false };
         let before = std::mem::take(&mut self.peers);
@@ -174,19 +187,19 @@ impl EpochTracker {
         self.try_verify(now);
     }
 
-    /// How the node stands toward its disk.
+    /// Returns whether this node's disk is known to hold all acknowledged writes.
     #[must_use]
     pub const fn verification(&self) -> Verification {
         self.verification
     }
 
-    /// How often the present life was renewed.
+    /// Returns the counter of the current disk epoch, which each renewal increments.
     #[must_use]
     pub const fn renewals(&self) -> u32 {
         self.history.current.counter
     }
 
-    /// The connection to a member is up, or is not. Saying it again changes nothing.
+    /// Records that the link to `node` is up or down, and sends an epoch check when it comes up. Idempotent.
     pub fn handle_link(&mut self, now: Instant, node: NodeId, up: bool) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.up != up) else { return };
         (peer.up, peer.since, peer.check_sent_at) = (up, now, None);
@@ -196,13 +209,16 @@ impl EpochTracker {
         }
     }
 
-    /// A member comes with a directory. What it is told, once all that is to be kept is kept.
+    /// Compares a peer's epoch history with the epochs remembered for that peer.
+    ///
+    /// The caller must complete all [`EpochOutput::Persist`] outputs before it sends the returned reply.
     pub fn handle_check(&mut self, now: Instant, from: NodeId, check: &EpochCheck) -> EpochCheckReply {
         let peer_epochs = self.peer_epochs.get(&from).map(Vec::as_slice).unwrap_or_default();
         let unknown: Vec<DiskEpoch> =
             peer_epochs.iter().copied().filter(|epoch| !covers_epoch(check.current, &check.previous, *epoch)).collect();
         if unknown.is_empty() {
-            // A renewal is kept with the next own one: should it be forgotten, the directory still knows what is left.
+            // A higher counter is persisted only with this node's next renewal. If it is lost, the peer's history still
+            // covers the older value.
             let known = matches!(peer_epochs, [epoch] if epoch.process == check.current.process);
             self.peer_epochs.insert(from, vec![check.current]);
             if !known {
@@ -222,7 +238,7 @@ impl EpochTracker {
         disconnected.map(absent).collect()
     }
 
-    /// A member said what it remembers of this node's directory.
+    /// Handles a peer's reply to an epoch check. An epoch that this directory lacks makes the node unverified.
     pub fn handle_check_reply(&mut self, now: Instant, from: NodeId, reply: &EpochCheckReply) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.check_sent_at = None;
@@ -232,17 +248,18 @@ impl EpochTracker {
         let unknown: Vec<DiskEpoch> =
             reply.unknown.iter().copied().filter(|epoch| !self.history.covers(*epoch)).collect();
         if unknown.is_empty() {
-            // An answer to an earlier question names what is known by now; there may be no other.
+            // A reply to an earlier check can list epochs that the history covers by now. Check again, because no
+            // further reply may be on its way.
             if !confirmed {
                 self.send_check(now, from);
             }
             return self.try_verify(now);
         }
-        // On the disk before the members may forget what this directory does not have.
+        // Persist the loss before the peers are allowed to forget the missing epochs.
         if self.verification != Verification::Lost {
             self.set_verification(Verification::Lost, Some(UnverifiedReason::RolledBack));
         }
-        // Nobody remembers more of a member.
+        // A correct peer remembers at most `PEER_EPOCHS_MAX` epochs per member.
         for epoch in unknown.into_iter().take(PEER_EPOCHS_MAX) {
             self.history.record_missing(epoch);
         }
@@ -250,7 +267,8 @@ impl EpochTracker {
         self.send_checks(now);
     }
 
-    /// Those who are up speak for themselves.
+    /// Merges the epochs that a peer remembers for disconnected members. Skips members that are connected to this node,
+    /// because they report their own epochs.
     fn merge_absent(&mut self, absent: &[AbsentMember]) {
         let mut changed = false;
         for AbsentMember { node, timed_out: down, epochs } in absent {
@@ -271,15 +289,16 @@ impl EpochTracker {
         }
     }
 
-    /// All copies of this node were compared with all their other owners', and lack nothing that those have.
+    /// Marks the node as verified, once each of its partitions has completed an exchange with every other owner.
     pub fn handle_verified(&mut self) {
         if self.verification != Verification::Verified {
             self.set_verification(Verification::Verified, None);
         }
     }
 
-    /// Time passes: a few times a second. `written` is a number that goes up with every record that is written, those
-    /// of this machine included.
+    /// Resends overdue checks and renews the disk epoch. Call this a few times per second.
+    ///
+    /// `written` is a counter that rises with every record written to disk, including this tracker's records.
     pub fn handle_tick(&mut self, now: Instant, written: u64) {
         let late = |peer: &PeerEpochState| {
             peer.check_sent_at.is_some_and(|sent_at| now.since(sent_at) >= CHECK_RETRY_INTERVAL)
@@ -289,7 +308,7 @@ impl EpochTracker {
             self.send_check(now, node);
         }
         self.try_verify(now);
-        // Before anybody has heard of the life there is nothing to renew.
+        // An epoch that no peer has seen needs no renewal.
         if self.announced && written > self.written && now.since(self.renewed_at) >= RENEW_INTERVAL {
             (self.renewed_at, self.written) = (now, written);
             self.history.current.counter = self.history.current.counter.saturating_add(1);
@@ -299,12 +318,12 @@ impl EpochTracker {
         }
     }
 
-    /// What is to be done.
+    /// Removes and returns the pending outputs, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = EpochOutput> {
         self.outputs.drain(..)
     }
 
-    /// Whether those have vouched whose word this directory needs.
+    /// Marks the node as verified if all required peers have confirmed its epoch history.
     fn try_verify(&mut self, now: Instant) {
         let mut peers = self.peers.values();
         match self.verification {
@@ -323,7 +342,7 @@ impl EpochTracker {
     }
 
     fn set_verification(&mut self, verification: Verification, reason: Option<UnverifiedReason>) {
-        // Each start finds out anew that it goes on where the last one ended.
+        // `Resumed` is derived at each start and is stored as `Verified`, so this transition needs no write.
         if self.verification != Verification::Resumed || verification != Verification::Verified {
             self.persist(EpochRecordKind::Verification, Bytes::from_static(verification.as_str().as_bytes()));
         }

@@ -1,9 +1,9 @@
-//! Tests of `protocol::epoch`: directories that are lost, copied and put back, among members that come and go.
+//! Tests of disk epochs with lost, cloned and restored directories, while members stop and restart.
 
 use super::*;
 use crate::types::Durability;
 
-/// What a start finds when nothing happened to the directory.
+/// The status of an unchanged directory after a clean shutdown.
 const CLEAN_DISK: DiskStatus = DiskStatus {
     process: 0,
     clean_shutdown: true,
@@ -18,20 +18,20 @@ const fn id(node: usize) -> NodeId {
     NodeId::new(node as u128 + 1)
 }
 
-/// Three nodes. What they want to keep is kept, what they ask is answered at once.
+/// Three epoch trackers whose disk writes and messages complete immediately.
 #[derive(Debug)]
 struct TestCluster {
     now: Instant,
     processes: u64,
     disks: [EpochRecords; 3],
-    /// The processes that run.
+    /// The tracker of each node, or `None` while the node is stopped.
     trackers: [Option<EpochTracker>; 3],
-    /// Pairs that cannot reach each other, the lower first.
+    /// Pairs of nodes that cannot reach each other, lower index first.
     cut: Vec<(usize, usize)>,
 }
 
 impl TestCluster {
-    /// A cluster that was just created.
+    /// Creates a new cluster in which all nodes are verified.
     fn new() -> Self {
         let mut cluster = Self {
             now: Instant::from_nanos(0),
@@ -47,7 +47,7 @@ impl TestCluster {
     }
 
     fn verifications(&self) -> [Verification; 3] {
-        // One that does not run says nothing wrong.
+        // A stopped node counts as verified, because it cannot send a wrong reply.
         [0, 1, 2].map(|node| self.trackers[node].as_ref().map_or(Verification::Verified, EpochTracker::verification))
     }
 
@@ -73,7 +73,7 @@ impl TestCluster {
         self.deliver_all();
     }
 
-    /// Does what a node says; hands back whom it asks.
+    /// Persists a node's records, and returns its epoch checks with their recipients.
     fn apply_outputs(&mut self, node: usize) -> Vec<(usize, EpochCheck)> {
         let Some(tracker) = &mut self.trackers[node] else { return Vec::new() };
         let mut checks = Vec::new();
@@ -94,7 +94,7 @@ impl TestCluster {
         self.trackers[a].is_some() && self.trackers[b].is_some() && !self.cut.contains(&(a.min(b), a.max(b)))
     }
 
-    /// Connections come and go, and all questions are answered.
+    /// Updates all link states, and delivers checks and replies until none remain.
     fn deliver_all(&mut self) {
         for (a, b) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
             let up = self.is_connected(a, b);
@@ -120,7 +120,7 @@ impl TestCluster {
         }
     }
 
-    /// Time passes. Who writes renews its life.
+    /// Advances the clock. The nodes in `writers` have written data, so they renew their epochs.
     fn advance(&mut self, seconds: u64, writers: &[usize]) {
         self.now = self.now.after(Duration::from_secs(seconds));
         for node in 0..3 {
@@ -134,7 +134,7 @@ impl TestCluster {
 }
 
 #[test]
-fn node_that_goes_on_counts_at_once_though_another_is_gone_for_good() {
+fn restarted_node_is_verified_without_waiting_for_a_down_peer() {
     let mut cluster = TestCluster::new();
     cluster.stop(1);
     cluster.advance(60, &[0, 2]);
@@ -146,7 +146,7 @@ fn node_that_goes_on_counts_at_once_though_another_is_gone_for_good() {
 }
 
 #[test]
-fn cluster_that_lost_its_power_comes_back_without_the_node_that_stays_dark() {
+fn cluster_is_verified_after_power_loss_with_one_node_down() {
     let mut cluster = TestCluster::new();
     cluster.advance(10, &[0, 1, 2]);
     (0..3).for_each(|node| cluster.stop(node));
@@ -160,11 +160,11 @@ fn cluster_that_lost_its_power_comes_back_without_the_node_that_stays_dark() {
 }
 
 #[test]
-fn older_disk_is_known_however_often_it_was_started_without_reaching_anybody() {
+fn rollback_is_detected_after_any_number_of_isolated_restarts() {
     for starts in [0, 1, 20] {
         let mut cluster = TestCluster::new();
         let old = cluster.disks[2].clone();
-        // Whether the same process went on or others came: n2 has seen it, n1 has not.
+        // n2 sees the later state of n3, either a renewal or a new process. n1 does not.
         cluster.stop(0);
         cluster.advance(10, &[1, 2]);
         if starts == 1 {
@@ -188,12 +188,12 @@ fn older_disk_is_known_however_often_it_was_started_without_reaching_anybody() {
 }
 
 #[test]
-fn older_disk_is_known_though_it_was_vouched_for_by_one_that_had_missed_the_same() {
+fn rollback_is_detected_after_a_stale_peer_confirmed_the_disk() {
     let mut cluster = TestCluster::new();
     let old = cluster.disks[2].clone();
     cluster.stop(0);
     cluster.advance(10, &[1, 2]);
-    // What n2 heard of n3 is on its disk with its own next renewal.
+    // n2 persists the epoch of n3 with its own next renewal.
     cluster.advance(10, &[1]);
     cluster.stop(2);
     cluster.stop(1);
@@ -214,13 +214,13 @@ fn older_disk_is_known_though_it_was_vouched_for_by_one_that_had_missed_the_same
 }
 
 #[test]
-fn who_was_away_learns_of_the_dead_from_those_who_saw_them() {
+fn returning_peer_learns_the_epochs_of_down_members() {
     let mut cluster = TestCluster::new();
     let old = cluster.disks[2].clone();
     cluster.stop(0);
     cluster.advance(10, &[1, 2]);
     cluster.stop(2);
-    // n1 and n3 never meet; n2 tells n1 of n3, and goes.
+    // n1 and n3 are not up at the same time. n2 passes the epoch of n3 to n1 and stops.
     cluster.start(0);
     cluster.deliver_all();
     cluster.stop(1);
@@ -231,7 +231,7 @@ fn who_was_away_learns_of_the_dead_from_those_who_saw_them() {
 }
 
 #[test]
-fn moved_directory_is_doubted_whoever_vouches_for_it_and_after_every_start() {
+fn moved_directory_stays_unverified_across_confirmations_and_restarts() {
     let mut cluster = TestCluster::new();
     cluster.stop(2);
     cluster.start_on(2, DiskStatus { moved: true, ..CLEAN_DISK }, false);
@@ -250,7 +250,7 @@ fn moved_directory_is_doubted_whoever_vouches_for_it_and_after_every_start() {
 }
 
 #[test]
-fn power_loss_is_judged_by_what_the_ended_process_did_before_it_acknowledged() {
+fn power_loss_is_evaluated_with_the_previous_durability() {
     let offline = DiskStatus { clean_shutdown: false, same_kernel_boot: false, ..CLEAN_DISK };
     let reason = |disk_status: DiskStatus| disk_status.unverified_reason();
     assert_eq!(reason(offline), None);
@@ -269,7 +269,7 @@ fn power_loss_is_judged_by_what_the_ended_process_did_before_it_acknowledged() {
 }
 
 #[test]
-fn new_disk_is_told_until_it_has_noted_what_it_lacks() {
+fn replaced_disk_is_reported_until_it_records_the_missing_epochs() {
     let mut cluster = TestCluster::new();
     cluster.stop(2);
     let first = std::mem::take(&mut cluster.disks[2]);
@@ -284,11 +284,11 @@ fn new_disk_is_told_until_it_has_noted_what_it_lacks() {
     cluster.apply_outputs(2);
     cluster.stop(2);
     cluster.cut.clear();
-    // What n1 told it is noted, so n2 may forget it too.
+    // The epoch that n1 reported is recorded as missing, so n2 may forget it too.
     cluster.start(2);
     cluster.deliver_all();
     assert_eq!(cluster.verification(2), Verification::Verified);
-    // The first disk is put back.
+    // Restore the original disk.
     cluster.stop(2);
     cluster.disks[2] = first;
     cluster.start(2);
@@ -297,7 +297,7 @@ fn new_disk_is_told_until_it_has_noted_what_it_lacks() {
 }
 
 #[test]
-fn answers_that_were_lost_are_asked_for_again() {
+fn check_without_a_reply_is_resent() {
     let mut cluster = TestCluster::new();
     cluster.stop(2);
     cluster.start(2);
@@ -310,11 +310,11 @@ fn answers_that_were_lost_are_asked_for_again() {
 }
 
 #[test]
-fn late_answer_to_an_earlier_question_doubts_nobody() {
+fn late_reply_to_an_earlier_check_keeps_the_node_verified() {
     let mut cluster = TestCluster::new();
     let check = cluster.trackers[2].as_ref().unwrap().history.to_check();
     cluster.advance(10, &[2]);
-    // The question of before the renewal arrives after it, and its answer names the renewed life.
+    // A check sent before the renewal arrives after it, so the reply lists the renewed epoch as unknown.
     let reply = cluster.trackers[0].as_mut().unwrap().handle_check(cluster.now, id(2), &check);
     assert!(!reply.unknown.is_empty());
     cluster.trackers[2].as_mut().unwrap().handle_check_reply(cluster.now, id(0), &reply);
@@ -323,7 +323,7 @@ fn late_answer_to_an_earlier_question_doubts_nobody() {
 }
 
 #[test]
-fn two_processes_on_copies_of_one_directory_are_told_apart() {
+fn two_processes_on_clones_of_one_directory_are_detected() {
     let mut cluster = TestCluster::new();
     cluster.stop(2);
     let clone = cluster.disks[2].clone();
@@ -334,14 +334,14 @@ fn two_processes_on_copies_of_one_directory_are_told_apart() {
     cluster.start(2);
     cluster.deliver_all();
     assert_eq!(cluster.verification(2), Verification::Lost, "the clone has missed what the first process wrote");
-    // The first comes back in its place: it lacks what the clone took.
+    // The first process replaces the clone again, and lacks the clone's writes.
     (cluster.trackers[2], cluster.disks[2]) = (first, disk);
     cluster.advance(10, &[2]);
     assert_eq!(cluster.verification(2), Verification::Lost);
 }
 
 #[test]
-fn operator_may_take_a_loss_into_account() {
+fn accept_loss_marks_an_unverified_disk_as_verified() {
     let mut cluster = TestCluster::new();
     cluster.stop(2);
     cluster.stop(1);
@@ -357,7 +357,7 @@ fn operator_may_take_a_loss_into_account() {
 }
 
 #[test]
-fn line_of_lives_is_bounded_and_an_idle_life_is_not_renewed() {
+fn history_is_bounded_and_an_idle_epoch_is_not_renewed() {
     let mut cluster = TestCluster::new();
     for _ in 0..300 {
         cluster.stop(2);
@@ -374,9 +374,9 @@ fn line_of_lives_is_bounded_and_an_idle_life_is_not_renewed() {
     assert_eq!(renewals(&cluster), 1, "its own records are nothing to renew it for");
 }
 
-/// A member that remembers more and more of what never was, made its questions and the memory for them grow for ever.
+/// Regression test: a peer that kept reporting invented epochs made the history and the checks grow without bound.
 #[test]
-fn line_of_lives_stays_bounded_whatever_a_member_says() {
+fn history_stays_bounded_when_a_peer_invents_epochs() {
     let mut cluster = TestCluster::new();
     let tracker = cluster.trackers[2].as_mut().unwrap();
     for round in 0..50 {

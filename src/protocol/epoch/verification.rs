@@ -1,56 +1,55 @@
-//! How a node stands toward its own disk (I4), and what a process can tell of it alone, at its start.
+//! A node's verification state for I4 (unknown is not absent), and the local checks that determine it at startup.
 
 use core::fmt;
 
 use crate::types::Durability;
 
-/// How a node stands toward its own disk.
+/// The state that records whether a node's disk is known to hold every write that the node acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verification {
-    /// Its disk holds what it acknowledged: its answers count toward R.
+    /// The disk holds all acknowledged writes, so the node's replies count toward R.
     Verified,
-    /// It goes on where it ended, by all that can be seen here; who answers is heard first.
+    /// The local checks found no loss, and the node is waiting for the reachable peers to confirm its disk epochs.
     Resumed,
-    /// Its disk is new, and not all members have said yet that they know no other one of it.
+    /// The disk is new, and not all members have confirmed yet that the node had no earlier disk.
     Fresh,
-    /// It lost acknowledged writes, or may have: comparisons with the other owners have to bring them back.
+    /// The node may have lost acknowledged writes, which exchanges with the other owners must restore.
     Lost,
 }
 
 impl Verification {
-    /// As it is kept on the disk.
+    /// Returns the string under which this state is stored on disk.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            // Each start finds out anew whether it goes on where the last one ended.
+            // `Resumed` is not stored, because each start derives it again.
             Self::Verified | Self::Resumed => "verified",
             Self::Fresh => "fresh",
             Self::Lost => "lost",
         }
     }
 
-    /// What was kept.
+    /// Decodes the stored verification state. A missing record means `Verified`, and an invalid one means `Lost`.
     #[must_use]
     pub fn from_record(record: Option<&[u8]>) -> Self {
         match record {
             None | Some(b"verified") => Self::Verified,
             Some(b"fresh") => Self::Fresh,
-            // What cannot be read is not trusted.
             Some(_) => Self::Lost,
         }
     }
 }
 
-/// Why a node's copies may lack what it acknowledged.
+/// The reason why a node's disk may lack writes that the node acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnverifiedReason {
     /// The directory was moved or restored, or its write-ahead log lost fsynced writes.
     Moved,
-    /// The machine went down without a sync of all that was acknowledged.
+    /// The machine went down while acknowledged writes may not have been fsynced.
     PowerLoss,
-    /// The disk failed to keep what was acknowledged.
+    /// An fsync failed, so writes that were acknowledged before it may be lost.
     DiskFailed,
-    /// A member remembers a later state of the directory, or another one.
+    /// A peer remembers a later state of this data directory, or a different directory.
     RolledBack,
 }
 
@@ -67,29 +66,28 @@ impl fmt::Display for UnverifiedReason {
     }
 }
 
-/// What a process finds out about its data directory before it says a word to anybody.
+/// The results of the startup checks of a data directory, which run before the node contacts any peer.
 #[expect(clippy::struct_excessive_bools, reason = "things to see, each of which may be so or not")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskStatus {
-    /// Drawn by this process.
+    /// The random ID of this process's disk epoch.
     pub process: u64,
-    /// The process before it closed the store.
+    /// Whether the previous process closed the store cleanly.
     pub clean_shutdown: bool,
-    /// The operating system has been up since.
+    /// Whether the operating system has kept running since the previous process started.
     pub same_kernel_boot: bool,
-    /// An fsync has failed.
+    /// Whether an fsync failed in the previous process.
     pub fsync_failed: bool,
     /// The directory was moved or restored since the previous process, or its write-ahead log lost fsynced writes.
     pub moved: bool,
-    /// What the process before it did before it acknowledged a write. This one's own configuration says nothing of
-    /// that.
+    /// The durability setting of the previous process, which may differ from the current configuration.
     pub durability: Durability,
-    /// The operator takes into account that acknowledged writes may be missing.
+    /// Whether the operator has accepted that acknowledged writes may be missing.
     pub accept_loss: bool,
 }
 
 impl DiskStatus {
-    /// Why the directory may lack acknowledged writes, as far as can be told from it alone.
+    /// Returns the reason why the directory may lack acknowledged writes, based on local evidence only.
     #[must_use]
     pub fn unverified_reason(&self) -> Option<UnverifiedReason> {
         let lost_power = !self.clean_shutdown && !self.same_kernel_boot;
@@ -97,7 +95,7 @@ impl DiskStatus {
             _ if self.moved => Some(UnverifiedReason::Moved),
             Durability::Interval | Durability::Os if lost_power => Some(UnverifiedReason::PowerLoss),
             Durability::Interval | Durability::Os if self.fsync_failed => Some(UnverifiedReason::DiskFailed),
-            // What was acknowledged had been fsynced.
+            // Acknowledged writes were either fsynced or kept by the running kernel.
             Durability::Sync | Durability::Interval | Durability::Os => None,
         }
     }

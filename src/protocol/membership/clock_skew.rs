@@ -1,44 +1,47 @@
-//! Wall clocks: whether this node's agrees with those of most members.
+//! Detects whether this node's wall clock disagrees with those of most members.
 //!
 //! ```text
-//!   we ask at 10.0 s of our stopwatch, the answer is there at 10.2 s and says 12:00:00
-//!     -> their wall was at 12:00:00 about when our stopwatch was at 10.1 s     (half of the round trip is the error)
-//!     -> their wall was at 11:59:49.9 when our stopwatch was at zero           (that is what is kept)
+//!   request sent at monotonic time 10.0 s; the reply arrives at 10.2 s and reports 12:00:00
+//!     -> the peer's wall clock read 12:00:00 at about 10.1 s       (the error is at most half the round trip)
+//!     -> the peer's wall clock read 11:59:49.9 at monotonic zero   (this origin is stored)
 //! ```
 //!
-//! What is kept does not depend on this node's own wall clock, so one that jumps is found out at the next look, and
-//! members that do not answer any more still have their say. A clock is right where the median of all of them is, this
-//! node's included; while as many members are with it as against it, it has the benefit of the doubt. So one of two
-//! nodes is never wrong, and one of three is when both others say so.
+//! The stored origins do not depend on this node's wall clock. A local clock jump is therefore detected at the next
+//! check, and samples of members that no longer respond remain valid. The reference is the median of all clocks,
+//! including this node's, and a tie is decided in this node's favor. In a cluster of two, neither clock is ever
+//! considered wrong. In a cluster of three, a clock is wrong if it is ahead of both others or behind both.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::types::{Instant, NodeId, WallTime};
 
-/// Half of this is the largest error of what is kept; it is far below what a clock may be off.
+/// Maximum round-trip time of a clock sample. A sample's error is at most half of this, far below the tolerated skew.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
 
-/// What members' wall clocks have said.
+/// Samples of the other members' wall clocks, used to detect skew of this node's clock.
 #[derive(Debug, Clone, Default)]
 pub struct ClockSkew {
-    /// Milliseconds since 1970 when this node's stopwatch was at zero, by member.
+    /// Each member's wall time at this node's monotonic time zero, in milliseconds since the Unix epoch.
     origins: BTreeMap<NodeId, i64>,
 }
 
-/// Between which readings a wall clock agrees with most members, each in milliseconds since 1970 when the stopwatch was
-/// at zero.
+/// The range within which this node's wall clock agrees with most members.
+///
+/// The bounds are wall times at monotonic time zero, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClockBounds {
     earliest: i64,
     latest: i64,
-    /// The reading of the only member that has answered. It can confirm this clock, but cannot outvote it.
+    /// The sample of the only member that has replied. It can confirm this node's clock, but cannot outvote it.
     only_sample: Option<i64>,
 }
 
 impl ClockSkew {
-    /// A member that was asked at `sent_at` has answered `now` with the time on its wall. An answer that was long on
-    /// its way, or lay unread while this process slept, says too little.
+    /// Records the `wall_time` that `member` reported in reply to a request sent at `sent_at`.
+    ///
+    /// A sample with a round trip above 10 seconds, for example because this process was paused, is too imprecise and
+    /// is ignored.
     pub fn record_sample(&mut self, member: NodeId, wall_time: WallTime, sent_at: Instant, now: Instant) {
         if now.since(sent_at) > ROUND_TRIP_MAX {
             return;
@@ -47,12 +50,12 @@ impl ClockSkew {
         self.origins.insert(member, clock_origin(middle, wall_time));
     }
 
-    /// Where a wall clock has to be.
+    /// Returns the range within which this node's wall clock agrees with most members.
     #[must_use]
     pub fn bounds(&self) -> ClockBounds {
         let mut others: Vec<i64> = self.origins.values().copied().collect();
         others.sort_unstable();
-        // Of an odd number of others, this node included, the median has two neighbours that are as good.
+        // With an odd number of peers, the total is even and has two medians. This node's clock may be either one.
         let (below, above) = (others.len() / 2, others.len().div_ceil(2));
         ClockBounds {
             earliest: below.checked_sub(1).and_then(|at| others.get(at)).copied().unwrap_or(i64::MIN),
@@ -63,10 +66,11 @@ impl ClockSkew {
 }
 
 impl ClockBounds {
-    /// Nobody has said anything: every clock is right.
+    /// The bounds before any peer's clock has been sampled, which accept every clock.
     pub const NONE: Self = Self { earliest: i64::MIN, latest: i64::MAX, only_sample: None };
 
-    /// Milliseconds that this wall clock is ahead of most members', or behind them when negative; 0 within the bounds.
+    /// Returns the milliseconds by which `wall_time` is ahead of most members' clocks. The result is negative if it is
+    /// behind, and 0 within the bounds.
     #[must_use]
     pub fn error(&self, instant: Instant, wall_time: WallTime) -> i64 {
         let ours = clock_origin(instant, wall_time);
@@ -116,18 +120,18 @@ mod tests {
         WallTime::from_millis(u64::try_from(1_700_000_000_000 + ahead).unwrap())
     }
 
-    /// What a node finds whose clock is so far ahead of the right time, when the others' are so.
+    /// Returns the error that a node computes, given its own and its peers' offsets from true time in milliseconds.
     fn error_of(ours: i64, others: &[i64]) -> i64 {
         let mut skew = ClockSkew::default();
         for (id, ahead) in (1..).zip(others) {
             skew.record_sample(NodeId::new(id), wall_clock(*ahead), at(100), at(100));
         }
-        // Later, and the others are not asked again.
+        // Evaluate a minute later, without new samples.
         skew.bounds().error(at(160), wall_clock(ours + 60_000))
     }
 
     #[test]
-    fn clock_is_wrong_when_most_members_say_so() {
+    fn clock_is_wrong_only_when_a_majority_disagrees() {
         for (ours, others, error) in [
             (0, &[][..], 0),
             (DAY, &[], 0),
@@ -149,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_round_trip_is_taken_off() {
+    fn sample_is_corrected_by_half_the_round_trip() {
         let mut skew = ClockSkew::default();
         for id in [1, 2] {
             skew.record_sample(NodeId::new(id), wall_clock(1_000), at(10), at(12));
         }
         assert_eq!(skew.bounds().error(at(11), wall_clock(1_000)), 0);
         assert_eq!(skew.bounds().error(at(12), wall_clock(2_500)), 500);
-        // This process was stopped for an hour before it read the answers.
+        // The process was paused for an hour before it read the replies.
         for id in [1, 2] {
             skew.record_sample(NodeId::new(id), wall_clock(21_000), at(20), at(3_620));
         }
@@ -164,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_at_the_ends_of_time_are_compared_without_overflow() {
+    fn extreme_clock_values_do_not_overflow() {
         let mut skew = ClockSkew::default();
         for id in [1, 2] {
             skew.record_sample(NodeId::new(id), WallTime::from_millis(u64::MAX), at(0), at(1));

@@ -1,50 +1,56 @@
-//! The figures of the protocol: intervals, limits, and what more or less of each costs.
+//! Intervals, timeouts and limits of the failure detector.
 
 use std::time::Duration;
 
-/// Largest datagram sent or taken. A QUIC packet of 1200 bytes, the smallest path there may be, leaves 1162 for a
-/// datagram (RFC 9221); the rest is room for longer connection ids.
+/// Maximum size in bytes of a gossip datagram, sent or received.
+///
+/// The smallest allowed QUIC packet of 1,200 bytes leaves 1,162 for a datagram (RFC 9221). The margin allows for longer
+/// connection IDs.
 pub const DATAGRAM_BYTES_MAX: usize = 1_100;
 
-/// Largest roster. Its table record is 290 KB, and a full mesh of QUIC connections ends well before.
+/// Maximum number of members that the failure detector supports. The encoded member table is then 290 KB, and a full
+/// mesh of QUIC connections becomes impractical well before that.
 pub const MEMBERS_MAX: usize = 10_000;
 
-/// How often members are probed and told, and how long a silence is forgiven. The default is memberlist's LAN profile.
+/// Intervals and timeouts of the SWIM failure detector. The defaults follow memberlist's LAN profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipConfig {
-    /// From one probe to the next. Longer is cheaper and notices later.
+    /// Time between probes. A longer interval causes less traffic but detects failures later.
     pub probe_interval: Duration,
-    /// How long a direct answer may take before others are asked to try. Below `probe_interval`.
+    /// Time to wait for a direct ack before probing indirectly. Must be less than `probe_interval`.
     pub probe_timeout: Duration,
-    /// How many others are asked to try.
+    /// Number of members that receive a request for an indirect probe.
     pub indirect_probes: usize,
-    /// A suspicion lasts at least this many times `log10(members)` probe intervals.
+    /// Factor of the minimum suspicion timeout, which is this value times `max(1, log10(members))` probe intervals.
     pub suspicion_multiplier: u32,
-    /// Without confirmations it lasts this many times as long.
+    /// Ratio of the timeout of an unconfirmed suspicion to the minimum suspicion timeout.
     pub suspicion_multiplier_max: u32,
-    /// So many accusers beside the first shorten it to the least.
+    /// Number of accusers, in addition to the first, that reduce a suspicion timeout to the minimum.
     pub confirmations: usize,
-    /// From one round of rumours to the next.
+    /// Time between gossip rounds.
     pub gossip_interval: Duration,
-    /// Members told in one round.
+    /// Number of members that receive updates in one gossip round.
     pub gossip_targets: usize,
-    /// A rumour is told `retransmits * ceil(log10(members + 1))` times.
+    /// Factor of the transmit limit: each update is sent `retransmit_multiplier * ceil(log10(members + 1))` times.
     pub retransmit_multiplier: u32,
     /// Worst value of the local health score.
     pub health_max: u32,
-    /// How long a link may be down before that counts as a failed probe: a handshake and its retries.
+    /// Time that a link may be down before that counts as a failed direct probe. It allows for a handshake with
+    /// retries.
     pub link_timeout: Duration,
-    /// First wait between two pings to an unreachable member.
+    /// Initial backoff between pings to an unreachable member.
     pub retry_min: Duration,
-    /// Longest wait between two pings to an unreachable member.
+    /// Maximum backoff between pings to an unreachable member.
     pub retry_max: Duration,
-    /// From one comparison of digests with a random member to the next.
+    /// Maximum time between digest comparisons with a random member.
     pub compare_interval: Duration,
-    /// From one fetch of the same matter to the next.
+    /// Minimum time between two fetches of the same [`SyncTopic`](super::SyncTopic).
     pub fetch_interval: Duration,
-    /// A table that changed within this time is still being told about, so a difference is not yet worth a fetch.
+    /// Time after a change to the member table during which a differing digest causes no fetch, because gossip is still
+    /// spreading the change.
     pub quiet_period: Duration,
-    /// A difference that has lasted so long is worth a fetch even if the table never rests.
+    /// Time since the last fetch after which a differing member table is fetched even if the local table keeps
+    /// changing.
     pub divergence_timeout: Duration,
 }
 
@@ -73,7 +79,7 @@ impl Default for MembershipConfig {
 }
 
 impl MembershipConfig {
-    /// Stops on figures that contradict each other: they come from the programmer, never from a peer.
+    /// Panics if the settings are inconsistent. They come from the program, never from a peer.
     pub(super) fn validate(&self) {
         assert!(!self.probe_timeout.is_zero(), "an answer needs time");
         assert!(self.probe_timeout < self.probe_interval, "the helpers need the rest of the interval");
@@ -85,7 +91,7 @@ impl MembershipConfig {
         assert!(self.suspicion_multiplier_max >= 1, "the longest suspicion is at least the shortest");
     }
 
-    /// How often a rumour is told among so many members: `retransmits * ceil(log10(members + 1))`.
+    /// Returns the number of times that each update is sent: `retransmit_multiplier * ceil(log10(members + 1))`.
     #[must_use]
     pub fn transmit_limit(&self, members: usize) -> u32 {
         let mut digits = 0;

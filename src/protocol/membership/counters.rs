@@ -1,62 +1,62 @@
-//! Counters: what happened since the machine began, for operators and for tests.
+//! Counters of the failure detector, for metrics and tests.
 
 use crate::types::{Histogram, Seconds};
 
-/// Counts since the machine began, and five that are how many there are now.
+/// Counters of the gossip failure detector since it started. Fields that end in `_now` are gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct GossipCounters {
     /// Datagrams sent.
     pub sent: u64,
     /// Bytes of the datagrams sent.
     pub sent_bytes: u64,
-    /// Datagrams taken that made sense.
+    /// Valid datagrams received.
     pub received: u64,
-    /// Datagrams and records that made no sense.
+    /// Datagrams and member tables that could not be decoded.
     pub malformed: u64,
-    /// Datagrams, news and accusers of nodes that are not on the roster.
+    /// Messages and updates ignored because their sender, subject or accuser is not on the roster.
     pub unknown: u64,
-    /// Probes begun.
+    /// Probes started.
     pub probes: u64,
-    /// Probes that an answer to some request replaced.
+    /// Probes skipped because the member had recently replied to another request.
     pub probes_skipped: u64,
-    /// Probes put off because the link was not up yet.
+    /// Probes deferred because the link was not up yet.
     pub probes_deferred: u64,
-    /// Probes that neither the member nor a helper answered.
+    /// Probes that received neither a direct nor an indirect ack.
     pub probes_failed: u64,
-    /// Probes that only a helper's word saved: the direct way is broken.
+    /// Probes that succeeded only indirectly, which indicates a broken direct path.
     pub probes_relayed: u64,
-    /// From a probe's begin to the answer that ended it, direct, by a helper, or to another request.
+    /// Time from the start of a probe to the direct ack, indirect ack or other reply that completed it.
     pub probe_times: Histogram<Seconds>,
-    /// Nacks that did not come.
+    /// Indirect probe requests for which neither an ack nor a nack arrived.
     pub nacks_missing: u64,
-    /// Requests to probe for others that were refused because too many were open.
+    /// Indirect probe requests rejected because too many were in progress.
     pub relays_rejected: u64,
-    /// Suspicions begun here, by own probe or by hearsay.
+    /// Suspicions started, after a failed local probe or an update from another member.
     pub suspicions: u64,
-    /// Suspicions that became a verdict here or were told as one.
+    /// Times that a member was marked unreachable, after a local timeout or an update from another member.
     pub unreachable: u64,
-    /// Accusations of this node that it refuted.
+    /// Accusations against this node that it refuted.
     pub refutations: u64,
-    /// Accusations of this node's past, which need no refutation.
+    /// Accusations against an older version of this node, which need no refutation.
     pub stale_accusations: u64,
-    /// Ticks that came so late that the lateness was forgiven to everybody.
+    /// Ticks that ran so late that all suspicion timeouts were extended by the delay.
     pub stalls: u64,
-    /// Rumours dropped because too many waited.
+    /// Member updates dropped because the broadcast queue was full.
     pub broadcasts_dropped: u64,
     /// Pings to unreachable members.
     pub retries: u64,
-    /// Fetches asked of the caller.
+    /// Fetches of a peer's roster, layout or member table that were requested.
     pub fetches: u64,
-    /// Records of other tables that were merged.
+    /// Member tables of peers that were merged.
     pub tables_merged: u64,
-    /// Members suspected now.
+    /// Members that are currently suspect.
     pub suspected_now: u64,
-    /// Members unreachable now.
+    /// Members that are currently unreachable.
     pub unreachable_now: u64,
-    /// Rumours being told now.
+    /// Member updates currently in the broadcast queue.
     pub broadcasts_now: u64,
-    /// Members that have another roster or layout than this node now.
+    /// Members whose roster or layout currently differs from this node's.
     pub differing_now: u64,
-    /// The local health score now: 0 is well.
+    /// The current Lifeguard local health score; 0 is healthy.
     pub health_now: u32,
 }

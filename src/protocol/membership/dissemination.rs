@@ -1,51 +1,53 @@
-//! Rumours: about whom there is news, and how often it was told.
+//! The queue of member updates to broadcast, ordered by transmit count.
 //!
 //! ```text
-//!   told 0:  newest .. oldest           a message takes from the front, the least told first,
-//!   told 1:  told first .. told last    and what it took goes behind those that were told as often
-//!   told 2:  ..                         until it was told often enough
+//!   sent 0 times:  newest .. oldest           A message takes updates from the front, least sent first.
+//!   sent 1 time:   first sent .. last sent    Each of them moves to the back of the next list,
+//!   sent 2 times:  ..                         until it reaches the transmit limit.
 //! ```
 //!
-//! The queue names members only; what is told is what the table says at that moment, so a rumour is never older than
-//! the table, and there is at most one per member. Least told goes first, and of those never told the newest
-//! (memberlist's rule). Lists in flat memory: when a large cluster starts at once, every member tells of all others,
-//! and ordered trees were nine tenths of the work.
+//! The queue stores only member indices, at most one entry per member. The update itself is read from the member table
+//! when it is sent, so it is never stale. As in memberlist, the least sent update goes first, and the newest goes first
+//! among unsent ones.
+//!
+//! The lists are linked lists in a slab. When all nodes of a large cluster start together, each broadcasts an update
+//! about every other, and ordered trees accounted for 90% of the work.
 
 use slab::Slab;
 
 use super::table::MemberIndex;
 
-/// Rumours waiting at once: news of 4,096 members is 113 datagrams, seven seconds of telling at full rate. What is
-/// dropped beyond, the most often told first, is found by comparing digests.
+/// Maximum number of queued updates. Sending 4,096 updates takes 113 datagrams, or seven seconds at the full gossip
+/// rate. On overflow, the most often sent update is dropped, and digest comparison recovers it.
 pub(super) const BROADCASTS_MAX: usize = 4_096;
 
-/// No rumour: the end of a list.
+/// The null slot index, which marks the end of a list.
 const NONE: u32 = u32::MAX;
 
 #[derive(Debug, Clone, Copy)]
 struct Broadcast {
     subject: MemberIndex,
-    /// Who accuses it; matters only while it is a suspect.
+    /// The member that accused `subject`. Relevant only while `subject` is suspect.
     accuser: MemberIndex,
     transmits: u32,
     prev: u32,
     next: u32,
 }
 
-/// The rumours that were told equally often.
+/// A doubly linked list of the queued gossip updates that have the same transmit count.
 #[derive(Debug, Clone, Copy)]
 struct BroadcastList {
     head: u32,
     tail: u32,
 }
 
-/// The rumours that are still being told.
+/// The queue of member updates that gossip has not yet sent often enough.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BroadcastQueue {
     entries: Slab<Broadcast>,
-    /// By how often they were told.
+    /// One list per transmit count.
     lists: Vec<BroadcastList>,
-    /// By place of the member that they are about.
+    /// The slot of each member's queued update, or `NONE`, by member index.
     by_member: Vec<u32>,
 }
 
@@ -58,7 +60,8 @@ impl BroadcastQueue {
         self.entries.len()
     }
 
-    /// There is news about a member. False when another rumour had to go.
+    /// Queues an update about `subject`, replacing any earlier one. Returns `false` if the queue was full and another
+    /// update was dropped.
     pub(super) fn push(&mut self, subject: MemberIndex, accuser: MemberIndex) -> bool {
         self.remove(subject);
         let full = self.len() == BROADCASTS_MAX;
@@ -84,8 +87,8 @@ impl BroadcastQueue {
         self.entries.remove(index(slot));
     }
 
-    /// Offers the rumours in turn until one is not taken, and counts those that were; one told often enough is
-    /// forgotten.
+    /// Offers updates to `take` in priority order until it returns `false`. Increments the transmit count of each
+    /// accepted update, and removes those that reach `transmit_limit`.
     pub(super) fn transmit(&mut self, transmit_limit: u32, mut take: impl FnMut(MemberIndex, MemberIndex) -> bool) {
         let mut sent = Vec::new();
         'rows: for list in &self.lists {
@@ -99,7 +102,7 @@ impl BroadcastQueue {
                 slot = broadcast.next;
             }
         }
-        // Only now: nothing is told twice in one message.
+        // Move the entries only after the loop, so that no update appears twice in one message.
         for slot in sent {
             let broadcast = *self.get(slot);
             if broadcast.transmits + 1 >= transmit_limit {
@@ -112,7 +115,7 @@ impl BroadcastQueue {
         }
     }
 
-    /// Moves everything to the places of another roster.
+    /// Translates all member indices to a new roster, dropping updates whose subject or accuser was removed.
     pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
         let before = std::mem::take(self);
         for list in &before.lists {
@@ -137,7 +140,7 @@ impl BroadcastQueue {
         slot
     }
 
-    /// Puts a rumour behind those that were told as often.
+    /// Appends the update in `slot` to the list for its transmit count.
     fn append(&mut self, slot: u32) {
         let transmits = self.get(slot).transmits;
         let list = self.list_mut(transmits);
@@ -191,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    /// What a message with so much room tells.
+    /// Returns the subjects of the updates in a message that holds `capacity` of them.
     fn transmit(broadcasts: &mut BroadcastQueue, transmit_limit: u32, capacity: usize) -> Vec<usize> {
         let mut sent = Vec::new();
         broadcasts.transmit(transmit_limit, |subject, _| {
@@ -205,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn least_told_goes_first_then_the_newest() {
+    fn least_sent_update_goes_first_then_the_newest() {
         let mut broadcasts = BroadcastQueue::default();
         for subject in 1..=3 {
             broadcasts.push(MemberIndex::new(subject), MemberIndex::new(0));
@@ -214,7 +217,7 @@ mod tests {
         assert_eq!(transmit(&mut broadcasts, 3, 2), [1, 3]);
         broadcasts.push(MemberIndex::new(4), MemberIndex::new(0));
         assert_eq!(transmit(&mut broadcasts, 3, 9), [4, 2, 1, 3]);
-        // 3 was told three times; news of a member that is already talked about counts anew.
+        // Update 3 has reached the limit. A new update about a queued member resets its count.
         broadcasts.push(MemberIndex::new(2), MemberIndex::new(0));
         assert_eq!(transmit(&mut broadcasts, 3, 9), [2, 4, 1]);
         assert_eq!(transmit(&mut broadcasts, 3, 9), [2, 4]);
@@ -223,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_bound_the_most_often_told_is_dropped() {
+    fn full_queue_drops_the_most_often_sent_update() {
         let mut broadcasts = BroadcastQueue::default();
         assert!(broadcasts.push(MemberIndex::new(0), MemberIndex::new(0)));
         transmit(&mut broadcasts, 9, 1);
@@ -237,9 +240,9 @@ mod tests {
     }
 
     proptest! {
-        /// Against a plain list that is sorted by how often each was told.
+        /// The model is a plain list sorted by transmit count.
         #[test]
-        fn rumours_are_told_as_often_as_they_should(steps in vec((0_usize..12, 0_u8..4, 0_usize..5), 1..200)) {
+        fn transmit_counts_match_a_list_model(steps in vec((0_usize..12, 0_u8..4, 0_usize..5), 1..200)) {
             let mut broadcasts = BroadcastQueue::default();
             let mut model: Vec<(usize, u32)> = Vec::new();
             for (subject, action, capacity) in steps {

@@ -1,12 +1,12 @@
-//! Local health (Lifeguard, section IV.A): how far this node trusts its own view.
+//! The local health score of Lifeguard (section IV.A), which estimates whether this node itself is slow.
 //!
-//! A slow prober takes everybody for dead. So what went wrong with the prober itself (an answer that did not come
-//! although the helpers are well, a nack that is missing, a suspicion of itself, a tick that came late) raises a
-//! score, and all its probes get `score + 1` times as long.
+//! A slow node would suspect healthy members. Signs of a local problem therefore raise the score: a failed probe with
+//! no member available to probe indirectly, a missing nack, an accusation against this node, or a late tick. The probe
+//! interval and timeout are multiplied by `score + 1`.
 
 use std::time::Duration;
 
-/// The local health score: 0 is well.
+/// Lifeguard's local health score, which lengthens probe timeouts while this node appears slow; 0 is healthy.
 #[derive(Debug, Clone)]
 pub(super) struct LocalHealth {
     score: u32,
@@ -30,7 +30,7 @@ impl LocalHealth {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// A duration, as long as this node needs it.
+    /// Returns `duration` multiplied by `score + 1`.
     pub(super) fn scale(&self, duration: Duration) -> Duration {
         duration.saturating_mul(self.score + 1)
     }

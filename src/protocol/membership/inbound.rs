@@ -1,4 +1,4 @@
-//! What others bring: datagrams, and the news in them; whole tables.
+//! Handling of received gossip datagrams and fetched member tables.
 
 use bytes::Bytes;
 
@@ -8,12 +8,13 @@ use super::table::{MemberIndex, MemberState, MemberVersion};
 use super::{GossipOutput, Membership, MetadataDigests, SyncTopic};
 use crate::types::{Instant, NodeId};
 
-/// A helper says no at this share of the timeout, in hundredths, so that its nack is there before the asker's time is
-/// over (Lifeguard, section IV.A).
+/// Percentage of the probe timeout after which a relaying member sends a nack, so that the nack arrives before the
+/// requester's deadline (Lifeguard, section IV.A).
 const NACK_PERCENT: u32 = 80;
 
 impl Membership {
-    /// A datagram from a member, as its connection's certificate names it. Nothing in it can stop the machine.
+    /// Handles a gossip datagram. `from` is the node in the connection's certificate. Malformed input is counted and
+    /// ignored.
     pub fn handle_datagram(&mut self, now: Instant, from: NodeId, bytes: &Bytes) {
         let Some(sender) =
             self.table.find(from).filter(|member| self.local_index.is_some_and(|local_index| local_index != *member))
@@ -26,7 +27,7 @@ impl Membership {
             return;
         };
         self.counters.received += 1;
-        // Before the answer, which then carries what was refuted here.
+        // Apply the updates first, so that the reply carries any refutation.
         for update in &message.updates {
             self.apply_update(now, update);
         }
@@ -65,7 +66,7 @@ impl Membership {
         }
     }
 
-    /// Pings somebody for somebody else.
+    /// Pings `subject` on behalf of `requester`, as an indirect probe.
     fn relay_probe(&mut self, now: Instant, requester: MemberIndex, requester_sequence: u32, subject: NodeId) {
         let Some(target) = self.table.find(subject).filter(|member| self.local_index != Some(*member)) else {
             self.counters.unknown += 1;
@@ -81,10 +82,10 @@ impl Membership {
         self.send(target, MessageKind::Ping, sequence);
     }
 
-    /// Every message is news of its sender: it lives, in this edition.
+    /// Treats a received message as an update that its sender is alive at `version`.
     fn observe_sender(&mut self, now: Instant, sender: MemberIndex, version: MemberVersion, kind: MessageKind) {
         if version > self.table.version(sender) {
-            // A first word spreads by itself; that somebody accused is back is worth telling.
+            // The sender broadcasts its own new version. Rebroadcast it only if it clears an accusation.
             let recovered = self.table.state(sender) != MemberState::Alive;
             self.mark_alive(sender, version);
             if recovered {
@@ -94,8 +95,8 @@ impl Membership {
             && kind != MessageKind::Ping
             && self.reminder_budget > 0
         {
-            // It speaks in an edition that was accused, so it has not heard (memberlist#311). A ping's answer tells it
-            // anyway.
+            // The sender still uses the accused version, so it has missed the accusation (memberlist#311). The ack to a
+            // ping carries the accusation anyway.
             self.reminder_budget -= 1;
             self.send(sender, MessageKind::Gossip, 0);
         }
@@ -130,7 +131,7 @@ impl Membership {
         }
     }
 
-    /// Only the node itself raises its edition, and only above what was really said of its present one.
+    /// Handles an update about this node, refuting it unless it is stale. Only a node itself increments its version.
     fn apply_self_update(&mut self, now: Instant, local_index: MemberIndex, update: &MemberUpdate) {
         match update.state {
             MemberState::Alive if update.version <= self.version => {}
@@ -138,7 +139,8 @@ impl Membership {
                 self.counters.stale_accusations += 1;
             }
             MemberState::Alive | MemberState::Suspect | MemberState::Unreachable => {
-                // Alive in an edition that this node has not reached: it forgot a boot generation, and outbids it.
+                // `Alive` with a newer version means that this node has lost its boot generation, so it must supersede
+                // that version too.
                 self.counters.refutations += 1;
                 if update.state != MemberState::Alive {
                     self.health.degrade(1);
@@ -163,7 +165,8 @@ impl Membership {
         self.set_state(member, version, MemberState::Unreachable);
     }
 
-    /// Somebody, perhaps this node, got no answer from a member in this edition.
+    /// Starts or confirms a suspicion of `subject` at `version`, after a failed probe by `accuser`, which may be this
+    /// node.
     pub(super) fn mark_suspect(
         &mut self,
         now: Instant,
@@ -185,8 +188,10 @@ impl Membership {
         }
     }
 
-    /// A member's whole table. Its accusations begin as suspicions here, so that the accused is heard, and none is
-    /// taken from one that was itself cut off.
+    /// Merges a member table fetched from a peer.
+    ///
+    /// Members that the peer considers unreachable only become suspect, so that they can refute. If the table marks
+    /// most members unreachable, the peer was probably cut off itself, and its accusations are ignored.
     pub fn handle_table(&mut self, now: Instant, from: NodeId, record: &Bytes) {
         let Some(sender) =
             self.table.find(from).filter(|member| self.local_index.is_some_and(|local_index| local_index != *member))
@@ -208,7 +213,7 @@ impl Membership {
                 MemberState::Suspect | MemberState::Unreachable if cut_off => {}
                 MemberState::Suspect | MemberState::Unreachable => {
                     self.apply_update(now, &MemberUpdate { node, version, state: MemberState::Suspect, accuser });
-                    // The verdict had its confirmations elsewhere; here the accused gets the least time.
+                    // The suspicion has already expired on another node, so use the minimum timeout.
                     let subject = self.table.find(node).filter(|_| state == MemberState::Unreachable);
                     if let Some(subject) = subject {
                         self.suspicions.shorten(subject, &self.suspicion_timeout);
@@ -218,7 +223,7 @@ impl Membership {
         }
     }
 
-    /// Asks for what differs, not for the same matter again before the last answer can be there.
+    /// Requests a fetch for each digest that differs from the sender's, at most once per `fetch_interval` and topic.
     fn compare_digests(&mut self, now: Instant, sender: MemberIndex, theirs: GossipDigests) {
         let ours = self.digests();
         if (theirs.roster, theirs.layout) != (ours.roster, ours.layout) {
@@ -237,14 +242,14 @@ impl Membership {
                 self.fetch(now, sender, topic);
             }
         }
-        // Tables of different rosters differ, and no fetch of the table would mend that.
+        // Tables for different rosters always differ, and fetching the table would not fix that.
         if theirs.roster != ours.roster || theirs.table == ours.table {
             return;
         }
-        // A suspicion ends in news of its own.
+        // An active suspicion will end in another update, so the table is not quiet yet.
         let is_quiet = now.since(self.changed_at) >= self.config.quiet_period && self.table.suspect() == 0;
         let limit = if is_quiet { self.config.fetch_interval } else { self.config.divergence_timeout };
-        // The first difference is that of a node that just began and knows nothing.
+        // The first difference is fetched immediately, because a node that has just started knows nothing.
         if since(self, SyncTopic::Table).is_none_or(|since| since >= limit) {
             self.fetch(now, sender, SyncTopic::Table);
         }

@@ -1,14 +1,14 @@
-//! The datagrams and the table's record, byte by byte, big-endian.
+//! The encoding of gossip datagrams and of the member table. All integers are big-endian.
 //!
 //! ```text
 //!   datagram: format u8 = 1 | kind u8 | sequence u32 | generation u64 | incarnation u32
-//!             | roster u64 | layout u64 | table u64 | subject u128 (Ask only) | news*
-//!   news:     standing u8 | node u128 | generation u64 | incarnation u32 | accuser u128 (suspects only)
-//!   record:   format u8 = 1 | members u32 | (standing u8 | node u128 | generation u64 | incarnation u32)*
+//!             | roster u64 | layout u64 | table u64 | subject u128 (PingReq only) | update*
+//!   update:   state u8 | node u128 | generation u64 | incarnation u32 | accuser u128 (suspects only)
+//!   table:    format u8 = 1 | members u32 | (state u8 | node u128 | generation u64 | incarnation u32)*
 //! ```
 //!
-//! Generation and incarnation are the sender's own edition, so that every message is also news of its sender. Who the
-//! sender is says the connection's certificate, never the datagram.
+//! The header's generation and incarnation are the sender's version, so every message is also an update about its
+//! sender. The sender's identity comes from the connection's certificate, never from the datagram.
 
 use bytes::{Buf, BufMut};
 
@@ -18,35 +18,35 @@ use crate::types::{BootGeneration, NodeId};
 
 const FORMAT: u8 = 1;
 
-/// Bytes of a datagram before its news, the subject of an Ask included.
+/// Maximum size in bytes of a datagram header, including the subject of a `PingReq`.
 const HEADER_BYTES_MAX: usize = 58;
-/// Bytes of news of a suspect, the longest.
+/// Size in bytes of the largest encoded update, which is one about a suspect.
 const UPDATE_BYTES_MAX: usize = 45;
 const _: () = assert!(HEADER_BYTES_MAX + 2 * UPDATE_BYTES_MAX <= DATAGRAM_BYTES_MAX);
 
-/// Largest record of a table.
+/// Maximum size in bytes of an encoded member table.
 pub const RECORD_BYTES_MAX: usize = 5 + MEMBERS_MAX * 29;
 
-/// What a datagram is for.
+/// The type of a gossip datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MessageKind {
-    /// Answer me.
+    /// A direct probe, which requests an `Ack`.
     Ping,
-    /// I answer, to the ping of this sequence.
+    /// The reply to the `Ping` with the same sequence number.
     Ack,
-    /// Ping that one for me.
+    /// A request to ping the given node on the sender's behalf.
     PingReq(NodeId),
-    /// It answered me, to your Ask of this sequence.
+    /// The reply to a `PingReq` whose target responded.
     IndirectAck,
-    /// It has not answered me so far; but I am well.
+    /// The reply to a `PingReq` whose target has not responded in time. It shows that the relaying member is reachable.
     Nack,
-    /// Only news.
+    /// A message that only carries member updates.
     Gossip,
-    /// Only digests; tell me yours if they differ.
+    /// A request to reply if the recipient's digests differ from the sender's.
     Compare,
 }
 
-/// What two members compare.
+/// The digests of the roster, the layout and the member table, which every gossip datagram carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct GossipDigests {
     pub(super) roster: u64,
@@ -54,17 +54,17 @@ pub(super) struct GossipDigests {
     pub(super) table: u64,
 }
 
-/// News of one member.
+/// A gossiped claim that a member is alive, suspect or unreachable at a given version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MemberUpdate {
     pub(super) node: NodeId,
     pub(super) version: MemberVersion,
     pub(super) state: MemberState,
-    /// Who got no answer; of a suspect only, otherwise the node itself.
+    /// The member whose probe failed. It is encoded only for a suspect, and otherwise decodes as `node`.
     pub(super) accuser: NodeId,
 }
 
-/// A datagram that makes sense.
+/// A decoded gossip datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GossipMessage {
     pub(super) kind: MessageKind,
@@ -83,7 +83,7 @@ impl MemberUpdate {
     }
 }
 
-/// A datagram being written.
+/// An encoder that fills one gossip datagram with member updates, up to the size limit.
 #[derive(Debug)]
 pub(super) struct DatagramBuilder(Vec<u8>);
 
@@ -112,7 +112,7 @@ impl DatagramBuilder {
         Self(out)
     }
 
-    /// Adds news; false when it no longer fits.
+    /// Appends `update`, or returns `false` if it does not fit.
     pub(super) fn add(&mut self, update: &MemberUpdate) -> bool {
         let fits = self.0.len() + update.len() <= DATAGRAM_BYTES_MAX;
         if fits {
@@ -131,7 +131,7 @@ impl DatagramBuilder {
 }
 
 impl GossipMessage {
-    /// Reads a datagram; none when any byte of it makes no sense.
+    /// Decodes a datagram, or returns `None` if any part of it is malformed.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut rest = bytes;
         (bytes.len() <= DATAGRAM_BYTES_MAX && rest.try_get_u8().ok()? == FORMAT).then_some(())?;
@@ -166,7 +166,7 @@ impl GossipMessage {
     }
 }
 
-/// The record of a whole table.
+/// Encodes the complete member table.
 pub(super) fn to_record(table: &MemberTable) -> Vec<u8> {
     let mut out = Vec::with_capacity(5 + table.len() * 29);
     out.put_u8(FORMAT);
@@ -177,12 +177,12 @@ pub(super) fn to_record(table: &MemberTable) -> Vec<u8> {
     out
 }
 
-/// Reads a record; none when any byte of it makes no sense.
+/// Decodes a member table, or returns `None` if any part of it is malformed.
 pub(super) fn from_record(record: &[u8]) -> Option<Vec<(NodeId, MemberVersion, MemberState)>> {
     let mut rest = record;
     (record.len() <= RECORD_BYTES_MAX && rest.try_get_u8().ok()? == FORMAT).then_some(())?;
     let members = usize::try_from(rest.try_get_u32().ok()?).ok()?;
-    // Before anything is allocated for them.
+    // Validate the count before allocating.
     (members.checked_mul(29)? == rest.len()).then_some(())?;
     (0..members).map(|_| get_member(&mut rest)).collect()
 }

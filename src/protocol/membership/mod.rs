@@ -105,62 +105,62 @@ use self::suspicion::{SuspicionTimeout, Suspicions};
 use self::table::{MemberIndex, MemberTable};
 use crate::types::{BootGeneration, Instant, NodeId};
 
-/// What the caller carries out.
+/// An action that the failure detector requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipOutput {
-    /// Send a datagram. A caller without a link drops it, and reaches out.
+    /// Send a datagram. If the link is down, the caller drops the datagram and tries to connect.
     Send {
-        /// The member that the datagram is for.
+        /// The recipient.
         to: NodeId,
-        /// At most [`DATAGRAM_BYTES_MAX`].
+        /// The encoded datagram, at most [`DATAGRAM_BYTES_MAX`] bytes.
         bytes: Bytes,
     },
-    /// A member's standing is another than it was.
+    /// A member became alive, suspect or unreachable.
     Changed {
-        /// The member whose standing changed.
+        /// The member whose state changed.
         node: NodeId,
-        /// What it is now.
+        /// The member's new state.
         state: MemberState,
     },
-    /// A member has what this node has not, or the other way round: fetch its record over a stream and merge it.
+    /// A member's digest differs from this node's. Fetch the member's record over a stream and merge it.
     Fetch {
-        /// The member that is to be asked.
+        /// The member to fetch the record from.
         from: NodeId,
-        /// Which record.
+        /// The kind of record to fetch.
         topic: SyncTopic,
     },
 }
 
-/// What two members hold alike when nothing is missing.
+/// A kind of cluster state that members compare by digest and fetch when it differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SyncTopic {
-    /// The roster, which the caller keeps.
+    /// The list of members, which the caller stores.
     Roster,
-    /// The layout, which the caller keeps.
+    /// The partition layout, which the caller stores.
     Layout,
-    /// The table: `table_record` there, `handle_table` here.
+    /// The table of member states. Pass the peer's [`Membership::table_record`] to [`Membership::handle_table`].
     Table,
 }
 
-/// The digests of the records that a member's caller keeps.
+/// The digests of a node's roster and layout, which gossip compares to detect outdated cluster metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MetadataDigests {
-    /// Of its roster.
+    /// The digest of the roster.
     pub roster: u64,
-    /// Of its layout.
+    /// The digest of the layout.
     pub layout: u64,
 }
 
-/// Which members answer, as one node sees it.
+/// The SWIM failure detector: a state machine that tracks which members are alive, suspect or unreachable.
 #[derive(Debug, Clone)]
 pub struct Membership {
     config: MembershipConfig,
     me: NodeId,
-    /// This node's place; none while it is not on the roster, and then it is silent.
+    /// This node's index in the roster. While it is `None`, the node is not a member and sends nothing.
     local_index: Option<MemberIndex>,
     version: MemberVersion,
     metadata_digests: MetadataDigests,
-    /// Members whose last message named other records than this node's, and which.
+    /// The metadata digests of the members whose last message differed from this node's digests.
     differing: BTreeMap<MemberIndex, MetadataDigests>,
     table: MemberTable,
     suspicion_timeout: SuspicionTimeout,
@@ -174,30 +174,30 @@ pub struct Membership {
     relays: RelayedProbes,
     suspicions: Suspicions,
     retries: RetrySchedule,
-    /// Before this no unreachable member is pinged.
+    /// The earliest time for the next ping to an unreachable member.
     retry_at: Instant,
     broadcasts: BroadcastQueue,
     gossip_at: Instant,
     compare_at: Instant,
-    /// Members whose link is down, and since when.
+    /// The time at which each disconnected member's link went down.
     down_since: BTreeMap<MemberIndex, Instant>,
-    /// When members last answered a request of another kind.
+    /// The time of each member's last reply to a request outside of gossip.
     last_reply_at: BTreeMap<MemberIndex, Instant>,
-    /// When there was last news to tell.
+    /// The time of the last queued broadcast or roster change.
     changed_at: Instant,
     fetched_at: BTreeMap<SyncTopic, Instant>,
-    /// Accusations that may still be sent back before the next round of gossip.
+    /// The number of accusations that may still be sent to accused members before the next gossip round.
     reminder_budget: u32,
     outputs: Vec<GossipOutput>,
     counters: GossipCounters,
 }
 
 impl Membership {
-    /// A machine that finds all members alive and no link up. The caller keeps `generation` on disk and raises it on
-    /// every start.
+    /// Creates a failure detector that considers all members alive and all links down. The caller must persist
+    /// `generation` and increment it at every start.
     ///
     /// # Panics
-    /// Figures in `config` contradict each other.
+    /// Panics if the values in `config` are inconsistent.
     #[must_use]
     pub fn new(
         config: MembershipConfig,
@@ -246,7 +246,7 @@ impl Membership {
         membership
     }
 
-    /// The members are exactly these from now on. What is believed of those that stay, stays.
+    /// Replaces the set of members, keeping the state of those that remain.
     pub fn set_roster(&mut self, now: Instant, roster: MemberIds) {
         let mut table = MemberTable::new(roster);
         self.suspicion_timeout = SuspicionTimeout::new(&self.config, table.len());
@@ -261,7 +261,7 @@ impl Membership {
         self.retries.remap(remap);
         self.broadcasts.remap(remap);
         let ids = self.table.roster().ids().iter().enumerate();
-        // Of a new member no link is up yet. Both lists rise, so the map is built at once.
+        // A new member's link starts as down. The indices are ascending, so the map is built in one pass.
         let since = |id| before.find(id).map_or(Some(now), |member| self.down_since.get(&member).copied());
         self.down_since = ids.filter_map(|(index, id)| Some((MemberIndex::new(index), since(*id)?))).collect();
         self.last_reply_at.clear();
@@ -270,7 +270,8 @@ impl Membership {
                 self.table.set(member, version, state);
             }
         }
-        // A sequence names a place of the old roster: better ask again than take one member's answer for another's.
+        // Outstanding probes refer to indices of the old roster. Cancel them so that no reply is attributed to the
+        // wrong member.
         self.relays.clear();
         self.probe = None;
         self.probe_order = ProbeOrder::new(self.table.len());
@@ -282,30 +283,31 @@ impl Membership {
         }
     }
 
-    /// The digests of the caller's own records, to be compared with every member's. Zero and zero until it is called.
+    /// Sets this node's roster and layout digests, which are compared with every member's. Both are initially zero.
     pub fn set_digests(&mut self, roster: u64, layout: u64) {
         self.metadata_digests = MetadataDigests { roster, layout };
         let own = self.metadata_digests;
         self.differing.retain(|_, theirs| *theirs != own);
     }
 
-    /// The digests of this node's own records.
+    /// Returns this node's roster and layout digests.
     #[must_use]
     pub fn metadata_digests(&self) -> MetadataDigests {
         self.metadata_digests
     }
 
-    /// Members whose last message named another roster or layout than this node's, and which, in the order of ids.
+    /// Returns the members whose last message had a different roster or layout digest, with their digests, in ID order.
     pub fn differing(&self) -> impl Iterator<Item = (NodeId, MetadataDigests)> {
         self.differing.iter().map(|(member, digests)| (self.table.id(*member), *digests))
     }
 
-    /// The link to a member came up or broke. Only on a link that is up does silence count at once.
+    /// Records that the link to `node` came up or went down. A member whose link is down is not probed until
+    /// `link_timeout` has passed.
     pub fn handle_link(&mut self, now: Instant, node: NodeId, up: bool) {
         let Some(member) = self.table.find(node).filter(|member| self.local_index != Some(*member)) else { return };
         if !up {
             self.down_since.entry(member).or_insert(now);
-            // The rest of this probe would measure the link, which has its own limit.
+            // Cancel the probe: it would only measure the link, which has its own timeout.
             if self.probe.as_ref().is_some_and(|probe| probe.target == member) {
                 self.probe = None;
                 self.probe_at = self.probe_at.min(now.after(self.config.probe_interval));
@@ -315,9 +317,11 @@ impl Membership {
         }
     }
 
-    /// A link comes up by a greeting, which is an answer. Whoever is accused can hear it only now, so its time begins
-    /// anew, also after the verdict: it is asked at once, told what to refute, and used meanwhile. Others are not told:
-    /// they have links of their own.
+    /// Gives a suspect or unreachable member a full suspicion timeout after its link has come up.
+    ///
+    /// The handshake shows that the member responds, and it could not receive the accusation earlier. The member is
+    /// pinged with the accusation immediately, and requests use it in the meantime. Nothing is broadcast, because the
+    /// other members have their own links.
     fn restart_suspicion(&mut self, now: Instant, member: MemberIndex) {
         self.retries.cancel(member);
         self.suspicions.start(member, self.local_index.unwrap_or(member), &self.suspicion_timeout, now);
@@ -326,55 +330,56 @@ impl Membership {
         self.send(member, MessageKind::Ping, sequence);
     }
 
-    /// A member answered some request of this node, which says as much as an answer to a ping. Traffic that answers
-    /// nothing does not: it proves only one direction.
+    /// Records that `node` replied to a request, which counts as a successful probe. Do not call this for other
+    /// incoming traffic, which proves only one direction of the link.
     pub fn handle_rpc_reply(&mut self, now: Instant, node: NodeId) {
         let Some(member) = self.table.find(node).filter(|member| self.local_index != Some(*member)) else { return };
         let before = self.last_reply_at.insert(member, now);
         if self.probe.as_ref().is_some_and(|probe| probe.target == member) {
             self.complete_probe(now);
         }
-        // It answers: let it know at once that it is accused. Once: requests are many.
+        // If the member is marked unreachable, ping it now so that it can refute. Replies are frequent, so do this only
+        // for the first one.
         if before.is_none_or(|at| now.since(at) >= self.config.probe_interval) {
             self.retries.expedite(member, now);
         }
     }
 
-    /// What is believed of a member; none of a node that is not on the roster.
+    /// Returns the state of `node`, or `None` if it is not on the roster.
     #[must_use]
     pub fn state(&self, node: NodeId) -> Option<MemberState> {
         self.table.find(node).map(|member| self.table.state(member))
     }
 
-    /// The newest edition heard of a member.
+    /// Returns the newest known version of `node`, or `None` if it is not on the roster.
     #[must_use]
     pub fn version(&self, node: NodeId) -> Option<MemberVersion> {
         self.table.find(node).map(|member| self.table.version(member))
     }
 
-    /// Every member and what is believed of it, this node included, in the order of ids.
+    /// Returns every member with its state, including this node, in ID order.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
         self.table.iter().map(|(id, _, state)| (id, state))
     }
 
-    /// The digest of the table: members that believe the same have the same.
+    /// Returns the digest of the member table, which is equal on nodes that agree on all members.
     #[must_use]
     pub fn table_digest(&self) -> u64 {
         self.table.digest()
     }
 
-    /// The whole table, for a member that fetches it; at most [`RECORD_BYTES_MAX`].
+    /// Encodes the member table for a peer that fetches it. The result has at most [`RECORD_BYTES_MAX`] bytes.
     #[must_use]
     pub fn table_record(&self) -> Bytes {
         message::to_record(&self.table).into()
     }
 
-    /// Takes what the caller has to carry out, in order.
+    /// Removes and returns the pending outputs, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = GossipOutput> {
         self.outputs.drain(..)
     }
 
-    /// Counts so far.
+    /// Returns a snapshot of the gossip counters and gauges.
     #[must_use]
     pub fn counters(&self) -> GossipCounters {
         GossipCounters {
@@ -387,7 +392,7 @@ impl Membership {
         }
     }
 
-    /// The probe was answered in time.
+    /// Ends the current probe as successful and improves the local health score.
     fn complete_probe(&mut self, now: Instant) {
         if let Some(probe) = self.probe.take() {
             self.counters.probe_times.record_time(now.since(probe.started_at));
@@ -395,13 +400,13 @@ impl Membership {
         self.health.improve();
     }
 
-    /// Tells everybody this node's own edition.
+    /// Broadcasts that this node is alive, with its current version.
     fn announce(&mut self, now: Instant, local_index: MemberIndex) {
         self.table.set(local_index, self.version, MemberState::Alive);
         self.broadcast(now, local_index, local_index);
     }
 
-    /// There is news to tell of a member.
+    /// Queues an update about `subject` for gossip.
     fn broadcast(&mut self, now: Instant, subject: MemberIndex, accuser: MemberIndex) {
         if self.broadcasts.is_empty() {
             self.gossip_at = self.gossip_at.max(now);
@@ -441,15 +446,16 @@ impl Membership {
         self.sequence
     }
 
-    /// Sends a message with as much news as fits: first what the receiver is accused of, so that it can refute.
+    /// Sends a message with as many piggybacked updates as fit. An accusation against the recipient comes first, so
+    /// that the recipient can refute it.
     fn send(&mut self, to: MemberIndex, kind: MessageKind, sequence: u32) {
         let Some(local_index) = self.local_index else { return };
         let mut builder = DatagramBuilder::new(kind, sequence, self.version, self.digests());
         if self.table.state(to) != MemberState::Alive {
-            // Passed on, an accusation names its first accuser; sent back to the accused, its bearer will do.
+            // A broadcast names the original accuser. For the accused member, naming the sender is enough.
             builder.add(&self.update_for(to, local_index));
         }
-        // What an unreachable member is told is probably lost, and would count as told.
+        // Updates sent to an unreachable member are probably lost, but would count toward their transmit limit.
         if self.table.state(to) != MemberState::Unreachable {
             let mut broadcasts = std::mem::take(&mut self.broadcasts);
             broadcasts

@@ -1,4 +1,4 @@
-//! Probes: whom to ask next, what is being waited for, and what is being asked on behalf of others.
+//! The order of probe targets, the probe in progress, and the probes relayed for other members.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,12 +7,15 @@ use rand_core::Rng;
 use super::table::MemberIndex;
 use crate::types::Instant;
 
-/// Probes made at once for others: with k = 3 helpers each node serves 3 a second of a whole cluster in trouble, so
-/// this is a minute and more of the worst; the asker of one that is refused takes it for a missing nack.
+/// Maximum number of concurrent probes relayed for other members.
+///
+/// With three indirect probes per failed direct probe, each node relays about three per second even if all direct
+/// probes in the cluster fail, so the limit covers more than a minute of them. The requester counts a rejected request
+/// as a missing nack.
 pub(super) const RELAYS_MAX: usize = 256;
 
-/// The order in which members are probed: each once in a round, every round shuffled anew, so that a dead member is
-/// found within two rounds at the latest (SWIM 4.3).
+/// The round-robin order in which members are probed. Every round is reshuffled, and a failed member is probed within
+/// two rounds (SWIM, section 4.3).
 #[derive(Debug, Clone, Default)]
 pub(super) struct ProbeOrder {
     order: Vec<MemberIndex>,
@@ -24,7 +27,7 @@ impl ProbeOrder {
         Self { order: (0..members).map(MemberIndex::new).collect(), next: members }
     }
 
-    /// The next member, this node included.
+    /// Returns the next member of the round, which may be this node.
     pub(super) fn next(&mut self, rng: &mut impl Rng) -> Option<MemberIndex> {
         if self.next >= self.order.len() {
             for last in (1..self.order.len()).rev() {
@@ -38,41 +41,41 @@ impl ProbeOrder {
     }
 }
 
-/// A number below `bound`, which is at least 1.
+/// Returns a random number in `0..bound`. `bound` must be at least 1.
 pub(super) fn random_below(rng: &mut impl Rng, bound: usize) -> usize {
     let wide = u128::from(rng.next_u64()) * bound as u128;
     usize::try_from(wide >> 64).expect("below a usize")
 }
 
-/// What the prober waits for.
+/// The stage of a SWIM probe: waiting for a direct ack or for an indirect one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeStage {
-    /// The member's own answer.
+    /// Waiting for the target's own ack.
     Direct {
-        /// When the helpers are asked.
+        /// The time at which indirect probing starts.
         deadline: Instant,
     },
-    /// An answer by way of the helpers.
+    /// Waiting for an ack relayed by another member.
     Indirect {
-        /// Helpers asked.
+        /// The number of members that were sent a `PingReq`.
         requested: u32,
-        /// Helpers that said in time that they got no answer.
+        /// The number of nacks received from the relaying members.
         nacks: u32,
     },
 }
 
-/// The probe that is under way.
+/// A failure detector probe of one member that is in progress.
 #[derive(Debug, Clone)]
 pub(super) struct Probe {
     pub(super) target: MemberIndex,
     pub(super) sequence: u32,
     pub(super) stage: ProbeStage,
     pub(super) started_at: Instant,
-    /// When silence has become a failure.
+    /// The time at which the probe fails if no ack has arrived.
     pub(super) deadline: Instant,
 }
 
-/// A ping sent for somebody else.
+/// A ping that this node sent on behalf of another member, as a SWIM indirect probe.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RelayedProbe {
     pub(super) requester: MemberIndex,
@@ -80,7 +83,7 @@ pub(super) struct RelayedProbe {
     pub(super) target: MemberIndex,
 }
 
-/// The pings sent for others, by their sequence and in the order in which nacks are due.
+/// The outstanding pings sent on behalf of other members, indexed by sequence number and by nack deadline.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RelayedProbes {
     pending: BTreeMap<u32, RelayedProbe>,
@@ -92,20 +95,20 @@ impl RelayedProbes {
         self.due.len() >= RELAYS_MAX
     }
 
-    /// Opens one; all wait equally long, so the last opened is the last due.
+    /// Adds a relayed probe. All have the same timeout, so insertion order is deadline order.
     pub(super) fn insert(&mut self, sequence: u32, relay: RelayedProbe, nack_at: Instant) {
         assert!(!self.is_full(), "the caller refuses what is beyond the bound");
         self.pending.insert(sequence, relay);
         self.due.push_back((nack_at, sequence));
     }
 
-    /// The target answered.
+    /// Removes and returns the relayed probe that an ack from `target` with this `sequence` completes.
     pub(super) fn complete(&mut self, sequence: u32, target: MemberIndex) -> Option<RelayedProbe> {
         self.pending.get(&sequence).filter(|relay| relay.target == target)?;
         self.pending.remove(&sequence)
     }
 
-    /// Takes one whose target has not answered in time. Those that were answered fall out of the queue here.
+    /// Removes and returns a relayed probe whose nack is due. Also discards the deadlines of completed probes.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<RelayedProbe> {
         while self.due.front().is_some_and(|(due, _)| *due <= now) {
             let Some((_, sequence)) = self.due.pop_front() else { break };

@@ -1,8 +1,8 @@
-//! Retries: unreachable members are pinged for ever, ever more rarely, never all at once.
+//! Pings to unreachable members, repeated indefinitely with exponential backoff and jitter.
 //!
-//! A cluster that stops asking is split for ever once both sides have forgotten each other (antrea#4491). The waits
-//! double up to a cap and each is drawn from its upper half, so that members that vanished together are not retried
-//! together.
+//! If nodes stopped retrying, a network partition would become permanent once both sides had given up (antrea#4491).
+//! The backoff doubles up to a cap. Each delay is drawn from the upper half of the backoff, so that members that failed
+//! together are not retried together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::MembershipConfig;
 use super::table::MemberIndex;
 use crate::types::Instant;
 
-/// When to ping which unreachable member.
+/// The time of the next ping and the current backoff for each unreachable member.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RetrySchedule {
     waits: BTreeMap<MemberIndex, (Instant, Duration)>,
@@ -21,13 +21,13 @@ pub(super) struct RetrySchedule {
 }
 
 impl RetrySchedule {
-    /// The member became unreachable.
+    /// Starts retrying a member that became unreachable, with the initial backoff.
     pub(super) fn start(&mut self, member: MemberIndex, config: &MembershipConfig, rng: &mut impl Rng, now: Instant) {
         self.cancel(member);
         self.schedule(member, config.retry_min, rng, now);
     }
 
-    /// There is reason to ping it now; the wait after that is as it was.
+    /// Makes the next ping to `member` due now, without changing its backoff.
     pub(super) fn expedite(&mut self, member: MemberIndex, now: Instant) {
         if let Some((due, _)) = self.waits.get_mut(&member) {
             self.due.remove(&(*due, member));
@@ -42,7 +42,7 @@ impl RetrySchedule {
         }
     }
 
-    /// One that is due, its next wait begun.
+    /// Returns a member whose ping is due, and schedules its next ping with a doubled backoff.
     pub(super) fn next_due(
         &mut self,
         config: &MembershipConfig,
@@ -66,7 +66,7 @@ impl RetrySchedule {
         self.due.insert((due, member));
     }
 
-    /// Moves everything to the places of another roster.
+    /// Translates all member indices to a new roster, dropping the retries of removed members.
     pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
         let waits = std::mem::take(&mut self.waits);
         self.due.clear();
@@ -78,7 +78,7 @@ impl RetrySchedule {
     }
 }
 
-/// From half of the wait to all of it.
+/// Returns a random duration between `wait / 2` and `wait`.
 pub(super) fn jittered(wait: Duration, rng: &mut impl Rng) -> Duration {
     let nanos = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);
     let half = nanos / 2;

@@ -1,12 +1,13 @@
-//! Suspicions: how long a member has to refute (Lifeguard, section IV.B, as memberlist's `suspicion.go` has it).
+//! Suspicion timeouts: the time that a suspect has to refute (Lifeguard, section IV.B, and memberlist's
+//! `suspicion.go`).
 //!
 //! ```text
-//!   least = multiplier * max(1, log10 members) * probe interval         most = multiplier_max * least
-//!   time(c) = most - (most - least) * log(c + 1) / log(k + 1)           c confirmations of k
+//!   min = multiplier * max(1, log10 members) * probe interval        max = multiplier_max * min
+//!   timeout(c) = max - (max - min) * log(c + 1) / log(k + 1)         with c of k confirmations
 //! ```
 //!
-//! A suspicion that nobody else shares runs long: the accuser may be the sick one. Accusers that came to it on their
-//! own shorten it. Integers only, so that a run replays the same on every machine.
+//! An unconfirmed suspicion has a long timeout, because the accuser may be the faulty node. Independent accusers
+//! shorten it. The computation uses only integers, so that a simulation replays identically on every machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::MembershipConfig;
 use super::table::MemberIndex;
 use crate::types::Instant;
 
-/// How long a suspicion lasts in a cluster of one size.
+/// The minimum and maximum time that a suspected member has to refute, for a given cluster size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SuspicionTimeout {
     min: Duration,
@@ -25,7 +26,7 @@ pub(super) struct SuspicionTimeout {
 
 impl SuspicionTimeout {
     pub(super) fn new(config: &MembershipConfig, members: usize) -> Self {
-        // Fewer than k others: nobody could confirm, so there is nothing to wait for.
+        // Do not wait for confirmations if the cluster has too few other members to provide them.
         let confirmations = if members.saturating_sub(2) < config.confirmations { 0 } else { config.confirmations };
         let log10 = (log2(members) * 30_103 / 100_000).max(ONE);
         let nanos = config.probe_interval.as_nanos() * u128::from(config.suspicion_multiplier) * log10 / ONE;
@@ -33,7 +34,7 @@ impl SuspicionTimeout {
         Self { min, max: min.saturating_mul(config.suspicion_multiplier_max), confirmations }
     }
 
-    /// How long a suspicion lasts that so many others confirmed.
+    /// Returns the timeout of a suspicion that `confirmed` other members have confirmed.
     pub(super) fn with_confirmations(&self, confirmed: usize) -> Duration {
         if confirmed >= self.confirmations {
             return self.min;
@@ -44,14 +45,14 @@ impl SuspicionTimeout {
     }
 }
 
-/// What [`log2`] counts in.
+/// The value 1.0 in the fixed-point format of [`log2`].
 const ONE: u128 = 1 << 10;
 
-/// The binary logarithm in 1024ths, rounded down; 0 of 0.
+/// Returns the binary logarithm of `n` in units of 1/1024, rounded down, or 0 if `n` is 0.
 fn log2(n: usize) -> u128 {
     let n = n as u64;
     let Some(integer) = n.checked_ilog2() else { return 0 };
-    // A number from 1 to 2 with 63 binary places; each squaring yields the next place of the logarithm.
+    // `x` is in [1, 2), with 63 fractional bits. Each squaring yields the next bit of the logarithm.
     let mut x = u128::from(n) << (63 - integer);
     let mut fraction = 0;
     for _ in 0..10 {
@@ -65,16 +66,16 @@ fn log2(n: usize) -> u128 {
     u128::from(integer) * ONE + fraction
 }
 
-/// One member's time to refute.
+/// The timer of one suspected member, which becomes unreachable unless it refutes in time.
 #[derive(Debug, Clone)]
 struct Suspicion {
     started_at: Instant,
     due: Instant,
-    /// The first, and up to k that confirmed.
+    /// The original accuser, followed by the members that confirmed the suspicion.
     accusers: Vec<MemberIndex>,
 }
 
-/// All suspicions that run here.
+/// The timers of all members that this node currently suspects, ordered by deadline.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Suspicions {
     active: BTreeMap<MemberIndex, Suspicion>,
@@ -82,7 +83,7 @@ pub(super) struct Suspicions {
 }
 
 impl Suspicions {
-    /// Begins a member's time to refute, anew if it was running.
+    /// Starts or restarts the suspicion timer of `member`.
     pub(super) fn start(
         &mut self,
         member: MemberIndex,
@@ -96,7 +97,8 @@ impl Suspicions {
         self.due.insert((due, member));
     }
 
-    /// Somebody else came to the same; false when that changes nothing and is not worth telling.
+    /// Adds an independent accuser and shortens the timeout. Returns `false` if nothing changed, in which case the
+    /// confirmation need not be broadcast.
     pub(super) fn confirm(&mut self, member: MemberIndex, accuser: MemberIndex, timeout: &SuspicionTimeout) -> bool {
         let Some(suspicion) = self.active.get_mut(&member) else { return false };
         if suspicion.accusers.len() > timeout.confirmations || suspicion.accusers.contains(&accuser) {
@@ -110,7 +112,7 @@ impl Suspicions {
         true
     }
 
-    /// The member had its time elsewhere: the least is enough here.
+    /// Reduces the timeout of `member` to the minimum, for a suspicion that has already expired on another node.
     pub(super) fn shorten(&mut self, member: MemberIndex, timeout: &SuspicionTimeout) {
         let Some(suspicion) = self.active.get_mut(&member) else { return };
         self.due.remove(&(suspicion.due, member));
@@ -118,26 +120,26 @@ impl Suspicions {
         self.due.insert((suspicion.due, member));
     }
 
-    /// The member refuted, or was found unreachable.
+    /// Cancels the timer of a member that refuted or became unreachable.
     pub(super) fn cancel(&mut self, member: MemberIndex) {
         if let Some(suspicion) = self.active.remove(&member) {
             self.due.remove(&(suspicion.due, member));
         }
     }
 
-    /// Takes one whose time is over.
+    /// Removes and returns a member whose suspicion has expired.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<MemberIndex> {
         let (due, member) = self.due.first().copied()?;
         (due <= now).then(|| self.cancel(member))?;
         Some(member)
     }
 
-    /// When the next one is over.
+    /// Returns the time at which the next suspicion expires.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.due.first().map(|(due, _)| *due)
     }
 
-    /// Gives everybody the time back that this node slept.
+    /// Extends every suspicion by the time for which this node was stalled.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.due.clear();
         for (member, suspicion) in &mut self.active {
@@ -147,7 +149,7 @@ impl Suspicions {
         }
     }
 
-    /// Moves everything to the places of another roster.
+    /// Translates all member indices to a new roster, dropping removed suspects and accusers.
     pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
         let active = std::mem::take(&mut self.active);
         self.due.clear();
@@ -165,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suspicion_lasts_as_memberlist_computes_it() {
+    fn suspicion_timeout_matches_memberlist() {
         let config = MembershipConfig::default();
         for (members, min) in [(3, 4_000), (10, 4_000), (100, 8_000), (1_000, 12_000), (10_000, 16_000)] {
             let timeout = SuspicionTimeout::new(&config, members);
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn accuser_counts_once() {
+    fn repeated_accuser_counts_as_one_confirmation() {
         let timeout = SuspicionTimeout::new(&MembershipConfig::default(), 100);
         let mut suspicions = Suspicions::default();
         let now = Instant::from_nanos(0);

@@ -1,12 +1,13 @@
-//! The table: what is believed of every member of the roster, and a digest of it.
+//! The member table: the state and version of every member, with an incrementally updated digest.
 //!
 //! ```text
-//!   roster (sorted)   n0   n1   n2   n3        place = position in the roster
-//!   beliefs           A3   A1   U7   A2        standing and edition, 16 bytes each
-//!   digest            sum of the hashes of all beliefs, so that one change costs two hashes
+//!   roster (sorted)   n0   n1   n2   n3        member index = position in the roster
+//!   records           A3   A1   U7   A2        state and version, 16 bytes each
+//!   digest            sum of the hashes of all records, so that one change costs two hashes
 //! ```
 //!
-//! A suspicion counts as alive in the digest: it lasts seconds and ends in an edition or a verdict that does count.
+//! The digest treats a suspect as alive. A suspicion lasts only seconds and ends in a new version or in `Unreachable`,
+//! both of which change the digest.
 
 use std::sync::Arc;
 
@@ -16,15 +17,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::MEMBERS_MAX;
 use crate::types::{BootGeneration, NodeId};
 
-/// Who is a member: sorted, without repetitions, shared.
+/// The sorted, deduplicated IDs of all cluster members. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MemberIds(Arc<[NodeId]>);
 
 impl MemberIds {
-    /// The roster of these members; at most [`MEMBERS_MAX`].
+    /// Sorts and deduplicates `ids`.
     ///
     /// # Panics
-    /// More members: the administrator's door has to refuse them before.
+    /// Panics if there are more than [`MEMBERS_MAX`] members. The admin API must reject such a roster first.
     #[must_use]
     pub fn new(ids: impl IntoIterator<Item = NodeId>) -> Self {
         let mut ids: Vec<_> = ids.into_iter().collect();
@@ -34,26 +35,28 @@ impl MemberIds {
         Self(ids.into())
     }
 
-    /// The members, rising.
+    /// Returns the member IDs in ascending order.
     #[must_use]
     pub fn ids(&self) -> &[NodeId] {
         &self.0
     }
 }
 
-/// What is believed of a member.
+/// The failure detector's verdict on a member: alive, suspect or unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum MemberState {
-    /// It answers, or nobody has complained.
+    /// The member responds, or no failed probe has been reported.
     Alive,
-    /// Somebody got no answer; it has time to refute.
+    /// A probe of the member failed, and the member still has time to refute.
     Suspect,
-    /// It did not refute in time. It is still a member and is still tried.
+    /// The member did not refute a suspicion in time. It remains a member and is still pinged.
     Unreachable,
 }
 
-/// Which of two pieces of a node's news about itself is newer: the boot generation decides, then the incarnation,
-/// which the node raises to refute. A restarted node is therefore newer than all that was said of its former life.
+/// A version that orders gossip updates about one member, by boot generation and then by SWIM incarnation.
+///
+/// A node increments its incarnation to refute an accusation. A restart increments the boot generation, which
+/// supersedes all updates about the previous process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberVersion {
     generation: BootGeneration,
@@ -61,25 +64,25 @@ pub struct MemberVersion {
 }
 
 impl MemberVersion {
-    /// The edition with these numbers.
+    /// Creates a version from a boot generation and an incarnation.
     #[must_use]
     pub const fn new(generation: BootGeneration, incarnation: u32) -> Self {
         Self { generation, incarnation }
     }
 
-    /// How many times the node's data directory was opened.
+    /// Returns the number of times that the member's data directory was opened.
     #[must_use]
     pub const fn generation(self) -> BootGeneration {
         self.generation
     }
 
-    /// How often the node refuted in this life.
+    /// Returns the SWIM incarnation, which counts the member's refutations in this boot generation.
     #[must_use]
     pub const fn incarnation(self) -> u32 {
         self.incarnation
     }
 
-    /// The smallest edition that is newer.
+    /// Returns the smallest version that is newer than this one.
     #[must_use]
     pub fn next(self) -> Self {
         match self.incarnation.checked_add(1) {
@@ -89,7 +92,7 @@ impl MemberVersion {
     }
 }
 
-/// A member's position in the roster.
+/// A member's position in the sorted list of member IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct MemberIndex(u32);
 
@@ -103,10 +106,11 @@ impl MemberIndex {
     }
 }
 
-/// What is believed of one member.
+/// The failure detector's state and version of one member, packed into 16 bytes.
 #[derive(Debug, Clone, Copy)]
 struct MemberRecord {
-    // Not an `MemberVersion`, whose padding would make it 24 bytes: thousands of tables of thousands fill memory.
+    // A nested `MemberVersion` would pad the record to 24 bytes, which matters with thousands of tables of thousands of
+    // members.
     generation: BootGeneration,
     incarnation: u32,
     state: MemberState,
@@ -124,7 +128,7 @@ impl MemberRecord {
     }
 }
 
-/// What is believed of every member.
+/// The failure detector's table of the state and version of every member.
 #[derive(Debug, Clone)]
 pub(super) struct MemberTable {
     roster: MemberIds,
@@ -134,12 +138,12 @@ pub(super) struct MemberTable {
     suspect: usize,
 }
 
-/// Of a member that was never heard of. Its own first edition is at least this.
+/// The record of a member about which no update has arrived. No real version is older.
 const INITIAL_RECORD: MemberRecord =
     MemberRecord::new(MemberVersion::new(BootGeneration::new(0), 0), MemberState::Alive);
 
 impl MemberTable {
-    /// Everybody alive and unheard.
+    /// Creates a table in which every member is alive at the initial version.
     pub(super) fn new(roster: MemberIds) -> Self {
         let records = vec![INITIAL_RECORD; roster.ids().len()];
         let hash = |id: &NodeId| hash(*id, INITIAL_RECORD);
@@ -183,7 +187,7 @@ impl MemberTable {
         self.suspect
     }
 
-    /// Believes something else of a member.
+    /// Replaces the record of `member`, and updates the digest and the counts.
     pub(super) fn set(&mut self, member: MemberIndex, version: MemberVersion, state: MemberState) {
         let id = self.id(member);
         let record = &mut self.records[member.as_index()];
@@ -195,7 +199,7 @@ impl MemberTable {
         self.suspect -= usize::from(before.state == MemberState::Suspect);
     }
 
-    /// Every member, in the order of ids.
+    /// Returns the ID, version and state of every member, in ID order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, MemberVersion, MemberState)> {
         let pairs = self.roster.ids().iter().zip(&self.records);
         pairs.map(|(id, record)| (*id, record.version(), record.state))

@@ -1,4 +1,5 @@
-//! What time brings: probes, rounds of gossip, verdicts, nacks, retries and comparisons.
+//! Timer-driven work of the failure detector: probes, gossip rounds, suspicion timeouts, nacks, retries and digest
+//! comparisons.
 
 use super::Membership;
 use super::message::MessageKind;
@@ -7,19 +8,20 @@ use super::retry::jittered;
 use super::table::{MemberIndex, MemberState};
 use crate::types::Instant;
 
-/// Members passed over in one search for somebody to probe; the search goes on an interval later.
+/// Maximum number of members skipped in one search for a probe target. The search resumes in the next interval.
 const SKIPS_MAX: usize = 32;
 
-/// Draws in a search for one random member. In a cluster of three with one dead member all of them fail once in 10^4.
+/// Maximum number of random draws to find one member that matches a filter. With only one match among three members,
+/// all draws miss in about 0.15% of the searches.
 const DRAWS_MAX: usize = 16;
 
-/// Pings to unreachable members in one gossip interval, and accusations sent back between two rounds of gossip: what
-/// stays of the traffic when half of a large cluster is gone.
+/// Maximum number of pings to unreachable members per gossip interval. Together with `REMINDERS_MAX`, the limit on
+/// accusations sent back per interval, it bounds the traffic when half of a large cluster is down.
 const RETRIES_MAX: usize = 2;
 const REMINDERS_MAX: u32 = 8;
 
 impl Membership {
-    /// When `handle_tick` is to be called next. A later input may bring it forward.
+    /// Returns the time at which [`Self::handle_tick`] must be called next. Any input can make it earlier.
     #[must_use]
     pub fn next_deadline(&self) -> Instant {
         let probe = self.probe.as_ref().map(|probe| match probe.stage {
@@ -33,7 +35,8 @@ impl Membership {
         others.into_iter().flatten().fold(first, Instant::min)
     }
 
-    /// Does what is due. Called early, it does nothing; called late, it blames this node and not the others.
+    /// Runs the timers that are due. An early call does nothing, and a late call counts as a stall of this node instead
+    /// of a failure of other members.
     pub fn handle_tick(&mut self, now: Instant) {
         self.compensate_stall(now);
         while let Some(member) = self.suspicions.take_due(now) {
@@ -72,8 +75,8 @@ impl Membership {
         }
     }
 
-    /// A tick that comes later than an answer may take says that this node slept. Answers lie unread and nobody had
-    /// its time to refute, so all of them get the lateness back.
+    /// Extends all suspicions by the delay if this tick is at least `probe_timeout` late. This node was then stalled,
+    /// so acks and refutations may be waiting unread.
     fn compensate_stall(&mut self, now: Instant) {
         let late = now.since(self.next_deadline());
         if late >= self.config.probe_timeout {
@@ -85,7 +88,7 @@ impl Membership {
         }
     }
 
-    /// A suspect's time is over.
+    /// Marks a suspect that did not refute in time as unreachable, and broadcasts the update.
     fn expire_suspicion(&mut self, now: Instant, member: MemberIndex) {
         let (version, accuser) = (self.table.version(member), self.local_index.unwrap_or(member));
         self.mark_unreachable(now, member, version);
@@ -114,14 +117,14 @@ impl Membership {
         self.probe =
             Some(Probe { target, sequence, stage: ProbeStage::Direct { deadline: direct }, started_at: now, deadline });
         if self.down_since.contains_key(&target) {
-            // No link for longer than one takes: nothing to wait for, but the helpers may have one.
+            // The link has been down for `link_timeout`, so skip the direct ping. Other members may still have a link.
             self.send_ping_reqs();
         } else {
             self.send(target, MessageKind::Ping, sequence);
         }
     }
 
-    /// The next member worth a probe. The unreachable are retried at their own pace.
+    /// Returns the next member to probe, if a probe is needed. Unreachable members have their own retry schedule.
     fn next_target(&mut self, now: Instant) -> Option<MemberIndex> {
         for _ in 0..SKIPS_MAX.min(self.table.len()) {
             let member = self.probe_order.next(&mut self.rng)?;
@@ -135,7 +138,7 @@ impl Membership {
                 self.counters.probes_deferred += 1;
                 continue;
             }
-            // A suspect has to be pinged all the same: the ping tells it what to refute.
+            // Ping a suspect even if it replied recently, because the ping carries the accusation that it must refute.
             let replied = self.last_reply_at.get(&member).is_some_and(|at| now.since(*at) < self.config.probe_interval);
             if replied && state == MemberState::Alive {
                 self.counters.probes_skipped += 1;
@@ -156,7 +159,7 @@ impl Membership {
             self.send(*helper, MessageKind::PingReq(subject), sequence);
         }
         let requested = u32::try_from(helpers.len()).unwrap_or(u32::MAX);
-        // With nobody to ask, the rest of the interval still belongs to the member: its answer may be on the way.
+        // Wait for the rest of the interval even if no member can relay, because the direct ack may still arrive.
         if let Some(probe) = &mut self.probe {
             probe.stage = ProbeStage::Indirect { requested, nacks: 0 };
         }
@@ -165,7 +168,7 @@ impl Membership {
     fn fail_probe(&mut self, now: Instant, requested: u32, nacks: u32) {
         let (Some(probe), Some(local_index)) = (self.probe.take(), self.local_index) else { return };
         self.counters.probes_failed += 1;
-        // memberlist's rule: helpers that say no are proof that this node hears; their silence is the doubt.
+        // As in memberlist, a nack proves that this node can receive, so only missing nacks degrade its health.
         let missing = if requested == 0 { 1 } else { requested.saturating_sub(nacks) };
         self.counters.nacks_missing += u64::from(requested.saturating_sub(nacks));
         self.health.degrade(missing);
@@ -177,7 +180,8 @@ impl Membership {
         let connected = self.pick_members(self.config.gossip_targets, |membership, member| {
             membership.table.state(member) != MemberState::Unreachable && membership.is_connected(member)
         });
-        // Nobody is there: tell anybody, for rumours that wait until the cut is over would be old accusations.
+        // Use up the transmit counts even with no member connected. Updates that stayed queued until a network
+        // partition healed would be stale accusations.
         let targets = if connected.is_empty() { self.pick_members(1, |_, _| true) } else { connected };
         if self.table.len() <= 1 {
             self.broadcasts.transmit(self.transmit_limit, |_, _| true);
@@ -193,12 +197,12 @@ impl Membership {
         }
     }
 
-    /// Whether a link to the member is up.
+    /// Returns whether the link to `member` is up.
     fn is_connected(&self, member: MemberIndex) -> bool {
         !self.down_since.contains_key(&member)
     }
 
-    /// A random member other than this node that suits; none when it was not found in a bounded number of draws.
+    /// Returns a random peer that matches `filter`, or `None` if `DRAWS_MAX` draws find none.
     fn pick_member(&mut self, filter: impl Fn(&Self, MemberIndex) -> bool) -> Option<MemberIndex> {
         for _ in 0..DRAWS_MAX {
             if self.table.len() == 0 {
@@ -212,7 +216,7 @@ impl Membership {
         None
     }
 
-    /// Up to so many different random members that suit.
+    /// Returns up to `count` distinct random peers that match `filter`.
     fn pick_members(&mut self, count: usize, filter: impl Fn(&Self, MemberIndex) -> bool) -> Vec<MemberIndex> {
         let mut found = Vec::with_capacity(count);
         for _ in 0..count {

@@ -1,18 +1,19 @@
-//! The hash tree of a partition (Dynamo 4.7), kept in step with every write.
+//! The Merkle tree of a partition (Dynamo 4.7), updated by every write.
 //!
 //! ```text
 //!   root            1 sum     of all items
-//!   inner nodes    64 sums    by the first 6 bits of the key hash below the partition's
-//!   leaves      4,096 sums    by the first 12
+//!   inner nodes    64 sums    indexed by the 6 key hash bits that follow the partition bits
+//!   leaves      4,096 sums    indexed by the 12 key hash bits that follow the partition bits
 //! ```
 //!
-//! A node is the wrapping sum of its items' hashes, so a write subtracts what it replaces and adds what it stores: no
-//! rescan, and the order of writes does not matter. Two replicas with equal roots hold equal items, but for one chance
-//! in 2^64 a comparison; sums defend against accidents, not against a client that forges its own items' hashes.
+//! Each tree node is the wrapping sum of its items' hashes. A write subtracts the old hash and adds the new one, so no
+//! rescan is needed and the order of writes is irrelevant. Replicas with equal roots hold equal items, except with a
+//! probability of 2^-64 per comparison. Sums detect accidental differences, not collisions that a client crafts among
+//! its own items.
 //!
-//! A tree is built from a listing of the partition while writes go on: keys up to the cursor are counted as they are
-//! written, keys above it when the listing gets there. 32 KiB a partition. A process that stops cleanly leaves its
-//! trees to the next one (`stored`).
+//! A tree is built by listing the partition while writes continue. Writes at or below the listing's cursor update the
+//! tree directly, and keys above it are added when the listing reaches them. A tree takes 32 KiB and is persisted on a
+//! clean shutdown (see the `stored` module).
 //!
 //! Invariant: a ready tree equals the one that a rescan would build.
 

@@ -1,12 +1,12 @@
-//! A tree between two processes: stored when one stops cleanly, read when the next begins.
+//! The on-disk format of a Merkle tree, written on a clean shutdown and loaded at the next start.
 //!
 //! ```text
-//!   format u8 = 1 | partition u16 | partition bits u8 | change-log sequence u64 | verified u64, wall milliseconds
-//!   | leaves u16 | (leaf u16 | sum u64)*, rising, none of them 0 | checksum u64 (XXH3-64)
+//!   format u8 = 1 | partition u16 | partition bits u8 | change log sequence u64 | verified u64 (Unix ms)
+//!   | leaf count u16 | (leaf u16 | nonzero sum u64)*, ascending | checksum u64 (XXH3-64)
 //! ```
 //!
-//! That there is a record says that nothing was written to the partition since: the first batch that does also deletes
-//! it, so a crash leaves either none or a true one. The sequence number is checked as a second safeguard.
+//! The first batch that writes to the partition also deletes the stored tree, so a crash never leaves a stale one. The
+//! sequence number is checked as a second safeguard.
 
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
@@ -16,21 +16,21 @@ use super::tree::{LEAVES, MerkleTree};
 const FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 8;
 
-/// What a stored tree belongs to.
+/// The partition and change log position that a stored Merkle tree describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TreeMetadata {
-    /// The partition.
+    /// The partition number.
     pub partition: u16,
-    /// Bits of the key hash that name a partition: what is in which leaf.
+    /// The number of key hash bits that select a partition, which determines how keys map to leaves.
     pub partition_bits: u8,
-    /// The newest entry of the partition's change log.
+    /// The sequence number of the newest entry in the partition's change log.
     pub sequence: u64,
-    /// When the tree was last built from what is on the disk, wall milliseconds.
+    /// The time at which the tree was last rebuilt from disk, in Unix milliseconds.
     pub verified_ms: u64,
 }
 
 impl MerkleTree {
-    /// The record of a ready tree; `None` of one that is being built.
+    /// Encodes the Merkle tree for storage, or returns `None` if it is still being built.
     #[must_use]
     pub fn to_record(&self, metadata: TreeMetadata) -> Option<Bytes> {
         if !self.is_ready() {
@@ -54,8 +54,8 @@ impl MerkleTree {
         Some(out.into())
     }
 
-    /// Reads a record: the tree and what it belongs to. `None` of what is no such record, or damaged: the tree has to
-    /// be built again.
+    /// Decodes a stored Merkle tree and its metadata. Returns `None` if the record is malformed or corrupt, in which
+    /// case the tree must be rebuilt.
     #[must_use]
     pub fn from_record(record: &[u8]) -> Option<(Self, TreeMetadata)> {
         let (mut body, mut checksum) = record.split_at_checked(record.len().checked_sub(CHECKSUM_BYTES)?)?;

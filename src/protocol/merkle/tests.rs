@@ -1,4 +1,4 @@
-//! The tree against a rescan.
+//! Tests that compare incrementally updated Merkle trees with a full rescan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ fn writes() -> impl Strategy<Value = Vec<(Bytes, u64)>> {
 }
 
 #[test]
-fn leaf_is_named_by_the_bits_below_the_partitions() {
+fn leaf_is_selected_by_bits_after_the_partition_bits() {
     assert_eq!(leaf_of(&key(0, 0), BITS), 0);
     assert_eq!(leaf_of(&key(u64::MAX, 0), BITS), LEAVES - 1);
     assert_eq!(leaf_of(&key(0b101 << 61, 0), BITS), 0);
@@ -39,7 +39,7 @@ fn leaf_is_named_by_the_bits_below_the_partitions() {
 }
 
 #[test]
-fn range_of_a_leaf_holds_its_keys_and_no_other() {
+fn leaf_range_contains_only_keys_of_that_leaf() {
     for (bits, partition, leaf) in
         [(0, 0, 0), (0, 0, 4_095), (3, 5, 17), (3, 7, 4_095), (16, 65_535, 4_095), (16, 1, 1)]
     {
@@ -54,13 +54,13 @@ fn range_of_a_leaf_holds_its_keys_and_no_other() {
 }
 
 #[test]
-fn item_hash_tells_key_from_record() {
+fn item_hash_distinguishes_key_bytes_from_record_bytes() {
     assert_ne!(item_hash(b"ab", b"c"), item_hash(b"a", b"bc"));
 }
 
-/// Nodes compare the hashes of both.
+/// Replicas compare hashes from both functions with each other.
 #[test]
-fn item_that_is_laid_out_has_the_same_hash() {
+fn encode_and_hash_item_matches_item_hash() {
     let mut out = Vec::new();
     for bytes in [0, 1, 15, 16, 100, 240, 300, 5_000] {
         let (key, record) = (vec![1; bytes / 3], vec![2; bytes]);
@@ -70,7 +70,7 @@ fn item_that_is_laid_out_has_the_same_hash() {
 
 proptest! {
     #[test]
-    fn tree_kept_in_step_equals_a_rescan(writes in writes()) {
+    fn incrementally_updated_tree_equals_a_rescan(writes in writes()) {
         let mut tree = rescan(&BTreeMap::new());
         let mut items = BTreeMap::new();
         for (key, hash) in writes {
@@ -80,7 +80,7 @@ proptest! {
         prop_assert_eq!(tree, rescan(&items));
     }
 
-    /// Writes go on while the tree is built, between the reading of a page and its arrival too.
+    /// Writes continue during the build, including between `start_page` and `finish_page`.
     #[test]
     fn tree_built_under_writes_equals_a_rescan(
         first in writes(),
@@ -140,7 +140,7 @@ fn tree_that_is_not_ready_is_not_stored() {
 
 proptest! {
     #[test]
-    fn stored_tree_comes_back_as_it_went(writes in writes(), sequence in any::<u64>(), verified_ms in any::<u64>()) {
+    fn stored_tree_round_trips(writes in writes(), sequence in any::<u64>(), verified_ms in any::<u64>()) {
         let tree = rescan(&writes.into_iter().collect());
         let metadata = TreeMetadata { partition: 5, partition_bits: 3, sequence, verified_ms };
         let record = tree.to_record(metadata).unwrap();
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_record_of_a_tree_is_no_tree(
+    fn corrupt_or_truncated_stored_tree_is_rejected(
         writes in writes(), at in any::<prop::sample::Index>(), bit in 0_u8..8, cut in any::<prop::sample::Index>(),
     ) {
         let metadata = TreeMetadata { partition: 5, partition_bits: 3, sequence: 4, verified_ms: 6 };
@@ -160,7 +160,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_are_no_tree_and_never_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_arbitrary_bytes_as_a_tree_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut body = vec![1];
         body.extend_from_slice(&bytes);
         let checksum = xxhash_rust::xxh3::xxh3_64(&body).to_be_bytes();

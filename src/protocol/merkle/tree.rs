@@ -1,24 +1,24 @@
-//! One partition's tree: sums, and how far they have been built.
+//! The in-memory Merkle tree and its incremental construction.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-/// Children of a node.
+/// The number of children of the root and of each inner node of a Merkle tree.
 pub const FANOUT: usize = 64;
-/// Leaves of a tree: a partition of a million items has about 244 in each.
+/// The number of leaves in a Merkle tree. A partition with a million items has about 244 per leaf.
 pub const LEAVES: usize = FANOUT * FANOUT;
-/// Bits of the key hash that name a leaf.
+/// The number of key hash bits that select a leaf.
 const LEAF_BITS: u32 = 12;
 
-/// A key of some length with its hash.
+/// The estimated size of a key and its hash, for preallocation.
 const LISTED_BYTES: usize = 64;
 
 const _: () = assert!(LEAVES == 1 << LEAF_BITS);
 const _: () = assert!(FANOUT * FANOUT == LEAVES);
 
-/// An item as a listing shows it: its storage key and the hash of what is stored there.
+/// An entry in a listing of items: a storage key and the hash of its record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedItem {
     /// The item key.
@@ -27,17 +27,17 @@ pub struct ListedItem {
     pub hash: u64,
 }
 
-/// How far the sums have been built.
+/// The progress of building a Merkle tree from a listing of its partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BuildProgress {
-    /// Everything up to the cursor is in the sums; `None` for nothing. While a page is being read, `written` has what
-    /// was stored above the cursor meanwhile: the page may have it as it was before.
+    /// The sums include all items up to `cursor`, or none if that is `None`. While a page is being read, `written`
+    /// collects the writes above the cursor, which the page may miss.
     Building { cursor: Option<Bytes>, written: Option<BTreeMap<Bytes, u64>> },
     /// Every item is in the sums.
     Ready,
 }
 
-/// The hash tree of one partition.
+/// The Merkle tree over the items of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MerkleTree {
     sums: Vec<u64>,
@@ -45,7 +45,7 @@ pub struct MerkleTree {
     progress: BuildProgress,
 }
 
-/// The hash of an item: over its key and its record as it is stored.
+/// Returns the hash of an item's storage key and encoded record.
 #[must_use]
 pub fn item_hash(key: &[u8], record: &[u8]) -> u64 {
     let mut hash = Xxh3Default::new();
@@ -55,8 +55,8 @@ pub fn item_hash(key: &[u8], record: &[u8]) -> u64 {
     hash.digest()
 }
 
-/// Appends what [`item_hash`] goes over, the key's length, key and record, and returns that hash: half the work for who
-/// keeps both anyway.
+/// Appends the key length, key and record to `out` and returns their [`item_hash`]. This halves the work for callers
+/// that buffer the item anyway.
 pub fn encode_and_hash_item(key: &[u8], record: &[u8], out: &mut Vec<u8>) -> u64 {
     let start = out.len();
     out.extend_from_slice(&(key.len() as u64).to_be_bytes());
@@ -65,11 +65,11 @@ pub fn encode_and_hash_item(key: &[u8], record: &[u8], out: &mut Vec<u8>) -> u64
     xxh3_64(out.get(start..).unwrap_or_default())
 }
 
-/// The hash of a list of items: over their keys and hashes, in order.
+/// Returns an order-dependent hash of a list of item keys and item hashes.
 #[must_use]
 pub fn running_hash(items: impl IntoIterator<Item = (impl AsRef<[u8]>, u64)>) -> u64 {
     let items = items.into_iter();
-    // In one piece: piece by piece a hash takes three times as long.
+    // Hashing one buffer is three times as fast as streaming the parts.
     let mut all = Vec::with_capacity(items.size_hint().0 * LISTED_BYTES);
     for (key, item) in items {
         let key = key.as_ref();
@@ -80,7 +80,7 @@ pub fn running_hash(items: impl IntoIterator<Item = (impl AsRef<[u8]>, u64)>) ->
     xxh3_64(&all)
 }
 
-/// The leaf of an item key, given how many bits of the key hash name its partition. Keys that are none are in leaf 0.
+/// Returns the Merkle leaf of an item key. A key that is too short to contain a hash maps to leaf 0.
 #[must_use]
 pub fn leaf_of(key: &[u8], partition_bits: u32) -> usize {
     let hash = key.get(1..9).and_then(|bytes| <[u8; 8]>::try_from(bytes).ok()).map_or(0, u64::from_be_bytes);
@@ -88,7 +88,8 @@ pub fn leaf_of(key: &[u8], partition_bits: u32) -> usize {
     usize::try_from(below >> (u64::BITS - LEAF_BITS)).unwrap_or(0)
 }
 
-/// The item keys of a leaf: from the first, inclusive, to the second, exclusive; `None` for all that follow.
+/// Returns the inclusive lower and exclusive upper bound of a leaf's item keys. The last leaf of the hash space has no
+/// upper bound.
 #[must_use]
 pub fn leaf_range(partition: u16, partition_bits: u32, leaf: u16) -> (Bytes, Option<Bytes>) {
     let above = u64::BITS - partition_bits;
@@ -103,7 +104,7 @@ pub fn leaf_range(partition: u16, partition_bits: u32, leaf: u16) -> (Bytes, Opt
     (key(first), first.checked_add(1 << width).map(key))
 }
 
-/// The first byte of an item key: `replica::KeyKind::Item`, on a floor above this one.
+/// The first byte of an item key. Duplicates `replica::KeyKind::Item`, because `replica` depends on this module.
 const ITEM_KIND: u8 = 1;
 
 impl Default for MerkleTree {
@@ -113,37 +114,39 @@ impl Default for MerkleTree {
 }
 
 impl MerkleTree {
-    /// A tree of which nothing is built.
+    /// Creates a Merkle tree that has yet to be built.
     #[must_use]
     pub fn new() -> Self {
         Self { sums: vec![0; LEAVES], root: 0, progress: BuildProgress::Building { cursor: None, written: None } }
     }
 
-    /// A tree of which everything is built.
+    /// Creates a fully built Merkle tree from its leaf sums.
     pub(super) fn ready(sums: Vec<u64>) -> Self {
         assert_eq!(sums.len(), LEAVES, "one sum a leaf");
         let root = sums.iter().fold(0, |root: u64, sum| root.wrapping_add(*sum));
         Self { sums, root, progress: BuildProgress::Ready }
     }
 
-    /// The sums of all leaves.
+    /// Returns the sums of all leaves.
     pub(super) fn all_leaves(&self) -> &[u64] {
         &self.sums
     }
 
-    /// Whether it speaks for all of the partition.
+    /// Returns whether the tree is fully built and covers the entire partition.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.progress == BuildProgress::Ready
     }
 
-    /// Forgets everything: the partition was changed by something else than writes.
+    /// Clears the tree for a rebuild, after the partition was changed by something other than a write.
     pub fn reset(&mut self) {
         *self = Self::new();
     }
 
-    /// Where the listing is to go on; `None` when the tree is ready or a page is being read. `uncommitted` are writes
-    /// that the listing may not see yet.
+    /// Starts the next page of a tree build and returns the key after which to list. Returns `None` if the tree is
+    /// ready or a page is already being read.
+    ///
+    /// `uncommitted` holds the writes that the listing may not see yet.
     pub fn start_page(&mut self, uncommitted: impl IntoIterator<Item = (Bytes, u64)>) -> Option<Option<Bytes>> {
         let BuildProgress::Building { cursor, written } = &mut self.progress else { return None };
         if written.is_some() {
@@ -154,21 +157,22 @@ impl MerkleTree {
         Some(cursor.clone())
     }
 
-    /// The page could not be read; it is to be asked for again.
+    /// Abandons a page that could not be read, so that [`Self::start_page`] can retry it.
     pub fn abort_page(&mut self) {
         if let BuildProgress::Building { written, .. } = &mut self.progress {
             *written = None;
         }
     }
 
-    /// Takes a page of the listing: everything above the cursor up to the page's last key, or to the end.
+    /// Adds a page of listed items to the tree. The page must continue from the cursor; unless `more` is set, it
+    /// completes the build.
     pub fn finish_page(&mut self, page: Vec<ListedItem>, more: bool, partition_bits: u32) {
         let BuildProgress::Building { cursor, written } = &mut self.progress else { return };
         let Some(written) = written.take() else { return };
         let last = page.last().map(|listed| listed.key.clone());
         let mut counted: BTreeMap<Bytes, u64> = page.into_iter().map(|listed| (listed.key, listed.hash)).collect();
         let reached = |key: &Bytes| !more || last.as_ref().is_some_and(|last| key <= last);
-        // What was written meanwhile is as it was written, whatever the page saw.
+        // Concurrent writes take precedence over the page, which may be stale.
         counted.extend(written.into_iter().filter(|(key, _)| reached(key)));
         if more {
             *cursor = last.or_else(|| cursor.clone());
@@ -180,7 +184,7 @@ impl MerkleTree {
         }
     }
 
-    /// An item changed: from what, if it was there, to what.
+    /// Replaces an item's hash in the tree. `before` is `None` for a new item.
     pub fn update(&mut self, key: &Bytes, partition_bits: u32, before: Option<u64>, after: u64) {
         if let BuildProgress::Building { cursor, written } = &mut self.progress
             && cursor.as_ref().is_none_or(|cursor| key > cursor)
@@ -193,19 +197,19 @@ impl MerkleTree {
         self.apply_delta(key, partition_bits, before.unwrap_or(0), after);
     }
 
-    /// The sum of all items.
+    /// Returns the root: the wrapping sum of all item hashes.
     #[must_use]
     pub fn root(&self) -> u64 {
         self.root
     }
 
-    /// The sums of the inner nodes.
+    /// Returns the sums of the inner nodes.
     #[must_use]
     pub fn inner(&self) -> Vec<u64> {
         self.sums.chunks(FANOUT).map(|leaves| leaves.iter().fold(0, |sum: u64, leaf| sum.wrapping_add(*leaf))).collect()
     }
 
-    /// The sums of an inner node's leaves; empty when there is no such node.
+    /// Returns the leaf sums below an inner node, or an empty slice if the index is out of range.
     #[must_use]
     pub fn leaves(&self, inner: usize) -> &[u64] {
         self.sums.get(inner * FANOUT..(inner + 1) * FANOUT).unwrap_or(&[])

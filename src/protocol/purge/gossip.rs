@@ -32,7 +32,7 @@ pub struct PurgeReport {
     pub disturbed: bool,
 }
 
-/// The reason why a member has not reported its epoch.
+/// The reason why a member has not confirmed the current purge epoch, which delays tombstone purging.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PurgeBlocker {
     /// Nothing is wrong: the epoch's minimum duration has not passed, or the member is about to report.

@@ -92,7 +92,7 @@ pub struct PurgeState {
     pub horizon: Hlc,
 }
 
-/// A shard's progress toward its node's next report.
+/// A shard's progress toward confirming the current purge epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardProgress {
     /// The epoch that the shard is in.

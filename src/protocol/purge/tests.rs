@@ -131,7 +131,7 @@ impl Cluster {
 }
 
 #[test]
-fn founders_start_in_the_first_epoch_without_gossip() {
+fn bootstrap_members_start_in_the_first_epoch_without_gossip() {
     assert_eq!(Cluster::new(3).state(), PurgeState { epoch: PurgeEpoch::FIRST, ..PurgeState::default() });
 }
 

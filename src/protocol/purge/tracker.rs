@@ -31,15 +31,15 @@ pub struct PurgeConfig {
     pub me: NodeId,
     /// The least time for which a tombstone is kept. An epoch lasts at least `purge_after / QUIET_EPOCHS`.
     pub purge_after: Duration,
-    /// Whether the operator has accepted that this directory may bring back deleted values. It is then admitted at
-    /// once, however old it is.
+    /// Whether the operator has accepted that this directory may bring back deleted values. It is then admitted
+    /// immediately, regardless of its age.
     pub accept_loss: bool,
 }
 
-/// What a process knows about the history of its data directory.
+/// The history of a data directory as known at process start: bootstrapped, resumed or replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskOrigin {
-    /// The directory is one of those that create a new cluster.
+    /// The directory belongs to an initial member of a new cluster.
     Founder,
     /// The directory is where the previous process left it.
     Resumed,
@@ -59,7 +59,7 @@ pub struct StaleDisk {
     pub verified: BTreeSet<NodeId>,
 }
 
-/// An effect that the caller must execute. The order matters.
+/// An effect of the purge tracker, which the caller must execute in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PurgeOutput {
     /// Store this record for the next process, and fsync it before executing any later output.
@@ -72,7 +72,7 @@ pub enum PurgeOutput {
     Stop(StaleDisk),
 }
 
-/// A summary for operators.
+/// A summary for operators of the progress of tombstone purging.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PurgeStatus {
     /// This node's epoch, cut and horizon.
@@ -85,7 +85,7 @@ pub struct PurgeStatus {
     pub slowest_clock: Option<(NodeId, WallTime)>,
 }
 
-/// A deliberate violation of one rule, to show that the simulator detects it.
+/// A deliberate violation of one purge safety rule, to show that the simulator detects it.
 #[cfg(feature = "fault-injection")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PurgeBug {
@@ -97,7 +97,7 @@ pub enum PurgeBug {
     IgnoreDisturbances,
 }
 
-/// The durable state.
+/// The persistent state of the purge tracker.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct PurgeRecord {
     state: PurgeState,
@@ -236,8 +236,8 @@ impl PurgeTracker {
         self.advance_if_all_reported(now);
     }
 
-    /// Reports the epoch once that is due and all `shards` have confirmed it, and sends gossip again. Must be called
-    /// several times per epoch. `verified` says whether the node's answers count toward R.
+    /// Reports the epoch once that is due and all `shards` have confirmed it, and resends gossip. Must be called
+    /// several times per epoch. `verified` is whether the node's replies count toward R.
     pub fn handle_tick(&mut self, now: Instant, wall_time: WallTime, shards: &[ShardProgress], verified: bool) {
         self.verified = verified;
         if let Some((cluster_epoch, since)) = self.stale {
@@ -334,7 +334,7 @@ impl PurgeTracker {
         if is_fenced && theirs.state.epoch > self.record.joinable {
             self.stale = Some((theirs.state.epoch, now));
             self.outputs.push_back(PurgeOutput::Apply(None));
-            // The other members answer with their own state.
+            // The other members reply with their own state.
             return self.broadcast(now);
         }
         let horizon = ours.horizon.max(theirs.state.horizon);

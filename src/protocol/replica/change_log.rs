@@ -48,7 +48,7 @@ struct LogEntry {
     sequence: u64,
     bytes: usize,
     wall_time: WallTime,
-    /// How many of `uses` are its.
+    /// The number of writes in this entry.
     changes: usize,
 }
 
@@ -175,23 +175,24 @@ impl ChangeLog {
     }
 }
 
-/// What an item's key is told apart by, beside the 128 bits of the write id.
+/// Returns the hash that identifies an item in the change log, in combination with the 128-bit write ID.
 fn key_hash(key: &ItemKey) -> u64 {
     xxh3_64(key.as_bytes())
 }
 
-/// Where the table has the uses of a write id at an item. Without a secret: who makes ids collide gains no more than by
-/// using one id again and again, and the log is bounded.
+/// Returns the hash under which a write ID and item are indexed.
+///
+/// No secret seed is needed: forging collisions is no worse than reusing one write ID, and the log is bounded.
 fn index_hash(write_id: WriteId, key: u64) -> u64 {
     xxh3_64_with_seed(&write_id.as_u128().to_le_bytes(), key)
 }
 
-/// Where the use with a number is among all.
+/// Converts the wrapping number of a logged write to its index in `ChangeLog::uses`.
 const fn index_of(number: u32, first: u32) -> usize {
     number.wrapping_sub(first) as usize
 }
 
-/// The storage key of an entry.
+/// Returns the storage key of a change log entry.
 #[must_use]
 pub fn change_key(sequence: u64) -> Bytes {
     let mut key = Vec::with_capacity(9);
@@ -200,7 +201,7 @@ pub fn change_key(sequence: u64) -> Bytes {
     key.into()
 }
 
-/// The sequence in a storage key, if that is an entry's.
+/// Returns the sequence number in a change log key, or `None` for any other storage key.
 #[must_use]
 pub fn change_sequence(key: &[u8]) -> Option<u64> {
     key.strip_prefix(&[KeyKind::Change as u8])?.try_into().ok().map(u64::from_be_bytes)
@@ -220,7 +221,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a plain list, while the table grows, old entries go and the numbers go round.
+        /// Compares the log with a plain list while the index grows, entries are trimmed and the numbers wrap around.
         #[test]
         fn write_ids_are_found_in_order_until_they_are_trimmed(
             turns in prop::collection::vec(prop::collection::vec((0..9_u128, 0..3_u8), 1..5), 1..60)

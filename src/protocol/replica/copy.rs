@@ -6,7 +6,7 @@ use super::key::ItemKey;
 use crate::types::Address;
 use crate::version::{ItemHeader, RecordError, Siblings};
 
-/// A copy that cannot be used. It is unknown, which is never the same as "not found".
+/// The reason why a replica's copy of an item cannot be read. It must never be treated as "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnreadableCopy {
     /// The record does not match its checksums. Reading it again will not help.
@@ -17,18 +17,19 @@ pub enum UnreadableCopy {
     Unavailable(String),
 }
 
-/// Decodes a record and verifies the end-to-end checksum of every version in it. A corrupt copy stays where it is,
-/// answers as unreadable and never repairs others.
+/// Decodes an item record and verifies the end-to-end checksum of every version.
+///
+/// A corrupt copy is left in place, is reported as unreadable and is never used to repair other replicas.
 pub fn decode_verified(address: &Address, record: &Bytes) -> Result<Siblings, UnreadableCopy> {
     verify_checksums(address, Siblings::decode(record))
 }
 
-/// The same of a record in a page.
+/// Like [`decode_verified`], but copies from a borrowed record, such as a row of a range page.
 pub fn decode_verified_row(address: &Address, record: &[u8]) -> Result<Siblings, UnreadableCopy> {
     verify_checksums(address, Siblings::decode_copied(record))
 }
 
-/// The head of what is stored under an item key, unless the record is damaged.
+/// Returns the item header of a stored record, or `None` if the key or the record is corrupt.
 #[must_use]
 pub fn verified_header(key: &[u8], record: &Bytes) -> Option<Bytes> {
     let (_, address) = ItemKey::parse(key)?;

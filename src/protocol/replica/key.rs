@@ -1,20 +1,21 @@
 //! Storage keys.
 //!
 //! ```text
-//!   item             01 | hash u64 | table 00 | esc(key) 00 00 | esc(sort key) 00 00
-//!   change log       03 | sequence u64
-//!   hash tree        04            (of a process that stopped cleanly)
-//!   value chunk      05 | ..      (reserved)
-//!   quarantine       06 | item key without its kind      (a damaged record, kept aside)
-//!   hint             07 | target node u128 | partition u16 | purge epoch u32 | item key   (column family `hints`)
-//!   lost hint        08 | as a hint without its kind      (a damaged one, kept aside beside them)
-//!   holding          09 | partition u16                   (who owns it; there too, for it outlives the partition)
-//!   filled           0a                                   (up to which item key a partition was copied in pages)
-//!   expiry index     0b | expiry time u64 | item key
-//!   purge index      0c | timestamp u64 | item key
+//!   item               01 | hash u64 | table 00 | esc(key) 00 00 | esc(sort key) 00 00
+//!   change log         03 | sequence u64
+//!   Merkle tree        04
+//!   value chunk        05 | ..   (reserved)
+//!   quarantined item   06 | item key without its first byte
+//!   hint               07 | target node u128 | partition u16 | purge epoch u32 | item key
+//!   quarantined hint   08 | hint key without its first byte
+//!   replica config     09 | partition u16
+//!   transfer progress  0a
+//!   expiry index       0b | expiry time u64 | item key
+//!   purge index        0c | timestamp u64 | item key
 //! ```
 //!
-//! `esc` turns 00 into 00 FF, so that byte order is (key, sort key) order within a hash, whatever bytes they have.
+//! Kinds 07 to 09 are in the column family `hints`, because they exist even if this node does not store the partition.
+//! `esc` turns 00 into 00 FF, so that within one hash, byte order equals (key, sort key) order.
 
 use std::borrow::{Borrow, Cow};
 
@@ -26,7 +27,7 @@ use crate::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
 use crate::types::{Address, Hlc, NodeId, PartitionId, WallTime};
 use crate::version::DueTimes;
 
-/// The first byte of a storage key.
+/// The type of a RocksDB entry, stored as the first byte of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum KeyKind {
@@ -34,19 +35,19 @@ pub enum KeyKind {
     Item = 1,
     /// An entry of the change log.
     Change = 3,
-    /// The hash tree.
+    /// The Merkle tree, stored on a clean shutdown.
     Tree = 4,
-    /// A piece of a large value.
+    /// A chunk of a large value (reserved).
     Chunk = 5,
-    /// The damaged record of an item that peers have restored, kept aside for the operator.
+    /// The corrupt record of an item that has since been repaired, kept for inspection.
     Quarantine = 6,
-    /// An item kept for an owner that could not be reached.
+    /// A hint: an item stored for an unreachable owner.
     Hint = 7,
-    /// The damaged record of a hint, kept aside for the operator.
+    /// The corrupt record of a hint, kept for inspection.
     QuarantinedHint = 8,
-    /// Who owns a partition, as far as this node knows.
+    /// The latest replica configuration of a partition known to this node.
     ReplicaConfig = 9,
-    /// Up to which item key a partition was copied from its other owners.
+    /// The last item key that a partition transfer has copied.
     TransferProgress = 10,
     /// A row of [`DueIndex::Expiry`].
     ExpiryIndex = 11,
@@ -107,21 +108,21 @@ pub struct HintId {
     pub epoch: PurgeEpoch,
 }
 
-/// What is noted as [`KeyKind::TransferProgress`] once all of a partition was copied: greater than every item key.
+/// The [`KeyKind::TransferProgress`] value of a fully copied partition. It sorts after every item key.
 pub const TRANSFER_COMPLETE: &[u8] = &[u8::MAX];
-/// The same of a partition that this node owns by others' word, having forgotten it: what is here was not compared with
-/// all other owners yet.
+/// The [`KeyKind::TransferProgress`] value of a partition that peers report this node to own, although it has no record
+/// of that. The local copy has not yet been compared with all other owners.
 pub const TRANSFER_UNVERIFIED: &[u8] = &[u8::MAX, 0];
 
-/// Whether something with this storage key lies in the column family `hints`, whatever its partition: this node need
-/// not own that one.
+/// Returns whether a storage key belongs in the column family `hints`, which holds data for partitions that this node
+/// need not own.
 #[must_use]
 pub fn is_in_hints_family(key: &[u8]) -> bool {
     let kinds = [KeyKind::Hint, KeyKind::QuarantinedHint, KeyKind::ReplicaConfig].map(|kind| kind as u8);
     key.first().is_some_and(|kind| kinds.contains(kind))
 }
 
-/// Where it is written down who owns a partition.
+/// Returns the storage key of a partition's replica configuration.
 #[must_use]
 pub fn replica_config_key(partition: PartitionId) -> Bytes {
     let [high, low] = partition.as_u16().to_be_bytes();
@@ -132,15 +133,15 @@ pub fn replica_config_key(partition: PartitionId) -> Bytes {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ItemKey(Bytes);
 
-/// Longest item key: every byte of key and sort key escaped.
+/// The maximum length of an item key, reached when every byte of the key and the sort key is escaped.
 pub const ITEM_KEY_BYTES_MAX: usize = 9 + TABLE_BYTES_MAX + 1 + 2 * KEY_BYTES_MAX + 2 + 2 * SORT_KEY_BYTES_MAX + 2;
 
 impl ItemKey {
-    /// The key of the item at `address`, whose hash is `hash`.
+    /// Encodes the storage key of the item at `address`, whose key hash is `hash`.
     #[must_use]
     pub fn new(address: &Address, hash: KeyHash) -> Self {
         let lengths = address.table().as_bytes().len() + address.key().len() + address.sort().len();
-        // To the byte, but for keys with zeros in them: a buffer with room to spare costs `Bytes` a second allocation.
+        // The capacity is exact unless a key contains zeros. Spare capacity would cost `Bytes` a second allocation.
         let mut out = Vec::with_capacity(9 + lengths + 5);
         out.put_u8(KeyKind::Item as u8);
         out.put_u64(hash.to_bits());
@@ -151,7 +152,7 @@ impl ItemKey {
         Self(out.into())
     }
 
-    /// Where the items end that have the same key as this address, whatever their sort keys. No item has it.
+    /// Returns an exclusive upper bound for the storage keys of all items that share the table and key of `address`.
     #[must_use]
     pub fn upper_bound(address: &Address, hash: KeyHash) -> Bytes {
         let mut out = Vec::with_capacity(9 + address.table().as_bytes().len() + 1 + address.key().len() + 8);
@@ -160,17 +161,17 @@ impl ItemKey {
         out.put_slice(address.table().as_bytes());
         out.put_u8(0);
         escape(address.key(), &mut out);
-        // After the end mark 00 00 come the sort keys, and only a longer key goes on with 00 FF.
+        // 00 01 sorts after the terminator 00 00 and its sort keys, but before 00 FF, which continues a longer key.
         out.pop();
         out.push(1);
         out.into()
     }
 
-    /// How many bytes the item keys of all items have in common that have the same key as this address: what follows
-    /// is the sort key ([`sort_key_suffix`]).
+    /// Returns the length of the storage key prefix shared by all items with the table and key of `address`. The sort
+    /// key follows it ([`sort_key_suffix`]).
     #[must_use]
     pub fn prefix_len(address: &Address) -> usize {
-        // Where they end differs from what they begin with in its last byte only.
+        // The upper bound differs from the prefix only in its last byte.
         Self::upper_bound(address, KeyHash::from_bits(0)).len()
     }
 
@@ -183,7 +184,7 @@ impl ItemKey {
         Self(out.into())
     }
 
-    /// Where the damaged record of this item, or hint, is kept aside.
+    /// Returns the storage key under which a corrupt record of this item or hint is quarantined.
     #[must_use]
     pub fn quarantine_key(&self) -> Bytes {
         let mut out = vec![if self.is_hint() { KeyKind::QuarantinedHint as u8 } else { KeyKind::Quarantine as u8 }];
@@ -191,7 +192,7 @@ impl ItemKey {
         out.into()
     }
 
-    /// Whether it is the key of a hint: then it lies in the column family `hints`, whatever its partition.
+    /// Returns whether this is the key of a hint, which is stored in the column family `hints`.
     #[must_use]
     pub fn is_hint(&self) -> bool {
         self.0.first() == Some(&(KeyKind::Hint as u8))
@@ -211,33 +212,33 @@ impl ItemKey {
         Some((self.hint_id()?, Self::from_bytes(self.0.slice(HINT_PREFIX_BYTES..))?))
     }
 
-    /// Takes bytes for the key of a hint; `None` when they are none.
+    /// Wraps `bytes` as a hint key, or returns `None` if they are malformed.
     #[must_use]
     pub fn from_hint_bytes(bytes: Bytes) -> Option<Self> {
         let key = Self(bytes);
         key.hint_parts().is_some().then_some(key)
     }
 
-    /// Takes bytes for an item key; `None` when they are none.
+    /// Wraps `bytes` as an item key, or returns `None` if they are malformed.
     #[must_use]
     pub fn from_bytes(bytes: Bytes) -> Option<Self> {
         let key = Self(bytes);
         key.parts().is_some().then_some(key)
     }
 
-    /// The bytes.
+    /// Returns the encoded storage key.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The hash and the address that the key was made from; `None` only for bytes that never were an item key.
+    /// Decodes the key hash and address, or returns `None` if this is not the key of an item.
     #[must_use]
     pub fn parts(&self) -> Option<(KeyHash, Address)> {
         Self::parse(&self.0)
     }
 
-    /// The same of bytes that may be an item key, for who needs nothing else of it.
+    /// Decodes the key hash and address from a raw item key, or returns `None` if it is malformed.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<(KeyHash, Address)> {
         if bytes.len() > ITEM_KEY_BYTES_MAX {
@@ -261,22 +262,22 @@ impl ItemKey {
     }
 }
 
-/// The sort key at the end of an item key, behind the first so many bytes of it ([`ItemKey::prefix_len`]). `None` for
-/// what is none.
+/// Decodes the sort key that follows the first `prefix_len` bytes of an item key ([`ItemKey::prefix_len`]). Returns
+/// `None` if it is malformed.
 #[must_use]
 pub fn sort_key_suffix(prefix_len: usize, item_key: &[u8]) -> Option<Cow<'_, [u8]>> {
     let (sort, rest) = unescape(item_key.get(prefix_len..)?)?;
     rest.is_empty().then_some(sort)
 }
 
-/// Equal, ordered and hashed as its bytes are.
+/// An `ItemKey` compares and hashes like its bytes.
 impl Borrow<[u8]> for ItemKey {
     fn borrow(&self) -> &[u8] {
         &self.0
     }
 }
 
-/// What the keys of all hints for a home node's partition begin with.
+/// Returns the storage key prefix of all hints for one target node and partition.
 #[must_use]
 pub fn hint_prefix(target: NodeId, partition: PartitionId) -> Vec<u8> {
     let mut out = Vec::with_capacity(HINT_PREFIX_BYTES + 64);
@@ -299,14 +300,14 @@ fn escape(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0]);
 }
 
-/// The bytes up to the end mark, and what follows it.
+/// Unescapes `bytes` up to the terminator, and returns the result and the remaining input.
 fn unescape(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     let mut out = Vec::new();
     let mut rest = bytes;
     loop {
         let (plain, after) = rest.split_at_checked(rest.iter().position(|byte| *byte == 0)?)?;
         match after {
-            // Most have no zero byte, and need no buffer: a range would make one for each of its items.
+            // Most keys contain no zero byte. Borrowing them saves a range read one allocation per item.
             [0, 0, rest @ ..] if out.is_empty() => return Some((plain.into(), rest)),
             [0, 0, rest @ ..] => return Some(([&out, plain].concat().into(), rest)),
             [0, 0xff, more @ ..] => {

@@ -1,8 +1,8 @@
-//! A way through the items of a table, partition by partition; and where a list of keys goes on.
+//! Iteration over the items of a table, one partition at a time, and the cursor for paginated key listings.
 //!
-//! The order of item keys is the same for everybody: by the hash of the key, and within one key by sort key. Whoever
-//! lists is told here what to ask, and says here what it was told: the client over its lines, the HTTP door through its
-//! node. Which owners have to tell is known where their holding is, in `shard/replica/scan.rs`.
+//! Item keys have the same order on all nodes: by key hash, and within one key by sort key. [`Listing`] does no I/O. It
+//! returns scan requests, which the Rust client or the HTTP API executes. The shard decides which owners must reply
+//! (`shard/replica/scan.rs`).
 
 use core::fmt;
 use std::collections::VecDeque;
@@ -18,37 +18,37 @@ use crate::types::limits::SORT_KEY_BYTES_MAX;
 use crate::types::{Address, PartitionId, TableName};
 use crate::wire::{CursorError, ScanReply, ScanRequest};
 
-/// Keys that one request asks for: about 30 KiB of short keys, and never a frame beyond 5 MiB of the longest.
+/// The number of keys per scan request. A reply takes about 30 KiB with short keys and never more than 5 MiB.
 const PAGE_KEYS: u16 = 1_024;
 
-/// The items of a table, or of all, in order.
+/// A state machine that lists the items of one table, or of all tables, in storage key order.
 #[derive(Debug)]
 pub struct Listing {
     table: Bytes,
     hash_seed: u64,
     partition_bits: u32,
-    /// Those that are not listed to their end.
+    /// The partitions that have not been fully listed.
     partitions: VecDeque<PartitionId>,
-    /// What was told of the first of them and not taken yet, and whether there is more.
+    /// The keys of the current partition that have been received but not yet returned.
     keys: VecDeque<Bytes>,
     more: bool,
-    /// The item key behind which it goes on.
+    /// The item key after which the listing continues.
     cursor: Bytes,
 }
 
-/// How a listing goes on.
+/// The next step in listing a table: an item, a page to fetch, or the end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListingStep {
-    /// An item that some owner has; it may be deleted.
+    /// An item that at least one owner stores. It may be a tombstone.
     Item(Address),
-    /// Only with the answer to this: [`Listing::add_page`].
+    /// The caller must send this request and pass the reply to [`Listing::add_page`].
     Fetch(ScanRequest),
-    /// Not at all.
+    /// The listing is complete.
     End,
 }
 
 impl Listing {
-    /// Before the first item.
+    /// Starts a listing of `table`, or of all tables if it is `None`.
     #[must_use]
     pub fn new(layout: &Layout, table: Option<&TableName>) -> Self {
         Self {
@@ -62,19 +62,19 @@ impl Listing {
         }
     }
 
-    /// Partitions that are not listed to their end.
+    /// Returns the number of partitions that have not been fully listed.
     #[must_use]
     pub fn partitions_left(&self) -> usize {
         self.partitions.len()
     }
 
-    /// Leaves out what is left of the present partition.
+    /// Skips the rest of the current partition.
     pub fn skip_partition(&mut self) {
         self.partitions.pop_front();
         (self.keys, self.more, self.cursor) = (VecDeque::new(), true, Bytes::new());
     }
 
-    /// Goes on behind all items of a key: the last one that was taken, or a later one.
+    /// Advances the listing past all items with the key of `address`, which must not precede the last returned item.
     pub fn skip_key(&mut self, address: &Address) {
         let partition = partition_of(KeyHash::of(address, self.hash_seed), self.partition_bits);
         while self.partitions.front().is_some_and(|first| *first < partition) {
@@ -84,12 +84,13 @@ impl Listing {
         self.keys.drain(..self.keys.partition_point(|key| *key <= self.cursor));
     }
 
-    /// The next item, once; or what is to be asked for it, until that is answered.
+    /// Returns the next item. If a page is needed first, keeps returning the same request until [`Self::add_page`] is
+    /// called.
     pub fn take_next(&mut self) -> ListingStep {
         while let Some(partition) = self.partitions.front().copied() {
             if let Some(key) = self.keys.pop_front() {
                 self.cursor = key;
-                // No request could name what has no address.
+                // Skip malformed keys, which no request could address.
                 if let Some((_, address)) = ItemKey::parse(&self.cursor) {
                     return ListingStep::Item(address);
                 }
@@ -103,15 +104,15 @@ impl Listing {
         ListingStep::End
     }
 
-    /// Notes the page that was asked for.
+    /// Adds the reply to a [`ListingStep::Fetch`].
     pub fn add_page(&mut self, page: ScanReply) {
-        // An empty page that promises more would be asked for without end.
+        // An empty page with `more` set would be requested forever.
         self.more = page.more && !page.keys.is_empty();
         self.keys = page.keys.into();
     }
 }
 
-/// The greatest item key that an item of this one's key can have.
+/// Returns the greatest possible item key with the table and key of `address`.
 fn last_item_key(address: &Address, hash_seed: u64) -> Bytes {
     let sort = Bytes::from_static(&[u8::MAX; SORT_KEY_BYTES_MAX]);
     let last = Address::new(address.table().as_bytes().clone(), address.key().clone(), sort);
@@ -119,22 +120,21 @@ fn last_item_key(address: &Address, hash_seed: u64) -> Bytes {
     ItemKey::new(&last, KeyHash::of(&last, hash_seed)).as_bytes().clone()
 }
 
-/// Where a page of keys ended. No node keeps anything for it. As text it is base64url, and comes back with
-/// [`str::parse`].
+/// A stateless pagination cursor for listing keys. It is displayed as base64url and parsed with [`str::parse`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct KeysCursor(Address);
 
-/// Before the table and the key in a cursor's text.
+/// The format byte at the start of an encoded `KeysCursor`.
 const CURSOR_FORMAT: u8 = 2;
 
 impl KeysCursor {
-    /// The cursor behind all items of this one's key.
+    /// Creates a cursor that resumes after all items with the key of `last`.
     #[must_use]
     pub const fn after(last: Address) -> Self {
         Self(last)
     }
 
-    /// An item of the last key.
+    /// Returns an address with the last key that was listed.
     #[must_use]
     pub const fn last(&self) -> &Address {
         &self.0
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cursor_comes_back_from_its_text_and_from_no_other() {
+    fn keys_cursor_round_trips_and_rejects_invalid_text() {
         let of = |key: &'static [u8]| KeysCursor(Address::new("t".into(), key.into(), Bytes::new()).unwrap());
         for cursor in [of(b"key"), of(b"\x00\xff"), of(&[7; 1_024])] {
             assert_eq!(cursor.to_string().parse::<KeysCursor>().unwrap(), cursor);

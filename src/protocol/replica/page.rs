@@ -1,35 +1,34 @@
-//! A page of the items of one key.
+//! A page of the items that share one key.
 //!
 //! ```text
-//!   bytes    length | key | record | length | key | record | ..       as the hash of an item goes over them
-//!   places   where each lies in there, and its hash
+//!   bytes   length | key | record | length | key | record | ..     (the input of the item hash)
+//!   spans   the offsets and hash of each item
 //! ```
 //!
-//! All of it is in two buffers. A page is made by a thread that may wait for the disk and taken apart by a shard, and
-//! what one thread allocates and another frees costs both of them: with a buffer for each key and record that was more
-//! than reading them.
+//! A page uses only two buffers, because a read pool thread allocates it and a shard frees it. With a buffer per key
+//! and record, freeing memory across threads cost more than the read itself.
 
 use std::collections::VecDeque;
 
 use crate::merkle::encode_and_hash_item;
 
-/// An item of a page.
+/// A borrowed item in a page of a range read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeRow<'a> {
-    /// Its item key.
+    /// The item's storage key.
     pub key: &'a [u8],
-    /// The hash of what is stored ([`item_hash`](crate::merkle::item_hash)).
+    /// The [`item_hash`](crate::merkle::item_hash) of the key and record.
     pub hash: u64,
-    /// What is stored; empty when hashes are enough.
+    /// The item record, or empty if only hashes were requested.
     pub record: &'a [u8],
 }
 
-/// A page of the items of one key, in the order that was asked for.
+/// A page of the stored items that share one key, in the requested sort key order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangePage {
     bytes: Vec<u8>,
     spans: VecDeque<RowSpan>,
-    /// There is more behind the last of them.
+    /// Whether more items follow this page.
     pub more: bool,
 }
 
@@ -41,31 +40,31 @@ struct RowSpan {
     hash: u64,
 }
 
-/// A hundred small items: a buffer that grows from nothing is moved a dozen times on the way there.
+/// Enough for a hundred small items. Growing from zero would reallocate about a dozen times.
 const INITIAL_CAPACITY: usize = 32 * 1024;
-/// Before a key in the buffer.
+/// The size of the length prefix of each key in a page's buffer.
 const LENGTH_BYTES: usize = 8;
 
 impl RangePage {
-    /// How many items it has.
+    /// Returns the number of items in the page.
     #[must_use]
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
-    /// Whether it has none.
+    /// Returns whether the page has no items.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// The bytes that it holds.
+    /// Returns the size of the page's data in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Its items.
+    /// Iterates over the items in the page.
     #[must_use]
     pub fn rows(&self) -> impl DoubleEndedIterator<Item = RangeRow<'_>> + ExactSizeIterator {
         self.spans.iter().map(|span| self.row(span))
@@ -77,7 +76,7 @@ impl RangePage {
         RangeRow { key, hash: span.hash, record: slice(span.key_end, span.end) }
     }
 
-    /// Puts an item behind the others, with its record or only its hash.
+    /// Appends an item to the page. With `only_hash`, its record is hashed but not kept.
     pub fn push(&mut self, key: &[u8], record: &[u8], only_hash: bool) {
         if self.spans.is_empty() {
             self.bytes.reserve(INITIAL_CAPACITY);
@@ -91,11 +90,12 @@ impl RangePage {
         self.spans.push_back(RowSpan { start, key_end, end: self.bytes.len(), hash });
     }
 
-    /// Takes the first item away, of a page that was not turned round.
+    /// Removes the first item. The page must not have been reversed.
     pub fn drop_first(&mut self) {
         self.spans.pop_front();
         let dropped = self.spans.front().map_or(self.bytes.len(), |first| first.start);
-        // Each time as much is moved as was dropped at least: a long key that is read for its end is never held whole.
+        // Compact once half of the buffer is unused. This amortizes the copying, and bounds memory when many items are
+        // read to keep only the last ones.
         if dropped > self.bytes.len() / 2 {
             self.bytes.drain(..dropped);
             for span in &mut self.spans {
@@ -106,7 +106,7 @@ impl RangePage {
         }
     }
 
-    /// Puts the last item first, and so on.
+    /// Reverses the order of the items.
     pub fn reverse(&mut self) {
         self.spans.make_contiguous().reverse();
     }
@@ -118,7 +118,7 @@ mod tests {
     use crate::merkle::item_hash;
 
     #[test]
-    fn rows_are_as_they_were_put_whatever_is_dropped_before_them() {
+    fn dropping_first_rows_preserves_the_remaining_rows() {
         let mut page = RangePage::default();
         for number in 0..200_u8 {
             page.push(&[number], &vec![number; number.into()], number % 3 == 0);

@@ -1,4 +1,5 @@
-//! What a replica needs of a disk. RocksDB implements it in `quorate_storage`, the simulator with an ordered map.
+//! The storage interface of a replica. `quorate_storage` implements it with RocksDB, and the simulator with an ordered
+//! map.
 
 use bytes::Bytes;
 
@@ -6,102 +7,103 @@ use super::ItemKey;
 use crate::merkle::{ListedItem, item_hash};
 use crate::types::{NodeId, PartitionId, WallTime};
 
-/// The caller's name for a read that is under way; the storage hands it back with the result.
+/// A caller-chosen ID for an asynchronous storage read, which is returned with the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(u64);
 
 impl ReadId {
-    /// The name with this number.
+    /// Wraps a raw read ID.
     #[must_use]
     pub const fn new(value: u64) -> Self {
         Self(value)
     }
 
-    /// The name as a number.
+    /// Returns the raw read ID.
     #[must_use]
     pub const fn as_u64(self) -> u64 {
         self.0
     }
 }
 
-/// The disk could not say. Unknown, which is never "not found".
+/// A failure to read from local storage. It must never be treated as "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the local copy cannot be read: {0}")]
 pub struct ReadError(pub String);
 
-/// The answer to a lookup.
+/// The result of a non-blocking storage lookup, which is either ready or pending.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lookup {
-    /// Found out without touching the disk.
+    /// The result was available without disk I/O.
     Ready(Result<Option<Bytes>, ReadError>),
-    /// The result comes later, to `Shard::handle_read` with the id that was passed in.
+    /// The result will be passed to `Shard::handle_read`, with the read's ID.
     Pending,
 }
 
-/// Values of an item above which its head takes their place, on the wire and in memory, bytes. Nearly all copies are
-/// equal, so the round trip for a value that is missing is paid seldom, and the value that is not sent is saved each
-/// time: with this instead of 4 KiB gets of 1 KiB took the servers 14 % less CPU (25.5 -> 21.9 us, in four pairs of
-/// four). A smaller value costs what its head does.
+/// The total value size in bytes above which an item header replaces the full item in read replies and in the cache.
+///
+/// Copies are nearly always equal, so an omitted value rarely has to be fetched. Compared with a threshold of 4 KiB,
+/// this one cut server CPU for 1 KiB gets by 14% (25.5 to 21.9 us, lower in four of four paired runs). A smaller value
+/// costs about as much as its header.
 pub const HEADER_THRESHOLD_BYTES: usize = 256;
 
-/// What is known of a record as a whole where its values are not at hand.
+/// The hash and length of an item record, kept when only its header is cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordDigest {
-    /// Its [`item_hash`].
+    /// The record's [`item_hash`].
     pub hash: u64,
-    /// Its length.
+    /// The record's length in bytes.
     pub bytes: usize,
 }
 
 impl RecordDigest {
-    /// Of the record under a storage key.
+    /// Computes the digest of the record stored under `key`.
     #[must_use]
     pub fn of(key: &[u8], record: &[u8]) -> Self {
         Self { hash: item_hash(key, record), bytes: record.len() }
     }
 }
 
-/// Which item keys to list.
+/// The parameters for listing one page of a partition's item keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanRange {
-    /// Only this table; empty for all.
+    /// The table to list, or empty for all tables.
     pub table: Bytes,
-    /// Strictly after this key; `None` from the start.
+    /// The exclusive lower bound, or `None` to start at the first key.
     pub after: Option<ItemKey>,
-    /// At most so many.
+    /// The maximum number of keys.
     pub limit: usize,
 }
 
 /// A page of item keys in key order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScanPage {
-    /// The keys.
+    /// The encoded item keys.
     pub keys: Vec<Bytes>,
-    /// The range may go on after the last of them.
+    /// Whether more keys may follow this page.
     pub more: bool,
 }
 
-/// Which hints to list: those for one home node, of one partition.
+/// The parameters for listing one page of the hints for a target node and partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HintRange {
-    /// For whom they are kept.
+    /// The owner for which the hints are stored.
     pub target: NodeId,
-    /// Of which partition.
+    /// The partition of the hinted items.
     pub partition: PartitionId,
-    /// Strictly after this key; `None` from the start.
+    /// The exclusive lower bound, or `None` to start at the first hint.
     pub after: Option<ItemKey>,
-    /// At most so many.
+    /// The maximum number of hints.
     pub limit: usize,
-    /// At most about so many bytes of records; the first hint is listed whatever its size.
+    /// The approximate limit on the total record size in bytes. The first hint is returned regardless of its size.
     pub bytes: usize,
 }
 
 /// A page of hints in key order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HintPage {
-    /// Keys and records.
+    /// The key and item record of each hint.
     pub hints: Vec<(ItemKey, Bytes)>,
-    /// There may be more after the last of them.
+    /// Whether more hints may follow this page.
     pub more: bool,
 }
 
@@ -109,124 +111,127 @@ pub struct HintPage {
 /// [`DueIndex`](super::DueIndex).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemRange {
-    /// Of which partition.
+    /// The partition to list.
     pub partition: PartitionId,
-    /// From this item key on, inclusive.
+    /// The inclusive lower bound of the storage keys.
     pub from: Bytes,
-    /// Strictly after this one; empty for none.
+    /// The key after which to resume, or empty to start at `from`.
     pub after: Bytes,
-    /// Up to this one, exclusive; `None` to the end.
+    /// The exclusive upper bound, or `None` for no bound.
     pub until: Option<Bytes>,
-    /// At most so many.
+    /// The maximum number of items.
     pub limit: usize,
-    /// With what is stored, up to about so many bytes of it; 0 for keys and hashes only.
+    /// The approximate limit on the total record size in bytes, or 0 to return only keys and hashes.
     pub record_bytes: usize,
 }
 
-/// A page of items in key order. What cannot be decoded is listed with the hash of its bytes: it is not absent.
+/// A page of items in key order. A corrupt record is listed with the hash of its raw bytes, so that it does not appear
+/// absent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ItemPage {
-    /// Keys and hashes.
+    /// The key and hash of each item.
     pub items: Vec<ListedItem>,
-    /// What is stored under each, where that was asked for.
+    /// The record of each item, if records were requested.
     pub records: Vec<Bytes>,
-    /// There may be more after the last of them.
+    /// Whether more items may follow this page.
     pub more: bool,
 }
 
-/// Which items of one key to read.
+/// The parameters for reading a range of sort keys under one key from storage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
-    /// In which partition.
+    /// The partition that contains the key.
     pub partition: PartitionId,
-    /// From this item key on, inclusive.
+    /// The inclusive lower bound of the item keys.
     pub from: Bytes,
-    /// Up to this one, exclusive. Both are of one key: they begin with the same kind and hash.
+    /// The exclusive upper bound. It must have the same kind and key hash as `from`.
     pub until: Bytes,
-    /// From the upper bound down.
+    /// Whether to read in descending order.
     pub reverse: bool,
-    /// At most so many items that show something; what is deleted is read as well, and not counted.
+    /// The maximum number of live items. Deleted items are returned too, but not counted.
     pub limit: usize,
-    /// At most about so many bytes of records; the first is read whatever its size.
+    /// The approximate limit on the total record size in bytes. The first item is returned regardless of its size.
     pub bytes: usize,
-    /// Without the records.
+    /// Whether to return only keys and hashes.
     pub only_hashes: bool,
-    /// By what time an item shows something.
+    /// The time against which expiry is evaluated.
     pub now: WallTime,
 }
 
-/// Rows of a page at most, deleted ones included: a few milliseconds.
+/// The maximum number of rows in a range page, including deleted items. Reading them takes a few milliseconds.
 pub const RANGE_ROWS_MAX: usize = 4096;
 
-/// What a partition has besides items, as it was committed last.
+/// A partition's committed metadata, loaded at startup: change log, Merkle tree and transfer progress.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PartitionImage {
-    /// The change log's entries by rising sequence. Those that were trimmed last may be there again: it is always the
-    /// oldest that is deleted, and a storage may wait until it has many of them.
+    /// The change log entries in ascending order. Recently trimmed entries may reappear, because the storage may defer
+    /// deleting the oldest entries until it has many.
     pub log: Vec<(u64, Bytes)>,
-    /// The hash tree's record, when the last process left one and nothing was written since.
+    /// The encoded Merkle tree, if the previous process stored one and nothing has been written since.
     pub tree: Option<Bytes>,
-    /// Up to which item key it was copied from its other owners, if that was begun.
+    /// The last item key copied by a partition transfer, if one was started.
     pub transfer_progress: Option<Bytes>,
 }
 
-/// One change to a partition's column family.
+/// A put or delete of one storage key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mutation {
-    /// In which partition. A hint's key lies in `hints`, and this is the partition of its item.
+    /// The partition. For a hint, which is stored in the column family `hints`, this is the partition of its item.
     pub partition: PartitionId,
     /// A storage key of any kind.
     pub key: Bytes,
-    /// What it gets; `None` deletes it.
+    /// The new value, or `None` to delete the key.
     pub value: Option<Bytes>,
 }
 
-/// Everything that one turn writes: committed as one, or not at all.
+/// The storage writes of one shard turn, which are committed atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Batch {
-    /// In order; a later one of the same key wins.
+    /// The mutations in order. The last one for a key wins.
     pub mutations: Vec<Mutation>,
-    /// The places among them, rising, of items that this node coordinated: their readers come here. Advice for what is
-    /// kept in memory.
+    /// The ascending indexes in `mutations` of the items that this node coordinated. The cache prefers these items,
+    /// because their reads come to this node too.
     pub coordinated: Vec<usize>,
 }
 
-/// The disk, as a shard sees it. Writing is not here: a turn hands out a [`Batch`] and its driver commits it.
+/// A shard's read interface to local storage. Writes are returned as a [`Batch`], which the shard's driver commits.
 pub trait Storage {
-    /// Looks up an item, or a hint when the key is a hint's. Must not block on the disk: what the cache cannot answer
-    /// is `Pending` and read elsewhere.
+    /// Looks up an item or a hint without blocking. On a cache miss, returns [`Lookup::Pending`] and reads in the
+    /// background.
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup;
 
-    /// The head of an item's record, if it is in memory: of what was committed last, and whose values were intact then
-    /// or when they were read since. They may have rotted meanwhile, and once a lookup has met that there is no head.
-    /// `None` says nothing of the item.
+    /// Returns the header and digest of an item's last committed record, if cached. `None` does not mean that the item
+    /// is absent.
+    ///
+    /// The values were intact when last written or read, but may have been corrupted since. A lookup that detects the
+    /// corruption evicts the header.
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)>;
 
-    /// The disk was found to hold something else than what was written: what is kept of it in memory is to be dropped,
-    /// so that reads meet the damage and have it repaired.
+    /// Drops cached data after disk corruption was detected, so that reads hit the corrupt records and trigger their
+    /// repair.
     fn invalidate_cache(&mut self) {}
 
-    /// Begins to list item keys; the page goes to `Shard::handle_scan` with the id.
+    /// Starts listing item keys. The page is passed to `Shard::handle_scan` with `id`.
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange);
 
-    /// Reads what a partition has besides items. Called once per partition when its shard starts, and may block.
+    /// Loads a partition's metadata. Called once per partition when its shard starts, and may block.
     fn load(&mut self, partition: PartitionId) -> Result<PartitionImage, ReadError>;
 
-    /// Whether there is a place for a partition: without one it can be neither read nor written.
+    /// Returns whether storage for the partition exists, which is required to read or write it.
     fn has_partition(&mut self, partition: PartitionId) -> bool;
 
-    /// Shows what was written down of who owns each partition. Called once when a shard starts, and may block.
+    /// Calls `visit` with each stored replica configuration. Called once when a shard starts, and may block.
     fn load_replica_configs(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError>;
 
-    /// Begins to list items with their hashes; the page goes to `Shard::handle_items` with the id.
+    /// Starts listing items with their hashes. The page is passed to `Shard::handle_items` with `id`.
     fn list_items(&mut self, id: ReadId, range: ItemRange);
 
-    /// Begins to read items of one key; the page goes to `Shard::handle_range` with the id.
+    /// Starts reading a range of items under one key. The page is passed to `Shard::handle_range` with `id`.
     fn read_range(&mut self, id: ReadId, range: KeyRange);
 
-    /// Begins to list hints; the page goes to `Shard::handle_hints` with the id.
+    /// Starts listing hints. The page is passed to `Shard::handle_hints` with `id`.
     fn list_hints(&mut self, id: ReadId, range: HintRange);
 
-    /// Shows every hint's key and the bytes of its record. Called once when a shard starts, and may block.
+    /// Calls `visit` with the key and record size of each stored hint. Called once when a shard starts, and may block.
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError>;
 }

@@ -37,7 +37,7 @@ fn version(dot: Dot, write_id: u128) -> Version {
     }
 }
 
-/// A disk that keeps one partition.
+/// A fake disk that stores one partition's change log.
 #[derive(Default)]
 struct Disk {
     image: PartitionImage,
@@ -65,7 +65,7 @@ fn item_with(dot: Dot) -> Siblings {
 }
 
 #[test]
-fn actor_lives_no_longer_than_its_process() {
+fn actor_is_not_reused_after_restart() {
     let mut issuer = DotIssuer::new(u64::MAX);
     let first = issuer.next_dot(None);
     assert_eq!(issuer.next_dot(Some(&item_with(first))), Dot::new(first.actor(), 2));
@@ -112,7 +112,7 @@ fn retry_finds_its_write_in_the_log_until_the_window_ends() {
     assert_eq!(find(&log, 3, "k"), Some(dot(1, 3)));
 }
 
-/// A write that two owners coordinated. The dots leave the log as their entries do, the first first.
+/// Two owners coordinated the same write. Each dot is trimmed with its own log entry, oldest first.
 #[test]
 fn log_keeps_all_dots_of_a_write_until_each_is_trimmed() {
     let mut disk = Disk::default();
@@ -136,7 +136,7 @@ fn log_keeps_all_dots_of_a_write_until_each_is_trimmed() {
 }
 
 #[test]
-fn log_stays_within_its_bytes_under_load() {
+fn log_stays_within_its_size_limit_under_load() {
     let mut disk = Disk::default();
     let mut log = ChangeLog::load(&disk.image.log, LOG_BYTES_MAX).unwrap();
     for n in 1..30_000_u64 {

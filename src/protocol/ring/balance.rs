@@ -1,52 +1,52 @@
-//! From any assignment to one in which every node has its share, with the fewest changes.
+//! Changes an assignment of partitions so that every node has its fair share, with the fewest moves.
 //!
-//! Nodes pass partitions on in chains, for zones may forbid the direct way:
+//! Zones may forbid a direct handover, so partitions are reassigned in chains:
 //!
 //! ```text
 //!   n1 has one too many --p7--> n2 has enough --p3--> n4 has one too few
 //! ```
 //!
-//! This is the successive shortest path algorithm for flows of minimal cost, with partitions as edges. A step costs
-//! something when the node that comes did not have the partition before, and pays that back when the one that leaves
-//! did not either. As long as each step lies on a cheapest way, no other assignment with these shares costs less. Among
-//! steps that cost the same the choice is free: it goes to pairs of nodes that share little.
+//! This is the successive shortest path algorithm for minimum-cost flows, with partitions as edges. A step costs one
+//! move if the joining node did not own the partition before, and refunds one if the leaving node did not. As long as
+//! every step lies on a cheapest path, no other assignment with these shares costs less. Ties favor pairs of nodes that
+//! share few partitions.
 //!
-//! Whole numbers and ties by number only: the result is the same on every machine.
+//! The algorithm uses only integers and breaks remaining ties by index, so the result is the same on every machine.
 
 use super::share::FairShare;
 
-/// Which nodes a partition may have together.
+/// A constraint on the nodes that may own a partition together.
 pub(super) trait PlacementRule {
-    /// Whether `joining` may join the others of a partition, of which `leaving` goes.
+    /// Returns whether `joining` may be added to the `owners` of `partition` when `leaving` is removed from them.
     fn allows(&self, partition: usize, owners: &[u16], leaving: Option<u16>, joining: u16) -> bool;
 }
 
-/// An assignment on its way.
+/// A minimum-cost flow solver that gives each node its fair share of partitions with the fewest moves.
 pub(super) struct Balancer<R> {
     rule: R,
     shares: Vec<FairShare>,
-    /// Slots of each partition.
+    /// The number of owners per partition.
     replicas: usize,
-    /// Who had the partition before: it costs nothing to give it back.
+    /// Each partition's owners in the old layout. Assigning the partition to one of them moves no data.
     previous_owners: Vec<Vec<u16>>,
     owners: Vec<Vec<u16>>,
-    /// The partitions of each node, rising.
+    /// The partitions of each node, in ascending order.
     partitions_by_node: Vec<Vec<u32>>,
-    /// How many partitions two nodes share, as a square.
+    /// The number of partitions that each pair of nodes shares, as a row-major square matrix.
     pairs: Vec<u32>,
-    /// How many steps were taken.
+    /// The number of reassignments applied so far.
     steps: usize,
-    /// Who has one partition more than it is known to keep.
+    /// The node at the end of the current chain, which has received a partition and may have to pass one on.
     forwarding_node: Option<usize>,
-    /// Below this a node keeps what comes: first the most that it may have, so that everything finds an owner, then the
-    /// least.
+    /// The target load of each node. It is first the maximum share, so that every replica finds an owner, and then the
+    /// minimum share.
     goals: Vec<u32>,
-    /// What the cheapest way from a node to one below its goal costs, or cost when it was measured last: it only gets
-    /// longer.
+    /// The cost of the cheapest path from each node to one below its goal. Costs only increase, so a stale value is a
+    /// lower bound.
     distances: Vec<u64>,
 }
 
-/// One step of a chain.
+/// A planner step that assigns one replica of a partition to a node, optionally taking it from another node.
 #[derive(Debug, Clone, Copy)]
 struct Reassignment {
     partition: usize,
@@ -54,11 +54,12 @@ struct Reassignment {
     joining: u16,
 }
 
-/// What a copy that has to move costs, when each step costs one: of the cheapest ways the shortest is taken.
+/// The cost of moving one replica. Each step also costs 1, so the shortest of the paths with the fewest moves wins.
 const MOVE_COST: u64 = 1 << 32;
-/// No way leads there.
+/// The distance of a node that has no path to any node below its goal.
 const UNREACHABLE: u64 = u64::MAX / 2;
-/// Partitions that are compared for a step, and nodes for each: more would make neighbours hardly more even.
+/// Maximum number of candidate partitions per step, each with up to `NODES_COMPARED_MAX` candidate nodes. More
+/// candidates would barely improve the balance between pairs of nodes.
 const PARTITIONS_COMPARED_MAX: usize = 64;
 const NODES_COMPARED_MAX: usize = 8;
 
@@ -67,7 +68,8 @@ fn number_of(node: usize) -> u16 {
 }
 
 impl<R: PlacementRule> Balancer<R> {
-    /// `before` is who has each partition; `kept` the same without those that have to go.
+    /// Creates a balancer. `before` lists each partition's previous owners, and `kept` lists those that `rule` allows
+    /// to stay.
     pub(super) fn new(
         rule: R,
         shares: Vec<FairShare>,
@@ -97,7 +99,7 @@ impl<R: PlacementRule> Balancer<R> {
         new
     }
 
-    /// Fills all slots and gives every node its share.
+    /// Assigns all missing replicas, gives every node its fair share, and returns the owners of each partition.
     pub(super) fn solve(mut self) -> Vec<Vec<u16>> {
         self.set_goals(|share| share.max);
         for partition in 0..self.owners.len() {
@@ -129,31 +131,31 @@ impl<R: PlacementRule> Balancer<R> {
         self.load(node) < self.goals[node]
     }
 
-    /// Whether a node may keep what it was passed: it was below its goal, or somebody else can give something away in
-    /// its place for less.
+    /// Returns whether `node` may keep the partition that it received, because it is below its goal or because it is
+    /// cheapest for another node to give one up instead.
     fn can_keep(&self, node: usize) -> bool {
         self.is_below_goal(node) || self.distances[node] == self.swap_distance(node, self.nearest_donor())
     }
 
-    /// The distance of a node if it keeps what comes, and the nearest giver gives something away in its place.
+    /// Returns the distance of `node` if it keeps an incoming partition and `donor` gives one up instead.
     fn swap_distance(&self, node: usize, donor: Option<usize>) -> u64 {
         let donor = donor.filter(|_| self.load(node) < self.shares[node].max);
         donor.map_or(UNREACHABLE, |donor| (self.distances[donor] + 1).min(UNREACHABLE))
     }
 
-    /// Who can give something away at the least cost.
+    /// Returns the node above its minimum share that can give up a partition at the lowest cost.
     fn nearest_donor(&self) -> Option<usize> {
         let can_give = |node: &usize| self.load(*node) > self.shares[*node].min;
         (0..self.shares.len()).filter(can_give).min_by_key(|node| self.distances[*node])
     }
 
-    /// Who has most beyond its share.
+    /// Returns the node that exceeds its maximum share by the most, if any does.
     fn most_overloaded(&self) -> Option<usize> {
         let beyond = |node: &usize| self.load(*node).saturating_sub(self.shares[*node].max);
         (0..self.shares.len()).max_by_key(beyond).filter(|node| beyond(node) > 0)
     }
 
-    /// The partitions of a node, without one that it is to pass on.
+    /// Returns the number of partitions of `node`, excluding one that it may still have to pass on.
     fn load(&self, node: usize) -> u32 {
         let owned = u32::try_from(self.partitions_by_node[node].len()).expect("there are at most 65,536 partitions");
         owned - u32::from(self.forwarding_node == Some(node))
@@ -164,7 +166,7 @@ impl<R: PlacementRule> Balancer<R> {
         self.compute_distances();
     }
 
-    /// The step that `find` sees, with fresh distances if need be.
+    /// Returns the step that `find` selects, recomputing the distances if it finds none at first.
     fn cheapest<T>(&mut self, find: impl Fn(&Self) -> Option<T>) -> T {
         if let Some(step) = find(self) {
             return step;
@@ -195,7 +197,7 @@ impl<R: PlacementRule> Balancer<R> {
         owned.insert(owned.partition_point(|other| *other < number), number);
     }
 
-    /// What a step costs, and what it pays back: who came only now goes for nothing.
+    /// Returns the cost and the refund of `step`. A move is refunded if the leaving node was not a previous owner.
     fn cost(&self, step: Reassignment) -> (u64, u64) {
         let price = |node: u16| if self.previous_owners[step.partition].contains(&node) { 0 } else { MOVE_COST };
         (1 + price(step.joining), step.leaving.map_or(0, price))
@@ -206,13 +208,13 @@ impl<R: PlacementRule> Balancer<R> {
         !owners.contains(&joining) && self.rule.allows(partition, owners, leaving, joining)
     }
 
-    /// Whether something can go to this node now. One that was below its goal may have reached it since its distance
-    /// was measured.
+    /// Returns whether `node` can receive a partition. A node at distance 0 may have reached its goal since the
+    /// distances were computed.
     fn can_accept(&self, node: usize) -> bool {
         self.distances[node] > 0 || self.is_below_goal(node)
     }
 
-    /// Who takes an empty slot of a partition, on a cheapest way.
+    /// Returns a step on a cheapest path that adds a missing owner to `partition`.
     fn fill_step(&self, partition: usize) -> Option<Reassignment> {
         let steps =
             (0..self.shares.len()).map(|node| Reassignment { partition, leaving: None, joining: number_of(node) });
@@ -223,10 +225,10 @@ impl<R: PlacementRule> Balancer<R> {
         cheapest.filter(|step| self.can_accept(usize::from(step.joining))).min_by_key(|step| self.preference(*step))
     }
 
-    /// Which partition a node passes on, and to whom, on a cheapest way.
+    /// Returns a step on a cheapest path that passes one partition of `node` to another node.
     fn handover_step(&self, node: usize) -> Option<Reassignment> {
         let distance = Some(self.distances[node]).filter(|distance| *distance < UNREACHABLE)?;
-        // Beyond these no step is on a cheapest way, whatever the partition.
+        // A step to a more distant node cannot be on a cheapest path, for any partition.
         let is_near = |other: &usize| self.distances[*other] < distance + MOVE_COST && self.can_accept(*other);
         let mut near: Vec<usize> = (0..self.shares.len()).filter(is_near).collect();
         near.sort_by_key(|other| (self.fullness(*other), *other));
@@ -246,7 +248,7 @@ impl<R: PlacementRule> Balancer<R> {
         steps.min_by_key(|(rank, _)| *rank).map(|(_, step)| step)
     }
 
-    /// The partitions of a node, but neighbours far apart: what was planned together is alike.
+    /// Returns the partitions of `node` in strided order, because adjacent partitions tend to have similar owners.
     fn sample_partitions(&self, node: usize) -> impl Iterator<Item = usize> {
         let owned = &self.partitions_by_node[node];
         let gap = owned.len() / PARTITIONS_COMPARED_MAX + 1;
@@ -254,20 +256,20 @@ impl<R: PlacementRule> Balancer<R> {
         starts.flat_map(move |start| owned.iter().skip(start).step_by(gap)).map(|partition| *partition as usize)
     }
 
-    /// How much of its share a node has.
+    /// Returns the load of `node` relative to its maximum share, with 32 fractional bits.
     fn fullness(&self, node: usize) -> u64 {
         (u64::from(self.load(node)) << 32) / u64::from(self.shares[node].max.max(1))
     }
 
-    /// Of steps that cost the same the least is taken: towards nodes that lack something, and then so that pairs of
-    /// nodes share the same.
+    /// Returns the tie-breaking rank of `step`; lower is better. It favors nodes below their minimum share, and then an
+    /// even overlap between pairs of nodes.
     fn preference(&self, step: Reassignment) -> (bool, i64) {
         let joining = usize::from(step.joining);
         (self.load(joining) >= self.shares[joining].min, self.unevenness(step))
     }
 
-    /// How much more the one who comes shares with the others of the partition than the one who leaves. Where all pairs
-    /// share the same, what one node leaves behind when it fails is everybody's.
+    /// Returns how much more the joining node overlaps with the partition's other owners than the leaving node does. If
+    /// all pairs share equally many partitions, a failed node's load spreads over the entire cluster.
     fn unevenness(&self, step: Reassignment) -> i64 {
         let nodes = self.shares.len();
         let others = self.owners[step.partition].iter().filter(|node| Some(**node) != step.leaving);
@@ -281,7 +283,7 @@ impl<R: PlacementRule> Balancer<R> {
             .sum()
     }
 
-    /// Measures all distances anew, from the nodes below their goals backwards.
+    /// Recomputes all distances, working backward from the nodes below their goals.
     fn compute_distances(&mut self) {
         let below = |node: usize| if self.is_below_goal(node) { 0 } else { UNREACHABLE };
         self.distances = (0..self.shares.len()).map(below).collect();
@@ -313,7 +315,7 @@ impl<R: PlacementRule> Balancer<R> {
         }
     }
 
-    /// The distance of a node if it passes on this partition. `nearest` are all nodes by distance.
+    /// Returns the distance of `leaving` if it passes on `partition`. `nearest` lists all nodes by ascending distance.
     fn distance_via(&self, partition: usize, leaving: u16, nearest: &[u16]) -> u64 {
         let step = |joining: u16| Reassignment { partition, leaving: Some(leaving), joining };
         let path_cost = |joining: u16| {
@@ -326,7 +328,7 @@ impl<R: PlacementRule> Balancer<R> {
         let known = self.distances[usize::from(leaving)];
         let allowed = |joining: &u16| self.allows(step(*joining));
         let back = self.previous_owners[partition].iter().copied().filter(allowed).map(path_cost).min();
-        // All others cost the same, so the first that may come is the cheapest.
+        // A step to any node but a previous owner costs the same, so the nearest allowed node is the cheapest.
         let on = nearest.iter().copied().take_while(|joining| path_cost(*joining) < known).find(allowed).map(path_cost);
         back.into_iter().chain(on).min().unwrap_or(UNREACHABLE)
     }

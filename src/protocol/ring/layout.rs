@@ -1,21 +1,21 @@
-//! A layout: the map from partition to owners, numbered and named by its content.
+//! Layouts: assignments of partitions to nodes, identified by a sequence number and a content hash.
 
 use super::layout_record::{LayoutError, LayoutId, LayoutRecord, RingParameters};
 use super::replan::rearrange;
 use super::{LayoutNode, Member, Roster, plan};
 use crate::types::{NodeId, PartitionId};
 
-/// The map from partition to its owners.
+/// A versioned assignment of every partition to the nodes that should own it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     id: LayoutId,
-    /// Rising by id: a node's index here is its dense number in this layout.
+    /// The node IDs in ascending order. Owners are stored as indices into this list.
     nodes: Vec<NodeId>,
     record: LayoutRecord,
 }
 
 impl Layout {
-    /// Layout number 1, as [`plan`] makes it.
+    /// Plans layout number 1 of a new cluster with [`plan`]. Fails if `parameters` are out of range.
     pub fn initial(roster: &Roster, parameters: RingParameters) -> Result<Self, LayoutError> {
         parameters.validate()?;
         let owners = plan(roster, parameters);
@@ -33,7 +33,7 @@ impl Layout {
         }))
     }
 
-    /// Layout number 1 for whoever knows its name only: plans it, and refuses it when it gets another name.
+    /// Plans layout number 1 for a caller that knows only its ID. Fails if the resulting ID is not `claimed`.
     pub fn verified(roster: &Roster, parameters: RingParameters, claimed: LayoutId) -> Result<Self, LayoutError> {
         let computed = Self::initial(roster, parameters)?;
         if computed.id == claimed {
@@ -60,9 +60,11 @@ impl Layout {
         }
     }
 
-    /// The layout after this one in which these nodes own everything, and as few copies move as can ([`replan`]).
-    /// `leaving` are all members that are to give away what they hold and go, those of this layout included until they
-    /// are gone; `author` is who wants it.
+    /// Plans the next layout, which assigns all partitions to `layout_nodes` and moves the fewest replicas
+    /// ([`replan`]).
+    ///
+    /// `leaving` lists all members that must drain and leave, including those from earlier layouts that have not been
+    /// removed yet. `author` is the administrator who makes the change. Fails if the result is not a valid layout.
     pub fn next(
         &self,
         mut layout_nodes: Vec<LayoutNode>,
@@ -81,12 +83,12 @@ impl Layout {
         )
     }
 
-    /// The same owners in a layout after this one, towards which nothing moves, or moves again.
+    /// Returns the next layout, with the same owners and with rebalancing paused or resumed.
     pub fn with_pause(&self, paused: bool, author: &str) -> Result<Self, LayoutError> {
         self.successor(LayoutRecord { paused, ..self.record.clone() }, author)
     }
 
-    /// The owners of an earlier layout in one after this: how a change is undone.
+    /// Returns the next layout, with the nodes and owners of `earlier`. This undoes a change.
     pub fn revert_to(&self, earlier: &Self, author: &str) -> Result<Self, LayoutError> {
         self.successor(earlier.record.clone(), author)
     }
@@ -98,18 +100,18 @@ impl Layout {
         Ok(Self::from(record))
     }
 
-    /// The whole layout as bytes.
+    /// Encodes the complete layout.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
         self.record.to_record(self.id)
     }
 
-    /// Reads [`Layout::to_record`], from a disk or a peer.
+    /// Decodes and validates a layout that [`Layout::to_record`] encoded.
     pub fn from_record(record: &[u8]) -> Result<Self, LayoutError> {
         LayoutRecord::from_record(record).map(Self::from)
     }
 
-    /// Breaks the plan, so that the simulated world can prove that it would notice.
+    /// Puts two replicas of each partition on one node, as an injected bug that the simulator must detect.
     #[cfg(feature = "fault-injection")]
     #[must_use]
     pub fn with_two_copies_on_one_node(mut self) -> Self {
@@ -122,81 +124,81 @@ impl Layout {
         self
     }
 
-    /// Its name.
+    /// Returns the layout's ID.
     #[must_use]
     pub const fn id(&self) -> LayoutId {
         self.id
     }
 
-    /// What was chosen when the cluster was created.
+    /// Returns the partition count, replication factor and hash seed, which are fixed when the cluster is created.
     #[must_use]
     pub const fn parameters(&self) -> RingParameters {
         self.record.parameters
     }
 
-    /// The layout that this one changes; that of the first has the number 0.
+    /// Returns the ID of the layout that this one replaces. The parent of the first layout has number 0.
     #[must_use]
     pub const fn parent(&self) -> LayoutId {
         self.record.parent
     }
 
-    /// What a planner reads of its nodes, by rising id.
+    /// Returns the layout's nodes with their zones and weights, in ID order.
     #[must_use]
     pub fn layout_nodes(&self) -> &[LayoutNode] {
         &self.record.nodes
     }
 
-    /// Members that are to give away what they hold and go, by rising id.
+    /// Returns the members that must drain their data and leave the cluster, in ID order.
     #[must_use]
     pub fn leaving(&self) -> &[NodeId] {
         &self.record.leaving
     }
 
-    /// Whether nothing is to move towards it for now.
+    /// Returns whether rebalancing toward this layout is paused.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         self.record.paused
     }
 
-    /// Who wanted it; empty for the first.
+    /// Returns the name of the administrator who committed the layout. It is empty for the first layout.
     #[must_use]
     pub fn author(&self) -> &str {
         &self.record.author
     }
 
-    /// Of two layouts the one that is followed: the greater. A join: whoever hears of both, in whatever order, ends
-    /// with the same.
+    /// Returns the layout with the greater ID. This is a semilattice join, so all nodes choose the same layout
+    /// regardless of the order in which they receive them.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
-        // One layout may have been made by two.
+        // Two administrators may have committed the same layout, so the author breaks the tie.
         if (other.id, other.author()) > (self.id, self.author()) { other } else { self }
     }
 
-    /// Owners of each partition: N, or all nodes while there are fewer.
+    /// Returns the number of owners per partition: N, or the number of nodes if that is smaller.
     #[must_use]
     pub fn replica_set_size(&self) -> usize {
         self.record.replica_set_size()
     }
 
-    /// log2 of the number of partitions.
+    /// Returns the base-2 logarithm of the number of partitions.
     #[must_use]
     pub const fn partition_bits(&self) -> u32 {
         self.record.parameters.partitions.trailing_zeros()
     }
 
-    /// All partitions.
+    /// Returns all partition IDs in ascending order.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let last = u16::try_from(self.record.parameters.partitions - 1).unwrap_or(u16::MAX);
         (0..=last).map(PartitionId::new)
     }
 
-    /// All nodes that may own something, by rising id.
+    /// Returns all nodes that may own partitions, in ID order.
     #[must_use]
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
 
-    /// The owners of a partition, in the order in which they are asked to coordinate.
+    /// Returns the owners of `partition`, in the order in which they are tried as coordinators.
     #[must_use]
     pub fn owners(&self, partition: PartitionId) -> impl ExactSizeIterator<Item = NodeId> + '_ {
         self.owner_indices(partition)
@@ -206,7 +208,7 @@ impl Layout {
             .into_iter()
     }
 
-    /// The owners of a partition as indices into [`Layout::nodes`].
+    /// Returns the owners of `partition` as indices into [`Layout::nodes`].
     #[must_use]
     pub fn owner_indices(&self, partition: PartitionId) -> &[u16] {
         let size = self.replica_set_size();
@@ -214,13 +216,13 @@ impl Layout {
         self.record.owners.get(start..start + size).unwrap_or(&[])
     }
 
-    /// Whether the node owns the partition.
+    /// Returns whether this layout assigns `partition` to `node`.
     #[must_use]
     pub fn is_owner(&self, partition: PartitionId, node: NodeId) -> bool {
         self.owner_indices(partition).iter().any(|at| self.nodes.get(usize::from(*at)) == Some(&node))
     }
 
-    /// The partitions that the node owns.
+    /// Returns the partitions that this layout assigns to `node`.
     pub fn owned_by(&self, node: NodeId) -> impl Iterator<Item = PartitionId> + '_ {
         self.partitions().filter(move |partition| self.is_owner(*partition, node))
     }
@@ -233,10 +235,13 @@ impl From<LayoutRecord> for Layout {
     }
 }
 
-/// The owners of every partition after a change: places in `seats`, which rise by node, as a layout has them.
+/// Reassigns the partitions of `current` to `layout_nodes`, moving the fewest replicas.
+///
+/// `layout_nodes` must be sorted by node ID. Returns the concatenated owners of all partitions, as indices into
+/// `layout_nodes`.
 ///
 /// # Panics
-/// When there are no seats.
+/// Panics if `layout_nodes` is empty.
 #[must_use]
 pub fn replan(current: &Layout, layout_nodes: &[LayoutNode]) -> Vec<u16> {
     assert!(!layout_nodes.is_empty(), "somebody has to own the partitions");

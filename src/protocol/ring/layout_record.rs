@@ -1,11 +1,11 @@
-//! What a layout says, as it is stored and sent: whole, so that whoever gets it checks it and plans nothing.
+//! The encoding and validation of layouts, on disk and on the wire.
 //!
 //! ```text
-//!   format u8 | hash u128 | number | parent | parameters | seats | owners | leaving | paused | author
+//!   format u8 | hash u128 | number | parent | parameters | nodes | owners | leaving | paused | author
 //! ```
 //!
-//! The fields are postcard's. A planner may change from one version of the program to the next; what it once made does
-//! not change with it.
+//! The fields are encoded with postcard. A record contains the complete assignment, so the receiver only validates it
+//! and plans nothing. The planner can therefore change between versions without affecting existing layouts.
 
 use std::fmt;
 
@@ -15,61 +15,63 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::types::NodeId;
 use crate::types::limits::{CONTROL_FRAME_BYTES_MAX, NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 
-/// A node that may own partitions, with all that a planner reads of it.
+/// A node that may own partitions, with the zone and weight that determine its placement.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LayoutNode {
-    /// The node.
+    /// The node's ID.
     pub node: NodeId,
-    /// Its failure zone; empty for one of its own.
+    /// The node's failure zone. If empty, the node forms a zone of its own.
     pub zone: String,
-    /// Its share of the data relative to the others, 1 to 1,000,000.
+    /// The node's share of the data relative to other nodes, from 1 to 1,000,000.
     pub weight: u32,
 }
 
-/// Longest zone name, bytes.
+/// Maximum length of a zone name in bytes.
 pub(super) const ZONE_BYTES_MAX: usize = 64;
-/// Largest weight of a node.
+/// Maximum weight of a node.
 pub(super) const WEIGHT_MAX: u32 = 1_000_000;
-/// Longest name of a layout's author, bytes: that of a certificate.
+/// Maximum length in bytes of a layout author's name, which matches the limit for names in certificates.
 const AUTHOR_BYTES_MAX: usize = 64;
-/// The record's first byte.
+/// The format version, stored in the first byte of an encoded layout.
 const FORMAT: u8 = 1;
 
-/// An id is at most 19 bytes, an owner 3. Beside the largest layout a frame has room for a roster.
+/// Upper bound on the size of an encoded layout, with 19 bytes per node ID and 3 per owner. A control frame must hold
+/// the largest layout plus a roster.
 const RECORD_BYTES_MAX: usize = NODES_MAX * (2 * 19 + 1 + ZONE_BYTES_MAX + 3) + PARTITIONS_MAX * REPLICAS_MAX * 3;
 const _: () = assert!(RECORD_BYTES_MAX + NODES_MAX * 256 < CONTROL_FRAME_BYTES_MAX);
 
-/// All fields of a layout.
+/// The serialized fields of a partition layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LayoutRecord {
     pub(super) number: u32,
-    /// The layout that this one changes; none for the first.
+    /// The ID of the layout that this one replaces, or the default ID for the first layout.
     pub(super) parent: LayoutId,
     pub(super) parameters: RingParameters,
-    /// Rising by node.
+    /// The nodes that may own partitions, in ID order.
     pub(super) nodes: Vec<LayoutNode>,
-    /// [`LayoutRecord::replica_set_size`] places in `nodes` per partition.
+    /// The owners as indices into `nodes`, [`LayoutRecord::replica_set_size`] per partition.
     pub(super) owners: Vec<u16>,
-    /// Members that are to give away what they hold and go. Rising.
+    /// The members that must drain their data and leave the cluster, in ID order.
     pub(super) leaving: Vec<NodeId>,
     pub(super) paused: bool,
     pub(super) author: String,
 }
 
 impl LayoutRecord {
-    /// Owners of each partition: as many as are wanted, or all nodes while there are fewer.
+    /// Returns the number of owners per partition: N, or the number of nodes if that is smaller.
     pub(super) fn replica_set_size(&self) -> usize {
         usize::from(self.parameters.replicas).min(self.nodes.len())
     }
 
-    /// The layout's name. It covers neither author nor time: two administrators who make one change make one layout.
+    /// Computes the layout's ID. The hash includes neither author nor time, so two administrators who make the same
+    /// change produce the same ID.
     pub(super) fn id(&self) -> LayoutId {
         let mut bytes = Vec::with_capacity(64 + self.nodes.len() * 64 + self.owners.len() * 2);
         bytes.extend_from_slice(&self.number.to_be_bytes());
         bytes.extend_from_slice(&self.parameters.partitions.to_be_bytes());
         bytes.push(self.parameters.replicas);
         bytes.extend_from_slice(&self.parameters.hash_seed.to_be_bytes());
-        // Layout 1 has none of these.
+        // Layout 1 has no parent or leaving nodes, and is never paused.
         if self.number != 1 {
             bytes.extend_from_slice(&self.parent.number().to_be_bytes());
             bytes.extend_from_slice(&self.parent.hash().to_be_bytes());
@@ -95,8 +97,8 @@ impl LayoutRecord {
         postcard::to_allocvec(&(FORMAT, id.hash(), self)).expect("postcard can write every type of a layout")
     }
 
-    /// Reads a record and checks all that must hold of it. What it allocates is bounded by the record's length, for
-    /// postcard reads no element that is not there.
+    /// Decodes a layout and validates its fields and hash. Allocation is bounded by the record's length, because
+    /// postcard reads only elements that are present.
     pub(super) fn from_record(record: &[u8]) -> Result<Self, LayoutError> {
         match record.first() {
             Some(&FORMAT) => {}
@@ -113,7 +115,7 @@ impl LayoutRecord {
         if claimed == computed { Ok(layout_record) } else { Err(LayoutError::Corrupt { claimed, computed }) }
     }
 
-    /// What must hold of a layout from elsewhere, and of our own.
+    /// Checks the structural invariants of a received or locally planned layout.
     pub(super) fn validate(&self) -> Result<(), LayoutError> {
         self.parameters.validate()?;
         let first_is_plain = self.parent == LayoutId::default() && self.leaving.is_empty() && !self.paused;
@@ -156,7 +158,7 @@ impl LayoutRecord {
     }
 }
 
-/// A layout's name: its number in the line of changes, and the hash of all that decides it.
+/// The identifier of a partition layout: a sequence number and a hash of the layout's content.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct LayoutId {
     number: u32,
@@ -164,13 +166,13 @@ pub struct LayoutId {
 }
 
 impl LayoutId {
-    /// The name from its parts.
+    /// Creates a layout ID from a sequence number and a content hash.
     #[must_use]
     pub const fn new(number: u32, hash: u128) -> Self {
         Self { number, hash }
     }
 
-    /// Its number; 0 means "none known".
+    /// Returns the layout's sequence number. Zero means that no layout is known.
     #[must_use]
     pub const fn number(self) -> u32 {
         self.number
@@ -180,7 +182,7 @@ impl LayoutId {
         self.hash
     }
 
-    /// The first 64 bits of its hash, as frames carry them.
+    /// Returns the top 64 bits of the hash, which is the part that frames carry.
     #[must_use]
     pub const fn hash_prefix(self) -> u64 {
         (self.hash >> 64) as u64
@@ -199,19 +201,19 @@ impl fmt::Debug for LayoutId {
     }
 }
 
-/// What is chosen once, when the cluster is created.
+/// The partition count, replication factor and hash seed, which are fixed when a cluster is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RingParameters {
-    /// Q, a power of two.
+    /// The number of partitions (Q in Dynamo), a power of two.
     pub partitions: u32,
-    /// N, the owners of each partition.
+    /// The replication factor N: the number of owners per partition.
     pub replicas: u8,
     /// Seed of the key hash.
     pub hash_seed: u64,
 }
 
 impl RingParameters {
-    /// Whether a cluster can have them.
+    /// Checks that the partition count and the replication factor are within their limits.
     pub(super) fn validate(self) -> Result<(), LayoutError> {
         let count = self.partitions;
         if !count.is_power_of_two() || usize::try_from(count).map_or(true, |count| count > PARTITIONS_MAX) {
@@ -224,89 +226,89 @@ impl RingParameters {
     }
 }
 
-/// Whose fault: whoever made the layout. It is not taken over.
+/// An error from creating, decoding or validating a layout. The layout is not adopted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
-    /// Not a power of two, or too many.
+    /// The partition count is not a power of two, or is too large.
     #[error("{0} partitions: use a power of two from 1 to {PARTITIONS_MAX}")]
     Partitions(u32),
-    /// No replica, or too many.
+    /// The replication factor is zero or too large.
     #[error("{0} replicas: use 1 to {REPLICAS_MAX}")]
     Replicas(u8),
-    /// A layout that was named and not shown is another one.
+    /// Planning the first layout locally produced a different ID than the one received.
     #[error("layout {claimed} does not follow from its roster and parameters, which give {computed}; it is refused")]
     IdMismatch {
-        /// The name that came with it.
+        /// The layout ID that was received.
         claimed: LayoutId,
-        /// The name that this node computed.
+        /// The layout ID that this node computed.
         computed: LayoutId,
     },
-    /// The layout that was shown is not the one that was named, or has other parameters.
+    /// The decoded layout does not have the ID or the parameters that were sent with it.
     #[error("layout {shown} was shown in place of layout {claimed}; it is refused")]
     UnexpectedLayout {
-        /// The name that was expected.
+        /// The expected layout ID.
         claimed: LayoutId,
-        /// The one that came.
+        /// The ID of the decoded layout.
         shown: LayoutId,
     },
-    /// A node that owns partitions and is no member.
+    /// The layout refers to a node that is not a member.
     #[error("the layout gives partitions to node {0}, which is no member; it is refused")]
     NotMember(NodeId),
-    /// A record that a later program wrote.
+    /// The layout has an unknown format version, probably from a newer release.
     #[error("the layout has format {0}, which this program does not know: it needs a newer one")]
     Format(u8),
-    /// Bytes that are no layout.
+    /// The bytes cannot be decoded as a layout.
     #[error("the layout's record is malformed")]
     Malformed,
-    /// The hash of a record is not that of its content.
+    /// The stored hash does not match the layout's content.
     #[error("the layout's record is damaged: it says {claimed} and holds {computed}")]
     Corrupt {
-        /// The name in the record.
+        /// The layout ID stored in the record.
         claimed: LayoutId,
-        /// The name of what it holds.
+        /// The layout ID computed from the record's content.
         computed: LayoutId,
     },
-    /// It does not follow the layout that it says it changes.
+    /// The layout's number does not follow its parent's, or a first layout has fields that only later ones may have.
     #[error("layout {number} cannot come after layout {parent}")]
     Parent {
-        /// Its number.
+        /// The layout's sequence number.
         number: u32,
-        /// What it says it changes.
+        /// The ID of the layout's parent.
         parent: LayoutId,
     },
-    /// Nobody who owns anything, or more nodes than this program is made for.
+    /// The layout has no node that can own partitions, or has too many nodes.
     #[error("the layout has {owning} nodes, and {leaving} that leave; use 1 to {NODES_MAX}")]
     Nodes {
-        /// Nodes that may own partitions.
+        /// The number of nodes that may own partitions.
         owning: usize,
-        /// Nodes that are to go.
+        /// The number of leaving nodes.
         leaving: usize,
     },
-    /// Its nodes are not in order, or one has a zone or a weight that no member can have.
+    /// The layout's nodes are not sorted by ID, or one has an invalid zone or weight.
     #[error("the layout's nodes are out of order, or beyond the limits of zone and weight")]
     InvalidNodes,
-    /// The nodes that leave are not in order, or own partitions.
+    /// The leaving nodes are not sorted by ID, or one of them may still own partitions.
     #[error("the layout's leaving nodes are out of order, or are to stay")]
     Leaving,
-    /// An author whose name is too long.
+    /// The author's name is too long.
     #[error("the layout's author has a name of {0} bytes")]
     Author(usize),
-    /// Owners are missing, or there are too many.
+    /// The length of the owner list does not match the number of partitions and replicas.
     #[error("the layout names {found} owners; {partitions} partitions with {size} each have another number")]
     Owners {
-        /// How many it names.
+        /// The length of the owner list.
         found: usize,
-        /// Its partitions.
+        /// The number of partitions.
         partitions: usize,
-        /// Owners of each.
+        /// The number of owners per partition.
         size: usize,
     },
-    /// An owner twice, or one that is no node of the layout.
+    /// A partition has a duplicate owner, or an owner that is not a node of the layout.
     #[error("partition {partition} of the layout does not have {size} different owners among its nodes")]
     InvalidReplicaSet {
-        /// Which partition.
+        /// The index of the invalid partition.
         partition: usize,
-        /// Owners that it should have.
+        /// The required number of distinct owners.
         size: usize,
     },
 }

@@ -1,8 +1,9 @@
-//! Everybody who was ever a member. Only grows, so nodes that hear the same, in whatever order, end with the same.
+//! The grow-only registry of all current and former members.
 //!
-//! A [`Roster`] is the list that an administrator gives; the register is what remains of all of them. Who is in it may
-//! talk to members, whether it owns anything or not, until it is gone. That is for ever: what a node that is gone still
-//! has on its disk is of the past, and may have been deleted since.
+//! The registry is the merge of every [`Roster`] that an administrator has committed, so nodes converge regardless of
+//! the order of updates. A registered node may communicate with members, whether or not it owns partitions, until it is
+//! removed. A removed node never returns, because its disk may hold values that were deleted since: I11 (removal is
+//! permanent).
 
 use core::fmt;
 use std::collections::BTreeMap;
@@ -14,29 +15,30 @@ use super::roster::validate_member;
 use super::{LayoutId, Member, Roster, RosterError};
 use crate::types::NodeId;
 
-/// The members, and those who are gone.
+/// The grow-only set of all nodes that have ever been cluster members, with a record of which were removed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MemberRegistry {
-    /// Name, zone, weight and address are those of the greatest layout that named the node.
+    /// Each node's name, zone, weight and address, from the newest layout that listed the node.
     members: BTreeMap<NodeId, (LayoutId, Member)>,
     removed: BTreeMap<NodeId, Removal>,
 }
 
-/// Why a node is no member any more.
+/// The record of a node's permanent removal from the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
-    /// Who said so.
+    /// The party that declared the removal.
     pub by: RemovedBy,
-    /// What only this node had may be lost: its partitions need not wait for it.
+    /// Whether an administrator accepted the loss of writes that only this node had, so that its partitions need not
+    /// wait for it.
     pub accept_loss: bool,
 }
 
-/// Whose word it is that a node is gone.
+/// The party that removed a node from the cluster: an administrator or the node itself.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RemovedBy {
-    /// An administrator's, by name: the node is dead, and may have had something that nobody else has.
+    /// The named administrator declared the node dead. It may have held the only copy of some writes.
     Admin(String),
-    /// Its own: it has given everything away. Greater than an administrator's, for it leaves nothing to fear.
+    /// The node left after handing over all of its data. This wins over `Admin` in a merge, because nothing was lost.
     Itself,
 }
 
@@ -49,40 +51,40 @@ impl fmt::Display for RemovedBy {
     }
 }
 
-/// Bytes that are no register. Whose fault: the peer's, or the disk's. Nothing changed.
+/// An error from decoding a member registry that came from a peer or from disk. No state has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RegistryError {
-    /// A later program wrote them.
+    /// The registry has an unknown format version, probably from a newer release.
     #[error("the register of members has format {0}, which this program does not know: it needs a newer one")]
     Format(u8),
-    /// They cannot be read.
+    /// The bytes cannot be decoded as a member registry.
     #[error("the register of members is malformed")]
     Malformed,
-    /// A member that none can be.
+    /// A member has an invalid name, zone or weight.
     #[error(transparent)]
     Member(#[from] RosterError),
 }
 
-/// The record's first byte.
+/// The format version, stored in the first byte of an encoded registry.
 const FORMAT: u8 = 1;
-/// Longest name of an administrator, bytes: that of a certificate.
+/// Maximum length in bytes of an administrator's name, which matches the limit for names in certificates.
 const ADMIN_BYTES_MAX: usize = 64;
 
 impl MemberRegistry {
-    /// Adds the members that a layout came with, or what it says anew of them.
+    /// Adds the members of `roster`, and updates those whose entry comes from a layout older than `layout`.
     #[must_use]
     pub fn with_roster(self, layout: LayoutId, roster: &Roster) -> Self {
         let members = roster.members().iter().map(|member| (member.id, (layout, member.clone()))).collect();
         self.join(Self { members, removed: BTreeMap::new() })
     }
 
-    /// With one member gone.
+    /// Returns the registry with `node` marked as removed.
     #[must_use]
     pub fn with_removal(self, node: NodeId, removal: Removal) -> Self {
         self.join(Self { members: BTreeMap::new(), removed: BTreeMap::from([(node, removal)]) })
     }
 
-    /// What both know together.
+    /// Merges two registries, keeping the newest entry for each member and all removals.
     #[must_use]
     pub fn join(mut self, other: Self) -> Self {
         for (node, theirs) in other.members {
@@ -104,25 +106,25 @@ impl MemberRegistry {
         self
     }
 
-    /// Who may talk now, by rising id. Two administrators who did not know of each other may have given two nodes one
-    /// name.
+    /// Returns the members that have not been removed, in ID order. After concurrent changes by two administrators, two
+    /// members can have the same name.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         let is_active = |member: &&Member| !self.removed.contains_key(&member.id);
         self.all_members().filter(is_active)
     }
 
-    /// Everybody who was ever a member, by rising id.
+    /// Returns all current and removed members, in ID order.
     pub fn all_members(&self) -> impl Iterator<Item = &Member> {
         self.members.values().map(|(_, member)| member)
     }
 
-    /// What is known of a node, gone or not.
+    /// Returns the entry of `node`, even if the node was removed.
     #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.get(&node).map(|(_, member)| member)
     }
 
-    /// Names those who are gone; 0 while nobody is.
+    /// Returns a hash of all removals, or 0 if there are none.
     #[must_use]
     pub fn removals_digest(&self) -> u64 {
         match self.removed.is_empty() {
@@ -133,31 +135,31 @@ impl MemberRegistry {
         }
     }
 
-    /// Whether and why a node is gone.
+    /// Returns the removal record of `node`, or `None` if it has not been removed.
     #[must_use]
     pub fn removal(&self, node: NodeId) -> Option<&Removal> {
         self.removed.get(&node)
     }
 
-    /// How each of those who are gone went.
+    /// Returns the removal records of all removed nodes.
     pub fn removals(&self) -> impl Iterator<Item = &Removal> {
         self.removed.values()
     }
 
-    /// Names the register: equal ones have the same.
+    /// Returns a hash of the entire registry.
     #[must_use]
     pub fn digest(&self) -> u64 {
         xxh3_64(&self.to_record())
     }
 
-    /// The register as bytes, for the node's own records and for frames.
+    /// Encodes the registry for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
         postcard::to_allocvec(&(FORMAT, self)).expect("postcard can write every type of a register")
     }
 
-    /// Reads [`MemberRegistry::to_record`]. The number of nodes has no bound but the record's length: nobody is ever
-    /// taken out.
+    /// Decodes and validates a registry that [`MemberRegistry::to_record`] encoded. Only the record's length limits the
+    /// number of nodes, because entries are never deleted.
     pub fn from_record(record: &[u8]) -> Result<Self, RegistryError> {
         match record.first() {
             Some(&FORMAT) => {}

@@ -1,49 +1,50 @@
-//! What members tell each other of their cluster: who may talk, who is to own what, and what tables do.
+//! The cluster metadata that members replicate: membership, layout and table settings.
 //!
-//! The [`Register`] only grows, of two layouts the greater is followed, and of two settings of a table the later. So
-//! members that hear the same, in whatever order, end with the same charter, and nobody has to lead. It says what is
-//! *wanted*; who owns a partition now is its [`ReplicaConfig`](super::ReplicaConfig).
+//! The [`MemberRegistry`] only grows, the greater of two layouts wins, and the later settings of a table win. Members
+//! therefore converge without a leader, regardless of the order of updates. The metadata describes the *desired*
+//! placement; a partition's actual owners are in its [`ReplicaConfig`](super::ReplicaConfig).
 
 use super::{Layout, LayoutError, Member, MemberRegistry, RegistryError, Roster, Tables, TablesError};
 use crate::types::NodeId;
 
-/// The register of members, the newest layout, and the tables that were changed since the cluster's first day.
+/// The cluster-wide state that every node stores: members, the newest partition layout and changed table settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterMetadata {
     registry: MemberRegistry,
     layout: Layout,
-    /// The one that it changes: how far the change is, and how it is undone.
+    /// The parent of `layout`, used to report the progress of a change and to undo it.
     previous_layout: Option<Layout>,
     tables: Tables,
 }
 
-/// Bytes that are no charter. Whose fault: the peer's, or the disk's. Nothing changed.
+/// An error from decoding cluster metadata that came from a peer or from disk. No state has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
-    /// A later program wrote them.
+    /// The metadata has an unknown format version, probably from a newer release.
     #[error("the cluster's charter has format {0}, which this program does not know: it needs a newer one")]
     Format(u8),
-    /// They cannot be read.
+    /// The bytes cannot be decoded as cluster metadata.
     #[error("the cluster's charter is malformed")]
     Malformed,
-    /// The record of the members is malformed.
+    /// The member registry is invalid.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// The layout is malformed.
+    /// The layout is invalid.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The record of the tables is malformed.
+    /// The table settings are invalid.
     #[error(transparent)]
     Tables(#[from] TablesError),
 }
 
-/// The record's first byte.
+/// The format version, stored in the first byte of encoded cluster metadata.
 const FORMAT: u8 = 2;
-/// The format and the records of the registry, the layout and the previous layout. The tables' record follows.
+/// The prefix of encoded cluster metadata: format version, registry, layout and previous layout. The table settings
+/// follow it.
 type EncodedMetadata = (u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>);
 
 impl ClusterMetadata {
-    /// Of a layout and all who are members with it. Everybody whom the layout names has to be among them.
+    /// Creates cluster metadata without table settings. Fails if `layout` refers to a node that is not in `registry`.
     pub fn new(registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
         let mut named = layout.nodes().iter().chain(layout.leaving());
         match named.find(|node| registry.member(**node).is_none()) {
@@ -52,50 +53,51 @@ impl ClusterMetadata {
         }
     }
 
-    /// That of a cluster's first day.
+    /// Creates the metadata of a new cluster. Fails if `layout` refers to a node that is not in `roster`.
     pub fn initial(roster: &Roster, layout: Layout) -> Result<Self, LayoutError> {
         Self::new(MemberRegistry::default().with_roster(layout.id(), roster), layout)
     }
 
-    /// What follows on it: another layout, and perhaps members that are new or gone.
+    /// Returns the metadata with a new `layout` and with `registry` merged in. Fails if `layout` refers to an unknown
+    /// node.
     pub fn next(&self, registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
         let previous = (layout.parent() == self.layout.id()).then(|| self.layout.clone());
         let tables = self.tables.clone();
         Ok(Self { previous_layout: previous, tables, ..Self::new(self.registry.clone().join(registry), layout)? })
     }
 
-    /// The same where so much more is known of tables.
+    /// Returns the metadata with the settings in `tables` merged in.
     #[must_use]
     pub fn with_tables(mut self, tables: Tables) -> Self {
         self.tables = self.tables.join(tables);
         self
     }
 
-    /// Who was ever a member.
+    /// Returns the registry of all current and removed members.
     #[must_use]
     pub const fn registry(&self) -> &MemberRegistry {
         &self.registry
     }
 
-    /// What is wanted.
+    /// Returns the newest layout, which is the target of rebalancing.
     #[must_use]
     pub const fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// The tables that were changed since the cluster's first day.
+    /// Returns the table settings that were changed since the cluster was created.
     #[must_use]
     pub const fn tables(&self) -> &Tables {
         &self.tables
     }
 
-    /// The layout that the newest one changes, if it is known here.
+    /// Returns the parent of the newest layout, if this node knows it.
     #[must_use]
     pub const fn previous_layout(&self) -> Option<&Layout> {
         self.previous_layout.as_ref()
     }
 
-    /// What both know together.
+    /// Merges two copies of the cluster metadata, component by component.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let layout = self.layout.join(other.layout);
@@ -108,8 +110,8 @@ impl ClusterMetadata {
         Self { registry, layout, previous_layout: previous, tables }
     }
 
-    /// The members of now. Who is gone stays among them for as long as the newest layout names it: two administrators
-    /// may not have known of each other.
+    /// Returns the current members. A removed node is included as long as the newest layout assigns partitions to it,
+    /// which can happen after concurrent changes by two administrators.
     #[must_use]
     pub fn roster(&self) -> Roster {
         let is_named = |node: NodeId| self.layout.nodes().binary_search(&node).is_ok();
@@ -117,7 +119,7 @@ impl ClusterMetadata {
         Roster::with_unique_names(self.registry.all_members().filter(is_active).cloned().collect())
     }
 
-    /// What gossip compares: one number for who is a member and what tables do, and one for the layout.
+    /// Returns the two digests that gossip compares: one of the members and table settings, and one of the layout.
     #[must_use]
     pub fn digests(&self) -> (u64, u64) {
         (
@@ -126,7 +128,7 @@ impl ClusterMetadata {
         )
     }
 
-    /// The charter as bytes, for frames and stores.
+    /// Encodes the cluster metadata for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
         let previous = self.previous_layout.as_ref().map(Layout::to_record);
@@ -136,7 +138,7 @@ impl ClusterMetadata {
         record
     }
 
-    /// Reads [`ClusterMetadata::to_record`].
+    /// Decodes and validates metadata that [`ClusterMetadata::to_record`] encoded.
     pub fn from_record(record: &[u8]) -> Result<Self, MetadataError> {
         match record.first() {
             Some(&FORMAT) => {}
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn two_changes_that_did_not_know_of_each_other_end_as_one() {
+    fn concurrent_layout_changes_converge() {
         let (a, b) = (grown(&initial(), 4), grown(&initial(), 5));
         let joined = a.clone().join(b.clone());
         assert_eq!(joined, b.clone().join(a.clone()));
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_gone_is_no_member_unless_the_newest_layout_names_it() {
+    fn removed_node_leaves_the_roster_unless_the_layout_lists_it() {
         let removal = Removal { by: RemovedBy::Itself, accept_loss: false };
         let grown = grown(&initial(), 4);
         let without = |node: u128| {
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_tables_do_is_part_of_it_and_outlives_changes_of_the_layout() {
+    fn table_settings_change_the_digest_and_survive_layout_changes() {
         let name = TableName::new("carts".into()).unwrap();
         let settings = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ..TableSettings::default() };
         let change = initial().tables().change(&name, Some(settings), "ann", WallTime::from_millis(1)).unwrap();
@@ -227,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_and_foreign_bytes_are_refused() {
+    fn truncated_padded_or_inconsistent_metadata_is_rejected() {
         let name = TableName::new("carts".into()).unwrap();
         let dropped = initial().tables().change(&name, None, "ann", WallTime::from_millis(1)).unwrap();
         for record in [initial(), initial().with_tables(dropped)].map(|metadata| metadata.to_record()) {

@@ -1,11 +1,14 @@
-//! Which nodes own a key: hash -> partition -> N owners (Dynamo 4.2 and 6.2, strategy 3: equal partitions).
+//! Data placement: maps a key to a partition, and a partition to its N owners.
+//!
+//! Partitions are equal ranges of the hash space, as in Dynamo (sections 4.2 and 6.2, strategy 3).
 //!
 //! ```text
 //!   key --xxh3--> 64-bit hash --top bits--> partition --layout--> N owners, then fallbacks
 //! ```
 //!
-//! A [`Layout`] is planned once and then carried whole, to stores, nodes and clients: who gets it checks that it can be
-//! followed and has the name of its content.
+//! A [`Layout`] is planned once and then stored and sent in full. Nodes and clients that receive one check that it is
+//! valid and that its ID matches its content. [`Ownership`] moves each partition to the owners in the newest layout;
+//! see `src/docs/rebalancing.md`.
 
 mod balance;
 mod hash;

@@ -1,117 +1,123 @@
-//! One node's part in who owns one partition: what it has to do so that ownership moves, and nothing else.
+//! The per-node state machine that moves the ownership of one partition. See `src/docs/rebalancing.md`.
 //!
 //! ```text
-//!   guest    wanted by the newest layout, in no live crew: copies, compares, says "warm"
-//!   joining  in an open crew: compares with the owners of all live crews, says "ready"
-//!   owner    in the settled crew, or ready
-//!   leaving  holds a copy and is in no live crew: compares once more with all owners, and drops it
+//!   learner   in the newest layout, but in no replica set: copies, runs exchanges, announces Warm
+//!   joining   in a pending set: runs exchanges with the owners of all sets, announces Ready
+//!   owner     in the current set, or ready
+//!   leaving   has a copy, but is in no set: runs a final exchange with every owner, drops the copy
 //! ```
 //!
 //! ```text
-//!   all guests warm     a settled owner opens the newest layout's crew       {a b c}  ->  {a b c} + {a b m}
-//!   all newcomers ready whoever hears it settles that crew                   ->  {a b m}
+//!   all learners warm      a current owner adds the pending set       {a b c}  ->  {a b c} + {a b m}
+//!   all new owners ready   any node that learns it promotes the set            ->  {a b m}
 //! ```
 //!
-//! It is a value without clock, disk or network. [`Ownership::actions`] says what there is to do as things stand; its
-//! caller does that, tells what came of it, and asks again, at least once a second: what was said is said again until
-//! the holding has another name, for a frame may be lost. What is agreed under one name proves nothing under the next,
-//! so that each [`Ownership::adopt`] begins anew.
+//! [`Ownership`] has no access to a clock, a disk or the network. The caller performs the [`Ownership::actions`],
+//! reports the results and polls again, at least once per second. Announcements repeat until the replica configuration
+//! changes, because a frame may be lost. Progress under one configuration proves nothing under the next, so
+//! [`Ownership::adopt`] resets it.
 //!
-//! Why nothing is lost: an answer counts under exactly one name ([`ReplicaConfig::id`]), and needs a quorum of every
-//! live crew. A crew settles when its newcomers were compared with so many owners of each live crew that those who are
-//! left make no quorum under an earlier name. The checker in `tests/model.rs` runs these very values through every
-//! order of events, of small clusters.
+//! # Correctness
 //!
-//! A crew without a new owner, such as the same ones in another order, waits until one of them was compared in this
-//! way. H6 as it was designed let it settle at once. But only those comparisons prove that the holding is not an old
-//! one: an owner that had missed a move took the way back for no move at all, settled it alone, and reads went to nodes
-//! that had given the partition away (seed 9200000887).
+//! A reply counts under exactly one [`ReplicaConfig::id`], and an operation needs a quorum in every replica set. A set
+//! is promoted once its new owners have completed exchanges with so many owners of each set that the rest cannot form a
+//! quorum under an earlier configuration. The model checker in `tests/model.rs` explores the interleavings of this code
+//! in small clusters.
 //!
-//! *Caveats.* What becomes of deletes, hints and requests under way is not decided here.
+//! A pending set without a new owner, such as a reordering of the same nodes, still waits until one of its nodes has
+//! completed these exchanges: H6 (promotion needs ready owners). Only the exchanges prove that the configuration is not
+//! outdated. Without them, an owner that had missed a move mistook its reversal for a reordering and promoted it alone,
+//! and reads went to nodes that had dropped the partition (seed 9200000887).
+//!
+//! # Limitations
+//!
+//! This module does not handle deletes, hints or requests in flight.
 
 use std::collections::BTreeSet;
 
 use super::{MemberRegistry, RemovedBy, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
-/// Owners of all live crews together, at most: an operation has a slot for each (`coordinator::SLOTS_MAX`).
+/// Maximum number of distinct owners across all replica sets of a partition. An operation has one slot for each
+/// (`coordinator::SLOTS_MAX`).
 const OWNERS_MAX: usize = 32;
 
-/// What a node is to a partition.
+/// A node's role in one partition: owner, not an owner, or an intermediate stage of rebalancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReplicaRole {
-    /// It has what the others have, and coordinates.
+    /// The node has a complete copy of the partition and coordinates requests.
     Owner,
-    /// It counts in its own crew, and passes requests on to settled owners.
+    /// The node counts toward the quorum of its pending replica set, but forwards requests to the current owners.
     Joining,
-    /// It copies, and counts nowhere.
+    /// The node is copying the partition and counts toward no quorum.
     Learner,
-    /// It has a copy that it does not own any more: it gives away what only it has.
+    /// The node no longer owns the partition, and is handing its copy over to the owners.
     Leaving,
-    /// It has nothing to do with it.
+    /// The node neither owns nor stores the partition.
     NotOwner,
 }
 
-/// What a node tells others about itself, under the name of its holding.
+/// The progress that a node announces while it takes over a partition. It is valid for one replica configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CatchUpStatus {
-    /// As a guest: it has agreed with the settled owners once.
+    /// The learner has completed its exchanges with the current owners.
     Warm,
-    /// As a newcomer: it has what was ever confirmed under an earlier name.
+    /// The new owner has every write that was acknowledged under an earlier configuration.
     Ready,
 }
 
-/// Something to do.
+/// A step of a partition move that the [`Ownership`] state machine requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Write this holding down, and call [`Ownership::adopt`] when that is fsynced. Then tell it to all its owners.
+    /// Persist this configuration and call [`Ownership::adopt`] once it is fsynced. Then send it to all of its owners.
     Adopt(ReplicaConfig),
-    /// Complete an exchange with this node, begun from now on and with the same name on both sides; fsync,
-    /// and call [`Ownership::handle_compared`].
+    /// Run a new exchange with this node, under the same configuration ID on both sides. Then fsync and call
+    /// [`Ownership::handle_compared`].
     Compare(NodeId),
-    /// Tell these nodes.
+    /// Send this node's catch-up status to the listed nodes.
     Announce(CatchUpStatus, Vec<NodeId>),
-    /// Everybody has what this node has: drop the copy, and call [`Ownership::handle_dropped`].
+    /// Drop the local copy, whose data all owners now have, and call [`Ownership::handle_dropped`].
     DropReplica,
 }
 
-/// What is known of the other members.
+/// The information about other members that a partition move depends on, such as which are removed or unreachable.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerView<'a> {
-    /// Who is gone, and by whose word.
+    /// The member registry, which records the removed nodes and who removed them.
     pub registry: &'a MemberRegistry,
-    /// Who has not answered for a minute, and is not waited for where others are enough.
+    /// The nodes that have been unreachable for a minute. A move skips them if enough other owners take part.
     pub absent: &'a BTreeSet<NodeId>,
-    /// All of them have told who owns the partition, as far as they know; while a crew is open, that they go by this
-    /// very holding.
+    /// Whether every member has reported its replica configuration for the partition. While a set is pending, each must
+    /// have reported the same configuration as this node's.
     pub all_reported: bool,
 }
 
-/// A node's part in one partition.
+/// A state machine that tracks this node's role in one partition and decides the next steps of moving it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Ownership {
     me: NodeId,
-    /// Copies that a write needs, and a read, in calm times.
+    /// The default read and write quorum within one replica set.
     quorum: u8,
-    /// In force: written down.
+    /// The configuration in effect, which is persisted.
     config: ReplicaConfig,
-    /// In force, joined with all that was heard since.
+    /// The merge of `config` and all configurations received since it was adopted.
     latest_config: ReplicaConfig,
     desired: ReplicaSet,
-    /// This node stores something of the partition.
+    /// Whether this node stores any data of the partition.
     has_copy: bool,
-    /// It may have lost something of it.
+    /// Whether this node may have lost writes of the partition.
     unverified: bool,
-    /// Nothing is to begin to move for now.
+    /// Whether rebalancing is paused, so that no new move starts.
     paused: bool,
-    // Under the present name:
+    // Progress under `config`, which is reset when the configuration changes.
     compared: BTreeSet<NodeId>,
     warm: BTreeSet<NodeId>,
     ready: BTreeSet<NodeId>,
 }
 
 impl Ownership {
-    /// The part of `me` in a partition of which it knows this holding. `quorum` is the layout's, not a request's.
+    /// Creates the state machine of node `me` for a partition with the replica configuration `config`. `quorum` is the
+    /// layout's majority, not the quorum of a request.
     #[must_use]
     pub fn new(me: NodeId, quorum: u8, config: ReplicaConfig, has_copy: bool) -> Self {
         let desired = config.replica_sets().last().unwrap_or(config.current()).clone();
@@ -130,13 +136,13 @@ impl Ownership {
         }
     }
 
-    /// The holding by which this node goes.
+    /// Returns the replica configuration in effect on this node.
     #[must_use]
     pub const fn config(&self) -> &ReplicaConfig {
         &self.config
     }
 
-    /// What this node is to the partition now.
+    /// Returns this node's current role in the partition.
     #[must_use]
     pub fn role(&self) -> ReplicaRole {
         let is_in = |replica_set: &ReplicaSet| replica_set.owners().contains(&self.me);
@@ -153,9 +159,10 @@ impl Ownership {
         }
     }
 
-    /// The newest layout that this node knows gives the partition to this crew. One that is older changes nothing.
-    /// Where a guest becomes one that leaves, or the reverse, no exchange counts that was begun before: the one has to
-    /// take everything, the other to give it.
+    /// Sets the replica set that the newest layout assigns to the partition. A set from an older layout is ignored.
+    ///
+    /// If a learner becomes a leaving node, or the reverse, earlier exchanges no longer count: a learner must receive
+    /// everything, whereas a leaving node must hand everything over.
     pub fn handle_layout(&mut self, desired: ReplicaSet) {
         let before = self.role();
         if desired > self.desired {
@@ -166,13 +173,15 @@ impl Ownership {
         }
     }
 
-    /// Somebody has told its holding. Whether that one lacks something: then this node's own is to be told back.
+    /// Merges a replica configuration received from a peer. Returns `true` if the peer's is outdated, in which case the
+    /// caller should send this node's configuration back.
     pub fn handle_config(&mut self, theirs: &ReplicaConfig) -> bool {
         self.latest_config = self.latest_config.clone().join(theirs.clone());
         self.latest_config != *theirs
     }
 
-    /// A node has said this of itself, under the name of this node's own holding. Under any other name it says nothing.
+    /// Records that `from` is warm or ready. The caller must ignore announcements whose configuration ID differs from
+    /// this node's.
     pub fn handle_catch_up(&mut self, from: NodeId, status: CatchUpStatus) {
         match status {
             CatchUpStatus::Warm => self.warm.insert(from),
@@ -180,14 +189,14 @@ impl Ownership {
         };
     }
 
-    /// An exchange with a node is complete that was begun under the present name, and all that it brought is fsynced.
-    /// One with a node that doubts its own disk is none.
+    /// Records a completed exchange with `peer`. The exchange must have started under the present configuration, its
+    /// results must be fsynced, and `peer` must not be unverified.
     pub fn handle_compared(&mut self, peer: NodeId) {
         self.has_copy = true;
         self.compared.insert(peer);
     }
 
-    /// A node may have lost what it had: what it said of itself, and what was compared with it, proves nothing.
+    /// Discards the announcements of `node` and the exchanges with it, because it may have lost data.
     pub fn handle_loss(&mut self, node: NodeId) {
         if node == self.me {
             self.compared.clear();
@@ -198,29 +207,30 @@ impl Ownership {
         }
     }
 
-    /// Whether this node may have lost something, and was not compared with all others since.
+    /// Sets whether this node is unverified: it may have lost writes and has not yet caught up with all other owners.
     pub fn set_unverified(&mut self, unverified: bool) {
         self.unverified = unverified;
     }
 
-    /// Whether an administrator wants nothing to begin to move. What is taken over already goes on: an open crew is
-    /// needed by every operation.
+    /// Pauses or resumes rebalancing. A move that already has a pending set continues, because every operation depends
+    /// on that set.
     pub fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
     }
 
-    /// There is a place for the partition here: it may hold something from now on.
+    /// Records that local storage for the partition was created, so this node may hold data from now on.
     pub fn handle_created(&mut self) {
         self.has_copy = true;
     }
 
-    /// The copy is dropped.
+    /// Records that the local copy of the partition was dropped.
     pub fn handle_dropped(&mut self) {
         self.has_copy = false;
         self.compared.clear();
     }
 
-    /// Goes by a holding that is written down.
+    /// Switches to a replica configuration that has been persisted. A changed configuration resets the progress of the
+    /// move.
     pub fn adopt(&mut self, config: ReplicaConfig) {
         self.latest_config = self.latest_config.clone().join(config.clone());
         if self.config != config {
@@ -231,7 +241,7 @@ impl Ownership {
         }
     }
 
-    /// Whether nothing is going to change before somebody says something new.
+    /// Returns whether this node has nothing to do for the partition until a new layout or configuration arrives.
     #[must_use]
     pub fn is_stable(&self) -> bool {
         self.latest_config == self.config
@@ -244,18 +254,19 @@ impl Ownership {
             }
     }
 
-    /// What there is to do as things stand. The same is said again until it is done.
+    /// Returns the actions that the move needs next. Each action is returned again until its result is reported.
     #[must_use]
     pub fn actions(&mut self, peers: PeerView<'_>) -> Vec<Action> {
         let role = self.role();
         let partners = self.partners(peers);
         let uncompared = self.uncompared(&partners, peers);
-        // Whoever answers takes part, also where fewer would do: what only it has is not left behind.
+        // Every reachable partner takes part, even if fewer would suffice, so that writes that only one of them has are
+        // not left behind.
         let all_compared = uncompared.iter().all(|node| peers.absent.contains(node));
         let is_active = |node: &NodeId| peers.registry.removal(*node).is_none();
         let without_self = |nodes: &[NodeId]| nodes.iter().copied().filter(|node| *node != self.me).collect();
         let announcement = match role {
-            // Where all owners are gone this may be the last copy.
+            // If all owners have been removed, this may be the last copy, so keep it.
             ReplicaRole::Leaving if uncompared.is_empty() && partners.iter().any(is_active) => {
                 Some(Action::DropReplica)
             }
@@ -275,12 +286,12 @@ impl Ownership {
             }
             _ => None,
         };
-        // First: what is agreed under this name is of no use under the next.
+        // `Adopt` comes first, because progress under this configuration is useless under the next.
         let next = self.next_config(peers).map(Action::Adopt);
         next.into_iter().chain(announcement).chain(uncompared.into_iter().map(Action::Compare)).collect()
     }
 
-    /// Whom this node has to be compared with.
+    /// Returns the nodes with which this node must complete an exchange in its current role.
     fn partners(&self, peers: PeerView<'_>) -> Vec<NodeId> {
         match self.role() {
             ReplicaRole::Learner if self.paused => Vec::new(),
@@ -293,7 +304,7 @@ impl Ownership {
         }
     }
 
-    /// Those of them with whom it was not yet.
+    /// Returns the `partners` that still need an exchange, excluding this node and removed nodes.
     fn uncompared(&self, partners: &[NodeId], peers: PeerView<'_>) -> Vec<NodeId> {
         let is_due = |node: &NodeId| {
             *node != self.me && !self.compared.contains(node) && peers.registry.removal(*node).is_none()
@@ -301,8 +312,8 @@ impl Ownership {
         partners.iter().copied().filter(is_due).collect()
     }
 
-    /// Whom the move of the partition waits for, as far as this node sees: to be compared with it, or to say that they
-    /// have caught up. Nobody, when it rests.
+    /// Returns the nodes that the move is waiting for, as seen from this node: exchange partners, or nodes that have
+    /// not announced that they caught up. The list is empty if the partition is not moving.
     #[must_use]
     pub fn waits_for(&self, peers: PeerView<'_>) -> Vec<NodeId> {
         let uncompared = self.uncompared(&self.partners(peers), peers);
@@ -318,7 +329,8 @@ impl Ownership {
         }
     }
 
-    /// What the holding becomes, by what was heard or by what this node may decide.
+    /// Returns the next configuration to adopt, if any: one learned from peers, a promotion, or one with a new pending
+    /// set.
     fn next_config(&self, peers: PeerView<'_>) -> Option<ReplicaConfig> {
         if self.latest_config != self.config {
             return Some(self.latest_config.clone());
@@ -331,7 +343,7 @@ impl Ownership {
         if !is_current && !is_orphan || self.paused || self.desired.owners() == self.newest().owners() {
             return None;
         }
-        // Too many of those who are wanted are gone: their layout is to be planned anew.
+        // If too many desired owners were removed to form a quorum, wait for a new layout.
         let active = self.desired.owners().iter().filter(|owner| peers.registry.removal(**owner).is_none()).count();
         if active < usize::from(self.quorum).min(self.desired.owners().len()) {
             return None;
@@ -340,13 +352,13 @@ impl Ownership {
         let learners = self.desired.owners().iter().filter(|owner| !owners.contains(owner));
         let mut learners = learners.filter(|learner| peers.registry.removal(**learner).is_none());
         let next = match self.incoming_owners(peers).next() {
-            // Of a newest crew that is all gone none will ever make room for another.
+            // A newest set whose nodes were all removed is never promoted, so bypass the limit on pending sets.
             None if self.desired > *self.newest() => ReplicaConfig::new(self.config.current().clone())
                 .with_pending(self.desired.clone())?
                 .join(self.config.clone()),
             _ => self.config.with_pending(self.desired.clone())?,
         };
-        // Nobody is left with whom a guest could agree.
+        // An orphaned partition has no owner left that a learner could catch up with.
         let all_warm = is_orphan || learners.all(|learner| self.warm.contains(learner));
         (all_warm && next.owners().len() <= OWNERS_MAX).then_some(next)
     }
@@ -354,8 +366,8 @@ impl Ownership {
     /// Returns whether this node has to add the desired replica set itself, because no current owner is left to add one
     /// and no owner of the newest set is left to be promoted.
     ///
-    /// The last owners may be nodes that this one has never heard of, so the loss of every dead member must have been
-    /// accepted. A member that still has a copy gives it to the new owners.
+    /// The last owners may be unknown to this node, so the loss of every dead member must have been accepted. A member
+    /// that still has a copy hands it over to the new owners.
     fn is_orphaned(&self, peers: PeerView<'_>) -> bool {
         let is_removed = |node: &NodeId| peers.registry.removal(*node).is_some();
         peers.all_reported
@@ -368,20 +380,21 @@ impl Ownership {
         self.config.pending().last().unwrap_or(self.config.current())
     }
 
-    /// Who of the newest open crew is compared with all live ones: those who may lack something, or else all of it.
+    /// Returns the nodes of the newest pending set that must run exchanges with all replica sets: those that may lack
+    /// writes, or all of its nodes if none does.
     fn newcomers(&self, peers: PeerView<'_>) -> Vec<NodeId> {
         let lagging: Vec<NodeId> = self.incoming_owners(peers).filter(|node| self.needs_catch_up(*node)).collect();
         if lagging.is_empty() { self.incoming_owners(peers).collect() } else { lagging }
     }
 
-    /// Those of the newest open crew who are not gone.
+    /// Returns the nodes of the newest pending set that have not been removed.
     fn incoming_owners(&self, peers: PeerView<'_>) -> impl Iterator<Item = NodeId> {
         let owners = self.config.pending().last().into_iter().flat_map(ReplicaSet::owners);
         owners.copied().filter(move |node| peers.registry.removal(*node).is_none())
     }
 
-    /// Whether one of them has to catch up: whoever is not in every live crew. All of a crew that is smaller than
-    /// another: fewer of them make a quorum.
+    /// Returns whether `node` of the newest set may lack writes because it is missing from another set. If the newest
+    /// set is smaller than another, all of its nodes must catch up, because fewer of them form a quorum.
     fn needs_catch_up(&self, node: NodeId) -> bool {
         let size = self.newest().owners().len();
         self.config
@@ -389,20 +402,24 @@ impl Ownership {
             .any(|replica_set| replica_set.owners().len() > size || !replica_set.owners().contains(&node))
     }
 
-    /// Whether this guest can be one of its crew once that is open. In doubt it does not count there: where too few
-    /// others do, the crew would not settle before the doubt ends, and answer nobody until then.
+    /// Returns whether the desired set could form a quorum once this learner joins it.
+    ///
+    /// An unverified learner does not count. If too few other nodes do, the pending set could neither serve requests
+    /// nor be promoted until the learner is verified.
     fn can_count(&self, peers: PeerView<'_>) -> bool {
         !self.unverified || self.has_compared_enough(&self.desired, peers)
     }
 
-    /// Whether this newcomer has all that was confirmed under earlier names.
+    /// Returns whether this new owner has every write that was acknowledged under earlier configurations.
     fn is_ready(&self, peers: PeerView<'_>) -> bool {
         self.config.replica_sets().all(|replica_set| self.has_compared_enough(replica_set, peers))
             && (peers.all_reported || !self.needs_all_members(peers))
     }
 
-    /// Whether this newcomer has to hear from every member that it goes by the same holding. So many of a crew are gone
-    /// that those who are left prove nothing: the others may have given the partition away before they went.
+    /// Returns whether this new owner needs every member to confirm that it uses the same replica configuration.
+    ///
+    /// That is the case when too few nodes of a set remain to prove that the configuration is current: the removed
+    /// nodes may have handed the partition over before they left.
     #[must_use]
     pub fn needs_all_members(&self, peers: PeerView<'_>) -> bool {
         let is_short = |replica_set: &ReplicaSet| {
@@ -415,14 +432,16 @@ impl Ownership {
     fn can_promote(&self, peers: PeerView<'_>) -> bool {
         let is_ready = |node: NodeId| self.ready.contains(&node);
         let has_survivors = |replica_set: &ReplicaSet| self.required_comparisons(replica_set, peers).is_some();
-        // Also where nobody lacks anything: see the head. Nor does a crew settle of which all are gone, as its opener
-        // may not have known: whoever has the data would drop it.
+        // At least one node must be ready even if none lacks writes; see the module documentation. This also prevents
+        // the promotion of a set whose nodes were all removed, which the node that added the set may not have known.
+        // The old owners would otherwise drop the data.
         self.incoming_owners(peers).any(is_ready)
             && self.incoming_owners(peers).filter(|node| self.needs_catch_up(*node)).all(is_ready)
             && self.config.replica_sets().all(has_survivors)
     }
 
-    /// Whether so many of a crew took part, this node among them unless it is in doubt, that the others make no quorum.
+    /// Returns whether this node has completed exchanges with so many owners of `replica_set` that the rest cannot form
+    /// a quorum. This node counts itself unless it is unverified.
     fn has_compared_enough(&self, replica_set: &ReplicaSet, peers: PeerView<'_>) -> bool {
         let has_all = |node: &NodeId| if *node == self.me { !self.unverified } else { self.compared.contains(node) };
         let was_compared = |node: &&NodeId| has_all(node) && peers.registry.removal(**node).is_none();
@@ -430,18 +449,19 @@ impl Ownership {
         self.required_comparisons(replica_set, peers).is_some_and(|needed| count >= needed)
     }
 
-    /// So many owners of a crew that the rest make neither a quorum nor a majority.
+    /// Returns the smallest majority of `replica_set` that leaves too few other owners to form a quorum.
     fn blocking_quorum(&self, replica_set: &ReplicaSet) -> usize {
         let size = replica_set.owners().len();
         (size - usize::from(self.quorum).min(size) + 1).max(size / 2 + 1)
     }
 
-    /// How many owners of a crew have to take part. None when too many of them were given up: what only they have is
-    /// lost, and an administrator has to say that it may be.
+    /// Returns the number of owners of `replica_set` that must take part in a catch-up. Returns `None` if so many were
+    /// declared dead that writes may be lost, until an administrator accepts the loss.
     fn required_comparisons(&self, replica_set: &ReplicaSet, peers: PeerView<'_>) -> Option<usize> {
         let remaining = replica_set.owners().iter().filter(|node| peers.registry.removal(**node).is_none()).count();
-        // Who has left by itself owned nothing by then. Either it is in a crew of an administrator who did not know
-        // that, and has never answered there; or this holding is an old one, which `needs_all_members` finds out.
+        // A node that removed itself owned nothing by then. Either an administrator who was unaware of that put it in
+        // this set, where it never served a request, or this configuration is outdated, which `needs_all_members`
+        // detects.
         let needed = self.blocking_quorum(replica_set).min(remaining);
         // Unverified owners hold up the move anyway, because no exchange with them counts toward `needed`.
         (!replica_set.has_unaccepted_loss(self.quorum, peers.registry, |_| false)).then_some(needed)

@@ -1,17 +1,18 @@
-//! How many partitions a cluster needs. Their number is chosen once, so it is for the nodes that there may be one day.
+//! The choice of the partition count. It is fixed at creation, so it must suit the cluster's largest future size.
 //!
-//! A node owns whole partitions. With 30 nodes and 64 partitions of three copies, some have 7 and some 6: the fullest
-//! has 9 % more than its share, and who is sized for it leaves that much of all others unused.
+//! A partition cannot be split between nodes. With 30 nodes, 64 partitions and three replicas, some nodes own 7
+//! partitions and some own 6. The fullest has 9% more than its share, so sizing all nodes for it wastes that much
+//! capacity.
 
 use crate::types::limits::PARTITIONS_MAX;
 
-/// Copies that a node should have at least when the cluster is as large as it may get: the fullest then has at most a
-/// sixteenth more than its share. More would cost every node memory for each.
+/// Target number of partition replicas per node at the cluster's maximum size. The fullest node then exceeds its share
+/// by at most 1/16. More partitions would cost memory on every node.
 const TARGET_REPLICAS_PER_NODE: usize = 16;
-/// Copies below which the cluster is too coarse: the fullest node may have a quarter more than its share.
+/// Number of partition replicas per node below which the fullest node may exceed its share by a quarter.
 const MIN_REPLICAS_PER_NODE: usize = 4;
 
-/// The number of partitions for a new cluster that may grow to so many nodes.
+/// Returns the partition count for a new cluster that may grow to `nodes` nodes.
 #[must_use]
 pub fn partitions_for(nodes: usize, replicas: u8) -> u32 {
     let wanted =
@@ -19,7 +20,7 @@ pub fn partitions_for(nodes: usize, replicas: u8) -> u32 {
     u32::try_from(wanted.next_power_of_two()).expect("there are at most 65,536 partitions")
 }
 
-/// Whether so many nodes are too many for the partitions: the load can no longer follow their weights.
+/// Returns whether there are too few partitions to distribute the load over `nodes` nodes according to their weights.
 #[must_use]
 pub fn is_too_coarse(partitions: u32, replicas: u8, nodes: usize) -> bool {
     let copies = partitions as usize * usize::from(replicas).min(nodes);
@@ -31,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_are_for_the_nodes_that_there_may_be() {
+    fn partition_count_scales_with_the_maximum_cluster_size() {
         let wanted = [(1, 3, 8), (3, 3, 16), (10, 3, 64), (12, 3, 64), (13, 3, 128), (100, 3, 1024), (4096, 1, 65_536)];
         for (nodes, replicas, partitions) in wanted {
             assert_eq!(partitions_for(nodes, replicas), partitions, "{nodes} nodes");

@@ -1,15 +1,17 @@
-//! Who takes what: the assignment of a first layout.
+//! The planner for a cluster's first layout.
 //!
-//! Each node gets a quota of replica positions by weight, at most one per partition. Partitions then take, one after
-//! the other, the N nodes with the most quota left, from as many zones as possible. Taking the fullest first keeps the
-//! quotas feasible to the end (the argument of Gale and Ryser), so the load is within one position of the weight.
+//! Each node gets a quota of replicas by weight, at most one per partition. Each partition in turn takes the N nodes
+//! with the most remaining quota, from as many zones as possible. Choosing the largest quotas first keeps the rest
+//! feasible (the Gale-Ryser argument), so each node's load is within one replica of its weighted share.
 
 use std::collections::BTreeMap;
 
 use super::{RingParameters, Roster};
 
-/// The owners of every partition, as indices into the roster, the same number for each: `replicas`, or all members
-/// while there are fewer. Deterministic in both arguments.
+/// Assigns the partitions of a new cluster to its members, deterministically.
+///
+/// Returns the concatenated owners of all partitions, as indices into the roster. Each partition has `replicas` owners,
+/// or all members if there are fewer.
 #[must_use]
 pub fn plan(roster: &Roster, parameters: RingParameters) -> Vec<u16> {
     let members = roster.members();
@@ -38,7 +40,7 @@ pub fn plan(roster: &Roster, parameters: RingParameters) -> Vec<u16> {
             left[*at] = left[*at].saturating_sub(1);
             zone_left[zones[*at]] = zone_left[zones[*at]].saturating_sub(1);
         }
-        // The first owner is asked to coordinate first: give every node its share of that by weight.
+        // The first owner is the preferred coordinator, so distribute that position by weight too.
         chosen.sort_by_key(|at| (primary_counts[*at] * 1_000_000 / u64::from(members[*at].weight), *at));
         primary_counts[chosen[0]] += 1;
         owners.extend(chosen.iter().map(|at| u16::try_from(*at).unwrap_or(u16::MAX)));
@@ -46,7 +48,7 @@ pub fn plan(roster: &Roster, parameters: RingParameters) -> Vec<u16> {
     owners
 }
 
-/// Each node's zone as a dense number; a node without a zone is one of its own.
+/// Returns each member's zone as a dense index. A member without a zone forms a zone of its own.
 fn zones_of(roster: &Roster) -> Vec<usize> {
     let mut numbers = BTreeMap::new();
     let mut next = 0;
@@ -63,7 +65,8 @@ fn zones_of(roster: &Roster) -> Vec<usize> {
     roster.members().iter().map(|member| number_of(name(member))).collect()
 }
 
-/// Positions per node: by weight inside zone quotas when there are zones enough, at most `partitions` each.
+/// Returns the number of replicas for each node, by weight and at most `partitions`. If there are enough zones, the
+/// total is first divided among the zones.
 fn node_quotas(roster: &Roster, zones: &[usize], zone_count: usize, partitions: u64, replicas: usize) -> Vec<u64> {
     let weights: Vec<u64> = roster.members().iter().map(|member| u64::from(member.weight)).collect();
     let total = partitions * replicas as u64;
@@ -84,7 +87,7 @@ fn node_quotas(roster: &Roster, zones: &[usize], zone_count: usize, partitions: 
     quotas
 }
 
-/// Splits `total` by weight with a cap each; what a cap cuts off goes to the others, fractions to the largest first.
+/// Divides `total` by `weights` with the largest remainder method. The excess over a cap goes to the other entries.
 fn apportion(total: u64, weights: &[u64], caps: &[u64]) -> Vec<u64> {
     let mut parts = vec![0_u64; weights.len()];
     let mut uncapped: Vec<usize> = (0..weights.len()).collect();

@@ -1,19 +1,19 @@
-//! The preference list of a partition (Dynamo 4.3): its N owners, then who stands in for them.
+//! The preference list of a partition (Dynamo, section 4.3): its N owners, followed by the fallbacks.
 
 use super::Layout;
 use crate::types::{NodeId, PartitionId};
 
-/// Primaries, then fallbacks, all distinct.
+/// The distinct nodes that can store a partition's writes: its owners, followed by the fallbacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreferenceList {
     /// The owners, in layout order.
     pub primaries: Vec<NodeId>,
-    /// All other nodes, in the order in which the following partitions name them.
+    /// The other nodes, in the order in which they appear as owners of the following partitions.
     pub fallbacks: Vec<NodeId>,
 }
 
 impl PreferenceList {
-    /// The list of a partition: walks the ring from it and takes each node once.
+    /// Builds the preference list of `partition` by walking the ring from it and taking each node once.
     #[must_use]
     pub fn of(layout: &Layout, partition: PartitionId) -> Self {
         let primaries: Vec<NodeId> = layout.owners(partition).collect();

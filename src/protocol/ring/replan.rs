@@ -1,16 +1,18 @@
-//! Who takes what when nodes come, go or change: as few copies move as can.
+//! The planner for layout changes, which moves the fewest replicas when nodes are added, removed or changed.
 //!
-//! Every partition gets N owners, or all nodes while there are fewer, in as many zones as there are; every node its
-//! share by weight (`share.rs`); then first owners, who are asked to coordinate, are evened out by reordering, which
-//! moves no data. An administrator's program plans once. Others are told the result, so this may be improved at any
-//! time: only what is planned by [`plan`](super::plan) has to stay.
+//! Every partition gets N owners (all nodes, if there are fewer) in as many zones as possible, and every node gets its
+//! share by weight (`share.rs`). The first owners, which are the preferred coordinators, are then balanced by
+//! reordering, which moves no data.
+//!
+//! A change is planned once and the result is sent to all nodes, so this algorithm may change between versions. Only
+//! the output of [`plan`](super::plan) must remain stable.
 
 use super::balance::{Balancer, PlacementRule};
 use super::share::{FairShare, shares, zones_of};
 use super::{LayoutNode, RingParameters};
 
-/// The owners of every partition, from those that it had `before` and that still have a seat: all as places in
-/// `layout_nodes`.
+/// Returns the concatenated new owners of all partitions. `before` lists each partition's previous owners that remain
+/// in the layout. Both use indices into `layout_nodes`.
 pub(super) fn rearrange(before: &[Vec<u16>], layout_nodes: &[LayoutNode], parameters: RingParameters) -> Vec<u16> {
     let zones = zones_of(layout_nodes);
     let size = usize::from(parameters.replicas).min(layout_nodes.len());
@@ -19,14 +21,14 @@ pub(super) fn rearrange(before: &[Vec<u16>], layout_nodes: &[LayoutNode], parame
     let kept = before.iter().map(|owners| rule.keep(owners, size)).collect();
     let mut assignment = Balancer::new(rule, shares, size, before.to_vec(), kept).solve();
     for (owners, before) in assignment.iter_mut().zip(before) {
-        // Who has the data stays in front, in the order of before.
+        // Owners that already have the data stay first, in their previous order.
         owners.sort_by_key(|node| (before.iter().position(|other| other == node).unwrap_or(usize::MAX), *node));
     }
     balance_primaries(&mut assignment, layout_nodes.len(), size);
     assignment.concat()
 }
 
-/// Gives every node as many partitions to coordinate as it has a share in their copies.
+/// Reorders owners so that each node is the preferred coordinator in proportion to the replicas that it owns.
 fn balance_primaries(assignment: &mut [Vec<u16>], nodes: usize, size: usize) {
     let mut loads = vec![0_usize; nodes];
     assignment.iter().flatten().for_each(|node| loads[usize::from(*node)] += 1);
@@ -41,10 +43,11 @@ fn balance_primaries(assignment: &mut [Vec<u16>], nodes: usize, size: usize) {
     }
 }
 
-/// Owners of a partition are in as many zones as there can be.
+/// The placement rule that spreads a partition's owners over as many zones as possible.
 struct ZoneSpread {
     zones: Vec<usize>,
-    /// Owners that may be in a zone that another one is in.
+    /// The number of owners that may repeat another owner's zone. It is zero unless there are fewer zones than
+    /// replicas.
     zone_repeats_max: usize,
 }
 
@@ -58,7 +61,7 @@ impl ZoneSpread {
         others.any(|other| self.zones[usize::from(other)] == self.zones[usize::from(node)])
     }
 
-    /// How many of these are in a zone that one before them is in.
+    /// Returns the number of `owners` that are in the same zone as an earlier one.
     fn zone_repeats(&self, owners: &(impl Iterator<Item = u16> + Clone)) -> usize {
         owners.clone().enumerate().filter(|(slot, node)| self.shares_zone(owners.clone().take(*slot), *node)).count()
     }
@@ -67,7 +70,7 @@ impl ZoneSpread {
         !self.shares_zone(others.clone(), node) || self.zone_repeats(others) < self.zone_repeats_max
     }
 
-    /// Of the owners that a partition has, those that may stay together.
+    /// Returns up to `size` of a partition's `owners` that can stay without violating the zone rule.
     fn keep(&self, owners: &[u16], size: usize) -> Vec<u16> {
         let mut kept = Vec::with_capacity(size);
         for node in owners {
@@ -85,7 +88,7 @@ impl PlacementRule for ZoneSpread {
     }
 }
 
-/// The first owner of a partition is one of its owners.
+/// The placement rule that a partition's preferred coordinator must be one of its owners.
 struct OwnersOnly(Vec<Vec<u16>>);
 
 impl PlacementRule for OwnersOnly {

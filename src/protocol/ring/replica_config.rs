@@ -1,18 +1,18 @@
-//! Who owns one partition now, and who is taking over.
+//! Replica configurations: the nodes that own a partition now, and those that are taking it over.
 //!
-//! A [`Layout`] says what is wanted; a holding, what is. Ownership moves partition by partition, agreed among the few
-//! owners that it concerns, and nobody else has to take part:
+//! A [`Layout`] describes the desired ownership, and a [`ReplicaConfig`] describes the actual one. Each partition moves
+//! independently, and only its old and new owners take part:
 //!
 //! ```text
-//!   settled {a b c}                     operations need their quorum here
-//!   settled {a b c}  open {a b m}       .. and here, until m has all that a, b and c had
-//!   settled {a b m}                     c gives away what only it had, and drops its copy
+//!   current {a b c}                      operations need a quorum in this set
+//!   current {a b c}  pending {a b m}     operations need a quorum in both sets, until m has caught up
+//!   current {a b m}                      c hands over the writes that only it has, and drops its copy
 //! ```
 //!
-//! Replicas tell each other their holdings and join them, so those who hear the same, in whatever order and how often,
-//! end with the same. Answers count only under exactly the [`id`](ReplicaConfig::id) of the question. A holding names
-//! its owners itself: nobody needs the layouts of before. Whoever held a partition once never forgets its holding: an
-//! old owner would come back as one.
+//! Replicas send each other their configurations and merge them, so they converge regardless of message order and
+//! duplication. A reply counts only under the same configuration [`id`](ReplicaConfig::id) as the request. A
+//! configuration lists its owners explicitly, so old layouts need not be kept. A former owner never deletes the
+//! configuration, or it would consider itself an owner again.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
@@ -21,7 +21,7 @@ use super::{Layout, LayoutId, MemberRegistry, RemovedBy};
 use crate::types::limits::REPLICAS_MAX;
 use crate::types::{NodeId, PartitionId};
 
-/// The owners that a layout gives a partition, in its order.
+/// The ordered list of nodes to which one layout assigns a partition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaSet {
     pub(super) layout: LayoutId,
@@ -29,19 +29,19 @@ pub struct ReplicaSet {
 }
 
 impl ReplicaSet {
-    /// The partition's owners by this layout.
+    /// Returns the replica set that `layout` assigns to `partition`.
     #[must_use]
     pub fn of(layout: &Layout, partition: PartitionId) -> Self {
         Self { layout: layout.id(), owners: layout.owners(partition).collect() }
     }
 
-    /// The layout that named them.
+    /// Returns the ID of the layout that defined this replica set.
     #[must_use]
     pub const fn layout(&self) -> LayoutId {
         self.layout
     }
 
-    /// The owners, in the order in which they are asked to coordinate.
+    /// Returns the owners, in the order in which they are tried as coordinators.
     #[must_use]
     pub fn owners(&self) -> &[NodeId] {
         &self.owners
@@ -70,46 +70,48 @@ impl ReplicaSet {
     }
 }
 
-/// Who owns a partition.
+/// A partition's actual owners: its current replica set and, while it moves, the pending sets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaConfig {
     current: ReplicaSet,
-    /// Rising, and all above `current`.
+    /// The sets that are taking over, in ascending layout order. All are newer than `current`.
     pending: Vec<ReplicaSet>,
 }
 
-/// Bytes that are no holding. Whose fault: the peer's, or the disk's. Nothing changed.
+/// An error from decoding a replica configuration that came from a peer or from disk. No state has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicaConfigError {
-    /// A later program wrote them.
+    /// The configuration has an unknown format version, probably from a newer release.
     #[error("the holding has format {0}, which this program does not know: it needs a newer one")]
     Format(u8),
-    /// They cannot be read.
+    /// The bytes cannot be decoded as a replica configuration.
     #[error("the holding's record is malformed")]
     Malformed,
-    /// A crew without owners, with too many, or with one twice.
+    /// A replica set is empty, is too large, or has a duplicate owner.
     #[error("the holding's crew of layout {0} does not have 1 to {REPLICAS_MAX} different owners")]
     InvalidReplicaSet(LayoutId),
-    /// Crews that are not in the order of their layouts.
+    /// The replica sets are not in ascending layout order.
     #[error("the holding's crews are out of order")]
     Order,
 }
 
-/// Open crews that a holding may have before one more is opened. Two sides of a network partition may each open one;
-/// their join has both.
+/// Maximum number of pending sets that `with_pending` allows. A merge can exceed it, because each side of a network
+/// partition may add a set.
 const PENDING_MAX: usize = 2;
-/// The record's first byte.
+/// The format version, stored in the first byte of an encoded replica configuration.
 const FORMAT: u8 = 1;
 
 impl ReplicaConfig {
-    /// Owned by this crew alone.
+    /// Creates a configuration with `current` as its only replica set.
     #[must_use]
     pub const fn new(current: ReplicaSet) -> Self {
         Self { current, pending: Vec::new() }
     }
 
-    /// What a node goes by that was never told who owns the partition: nobody it is sure of, and whom to ask. Any other
-    /// holding is above it, and it has a name that no other has.
+    /// Returns a placeholder for a node that has not yet learned who owns `partition`.
+    ///
+    /// The placeholder's owners are only the nodes to query. Every real configuration supersedes it and has a different
+    /// ID.
     #[must_use]
     pub fn unknown(layout: &Layout, partition: PartitionId, me: NodeId) -> Self {
         let candidates = layout.owners(partition).chain(layout.nodes().iter().copied());
@@ -119,37 +121,37 @@ impl ReplicaConfig {
                 owners.push(node);
             }
         }
-        // It takes over from all others.
+        // This node is the only one in the layout, so the leaving nodes have the data.
         if owners.is_empty() {
             owners.extend(layout.leaving().iter().take(layout.replica_set_size()));
         }
         Self::new(ReplicaSet { layout: LayoutId::default(), owners })
     }
 
-    /// Whether somebody ever told who owns the partition.
+    /// Returns `false` if this is the placeholder from [`ReplicaConfig::unknown`].
     #[must_use]
     pub fn is_known(&self) -> bool {
         self.current.layout != LayoutId::default()
     }
 
-    /// The crew that has all data.
+    /// Returns the current replica set, which holds all of the partition's data.
     #[must_use]
     pub const fn current(&self) -> &ReplicaSet {
         &self.current
     }
 
-    /// The crews that are taking over, by rising layout.
+    /// Returns the replica sets that are taking over the partition, oldest layout first.
     #[must_use]
     pub fn pending(&self) -> &[ReplicaSet] {
         &self.pending
     }
 
-    /// All crews in which an operation needs its quorum.
+    /// Returns the current and all pending replica sets. An operation needs a quorum in each.
     pub fn replica_sets(&self) -> impl Iterator<Item = &ReplicaSet> + Clone {
         core::iter::once(&self.current).chain(&self.pending)
     }
 
-    /// The owners of all live crews, each once: those of the settled one first.
+    /// Returns the distinct owners of all replica sets, starting with those of the current set.
     #[must_use]
     pub fn owners(&self) -> Vec<NodeId> {
         let mut owners: Vec<NodeId> = Vec::new();
@@ -161,7 +163,8 @@ impl ReplicaConfig {
         owners
     }
 
-    /// What frames about the partition call it by. That of one crew is its layout's id.
+    /// Returns the ID that identifies this configuration in frames. Without pending sets, it is the ID of the current
+    /// set's layout.
     #[must_use]
     pub fn id(&self) -> LayoutId {
         let Some(newest) = self.pending.last() else { return self.current.layout };
@@ -173,8 +176,8 @@ impl ReplicaConfig {
         LayoutId::new(newest.layout.number(), xxh3_128(&bytes))
     }
 
-    /// What both know together: the greater settled crew, and all open ones above it. No open crew is ever cut off, for
-    /// somebody may have had an answer from it.
+    /// Merges two configurations, keeping the newer current set and all pending sets that are newer than it. The list
+    /// is never truncated, because any pending set may already have served requests.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let mut pending = [self.pending, other.pending].concat();
@@ -185,7 +188,8 @@ impl ReplicaConfig {
         Self { current, pending }
     }
 
-    /// With one more crew that takes over; none when it is not newer than all others, or too many do already.
+    /// Returns the configuration with `replica_set` added as a pending set. Returns `None` if the set is not newer than
+    /// all others, or if too many are already pending.
     #[must_use]
     pub fn with_pending(&self, replica_set: ReplicaSet) -> Option<Self> {
         let is_newest = self.replica_sets().all(|other| other.layout < replica_set.layout);
@@ -196,21 +200,21 @@ impl ReplicaConfig {
         })
     }
 
-    /// Owned by the newest open crew alone; none when nobody is taking over. Only for who knows that this crew has all
-    /// that the others had.
+    /// Returns the configuration in which the newest pending set is the only set, or `None` if no set is pending. The
+    /// caller must know that this set has all writes of the other sets.
     #[must_use]
     pub fn with_newest_promoted(&self) -> Option<Self> {
         self.pending.last().cloned().map(Self::new)
     }
 
-    /// The holding as bytes, for the node's own records and for frames.
+    /// Encodes the replica configuration for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
         postcard::to_allocvec(&(FORMAT, self)).expect("postcard can write every type of a holding")
     }
 
-    /// Reads [`ReplicaConfig::to_record`]. The number of crews has no bound but the record's length: joins never cut,
-    /// and what was joined has to be read again.
+    /// Decodes and validates a configuration that [`ReplicaConfig::to_record`] encoded. Only the record's length limits
+    /// the number of sets, because the result of any merge must be decodable.
     pub fn from_record(record: &[u8]) -> Result<Self, ReplicaConfigError> {
         match record.first() {
             Some(&FORMAT) => {}

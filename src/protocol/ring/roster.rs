@@ -1,4 +1,4 @@
-//! Who is a member: by an administrator's word only.
+//! The roster: the list of cluster members, which only an administrator can change.
 
 use core::net::SocketAddr;
 use std::collections::BTreeSet;
@@ -10,63 +10,63 @@ use super::layout_record::{WEIGHT_MAX, ZONE_BYTES_MAX};
 use crate::types::NodeId;
 use crate::types::limits::NODES_MAX;
 
-/// One member of the cluster.
+/// A cluster member's ID, name, zone, weight and network address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// Its identity; the only part that anything is decided by.
+    /// The node's ID, which alone determines its identity.
     pub id: NodeId,
-    /// Its label for people, such as `n1`.
+    /// The node's display name, such as `n1`.
     pub name: String,
-    /// Its failure zone (rack, site). Empty for "every node is its own".
+    /// The node's failure zone, such as a rack or a site. If empty, the node forms a zone of its own.
     pub zone: String,
-    /// Its share of the data relative to the others, 1 to 1,000,000.
+    /// The node's share of the data relative to other nodes, from 1 to 1,000,000.
     pub weight: u32,
-    /// Where its control endpoint listens (UDP).
+    /// The UDP address of the node's control port.
     pub address: SocketAddr,
 }
 
-/// Whose fault: the administrator's. Nothing changed.
+/// An error in the list of members that an administrator supplied. No state has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RosterError {
-    /// Nobody in it.
+    /// The roster has no members.
     #[error("the roster is empty; name at least one node")]
     Empty,
-    /// More than this program is made for.
+    /// The roster has more members than are supported.
     #[error("the roster has {0} nodes; the limit is {NODES_MAX}")]
     TooManyNodes(usize),
-    /// One node id twice.
+    /// Two members have the same node ID.
     #[error("node id {id} is in the roster twice ({first} and {second}); give each node a certificate of its own")]
     DuplicateId {
-        /// The id.
+        /// The duplicate node ID.
         id: NodeId,
-        /// One of its names.
+        /// The name of the first member with this ID.
         first: String,
-        /// The label of the second member.
+        /// The name of the second member with this ID.
         second: String,
     },
-    /// One name twice.
+    /// Two members have the same name.
     #[error("the name {0:?} is in the roster twice; names are labels, but people must be able to tell them apart")]
     DuplicateName(String),
-    /// One address twice.
+    /// Two members have the same network address.
     #[error("the address {0} is in the roster twice; each node needs its own")]
     DuplicateAddress(SocketAddr),
-    /// A name that is no label.
+    /// A node name is empty, is too long, or contains an invalid character.
     #[error("{0:?} is no node name; use 1 to 32 of a-z 0-9 -")]
     Name(String),
-    /// A zone name that is too long.
+    /// A member's zone name is too long.
     #[error("the zone of {0} has more than 64 bytes")]
     Zone(String),
-    /// A weight of nothing, or beyond reason.
+    /// A member's weight is zero or too large.
     #[error("{name} has weight {weight}; use 1 to 1000000")]
     Weight {
-        /// The label of the member.
+        /// The member's name.
         name: String,
-        /// What it is.
+        /// The invalid weight.
         weight: u32,
     },
 }
 
-/// The members, sorted by id, without repeats of id, name or address.
+/// The list of cluster members, sorted by ID, with unique IDs, names and addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Member>", into = "Vec<Member>")]
 pub struct Roster {
@@ -74,7 +74,7 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Checks and sorts the members.
+    /// Validates `members` and sorts them by ID.
     pub fn new(mut members: Vec<Member>) -> Result<Self, RosterError> {
         if members.is_empty() {
             return Err(RosterError::Empty);
@@ -88,8 +88,8 @@ impl Roster {
         Ok(Self { members })
     }
 
-    /// Of members by rising id, who may have come by two administrators that did not know of each other: of a name that
-    /// two nodes have, one gets its id behind it.
+    /// Creates a roster from members sorted by ID, appending part of the node ID to each duplicate name. Duplicates can
+    /// result from concurrent changes by two administrators.
     pub(super) fn with_unique_names(mut members: Vec<Member>) -> Self {
         let mut names = BTreeSet::new();
         for member in &mut members {
@@ -100,21 +100,20 @@ impl Roster {
         Self { members }
     }
 
-    /// The members by rising id.
+    /// Returns the members in ID order.
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// The member with this id.
+    /// Returns the member with the given ID, if there is one.
     #[must_use]
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         let at = self.members.binary_search_by_key(&id, |member| member.id).ok()?;
         self.members.get(at)
     }
 
-    /// Names the roster: nodes with the same members, at the same addresses, have the same. Other than a layout's id it
-    /// covers labels and addresses too.
+    /// Returns a hash of all members. Unlike a layout ID, it also covers names and addresses.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut bytes = Vec::with_capacity(self.members.len() * 64);
@@ -132,7 +131,7 @@ impl Roster {
         xxh3_64(&bytes)
     }
 
-    /// A node's label, or its id when it is no member.
+    /// Returns the name of a node, or its ID as text if it is not a member.
     #[must_use]
     pub fn name_of(&self, id: NodeId) -> String {
         self.member(id).map_or_else(|| id.to_string(), |member| member.name.clone())
@@ -153,7 +152,7 @@ impl From<Roster> for Vec<Member> {
     }
 }
 
-/// Whether its fields are within their limits.
+/// Checks that a member's name, zone and weight are within their limits.
 pub(super) fn validate_member(member: &Member) -> Result<(), RosterError> {
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-');
     if member.name.is_empty() || member.name.len() > 32 || !member.name.bytes().all(allowed) {

@@ -1,18 +1,18 @@
-//! How many partitions each node should own: by weight, inside what zones and the number of nodes allow.
+//! Computes the number of partitions that each node should own, by weight and within the constraints of zones.
 //!
-//! A fair share is a fraction. A node may own it rounded down or up: then a plan always exists (whole numbers can take
-//! the place of fractions in a flow), and a layout that was good stays good when it is planned again.
+//! A fair share is a fraction, and a node may own it rounded down or up. A plan then always exists, by the integral
+//! flow theorem, and a balanced layout stays unchanged when it is planned again.
 
 use super::LayoutNode;
 
-/// What a node may own, in partitions: its fair share, rounded down and up.
+/// The range of partition counts that a node may own: its weighted share, rounded down and up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FairShare {
     pub(super) min: u32,
     pub(super) max: u32,
 }
 
-/// A part of the whole, as a fraction of whole numbers.
+/// An exact, non-negative rational number.
 #[derive(Debug, Clone, Copy)]
 struct Fraction {
     numerator: u128,
@@ -35,7 +35,7 @@ impl From<Fraction> for FairShare {
     }
 }
 
-/// The zones of the nodes as numbers from 0 on; a node without a zone is one of its own.
+/// Returns each node's zone as a dense index. A node without a zone forms a zone of its own.
 pub(super) fn zones_of(layout_nodes: &[LayoutNode]) -> Vec<usize> {
     let mut names: Vec<&str> =
         layout_nodes.iter().map(|layout_node| layout_node.zone.as_str()).filter(|zone| !zone.is_empty()).collect();
@@ -52,7 +52,7 @@ pub(super) fn zones_of(layout_nodes: &[LayoutNode]) -> Vec<usize> {
         .collect()
 }
 
-/// The share of each node, when every partition has `size` owners in as many zones as there can be.
+/// Returns each node's fair share, given that every partition has `size` owners in as many zones as possible.
 pub(super) fn shares(layout_nodes: &[LayoutNode], zones: &[usize], partitions: u32, size: usize) -> Vec<FairShare> {
     let partitions = u128::from(partitions);
     let weights: Vec<u128> = layout_nodes.iter().map(|layout_node| u128::from(layout_node.weight)).collect();
@@ -60,7 +60,8 @@ pub(super) fn shares(layout_nodes: &[LayoutNode], zones: &[usize], partitions: u
     let in_zone = |zone: usize| (0..layout_nodes.len()).filter(move |at| zones[*at] == zone);
     let spread = zone_count.min(size);
     let all = (0..zone_count).map(|zone| {
-        // With few zones each has a copy of everything; in any, a partition has one copy more than the others need.
+        // With at most `size` zones, each zone holds every partition. No zone may hold so many replicas of a partition
+        // that too few are left to reach `spread` zones.
         let low = if zone_count <= size { partitions } else { 0 };
         let high = partitions * in_zone(zone).count().min(size - spread + 1) as u128;
         WeightedBounds { weight: in_zone(zone).map(|at| weights[at]).sum(), low, high }
@@ -76,14 +77,15 @@ pub(super) fn shares(layout_nodes: &[LayoutNode], zones: &[usize], partitions: u
     shares
 }
 
-/// One of those among whom something is split.
+/// The weight of a zone or node, with lower and upper bounds on the number of replicas that it may own.
 struct WeightedBounds {
     weight: u128,
     low: u128,
     high: u128,
 }
 
-/// Splits by weight within bounds, as water finds its level: what a bound cuts off, or adds, is the others'.
+/// Divides `total` by weight, using water-filling: a share outside its bounds is clamped, and the difference is spread
+/// over the other shares.
 fn split(total: Fraction, bounds: &[WeightedBounds]) -> Vec<Fraction> {
     let mut fractions: Vec<Option<Fraction>> = bounds.iter().map(|_| None).collect();
     let mut rest = total;
@@ -101,7 +103,7 @@ fn split(total: Fraction, bounds: &[WeightedBounds]) -> Vec<Fraction> {
             }
             return fractions.into_iter().flatten().collect();
         }
-        // The side that is off by more stays where it is whatever becomes of the other.
+        // Clamp the side with the larger total violation. Its entries stay at their bounds however the rest is divided.
         let mut bound = 0;
         for at in unassigned {
             let limit = match all_above >= all_below {

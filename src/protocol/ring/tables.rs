@@ -1,13 +1,13 @@
-//! The settings of tables: one record a table, of which the latest holds.
+//! Table settings, replicated as one last-writer-wins entry per table.
 //!
 //! ```text
-//!   ann, at n1   set carts --conflicts lww   stamp 10 --+
-//!   bob, at n3   set carts --ttl 1h          stamp 11 --+--> 11 everywhere, whatever came first where
+//!   ann, at n1   set carts --conflicts lww   timestamp 10 --+
+//!   bob, at n3   set carts --ttl 1h          timestamp 11 --+--> 11 wins on every node, in any order
 //! ```
 //!
-//! A record is stamped above the one that it replaces, whatever that one's clock was: a wrong clock wins a race, and
-//! freezes nothing. A name that is dropped keeps a record that says so, or an older one would come back. A table
-//! without a record keeps siblings, and everything for ever.
+//! A new entry always gets a later timestamp than the one that it replaces. A clock that runs ahead can therefore win a
+//! race, but cannot block later changes. A dropped table keeps a tombstone entry, so that older settings cannot return.
+//! A table without an entry keeps siblings and has no default TTL.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -19,61 +19,63 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::types::limits::TTL_MAX;
 use crate::types::{ConflictPolicy, Hlc, TableName, WallTime};
 
-/// What a table does with what is written to it.
+/// A table's conflict policy, default TTL and number of cell versions to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct TableSettings {
-    /// With concurrent versions.
+    /// The policy for concurrent versions of an item.
     pub conflicts: ConflictPolicy,
-    /// How long a value lives whose write names no time, milliseconds; none for ever.
+    /// The TTL in milliseconds for writes that specify none. `None` means that such values never expire.
     pub ttl_ms: Option<u64>,
-    /// How many versions of a cell are kept in a family that names no number; none for one.
+    /// The number of versions kept per cell in column families that specify none. `None` means one.
     pub versions: Option<u16>,
 }
 
-/// The newest that is known of one table.
+/// The latest settings of one table, with the timestamp and author of the change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TableEntry {
-    /// When it was made, above the entry that it replaced. Zero for those of the cluster's first day.
+    /// The time of the change, later than that of the replaced entry. It is zero for tables created with the cluster.
     pub stamp: Hlc,
-    /// The settings; none where the table was dropped.
+    /// The table's settings, or `None` if the table was dropped.
     pub settings: Option<TableSettings>,
-    /// The administrator who made it.
+    /// The name of the administrator who made the change.
     pub author: String,
 }
 
-/// The entries of all tables that ever had settings, by name.
+/// A last-writer-wins map from table name to settings, including entries for dropped tables.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tables(BTreeMap<String, TableEntry>);
 
-/// Why the settings of a table cannot be what is asked for. Whose fault: the administrator's. Nothing changed.
+/// An error from changing or decoding table settings. No state has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TablesError {
-    /// A value that is over at once, or that nobody plans for.
+    /// The default TTL is zero or too long.
     #[error("a ttl of {0} ms cannot be; use 1 ms to {limit} days, or leave it out", limit = TTL_MAX.as_secs() / 86_400)]
     Ttl(u64),
-    /// None, or more than an item can have.
+    /// The number of cell versions to keep is zero or too large.
     #[error("{0} versions of a cell cannot be kept; use 1 to {VERSIONS_KEPT_MAX}")]
     Versions(u16),
-    /// Names are never forgotten, for a node that was away could bring them back.
+    /// The limit on table entries is reached. Dropped tables count, because their entries prevent an outdated node from
+    /// restoring old settings.
     #[error("this cluster has given settings to {TABLES_MAX} tables, and remembers no more; use one of their names")]
     Full,
-    /// Nothing can come after it.
+    /// The table's entry has the maximum timestamp, so no change can supersede it.
     #[error("the last change of this table has the last stamp that there is, which no clock gives; use another name")]
     LastStamp,
-    /// Bytes that are no tables. Whose fault: the peer's, or the disk's.
+    /// The bytes from a peer or from disk cannot be decoded as table settings.
     #[error("the settings of the cluster's tables are malformed")]
     Malformed,
 }
 
-/// Tables that can ever have settings: a few hundred kilobytes of records, which members tell each other whole.
+/// Maximum number of tables that can ever have settings. Members exchange all entries together, which takes a few
+/// hundred kilobytes at this limit.
 const TABLES_MAX: usize = 4_096;
-/// Most versions of a cell that a table can ask for: a page of a range has no more.
+/// Maximum number of versions per cell that a table can keep, which is the most that one page of a range read holds.
 const VERSIONS_KEPT_MAX: u16 = 1_000;
-/// Longest name of an administrator, bytes: that of a certificate.
+/// Maximum length in bytes of an administrator's name, which matches the limit for names in certificates.
 const AUTHOR_BYTES_MAX: usize = 64;
 
 impl TableSettings {
-    /// How long a value lives whose write names no time.
+    /// Returns the table's default TTL, which applies to writes that specify none.
     #[must_use]
     pub fn ttl(&self) -> Option<Duration> {
         self.ttl_ms.map(Duration::from_millis)
@@ -91,7 +93,7 @@ impl TableSettings {
 }
 
 impl Tables {
-    /// Those of a cluster's first day.
+    /// Creates the entries for the tables that are defined when a cluster is created.
     #[must_use]
     pub fn initial(tables: impl IntoIterator<Item = (String, ConflictPolicy)>) -> Self {
         let entry = |conflicts| {
@@ -101,33 +103,35 @@ impl Tables {
         Self(tables.into_iter().map(|(name, conflicts)| (name, entry(conflicts))).collect())
     }
 
-    /// Those of now, by name.
+    /// Returns the tables that have not been dropped, in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &TableEntry, &TableSettings)> {
         self.0.iter().filter_map(|(name, entry)| Some((name.as_str(), entry, entry.settings.as_ref()?)))
     }
 
-    /// The newest that is known of a table, dropped or not.
+    /// Returns the latest entry of a table, even if the table was dropped.
     #[must_use]
     pub fn entry(&self, name: &str) -> Option<&TableEntry> {
         self.0.get(name)
     }
 
-    /// What a table does. One that has no settings has the default ones.
+    /// Returns the settings of a table, or the defaults if it has none.
     #[must_use]
     pub fn settings(&self, name: &str) -> TableSettings {
         self.0.get(name).and_then(|entry| entry.settings).unwrap_or_default()
     }
 
-    /// Whether no table ever had settings.
+    /// Returns whether no table has ever had settings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The entry that gives a table other settings, or none, in place of the one that is known here.
+    /// Returns a one-entry delta that replaces the settings of table `name`, or drops them if `settings` is `None`.
+    /// Apply it with [`Tables::join`].
     ///
     /// # Errors
-    /// Settings that cannot be, or no room for them.
+    /// Fails if the settings are out of range, the table limit is reached, or the existing entry has the maximum
+    /// timestamp.
     pub fn change(
         &self,
         name: &TableName,
@@ -149,7 +153,7 @@ impl Tables {
         Ok(Self(BTreeMap::from([(name.as_str().to_owned(), entry)])))
     }
 
-    /// What both know together: of two entries of a table the later one.
+    /// Merges two sets of table settings, keeping the later entry for each table.
     #[must_use]
     pub fn join(mut self, other: Self) -> Self {
         for (name, theirs) in other.0 {
@@ -162,19 +166,19 @@ impl Tables {
         self
     }
 
-    /// Names what is known; 0 while no table has an entry.
+    /// Returns a hash of all table entries, or 0 if there are none.
     #[must_use]
     pub fn digest(&self) -> u64 {
         if self.is_empty() { 0 } else { xxh3_64(&self.to_record()) }
     }
 
-    /// The entries as bytes.
+    /// Encodes all table entries for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Bytes {
         postcard::to_allocvec(self).expect("postcard can write every type of a table's entry").into()
     }
 
-    /// Reads [`Tables::to_record`].
+    /// Decodes and validates table entries that [`Tables::to_record`] encoded.
     pub fn from_record(record: &[u8]) -> Result<Self, TablesError> {
         let (tables, rest) = postcard::take_from_bytes::<Self>(record).map_err(|_| TablesError::Malformed)?;
         let is_entry = |(name, entry): (&String, &TableEntry)| {

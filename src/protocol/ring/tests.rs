@@ -1,4 +1,4 @@
-//! Laws of placement.
+//! Tests of key hashing and initial placement.
 
 #![expect(clippy::disallowed_types, reason = "the tests compare shares as fractions")]
 
@@ -48,7 +48,7 @@ pub(super) fn parameters(bits: u32, replicas: u8) -> RingParameters {
 
 proptest! {
     #[test]
-    fn preference_lists_have_n_distinct_owners_and_then_everyone_else(
+    fn preference_list_has_n_distinct_owners_then_all_other_nodes(
         nodes in prop::collection::vec((1_u32..1000, 0_u8..5), 1..12),
         bits in 0_u32..8,
         replicas in 1_u8..6,
@@ -66,7 +66,7 @@ proptest! {
     }
 
     #[test]
-    fn load_follows_weight_within_three_percent_or_one_position(
+    fn load_follows_weight_within_three_percent_or_one_replica(
         nodes in prop::collection::vec(1_u32..5, 3..9),
     ) {
         let zoneless: Vec<_> = nodes.iter().map(|weight| (*weight, 0)).collect();
@@ -76,7 +76,7 @@ proptest! {
         for member in roster.members() {
             let held = layout.owned_by(member.id).count() as f64;
             let fair = 256.0 * 3.0 * f64::from(member.weight) / f64::from(total);
-            // A node cannot own a partition twice; what it cannot take goes to the others.
+            // A node cannot own a partition twice, so the excess share of a heavy node goes to the others.
             if roster.members().iter().all(|m| 3.0 * f64::from(m.weight) <= f64::from(total)) {
                 prop_assert!((held - fair).abs() <= (fair * 0.03).max(1.0), "{held} held, {fair} fair");
             } else {
@@ -114,7 +114,7 @@ proptest! {
 }
 
 #[test]
-fn first_layout_is_the_same_on_every_node_and_differs_with_every_input() {
+fn first_layout_is_deterministic_and_depends_on_every_input() {
     let three = roster(&[(100, 0), (100, 0), (100, 0)]);
     let layout = Layout::initial(&three, parameters(6, 3)).unwrap();
     assert_eq!(layout, Layout::initial(&three, parameters(6, 3)).unwrap());
@@ -139,9 +139,9 @@ fn coordination_is_spread_evenly() {
     }
 }
 
-/// Whoever begins with one node has three copies once there are three (H14).
+/// A cluster that starts small has three replicas once it has three nodes: H14 (quorums fit the replica set).
 #[test]
-fn while_there_are_fewer_nodes_than_copies_each_of_them_owns_everything() {
+fn every_node_owns_all_partitions_with_fewer_nodes_than_replicas() {
     let layout = Layout::initial(&roster(&[(1, 0), (3, 0)]), parameters(6, 3)).unwrap();
     assert_eq!(layout.replica_set_size(), 2);
     assert!(layout.partitions().all(|at| layout.nodes().iter().all(|node| layout.is_owner(at, *node))));

@@ -1,8 +1,8 @@
-//! Fuzz targets, one per frame family, on stable Rust: valid messages are mutated and decoded.
+//! Mutation fuzzers for the decoders, one per message family.
 //!
-//! A coverage-guided fuzzer needs a nightly compiler; this one needs none, so it runs in every `make test`. Each target
-//! starts from valid messages and damages them: bits, bytes, lengths, cuts, repeats, splices of two. A finding prints
-//! the seed and the bytes. `QUORATE_FUZZ_SEED` and `QUORATE_FUZZ_ROUNDS` repeat or lengthen a run:
+//! Unlike a coverage-guided fuzzer, these need no nightly compiler, so they run in every `make test`. Each target
+//! mutates valid messages by changing bits and bytes, inserting, truncating, repeating and splicing. A failure prints
+//! the seed and the input. Set `QUORATE_FUZZ_SEED` and `QUORATE_FUZZ_ROUNDS` to repeat or extend a run:
 //!
 //! ```text
 //!   QUORATE_FUZZ_ROUNDS=50000000 cargo nextest run --release -p quorate-protocol --test fuzz
@@ -38,9 +38,9 @@ use quorate_protocol::wire::{
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-/// Rounds of one target in `make test`: about a second on one core.
+/// The default number of rounds per target, which takes about a second on one core.
 const ROUNDS: u64 = 1_000_000;
-/// No mutation makes a message longer than this.
+/// The maximum length of a mutated message.
 const BYTES_MAX: usize = 4096;
 
 fn number(name: &str, default: u64) -> u64 {
@@ -238,7 +238,7 @@ fn client_replies() {
         if let Ok(InspectReply { result: InspectResult::Header(item_header), .. }) = InspectReply::decode(bytes.clone())
         {
             let lengths = ItemHeader::value_lengths(&item_header);
-            // What a person is shown has a length for each version.
+            // `inspect` prints one length per version.
             if let Ok(item_header) = ItemHeader::decode(&item_header) {
                 assert_eq!(lengths.unwrap().len(), item_header.item().versions().len());
             }
@@ -411,7 +411,7 @@ fn control() {
         drop(decode_control::<EpochCheck>(bytes, "vouch"));
         drop(decode_control::<PurgeGossip>(bytes, "purge gossip"));
         drop(Layout::from_record(bytes));
-        // A layout that is not shown is planned: hostile parameters must not cost the node its life.
+        // Without a layout record, the layout is computed. Malicious parameters must not crash the node.
         if let Ok((view, record)) = decode_with_layout::<ViewReply>(bytes, "view") {
             drop(Layout::resolve(view.layout, record, &view.roster, view.parameters));
         }

@@ -1,4 +1,4 @@
-//! Where an item lives: table, key and sort key.
+//! Item addresses: table, key and sort key.
 
 use std::fmt;
 
@@ -6,42 +6,42 @@ use bytes::Bytes;
 
 use super::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
 
-/// Whose fault: the caller's. Nothing changed; the same request never succeeds.
+/// An invalid table name, key or sort key. Nothing was changed, and a retry cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// A table without a name.
+    /// The table name is empty.
     #[error("the table name is empty; use 1 to {TABLE_BYTES_MAX} of a-z 0-9 . _ -")]
     TableEmpty,
-    /// A table name over its limit.
+    /// The table name is too long. Holds its length in bytes.
     #[error("the table name has {0} bytes; the limit is {TABLE_BYTES_MAX}")]
     TableTooLong(usize),
-    /// A byte that a table name may not have.
+    /// The table name contains an invalid character.
     #[error("the table name has the character {0:?}; use a-z 0-9 . _ -")]
     TableCharacter(char),
-    /// No key.
+    /// The key is empty.
     #[error("the key is empty; it needs 1 to {KEY_BYTES_MAX} bytes")]
     KeyEmpty,
-    /// A key over its limit.
+    /// The key is too long. Holds its length in bytes.
     #[error("the key has {0} bytes; the limit is {KEY_BYTES_MAX}; put long names into the value")]
     KeyTooLong(usize),
-    /// A sort key over its limit.
+    /// The sort key is too long. Holds its length in bytes.
     #[error("the sort key has {0} bytes; the limit is {SORT_KEY_BYTES_MAX}")]
     SortKeyTooLong(usize),
 }
 
-/// Tables whose names begin with this belong to data models of several items: writing one of them alone would tear the
-/// others' meaning apart.
+/// The name prefix of the internal tables of multi-item data models. A direct write to one item could make the related
+/// items inconsistent.
 const MODEL_TABLE_PREFIX: &[u8] = b"quorate.";
 
-/// A table's name: 1 to 64 of `a-z 0-9 . _ -`.
+/// A validated table name: 1 to 64 characters from `a-z 0-9 . _ -`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableName(Bytes);
 
 impl TableName {
-    /// Checks the name.
+    /// Validates a table name.
     ///
     /// # Errors
-    /// Says what is wrong with it, and the limit.
+    /// Fails if the name is empty, is too long or contains an invalid character.
     pub fn new(name: Bytes) -> Result<Self, AddressError> {
         if name.is_empty() {
             return Err(AddressError::TableEmpty);
@@ -56,19 +56,20 @@ impl TableName {
         }
     }
 
-    /// Whether a data model owns the table, such as the one of buckets and objects. Plain writes to it are refused.
+    /// Returns whether the table is internal to a data model, such as the object store. Plain writes to such tables are
+    /// rejected.
     #[must_use]
     pub fn is_model_table(&self) -> bool {
         self.0.starts_with(MODEL_TABLE_PREFIX)
     }
 
-    /// The name's bytes, all of them ASCII.
+    /// Returns the table name as ASCII bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The name as text.
+    /// Returns the table name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).unwrap_or_default()
@@ -81,10 +82,11 @@ impl fmt::Debug for TableName {
     }
 }
 
-/// The second half of a key: orders the items of one key. May be empty.
+/// The part of an address that orders the items under one key, like a clustering key in Cassandra. It may be empty.
 pub type SortKey = Bytes;
 
-/// Where an item lives. All items of one (table, key) share a partition, in sort-key order.
+/// The table, key and sort key that identify an item. Items with the same table and key share a partition and are
+/// stored in sort key order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
     table: TableName,
@@ -93,10 +95,10 @@ pub struct Address {
 }
 
 impl Address {
-    /// Checks the three parts.
+    /// Creates an address from a table name, key and sort key.
     ///
     /// # Errors
-    /// Says which part breaks which limit.
+    /// Fails if the table name is invalid, the key is empty, or a part exceeds its length limit.
     pub fn new(table: Bytes, key: Bytes, sort: SortKey) -> Result<Self, AddressError> {
         let table = TableName::new(table)?;
         if key.is_empty() {
@@ -111,10 +113,10 @@ impl Address {
         Ok(Self { table, key, sort })
     }
 
-    /// Goes to another item of the same key.
+    /// Replaces the sort key.
     ///
     /// # Errors
-    /// The sort key is over its limit. The address is as it was.
+    /// Fails, leaving the address unchanged, if the sort key is too long.
     pub fn set_sort(&mut self, sort: SortKey) -> Result<(), AddressError> {
         if sort.len() > SORT_KEY_BYTES_MAX {
             return Err(AddressError::SortKeyTooLong(sort.len()));
@@ -123,19 +125,19 @@ impl Address {
         Ok(())
     }
 
-    /// The table.
+    /// Returns the table name.
     #[must_use]
     pub fn table(&self) -> &TableName {
         &self.table
     }
 
-    /// The key, 1 to 1,024 bytes.
+    /// Returns the key, which has 1 to 1,024 bytes.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         &self.key
     }
 
-    /// The sort key, 0 to 1,024 bytes.
+    /// Returns the sort key, which has 0 to 1,024 bytes.
     #[must_use]
     pub fn sort(&self) -> &SortKey {
         &self.sort

@@ -1,21 +1,21 @@
-//! When a write counts as safe on its node.
+//! The durability levels of acknowledged writes.
 
 use serde::{Deserialize, Serialize};
 
-/// What a node has done with a write before it acknowledges it.
+/// The degree to which a node persists a write before acknowledging it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
-    /// It is on the disk: one fsync covers everything that was committed since the last. Survives a power loss.
+    /// The write is fsynced and survives a power loss. One fsync covers all commits since the previous one.
     Sync,
-    /// It is with the operating system, and on the disk after the configured interval.
+    /// The write is handed to the operating system and fsynced within the configured interval.
     Interval,
-    /// It is with the operating system. Survives a crash of the process, not of the machine.
+    /// The write is handed to the operating system. It survives a process crash but not a power loss.
     Os,
 }
 
 impl Durability {
-    /// The name in configuration files and status pages.
+    /// Returns the name used in configuration files and status output.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

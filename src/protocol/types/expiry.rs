@@ -8,7 +8,7 @@ use core::time::Duration;
 use super::WallTime;
 use super::limits::{HLC_AHEAD_MAX, TTL_MAX};
 
-/// From here on a moment does not fit into a record: the year 10889.
+/// The first Unix time in milliseconds that does not fit in an item record (in the year 10889).
 const MILLIS_END: u64 = 1 << 48;
 
 /// Marks a TTL in milliseconds, as opposed to a point in time. Only requests may have it.
@@ -16,50 +16,50 @@ const RELATIVE: u64 = 1 << 63;
 
 const _: () = assert!(TTL_MAX.as_millis() < MILLIS_END as u128 / 2);
 
-/// The moment from which on a value is over; most values have none.
+/// The time at which a value's TTL ends, or "never".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Expiry(u64);
 
-/// A time for which no value can be kept. Whose fault: the caller's. Nothing changed.
+/// An invalid TTL or expiry time in a request. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ExpiryError {
-    /// Nothing can be read in no time.
+    /// The TTL is zero.
     #[error("a value cannot live for no time at all; leave the ttl out, or delete the item")]
     Zero,
-    /// Nobody plans for so long; most likely the unit is wrong.
+    /// The TTL exceeds [`TTL_MAX`], probably because of a wrong unit. Holds the TTL in days.
     #[error(
         "a value can live for {limit} days at most, not for {0}; leave the ttl out to keep it for ever",
         limit = days(TTL_MAX)
     )]
     TooLong(u64),
-    /// The value would never have been seen, and its writer would wonder why.
+    /// The expiry time is this many seconds in the past, so the value would never be visible.
     #[error("the value was over {0} s ago by this node's clock; correct the writer's clock, or name a later time")]
     AlreadyExpired(u64),
 }
 
 impl Expiry {
-    /// It lives until it is replaced or deleted.
+    /// No expiry: the value remains until it is replaced or deleted.
     pub const NEVER: Self = Self(0);
-    /// What a write names whose value is to have no end, where one that names none has that of its table. It is kept as
-    /// [`Expiry::NEVER`].
+    /// An explicit request for no expiry, which overrides the table's default TTL. It is stored as [`Expiry::NEVER`].
     pub const EXPLICIT_NEVER: Self = Self(MILLIS_END - 1);
 
-    /// The moment so many milliseconds after 1970; 0 for never. None beyond what a record can hold.
+    /// Creates an expiry from Unix milliseconds, where 0 means never. Returns `None` if the time does not fit in an
+    /// item record.
     #[must_use]
     pub const fn from_millis(millis: u64) -> Option<Self> {
         if millis < MILLIS_END { Some(Self(millis)) } else { None }
     }
 
-    /// Milliseconds after 1970; 0 for never.
+    /// Returns the expiry time in Unix milliseconds, or 0 for never.
     #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
-    /// The end of a value that is written now and lives for `ttl`.
+    /// Returns the expiry time `ttl` after `now`.
     ///
     /// # Errors
-    /// The time is none, or more than [`TTL_MAX`].
+    /// Fails if `ttl` is zero or exceeds [`TTL_MAX`].
     pub fn after(ttl: Duration, now: WallTime) -> Result<Self, ExpiryError> {
         Ok(Self::relative(ttl)?.resolve(now))
     }
@@ -94,10 +94,10 @@ impl Expiry {
         self.0.checked_sub(RELATIVE).map_or(self, |ttl| Self(now.as_millis().saturating_add(ttl).min(MILLIS_END - 2)))
     }
 
-    /// The end of a value that is written now and lives until `end`.
+    /// Creates an expiry at the absolute time `end`.
     ///
     /// # Errors
-    /// As for [`Expiry::validate`].
+    /// Fails under the same conditions as [`Expiry::validate`].
     pub fn until(end: WallTime, now: WallTime) -> Result<Self, ExpiryError> {
         let far = ExpiryError::TooLong(days(Duration::from_millis(end.as_millis().saturating_sub(now.as_millis()))));
         let expiry = Self::from_millis(end.as_millis()).ok_or(far)?;
@@ -108,22 +108,22 @@ impl Expiry {
         }
     }
 
-    /// The moment, if there is one.
+    /// Returns the expiry time, or `None` if the value never expires.
     #[must_use]
     pub const fn time(self) -> Option<WallTime> {
         if self.0 == 0 { None } else { Some(WallTime::from_millis(self.0)) }
     }
 
-    /// Whether a value with this end is over.
+    /// Returns whether the expiry time has been reached at `now`.
     #[must_use]
     pub const fn is_expired(self, now: WallTime) -> bool {
         self.0 != 0 && self.0 <= now.as_millis()
     }
 
-    /// Whether a client may give a value this end. Its clock and this node's may differ.
+    /// Validates an expiry supplied by a client, allowing for clock skew of up to [`HLC_AHEAD_MAX`].
     ///
     /// # Errors
-    /// It is more than [`TTL_MAX`] away, or was long ago.
+    /// Fails if the time is in the past or more than [`TTL_MAX`] in the future.
     pub fn validate(self, now: WallTime) -> Result<(), ExpiryError> {
         let Some(time) = self.resolve(now).time().filter(|_| self != Self::EXPLICIT_NEVER) else { return Ok(()) };
         let ahead = Duration::from_millis(time.as_millis().saturating_sub(now.as_millis()));
@@ -135,7 +135,7 @@ impl Expiry {
     }
 }
 
-/// Days that have begun: one more than the limit is more than the limit.
+/// Converts a duration to days, rounding up so that a TTL just over the limit is not reported as equal to it.
 const fn days(time: Duration) -> u64 {
     time.as_secs().div_ceil(24 * 3_600)
 }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn value_is_over_from_its_end_on_and_never_without_one() {
+    fn value_expires_exactly_at_its_expiry_time() {
         let end = Expiry::after(Duration::from_secs(60), NOW).unwrap();
         let at = |millis| WallTime::from_millis(NOW.as_millis() + millis);
         assert_eq!([59_999, 60_000, 60_001].map(|millis| end.is_expired(at(millis))), [false, true, true]);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn times_that_nobody_means_are_refused_with_the_way_out() {
+    fn zero_excessive_and_past_expiry_times_are_rejected() {
         assert_eq!(Expiry::after(Duration::ZERO, NOW), Err(ExpiryError::Zero));
         assert!(Expiry::after(TTL_MAX, NOW).unwrap().validate(NOW).is_ok());
         let long = Expiry::after(TTL_MAX + Duration::from_secs(1), NOW).unwrap_err().to_string();

@@ -1,14 +1,14 @@
-//! Distributions, counted in plain integers: how long, how many, how large.
+//! Fixed-bucket integer histograms for durations, counts and sizes.
 //!
 //! ```text
 //!   bounds   10 us   25 us   50 us  ..  10 s
-//!   counts [   3   |   5   |   0   |..|  0  |  1 ]     one more than bounds: above the last
+//!   counts [   3   |   5   |   0   |..|  0  |  1 ]     the extra bucket counts values above the last bound
 //! ```
 //!
-//! A shard counts a few hundred thousand times a second, so recording is a search in twenty numbers and one addition:
-//! no lock, no allocation, no float. A histogram belongs to one thread; others see copies of it.
+//! A shard records several hundred thousand samples per second, so recording uses no locks, allocation or floating
+//! point. A histogram belongs to one thread, and other threads receive copies.
 //!
-//! *Caveats.* The bounds are fixed when compiling: a quantile is known to within its bucket, a factor of 2 or 2.5.
+//! The bounds are fixed at compile time, so quantiles are accurate only to one bucket, a factor of 2 or 2.5.
 
 #![expect(clippy::disallowed_types, reason = "counts are integers; floating point is only for display")]
 
@@ -16,18 +16,18 @@ use core::fmt;
 use core::marker::PhantomData;
 use core::time::Duration;
 
-/// Buckets of any scale, the one above its last bound included.
+/// The maximum number of histogram buckets, including the overflow bucket.
 const BUCKETS_MAX: usize = 20;
 
-/// What a histogram counts in, and where its buckets end.
+/// The unit and bucket bounds of a histogram.
 pub trait Scale {
-    /// Upper bounds, included, rising; in whole numbers of the scale's unit.
+    /// The inclusive upper bounds of the buckets, ascending, in the recording unit.
     const BOUNDS: &'static [u64];
-    /// How many of the scale's units make one of what is shown to people.
+    /// The number of recording units per display unit, such as nanoseconds per second.
     const UNIT_DIVISOR: f64;
 }
 
-/// Durations: recorded in nanoseconds, shown in seconds.
+/// The histogram scale for durations, recorded in nanoseconds and displayed in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seconds;
 
@@ -56,7 +56,7 @@ impl Scale for Seconds {
     const UNIT_DIVISOR: f64 = 1e9;
 }
 
-/// Numbers of things that come in bulk: inputs of a turn, writes of a commit.
+/// The histogram scale for batch sizes, such as inputs per turn or writes per commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchSizes;
 
@@ -65,7 +65,7 @@ impl Scale for BatchSizes {
     const UNIT_DIVISOR: f64 = 1.0;
 }
 
-/// Numbers of concurrent versions, up to the limit for clients' writes.
+/// The histogram scale for the number of siblings of an item, up to the limit for client writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SiblingCounts;
 
@@ -74,10 +74,11 @@ impl Scale for SiblingCounts {
     const UNIT_DIVISOR: f64 = 1.0;
 }
 
-/// A distribution on a scale.
+/// A histogram with the fixed buckets of the scale `S`.
 pub struct Histogram<S> {
     counts: [u64; BUCKETS_MAX],
-    /// Wide: a thousand requests of a second each, every second, would fill 64 bits of nanoseconds in half a year.
+    /// The sum of all samples. In nanoseconds, 1,000 one-second requests per second would overflow a `u64` in half a
+    /// year.
     sum: u128,
     scale: PhantomData<S>,
 }
@@ -85,7 +86,7 @@ pub struct Histogram<S> {
 impl<S: Scale> Histogram<S> {
     const FITS: () = assert!(S::BOUNDS.len() < BUCKETS_MAX, "a scale has fewer bounds than a histogram has buckets");
 
-    /// Counts one value, in the scale's own unit.
+    /// Records one sample, in the scale's recording unit.
     pub fn record(&mut self, value: u64) {
         let () = Self::FITS;
         let bucket = S::BOUNDS.partition_point(|bound| *bound < value);
@@ -95,7 +96,7 @@ impl<S: Scale> Histogram<S> {
         self.sum += u128::from(value);
     }
 
-    /// Adds what another one has counted.
+    /// Adds the samples of another histogram.
     pub fn merge(&mut self, other: &Self) {
         for (count, more) in self.counts.iter_mut().zip(other.counts) {
             *count += more;
@@ -103,25 +104,25 @@ impl<S: Scale> Histogram<S> {
         self.sum += other.sum;
     }
 
-    /// How many values were counted.
+    /// Returns the number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Their sum, as shown to people.
+    /// Returns the sum of all samples, in the display unit.
     #[must_use]
     pub fn sum(&self) -> f64 {
         self.sum as f64 / S::UNIT_DIVISOR
     }
 
-    /// Each bucket by its upper bound, in the scale's own unit, with the values in it. Above the last bound it is
+    /// Iterates over each bucket's upper bound (in the recording unit) and count. The overflow bucket has the bound
     /// `u64::MAX`.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> {
         S::BOUNDS.iter().copied().chain([u64::MAX]).zip(self.counts)
     }
 
-    /// For each bound, as shown to people: how many values are not above it.
+    /// Iterates over each bucket bound (in the display unit) and the number of samples at or below it.
     pub fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
         let mut below = 0;
         S::BOUNDS.iter().zip(self.counts).map(move |(bound, count)| {
@@ -132,13 +133,13 @@ impl<S: Scale> Histogram<S> {
 }
 
 impl Histogram<Seconds> {
-    /// Counts one duration.
+    /// Records one duration.
     pub fn record_time(&mut self, time: Duration) {
         self.record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
     }
 }
 
-// By hand: what a derive would ask of the scale, which is only a name.
+// These traits are implemented by hand because deriving them would add bounds on the marker type `S`.
 
 impl<S> Default for Histogram<S> {
     fn default() -> Self {
@@ -179,12 +180,12 @@ mod tests {
     }
 
     #[test]
-    fn bounds_rise() {
+    fn bucket_bounds_are_ascending() {
         assert!(rises(Seconds::BOUNDS) && rises(BatchSizes::BOUNDS) && rises(SiblingCounts::BOUNDS));
     }
 
     #[test]
-    fn a_value_on_a_bound_belongs_below_it() {
+    fn bucket_bounds_are_inclusive() {
         let mut versions = Histogram::<SiblingCounts>::default();
         for count in [0, 1, 1, 2, 5, 64, 65] {
             versions.record(count);
@@ -210,7 +211,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counting_apart_and_together_is_the_same(
+        fn merging_histograms_equals_recording_into_one(
             values in prop::collection::vec(any::<u64>(), 0..200),
             at in 0_usize..200,
         ) {

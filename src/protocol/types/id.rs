@@ -1,11 +1,11 @@
-//! Names of nodes, clusters, disks, actors, partitions and writes.
+//! Identifiers of nodes, clusters, disks, actors, partitions and writes.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A text that is not the 32 hexadecimal digits of a 128-bit id.
+/// A failure to parse a 128-bit ID from 32 hexadecimal digits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} must be 32 hexadecimal digits, not {found:?}")]
 pub struct IdError {
@@ -20,13 +20,13 @@ macro_rules! id128 {
         pub struct $name(u128);
 
         impl $name {
-            /// The id with this value.
+            /// Wraps a raw 128-bit ID.
             #[must_use]
             pub const fn new(value: u128) -> Self {
                 Self(value)
             }
 
-            /// The id as a number.
+            /// Returns the raw 128-bit ID.
             #[must_use]
             pub const fn as_u128(self) -> u128 {
                 self.0
@@ -60,22 +60,23 @@ macro_rules! id128 {
 }
 
 id128!(
-    /// A node: a random 128-bit id, bound to its certificate. Shown as 32 hexadecimal digits.
+    /// The random 128-bit ID of a node, bound to its certificate and displayed as 32 hexadecimal digits.
     NodeId,
     "a node id"
 );
 id128!(
-    /// A cluster, and the trust domain of its certificates. Shown as 32 hexadecimal digits.
+    /// The ID of a cluster, which is also the trust domain of its certificates. It is displayed as 32 hexadecimal
+    /// digits.
     ClusterId,
     "a cluster id"
 );
 id128!(
-    /// One data directory, minted when it is first used. A copied directory carries its original's id.
+    /// The ID of a data directory, generated on first use. A copy of the directory has the same ID.
     DiskId,
     "a disk id"
 );
 id128!(
-    /// The client's name of one write, the same in every retry. Shown as 32 hexadecimal digits.
+    /// A client-chosen ID that is the same in every retry of a write. It is displayed as 32 hexadecimal digits.
     WriteId,
     "a write id"
 );
@@ -99,18 +100,18 @@ impl WriteId {
     }
 }
 
-/// How many times a data directory was opened by a server. Strictly grows.
+/// The number of times that a server has opened a data directory. It strictly increases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootGeneration(u64);
 
 impl BootGeneration {
-    /// The generation with this number.
+    /// Wraps a raw boot generation.
     #[must_use]
     pub const fn new(value: u64) -> Self {
         Self(value)
     }
 
-    /// The generation as a number.
+    /// Returns the raw boot generation.
     #[must_use]
     pub const fn as_u64(self) -> u64 {
         self.0
@@ -122,13 +123,13 @@ impl BootGeneration {
 pub struct ActorId(u64);
 
 impl ActorId {
-    /// The actor with this number.
+    /// Wraps a raw actor ID.
     #[must_use]
     pub const fn new(value: u64) -> Self {
         Self(value)
     }
 
-    /// The actor as a number.
+    /// Returns the raw actor ID.
     #[must_use]
     pub const fn as_u64(self) -> u64 {
         self.0
@@ -147,24 +148,24 @@ impl fmt::Display for ActorId {
     }
 }
 
-/// One of the Q equal slices of the hash space, 0..Q.
+/// The zero-based number of a partition, one of the equal ranges of the key hash space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionId(u16);
 
 impl PartitionId {
-    /// The partition with this number.
+    /// Wraps a raw partition number.
     #[must_use]
     pub const fn new(value: u16) -> Self {
         Self(value)
     }
 
-    /// The partition as a number.
+    /// Returns the raw partition number.
     #[must_use]
     pub const fn as_u16(self) -> u16 {
         self.0
     }
 
-    /// The partition as an index into a table of partitions.
+    /// Returns the partition number as a `usize`, for indexing.
     #[must_use]
     pub fn as_index(self) -> usize {
         usize::from(self.0)

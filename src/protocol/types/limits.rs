@@ -1,56 +1,59 @@
-//! Every bound that a client, a peer or an operator can meet. Each one appears in the error that names it.
+//! The limits that clients, peers and operators can reach. Error messages quote the limit that was exceeded.
 
-/// Longest table name, bytes.
+/// The maximum length of a table name in bytes.
 pub const TABLE_BYTES_MAX: usize = 64;
-/// Longest key, bytes. Keys are in every index block and every message; a longer name belongs into the value.
+/// The maximum length of a key in bytes. It is small because keys appear in every index block and message.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Longest sort key, bytes.
+/// The maximum length of a sort key in bytes.
 pub const SORT_KEY_BYTES_MAX: usize = 1024;
-/// Largest value that a client may put unless the node is configured otherwise, bytes.
+/// The default limit on the size of a value in bytes.
 pub const VALUE_BYTES_MAX_DEFAULT: usize = 1024 * 1024;
-/// Largest value that any configuration allows, bytes.
+/// The highest configurable limit on the size of a value in bytes.
 pub const VALUE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Most versions that client puts may build up in one item.
+/// The maximum number of siblings that client puts may accumulate in one item.
 pub const VERSIONS_MAX: usize = 64;
-/// Most value bytes that client puts may build up in one item.
+/// The maximum total value size in bytes that client puts may accumulate in one item.
 pub const ITEM_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Most value bytes that an import restores in one item: what three owners can have accepted independently.
+/// The maximum total value size in bytes of an imported item: as much as three owners can have accepted independently.
 pub const IMPORTED_ITEM_BYTES_MAX: usize = 3 * ITEM_BYTES_MAX;
-/// An item that reaches so many is counted for operators; its puts are answered as ever.
+/// The sibling count at which an item is counted in a warning metric. Puts still succeed.
 pub const VERSIONS_WARN: usize = 16;
-/// An item whose past reaches so many entries is counted for operators.
+/// The version vector size at which an item is counted in a warning metric.
 pub const VECTOR_ENTRIES_WARN: usize = 64;
 /// Version vectors up to this size are not pruned, because pruning costs every owner a write.
 pub const VECTOR_ENTRIES_KEPT: usize = 6;
 /// Size of a version vector from which an item rejects writes that would add an entry. The gap to
 /// [`VECTOR_ENTRIES_MAX`] is for merges of concurrent writes, which cannot be rejected.
 pub const VECTOR_ENTRIES_WRITABLE: usize = 1024;
-/// Largest version vector that is decoded.
+/// The maximum number of entries in a decoded version vector.
 pub const VECTOR_ENTRIES_MAX: usize = 4096;
-/// Most receipts of repeated writes that an item keeps: 14 KiB in its record.
+/// The maximum number of receipts of retried writes per item. They take 14 KiB in its record.
 pub const RECEIPTS_MAX: usize = 256;
-/// Sanity bound of the versions of an item that a peer or a disk presents: merges of siblings may pass `VERSIONS_MAX`.
+/// The maximum number of versions in a decoded item. It exceeds [`VERSIONS_MAX`] because merges can add siblings beyond
+/// that limit.
 pub const MERGED_VERSIONS_MAX: usize = 4096;
-/// Largest frame, bytes: an item at its limit, merged from several replicas, plus headers. Checked before allocating.
+/// The maximum frame size in bytes, checked before allocating. It fits the merge of several maximum-size copies of an
+/// item.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Largest frame from a client: one value at the hard limit, its address and a context at the vector's bound.
+/// The maximum size in bytes of a frame from a client. It fits the largest value, address and context.
 pub const CLIENT_FRAME_BYTES_MAX: usize = VALUE_BYTES_MAX + 128 * 1024;
-/// Largest control frame (hello, roster, layout, status), bytes: 65,536 partitions with 5 owners and a roster of
-/// 1,000 nodes.
+/// The maximum size in bytes of a control frame (hello, roster, layout, status). It fits 65,536 partitions with 5
+/// owners each and a roster of 1,000 nodes.
 pub const CONTROL_FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Largest number of replicas of a partition.
+/// The maximum replication factor N.
 pub const REPLICAS_MAX: usize = 7;
-/// Largest number of partitions: a partition id is a u16.
+/// The maximum number of partitions, given that a partition ID is a `u16`.
 pub const PARTITIONS_MAX: usize = 65_536;
-/// Largest number of nodes in a roster.
+/// The maximum number of nodes in a roster.
 pub const NODES_MAX: usize = 4096;
-/// Values above this many bytes travel on the bulk lane, so that they do not delay small requests.
+/// The size in bytes above which values use the bulk stream, so that they do not delay small requests.
 pub const BULK_FRAME_BYTES: usize = 64 * 1024;
-/// Longest time that a request may ask for, milliseconds.
+/// The maximum time budget of a request in milliseconds.
 pub const BUDGET_MS_MAX: u32 = 60_000;
-/// Longest time for which a value can be given an end: ten years, with their leap days.
+/// The maximum TTL of a value: ten years, including leap days.
 pub const TTL_MAX: std::time::Duration = std::time::Duration::from_secs(3_653 * 24 * 3_600);
-/// How far a node's wall clock may be from most members' before it stamps no write of a last-writer-wins table.
+/// The maximum tolerated clock skew. A node whose clock differs from most members' by more does not timestamp
+/// last-writer-wins writes.
 pub const HLC_AHEAD_MAX: std::time::Duration = std::time::Duration::from_secs(300);
 
 const _: () = assert!(VALUE_BYTES_MAX_DEFAULT <= VALUE_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! The nouns that everything else is made of, each with its limits.
+//! Basic types (addresses, IDs, times and quorums) and their limits.
 
 mod address;
 mod durability;

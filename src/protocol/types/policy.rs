@@ -1,20 +1,20 @@
-//! What a table does with writes that did not know of each other.
+//! The policies for resolving concurrent writes.
 
 use serde::{Deserialize, Serialize};
 
-/// What a table does with concurrent versions.
+/// A table's rule for resolving concurrent versions of an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub enum ConflictPolicy {
-    /// Keep every concurrent version and show all of them to the reader.
+    /// Keep all concurrent versions and return them to readers as siblings.
     #[default]
     Siblings,
-    /// Keep the greatest (HLC, dot) only. A coordinator's HLC is first raised above everything it knows of the item,
-    /// so a later write always wins over what its client had read.
+    /// Keep only the version with the greatest (HLC, dot). The coordinator timestamps a write above all known versions
+    /// of the item, so a write always wins over the versions that its client has read.
     LastWriterWins,
 }
 
 impl ConflictPolicy {
-    /// As people write it.
+    /// Returns the policy's name as used on the command line and in output.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -23,7 +23,7 @@ impl ConflictPolicy {
         }
     }
 
-    /// The one that is not this.
+    /// Returns the opposite conflict policy.
     #[must_use]
     pub const fn other(self) -> Self {
         match self {

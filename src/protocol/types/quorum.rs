@@ -1,11 +1,11 @@
-//! N, R and W: how many replicas hold an item, and how many must answer.
+//! The replication factor N and the read and write quorums R and W.
 
 use serde::{Deserialize, Serialize};
 
 use super::limits::REPLICAS_MAX;
 
-/// How many replicas a partition has (`n`), how many must answer a read (`r`) and a write (`w`).
-/// Once built, `1 <= r <= n` and `1 <= w <= n` are facts.
+/// A validated replication factor (`n`), read quorum (`r`) and write quorum (`w`), with `1 <= r <= n` and
+/// `1 <= w <= n`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quorum {
     n: u8,
@@ -13,35 +13,35 @@ pub struct Quorum {
     w: u8,
 }
 
-/// Whose fault: the caller's. Nothing changed.
+/// An out-of-range replication factor or quorum. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QuorumError {
-    /// No replica, or more than [`REPLICAS_MAX`].
+    /// The replication factor is zero or exceeds [`REPLICAS_MAX`].
     #[error("n = {0} replicas is out of range; use 1 to {REPLICAS_MAX}")]
     ReplicaCount(u8),
-    /// A read quorum of none, or of more than all.
+    /// The read quorum is zero or exceeds N.
     #[error("r = {r} is out of range; a read asks 1 to n = {n} replicas")]
     Read {
-        /// What was asked for.
+        /// The requested read quorum.
         r: u8,
-        /// The replicas there are.
+        /// The replication factor.
         n: u8,
     },
-    /// A write quorum of none, or of more than all.
+    /// The write quorum is zero or exceeds N.
     #[error("w = {w} is out of range; a write needs 1 to n = {n} replicas")]
     Write {
-        /// What was asked for.
+        /// The requested write quorum.
         w: u8,
-        /// The replicas there are.
+        /// The replication factor.
         n: u8,
     },
 }
 
 impl Quorum {
-    /// Checks the three numbers against each other.
+    /// Validates N, R and W.
     ///
     /// # Errors
-    /// Says which number is out of range, and the range.
+    /// Fails unless `n` is between 1 and [`REPLICAS_MAX`], and `r` and `w` are between 1 and `n`.
     pub fn new(n: u8, r: u8, w: u8) -> Result<Self, QuorumError> {
         if n == 0 || usize::from(n) > REPLICAS_MAX {
             return Err(QuorumError::ReplicaCount(n));
@@ -55,30 +55,30 @@ impl Quorum {
         Ok(Self { n, r, w })
     }
 
-    /// Replicas of each partition.
+    /// Returns the number of replicas of each partition.
     #[must_use]
     pub const fn n(self) -> u8 {
         self.n
     }
 
-    /// Answers that a read needs.
+    /// Returns the number of replies that a read needs.
     #[must_use]
     pub const fn r(self) -> u8 {
         self.r
     }
 
-    /// Stored copies that a write needs.
+    /// Returns the number of acknowledgments that a write needs.
     #[must_use]
     pub const fn w(self) -> u8 {
         self.w
     }
 }
 
-/// Whether copies on fallbacks may count toward W (Dynamo 4.6).
+/// The choice between a strict quorum and a sloppy quorum, in which fallback nodes also count (Dynamo 4.6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Strictness {
-    /// Only primaries count.
+    /// Only the partition's owners count toward the quorum.
     Strict,
-    /// A hint on a fallback counts, and is reported as such.
+    /// Hints on fallbacks also count, and the reply identifies them.
     Sloppy,
 }

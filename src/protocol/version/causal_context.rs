@@ -1,18 +1,18 @@
-//! What a client has seen of an item, as a plain value. How it comes about and travels is in `context_token`.
+//! The decoded form of a causal context. `context_token` creates contexts and encodes them for clients.
 
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{Dot, VersionVector};
 use crate::types::Hlc;
 
-/// What a client has seen of one item.
+/// The versions of an item that a client has seen. A write with this context replaces them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CausalContext {
-    /// Its causal past.
+    /// The version vector of the writes that the client has seen.
     pub vector: VersionVector,
-    /// Its own last write, seen without the siblings beside it.
+    /// The dot of the client's own last write, if that write has siblings that the client has not seen.
     pub own: Option<Dot>,
-    /// The highest stamp it has seen.
+    /// The highest timestamp that the client has seen.
     pub hlc: Hlc,
     /// Whether it covers a retried write whose receipt is open. A put with this context reads a quorum first, because
     /// it has to find that receipt to replace all attempts of the write.
@@ -20,19 +20,20 @@ pub struct CausalContext {
 }
 
 impl CausalContext {
-    /// Whether the client has seen this write, or one that replaced it.
+    /// Returns whether the client has seen the write `dot`, or a write that replaced it.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.own == Some(dot) || self.vector.covers(dot)
     }
 
-    /// Whether the client has seen nothing.
+    /// Returns whether the context covers no writes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.vector.is_empty() && self.own.is_none()
     }
 
-    /// A short name for what the client has seen, the same in every retry of its request; 0 when it has seen nothing.
+    /// Returns a 16-bit hash of the context, which is the same in every retry of a request. Only the empty context
+    /// hashes to 0.
     #[must_use]
     pub fn fingerprint(&self) -> u16 {
         if self.is_empty() {

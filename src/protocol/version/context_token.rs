@@ -1,17 +1,17 @@
-//! Contexts: what a client has seen, as a token that it cannot forge and need not understand.
+//! Context tokens: the opaque, authenticated encoding of a causal context.
 //!
 //! ```text
-//!   version u8 = 2 | key id u8 | address hash u128 | hlc u64 | own dot u128 (0 for none)
+//!   format u8 = 2 | key id u8 | address hash u128 | hlc u64 | own dot u128 (0 for none)
 //!   | open receipt: 1 bit | count: 15 bits | (actor u64 | counter u64 | stamp u64) per entry | mac u128
 //! ```
 //!
-//! The own dot is for the context that a *write* answers with. Its client has seen what it handed in, and its own new
-//! version, but not the siblings beside it. A vector cannot say that: an entry for the new dot would cover an unseen
-//! sibling of the same actor, and the client's next write would silently drop somebody's acknowledged one.
+//! The own dot is used in the reply to a *write*. The client has then seen its old context and its new version, but not
+//! that version's siblings. A vector cannot express this: an entry for the new dot would also cover an unseen sibling
+//! from the same actor, and the client's next write would silently drop that acknowledged sibling.
 //!
-//! The MAC is SipHash-2-4-128 with a key that the whole cluster shares, over everything before it. Without it a client
-//! could claim to have seen dots that do not exist yet, and its write would silently swallow other people's later ones.
-//! The hash of the address is keyed too, so a token for one item cannot be made to fit another.
+//! The MAC is SipHash-2-4-128 over all preceding bytes, with a cluster-wide key. Without it, a client could claim to
+//! have seen dots that do not exist yet, and its write would silently replace other clients' later writes. The address
+//! hash is keyed too, so a token for one item cannot be used for another.
 
 use std::fmt;
 use std::hash::Hasher;
@@ -32,35 +32,35 @@ const FORMAT: u8 = 2;
 const FIXED_BYTES: usize = 1 + 1 + 16 + 8 + 16 + 2 + 16;
 /// The bit of the entry count that stands for [`CausalContext::has_open_receipt`].
 const OPEN_RECEIPT: u16 = 1 << 15;
-/// Where the own dot lies.
+/// The byte range of the client's own dot in a context token.
 const OWN_DOT: std::ops::Range<usize> = 26..42;
-/// Longest token, bytes.
+/// The maximum length of a context token in bytes.
 const TOKEN_BYTES_MAX: usize = FIXED_BYTES + VECTOR_ENTRIES_MAX * ENTRY_BYTES;
 
-/// Whose fault: the caller's. Nothing changed; read the item again and use the context of that answer.
+/// An invalid context token. Nothing was changed; the client should read the item again and use the new context.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// Not base64url.
+    /// The token is not valid base64url.
     #[error("the context is not base64url text; send it back exactly as it was received")]
     Text,
-    /// Too short, too long, or counts that do not fit.
+    /// The token's length is out of range or does not match its entry count.
     #[error("the context is cut short or padded ({0} bytes); send it back exactly as it was received")]
     Length(usize),
-    /// Made by another version of the program.
+    /// The token was issued by a Quorate version with a different format.
     #[error("the context has format {0}; this node reads format {FORMAT}; read the item again")]
     Format(u8),
-    /// Made with a key that was rotated away, or by another cluster.
+    /// The token was signed with a key that has been rotated out, or by another cluster.
     #[error("the context was made with key {0}, which this cluster does not have any more; read the item again")]
     Key(u8),
-    /// Changed on the way, or made up.
+    /// The token was modified or forged.
     #[error("the context is forged or damaged: its MAC does not match; send it back exactly as it was received")]
     Mac,
-    /// Of another item.
+    /// The token belongs to a different item.
     #[error("the context belongs to another table, key or sort key; use the one that was read from this item")]
     Address,
 }
 
-/// A secret key for tokens, with the number that names it in them.
+/// A secret key that authenticates context tokens, with its key ID.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenKey {
     id: u8,
@@ -68,19 +68,19 @@ pub struct TokenKey {
 }
 
 impl TokenKey {
-    /// The key with this number.
+    /// Creates a token key from its ID and secret.
     #[must_use]
     pub const fn new(id: u8, secret: [u8; 16]) -> Self {
         Self { id, secret }
     }
 
-    /// The number that names it in tokens.
+    /// Returns the key ID that is embedded in tokens.
     #[must_use]
     pub const fn id(self) -> u8 {
         self.id
     }
 
-    /// The one that was made later: numbers go up by one, and begin again after 255.
+    /// Returns the more recent of two keys. Key IDs increase by one and wrap around after 255.
     #[must_use]
     pub(super) fn newer(self, other: Self) -> Self {
         const HALF: u8 = 128;
@@ -98,34 +98,34 @@ impl fmt::Debug for TokenKey {
     }
 }
 
-/// The keys in force: new tokens are made with the first, the second is still accepted during a rotation.
+/// The keys for context tokens: one that signs, and an optional second one that is also accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenKeys {
-    /// Makes new tokens.
+    /// The key that signs new tokens.
     pub current: TokenKey,
-    /// The key before the present one: its tokens are still believed.
+    /// A second accepted key: the previous one or, in the first phase of a rotation, the next one.
     pub previous: Option<TokenKey>,
 }
 
 impl TokenKeys {
-    /// Both, the newest first.
+    /// Iterates over the accepted keys, starting with the signing key.
     pub(super) fn all(&self) -> impl Iterator<Item = TokenKey> + use<> {
         [Some(self.current), self.previous].into_iter().flatten()
     }
 }
 
 impl CausalContext {
-    /// What a client has seen that was shown this item.
+    /// Returns the context of a client that has read `item`.
     #[must_use]
     pub fn of(item: &Siblings) -> Self {
         item.causal_context()
     }
 
-    /// What a client has seen that handed in `self` and was told that its write became `dot` of `item`.
+    /// Returns the context for the reply to a write that was sent with `self` and became version `dot` of `item`.
     #[must_use]
     pub fn after_write(&self, dot: Dot, item: &Siblings) -> Self {
         match item.versions() {
-            // Nothing is beside the write: all that the item's past covers is replaced already.
+            // The write has no siblings, so everything that the item's vector covers is already replaced.
             [only] if only.dot == dot => Self::of(item),
             _ => {
                 let context = Self { own: Some(dot), hlc: item.hlc(), ..self.clone() };
@@ -134,16 +134,16 @@ impl CausalContext {
         }
     }
 
-    /// The token for a client, bound to the address.
+    /// Encodes the context as a signed token that is valid only for `address`.
     #[must_use]
     pub fn to_token(&self, address: &Address, keys: &TokenKeys) -> Bytes {
         TokenSigner::new(address, keys).token(self, address.sort())
     }
 
-    /// Reads a token that a client hands back for `address`.
+    /// Verifies and decodes a context token that a client sent for `address`.
     ///
     /// # Errors
-    /// Which of the token's promises does not hold.
+    /// Fails if the token is malformed, cannot be authenticated or belongs to another item.
     pub fn from_token(token: &[u8], address: &Address, keys: &TokenKeys) -> Result<Self, ContextError> {
         if token.len() < FIXED_BYTES || token.len() > TOKEN_BYTES_MAX {
             return Err(ContextError::Length(token.len()));
@@ -176,23 +176,22 @@ impl CausalContext {
         Ok(Self { vector, own, hlc, has_open_receipt })
     }
 
-    /// Whether a token is that of a client which was shown an item of which nothing is known. For words to people:
-    /// nobody has checked its MAC here.
+    /// Returns whether a token encodes the empty context. This does not verify the MAC, so use it only for display.
     #[must_use]
     pub fn is_empty_token(token: &[u8]) -> bool {
         token.len() == FIXED_BYTES && token.get(OWN_DOT).is_some_and(|own| own.iter().all(|byte| *byte == 0))
     }
 
-    /// A token as people and headers carry it.
+    /// Encodes a context token as base64url, for HTTP headers and the command line.
     #[must_use]
     pub fn token_to_text(token: &[u8]) -> String {
         URL_SAFE_NO_PAD.encode(token)
     }
 
-    /// A token out of a header or a command line.
+    /// Decodes a context token from base64url, without verifying it.
     ///
     /// # Errors
-    /// The text is no base64url, or longer than any token.
+    /// Fails if the text is not base64url or is longer than any token.
     pub fn token_from_text(text: &str) -> Result<Bytes, ContextError> {
         if text.len() > TOKEN_BYTES_MAX.div_ceil(3) * 4 {
             return Err(ContextError::Length(text.len()));
@@ -201,21 +200,21 @@ impl CausalContext {
     }
 }
 
-/// Makes tokens for the items of one key: what their addresses have in common is hashed once.
+/// A signer of context tokens for the items under one key, which hashes the table and key only once.
 pub struct TokenSigner {
     key: TokenKey,
-    /// Behind table and key.
+    /// The hasher state after the table and key.
     hash: SipHasher24,
 }
 
 impl TokenSigner {
-    /// For the items that have table and key in common with this address.
+    /// Creates a signer for the items with the table and key of `address`.
     #[must_use]
     pub fn new(address: &Address, keys: &TokenKeys) -> Self {
         Self { key: keys.current, hash: hash_of_key(address, &keys.current) }
     }
 
-    /// The token for a client, bound to the item with this sort key.
+    /// Encodes `context` as a token for the item with sort key `sort`.
     #[must_use]
     pub fn token(&self, context: &CausalContext, sort: &[u8]) -> Bytes {
         let CausalContext { vector, own, hlc, has_open_receipt } = context;
@@ -225,7 +224,7 @@ impl TokenSigner {
         token.into()
     }
 
-    /// Appends the token for a client that is shown this, and says how many bytes it has.
+    /// Appends the context token for a read of `single` to `out`, and returns the token's length.
     pub fn encode_single(&self, out: &mut Vec<u8>, single: &SingleValue<'_>, sort: &[u8]) -> usize {
         let start = out.len();
         self.encode(out, (single.version.hlc, None, 0), single.context_entries(), sort);

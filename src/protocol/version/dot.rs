@@ -1,4 +1,4 @@
-//! The name of one write.
+//! Dots, the unique identifiers of writes.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::ActorId;
 
-/// The name of one write: the actor that coordinated it and that actor's count. Counters start at 1.
+/// The unique identifier of a write: the actor that coordinated it and a counter, which starts at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     actor: ActorId,
@@ -14,32 +14,32 @@ pub struct Dot {
 }
 
 impl Dot {
-    /// The `counter`-th write of `actor`.
+    /// Creates a dot from an actor and a counter.
     #[must_use]
     pub const fn new(actor: ActorId, counter: u64) -> Self {
         Self { actor, counter }
     }
 
-    /// The dot as frames and records have it: the actor above the counter.
+    /// Returns the dot's wire and disk encoding, with the actor in the upper 64 bits.
     #[must_use]
     pub const fn to_bits(self) -> u128 {
         (self.actor.as_u64() as u128) << 64 | self.counter as u128
     }
 
-    /// The dot that [`Dot::to_bits`] made.
+    /// Decodes the result of [`Dot::to_bits`].
     #[must_use]
     #[expect(clippy::cast_possible_truncation, reason = "each half is taken by itself")]
     pub const fn from_bits(bits: u128) -> Self {
         Self::new(ActorId::new((bits >> 64) as u64), bits as u64)
     }
 
-    /// Who coordinated the write.
+    /// Returns the actor that coordinated the write.
     #[must_use]
     pub const fn actor(self) -> ActorId {
         self.actor
     }
 
-    /// The how-manieth write of its actor it was.
+    /// Returns the counter, which orders the writes of one actor.
     #[must_use]
     pub const fn counter(self) -> u64 {
         self.counter

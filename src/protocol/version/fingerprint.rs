@@ -7,26 +7,26 @@
 pub struct RequestFingerprint(u64);
 
 impl RequestFingerprint {
-    /// Of a write with this checksum, whose client sent a context with this fingerprint
-    /// ([`CausalContext::fingerprint`](super::CausalContext::fingerprint)).
+    /// Creates the fingerprint of a write from its value checksum and its
+    /// [`CausalContext::fingerprint`](super::CausalContext::fingerprint).
     #[must_use]
     pub const fn new(checksum: u64, context_hash: u16) -> Self {
         Self(checksum & !0xffff | context_hash as u64)
     }
 
-    /// The mark with these bits.
+    /// Wraps a raw fingerprint.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
 
-    /// Its bits.
+    /// Returns the raw fingerprint.
     #[must_use]
     pub const fn to_bits(self) -> u64 {
         self.0
     }
 
-    /// Whether both may have one value.
+    /// Returns whether the value checksums in two fingerprints match, ignoring the contexts.
     #[must_use]
     pub fn is_same_value(self, other: Self) -> bool {
         self.0 >> 16 == other.0 >> 16

@@ -1,34 +1,34 @@
-//! The rotation of the keys of context tokens: from one key to the next on all members, while clients write.
+//! Online rotation of the keys that sign context tokens.
 //!
-//! A member refuses tokens of a key that it does not have. So no member may make tokens with a new key before all the
-//! others believe them:
+//! A member rejects tokens whose key it does not have, so no member may sign with a new key until all members accept
+//! it. The second phase therefore starts only after every member has completed the first:
 //!
 //! ```text
-//!   all members     makes with | also believes
-//!   before             old     |  the one before
-//!   first step         old     |  new                not before all have taken it:
-//!   second step        new     |  old                clients' older contexts stay good until the next rotation
+//!                  signs with   also accepts
+//!   before         old key      the key before that
+//!   first phase    old key      new key
+//!   second phase   new key      old key, so existing contexts stay valid until the next rotation
 //! ```
 //!
-//! Whoever carries it out may be stopped anywhere. What the members have says where that was, so the same again goes
-//! on; a step that a member has taken already changes nothing.
+//! A rotation may be interrupted at any point. The members' keys show how far it got, so running it again resumes it.
+//! Each step is idempotent.
 
 use super::{TokenKey, TokenKeys};
 
-/// One rotation, for all members.
+/// A two-phase plan for rotating the context token key on all members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyRotation {
-    /// What a member goes by until all others believe the new key.
+    /// The keys to use until all members accept the new key.
     first: TokenKeys,
-    /// What it goes by from then on.
+    /// The keys to use once all members accept the new key.
     second: TokenKeys,
-    /// It was begun before.
+    /// Whether the plan resumes an interrupted rotation.
     pub resumed: bool,
 }
 
 impl KeyRotation {
-    /// The rotation that follows from what all members have: the one that is under way, or a new one with this secret.
-    /// None without members.
+    /// Plans a rotation from the current keys of all members. It resumes an unfinished rotation, or else starts a new
+    /// one with `secret`. Returns `None` if there are no members.
     #[must_use]
     pub fn plan(members: &[TokenKeys], secret: [u8; 16]) -> Option<Self> {
         let first = members.first()?;
@@ -38,8 +38,8 @@ impl KeyRotation {
             return Some(Self::between(newest, new, false));
         }
         let others = || members.iter().flat_map(TokenKeys::all).filter(|key| *key != newest);
-        // What all members make tokens with until they believe the newest must be a key that all of them have. After
-        // two rotations at once the second newest is not; and none is when a member comes with an old disk.
+        // The first phase must sign with a key that all members have. After two concurrent rotations, that is not the
+        // second newest key. If a member was restored from an old disk, there may be no common key.
         let has = |keys: &TokenKeys, key: &TokenKey| keys.all().any(|known| known == *key);
         let common = others().filter(|key| members.iter().all(|keys| has(keys, key)));
         let old = common.reduce(TokenKey::newer).or_else(|| others().reduce(TokenKey::newer))?;
@@ -51,7 +51,8 @@ impl KeyRotation {
         Self { first, second: TokenKeys { current: new, previous: Some(old) }, resumed }
     }
 
-    /// What a member with these keys has to be given next, if anything. `distributed`: all members know the new key.
+    /// Returns the keys to install next on a member that has `keys`, or `None` if it has completed the phase.
+    /// `distributed` is whether all members have the new key.
     #[must_use]
     pub fn next(&self, keys: &TokenKeys, distributed: bool) -> Option<TokenKeys> {
         let (goal, is_done) = match distributed {
@@ -74,12 +75,12 @@ mod tests {
         TokenKey::new(id, [id; 16])
     }
 
-    /// Every member believes whatever any member makes now.
+    /// Returns whether every member accepts every member's signing key.
     fn all_accept_all(members: &[TokenKeys]) -> bool {
         members.iter().all(|maker| members.iter().all(|reader| reader.all().any(|known| known == maker.current)))
     }
 
-    /// Carries a rotation out, until it is stopped after so many changes.
+    /// Runs a rotation for at most `changes` key updates, and returns whether it finished.
     fn run_rotation(members: &mut [TokenKeys], secret: [u8; 16], mut changes: usize) -> bool {
         let rotation = KeyRotation::plan(members, secret).unwrap();
         for distributed in [false, true] {
@@ -97,9 +98,9 @@ mod tests {
     }
 
     proptest! {
-        /// A client's context is refused by no member, wherever rotations are stopped and begun again.
+        /// No member rejects a client's context, wherever rotations are interrupted and resumed.
         #[test]
-        fn context_that_one_member_makes_is_believed_by_all_through_every_rotation(
+        fn tokens_are_accepted_by_all_members_throughout_rotations(
             stops in prop::collection::vec(0_usize..=2 * MEMBERS, 1..20),
             first in any::<u8>(),
         ) {
@@ -116,11 +117,10 @@ mod tests {
         }
     }
 
-    /// Two administrators rotate at once, and each is stopped when it has told one member of its new key. The next
-    /// rotation took the one for the old key that the third had never heard of, and members refused each other's
-    /// contexts.
+    /// Regression test: two concurrent rotations each reached one member before they were interrupted. The next
+    /// rotation signed with a key that the third member lacked, so members rejected each other's contexts.
     #[test]
-    fn rotation_after_two_at_once_goes_on_from_the_key_that_all_members_have() {
+    fn rotation_after_concurrent_rotations_resumes_from_the_common_key() {
         let old = key(5);
         let started = |secret| TokenKeys { current: old, previous: Some(TokenKey::new(6, [secret; 16])) };
         for (one, two) in [(1, 2), (2, 1)] {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn member_whose_disk_is_older_than_the_last_rotation_is_brought_into_line() {
+    fn member_restored_from_old_disk_receives_the_current_key() {
         let now = TokenKeys { current: key(5), previous: Some(key(4)) };
         let members = [now, TokenKeys { current: key(3), previous: Some(key(2)) }, now];
         let rotation = KeyRotation::plan(&members, [0; 16]).unwrap();

@@ -1,8 +1,8 @@
-//! Versions of an item and what is known to have happened before them (Dynamo 4.4, dotted version vector sets).
+//! Item versions and causality tracking with dotted version vector sets (Dynamo 4.4).
 //!
-//! An item is a set of concurrent versions, each named by one [`Dot`], and one [`VersionVector`] of what they replaced.
-//! Two clients that read the same state and both write give two siblings; a client that reads both and writes leaves
-//! one:
+//! An item is a set of concurrent versions, each identified by a [`Dot`], and a [`VersionVector`] of the writes that
+//! they replaced. Two clients that read the same state and then write create two siblings. A client that reads both and
+//! then writes replaces them:
 //!
 //! ```text
 //!   read {}            A: put "x"      -> vector {}            versions a1 "x"
@@ -13,8 +13,8 @@
 //! The join is commutative, associative and idempotent, except that it also drops the extra versions of a write that
 //! was executed twice (see [`Receipts`]). Replicas still converge, because a dropped dot enters the vector.
 //!
-//! The absence of a record means nothing. A delete is a version without a value, a *tombstone*, and it is ordinary data
-//! until the purge horizon has passed it ([`Siblings::purge`], `crate::purge`).
+//! A missing record does not imply a delete. A delete is a version without a value, a *tombstone*, which is ordinary
+//! data until the purge horizon has passed it ([`Siblings::purge`], `crate::purge`).
 //!
 //! A table may change from siblings to last-writer-wins and back. Each version keeps the policy under which it was
 //! written ([`Version::policy`]), so a join does not depend on the table's current setting.

@@ -9,7 +9,7 @@ use super::{Receipt, Siblings, Version};
 use crate::types::limits::VECTOR_ENTRIES_KEPT;
 use crate::types::{Hlc, WallTime};
 
-/// The next times at which a record shrinks without being written to.
+/// The next times at which expiry and tombstone purging will change an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DueTimes {
     /// The earliest expiry time of a value.

@@ -19,7 +19,7 @@ use super::{CausalContext, Dot, RequestFingerprint};
 use crate::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use crate::types::{Hlc, WriteId};
 
-/// The fact that a write which was attempted more than once took effect under a certain dot.
+/// An entry in an item record showing that a retried write took effect, and under which dot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receipt {
     /// The ID that all attempts of the write share.
@@ -54,7 +54,7 @@ pub struct Evicted {
     pub stamp: Hlc,
 }
 
-/// The receipts of one item, sorted by write ID, dot and fingerprint.
+/// The receipts of an item's retried writes, sorted by write ID, dot and fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Receipts {
     entries: Vec<Receipt>,

@@ -1,22 +1,21 @@
-//! The record of an item: what goes to disk and over the wire, byte for byte the same.
+//! The item record: the encoding of an item, identical on disk and on the wire.
 //!
 //! ```text
 //!   format u8 = 2 | header length u32 | header checksum u64 (XXH3-64)
 //!   header:  vector count u16 | (actor u64 | counter u64 | stamp u64) per entry
 //!            version count u16 | per version, 61 bytes:
-//!              actor u64 | counter u64 | hlc u64 | write id u128 | flags u8 | seen u16 | expires-at u48
+//!              actor u64 | counter u64 | hlc u64 | write id u128 | flags u8 | context hash u16 | expires-at u48
 //!              | length u32 | checksum u64
 //!              followed by the preserved write time (u64) if flag 4 is set
 //!            only if the item has receipts:
 //!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64 | covered at u64) per receipt
 //!              | (write id u128 | stamp u64) of the evicted receipts, if there are any
-//!   payloads, in the versions' order
+//!   values, in version order
 //! ```
 //!
-//! All numbers big-endian. The causal part comes first, so two records are compared without touching their values.
-//! The values have checksums of their own, made where they entered; the header's keeps a flipped bit in a vector or a
-//! dot from becoming a past that no write has. Encoding is canonical: equal states have equal bytes, so replicas can be
-//! compared by hash.
+//! All integers are big-endian. The causal part comes first, so records can be compared without reading their values.
+//! Each value has an end-to-end checksum, and the header checksum keeps a flipped bit from inventing causal history.
+//! The encoding is canonical: equal items have equal bytes, so replicas can be compared by hash.
 
 use std::ops::Range;
 
@@ -36,46 +35,46 @@ pub(super) const VERSION_BYTES: usize = 61;
 const RECEIPT_BYTES: usize = 56;
 const EVICTED_BYTES: usize = 24;
 const FLAG_TOMBSTONE: u8 = 1;
-/// Written by the other policy than the one that the table began with.
+/// The version was not written under its table's initial conflict policy.
 const FLAG_POLICY_FLIPPED: u8 = 2;
 /// The version's fixed fields are followed by [`Version::preserved_time`].
 const FLAG_PRESERVED_TIME: u8 = 4;
-/// Where a version's flags are: behind dot, stamp and write id.
+/// The offset of the flags in an encoded version, after the dot, timestamp and write ID.
 const FLAGS_AT: usize = 40;
-/// Bits of `expires-at`, which shares a `u64` with `context_hash`.
+/// The width in bits of the expiry time, which shares a `u64` with `context_hash`.
 const EXPIRES_BITS: u32 = 48;
 
-/// The bytes are not a record. Nothing changed; the copy is unreadable, which is "unknown" and never "not found".
+/// A failure to decode an item record. The copy must be treated as unreadable, never as "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Fewer bytes than the record says it has.
+    /// The record is shorter than its length fields indicate.
     #[error("the record is cut short")]
     Truncated,
-    /// More bytes than the record says it has.
+    /// The record is this many bytes longer than its length fields indicate.
     #[error("the record has {0} bytes too many")]
     Trailing(usize),
-    /// Written by a newer program.
+    /// The record has an unknown format version.
     #[error("the record has format {0}; this program reads format {FORMAT}")]
     Format(u8),
-    /// A count over its sanity bound.
+    /// A count in the record exceeds its limit.
     #[error("the record claims {found} {what}; the bound is {bound}")]
     Bound {
-        /// What is counted.
+        /// The name of the counted elements.
         what: &'static str,
-        /// How many it claims.
+        /// The count in the record.
         found: usize,
-        /// How many there may be.
+        /// The highest allowed count.
         bound: usize,
     },
-    /// A damaged causal part.
+    /// The item header does not match its checksum.
     #[error("the record's header does not match its checksum")]
     Checksum,
-    /// Not the canonical order, an unknown flag, or a tombstone with a value.
+    /// The record has unsorted entries, an unknown flag, a zero counter or a tombstone with a value.
     #[error("the record is not canonical: {0}")]
     Canonical(&'static str),
 }
 
-/// The causal part of a record, without its values: enough to compare an item, too little to show or store it.
+/// An item's causal metadata without its values. It is enough to compare copies, but not to return or store the item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemHeader {
     item: Siblings,
@@ -83,7 +82,7 @@ pub struct ItemHeader {
 }
 
 impl Siblings {
-    /// How many bytes the record has.
+    /// Returns the length of the encoded item record in bytes.
     #[must_use]
     pub fn record_bytes(&self) -> usize {
         PREFIX_BYTES + self.header_bytes() + self.value_bytes()
@@ -100,7 +99,7 @@ impl Siblings {
         4 + self.vector().len() * ENTRY_BYTES + versions + receipts
     }
 
-    /// Appends the record.
+    /// Appends the encoded item record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.put_u8(FORMAT);
@@ -129,7 +128,7 @@ impl Siblings {
         }
     }
 
-    /// The record in a buffer of its own.
+    /// Encodes the item record into a new buffer.
     #[must_use]
     pub fn to_record(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.record_bytes());
@@ -137,18 +136,18 @@ impl Siblings {
         out.into()
     }
 
-    /// Reads a record; the values are slices of it. Every count is checked before anything is allocated for it.
+    /// Decodes an item record without copying its values. Every count is validated before allocating.
     ///
     /// # Errors
-    /// The first thing that is wrong with the bytes. Never panics.
+    /// Fails if the record is malformed or its header checksum does not match. Never panics.
     pub fn decode(record: &Bytes) -> Result<Self, RecordError> {
         Self::decode_by(record, |at| record.slice(at))
     }
 
-    /// The same with copies of the values: to copy a small one costs less than to count who has a share of the record.
+    /// Like [`Siblings::decode`], but copies the values. For small values, that is cheaper than reference counting.
     ///
     /// # Errors
-    /// As [`Siblings::decode`].
+    /// Fails if the record is malformed or its header checksum does not match.
     pub fn decode_copied(record: &[u8]) -> Result<Self, RecordError> {
         Self::decode_by(record, |at| Bytes::copy_from_slice(record.get(at).unwrap_or_default()))
     }
@@ -170,26 +169,26 @@ impl Siblings {
         if at != record.len() {
             return Err(RecordError::Trailing(record.len() - at));
         }
-        // Last, so that whatever bytes come, all of the above has looked at them (the fuzz targets rely on it).
+        // Verify the checksum last, so that mutated input from the fuzzers reaches all of the code above.
         verify_header(record)?;
         assemble(vector, versions, receipts)
     }
 }
 
 impl ItemHeader {
-    /// The head of a record: its bytes up to the first value, nothing copied.
+    /// Returns the encoded header of an item record (all bytes before the first value), without copying.
     ///
     /// # Errors
-    /// The record is shorter than it says.
+    /// Fails if the record ends within its header.
     pub fn extract(record: &Bytes) -> Result<Bytes, RecordError> {
         let values = payload_bytes(record)?;
         Ok(record.slice(..record.len() - values))
     }
 
-    /// Reads a head. Every count is checked before anything is allocated for it.
+    /// Decodes an item header. Every count is validated before allocating.
     ///
     /// # Errors
-    /// The first thing that is wrong with the bytes. Never panics.
+    /// Fails if the header is malformed or its checksum does not match. Never panics.
     pub fn decode(encoded: &Bytes) -> Result<Self, RecordError> {
         let mut header = header_of(encoded)?;
         let vector = decode_vector(&mut header)?;
@@ -212,10 +211,10 @@ impl ItemHeader {
         Ok(Self { item: assemble(vector, versions, receipts)?, missing_values })
     }
 
-    /// How many bytes the value of each version has, in the versions' order: what a head says of values that it lacks.
+    /// Returns the length in bytes of each version's value, as recorded in an encoded item header.
     ///
     /// # Errors
-    /// As [`ItemHeader::decode`], without its last checks: for a head that it takes.
+    /// Fails if the vector or a version is malformed. Unlike [`ItemHeader::decode`], this does not verify the checksum.
     pub fn value_lengths(encoded: &Bytes) -> Result<Vec<usize>, RecordError> {
         let mut header = header_of(encoded)?;
         decode_vector(&mut header)?;
@@ -223,19 +222,19 @@ impl ItemHeader {
         (0..count).map(|_| decode_version(&mut header).map(|(_, length)| length)).collect()
     }
 
-    /// The item, with empty values.
+    /// Returns the item with empty values.
     #[must_use]
     pub fn item(&self) -> &Siblings {
         &self.item
     }
 
-    /// The versions that have a value which is not here, by rising dot.
+    /// Returns the dots of the versions whose values were omitted, in ascending order.
     #[must_use]
     pub fn missing_values(&self) -> &[Dot] {
         &self.missing_values
     }
 
-    /// Item and dots of what is lacking.
+    /// Splits the header into the item and the dots of its omitted values.
     #[must_use]
     pub fn into_parts(self) -> (Siblings, Vec<Dot>) {
         (self.item, self.missing_values)
@@ -259,7 +258,8 @@ fn versions_of(record: &[u8]) -> Option<&[u8]> {
     header.get(entries * ENTRY_BYTES..)
 }
 
-/// How many versions there should be, and until when the value of each lives that is there; none for a tombstone.
+/// Returns the declared version count and an iterator over the versions' expiries, with `None` for a tombstone. The
+/// iterator ends early if the input is truncated.
 fn value_expiries(mut versions: &[u8]) -> Option<(usize, impl Iterator<Item = Option<Expiry>>)> {
     let count = usize::from(versions.try_get_u16().ok()?);
     let next = move || {
@@ -275,7 +275,7 @@ const fn version_bytes(flags: u8) -> usize {
     VERSION_BYTES + if flags & FLAG_PRESERVED_TIME == 0 { 0 } else { size_of::<u64>() }
 }
 
-/// The lower bits of what stands before a version's length.
+/// Extracts the expiry from the `u64` that it shares with the context hash.
 fn expiry_of(hash_and_expiry: u64) -> Expiry {
     Expiry::from_millis(hash_and_expiry & ((1 << EXPIRES_BITS) - 1)).expect("it has no more bits than that")
 }
@@ -294,7 +294,7 @@ pub(super) fn verify_header(record: &[u8]) -> Result<(), RecordError> {
     if xxh3_64(header_of(record)?) == claimed.get_u64() { Ok(()) } else { Err(RecordError::Checksum) }
 }
 
-/// Bytes after the header.
+/// Returns the number of bytes that follow the header of an item record.
 pub(super) fn payload_bytes(record: &[u8]) -> Result<usize, RecordError> {
     let mut length = record.get(LENGTH_AT).ok_or(RecordError::Truncated)?;
     let length = usize::try_from(length.get_u32()).map_err(|_| RecordError::Truncated)?;
@@ -337,7 +337,7 @@ fn encode_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
     }
 }
 
-/// Decodes the rest of a header.
+/// Decodes the receipts at the end of an item header.
 fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
     if rest.is_empty() {
         return Ok(Receipts::default());
@@ -368,7 +368,7 @@ fn assemble(vector: VersionVector, versions: Vec<Version>, receipts: Receipts) -
     Ok(Siblings { receipts, ..item })
 }
 
-/// A count that the remaining bytes can hold.
+/// Decodes an element count and checks it against `bound` and the remaining input.
 fn decode_count(header: &mut &[u8], what: &'static str, bound: usize, bytes_each: usize) -> Result<usize, RecordError> {
     let count = usize::from(header.try_get_u16().map_err(|_| RecordError::Truncated)?);
     if count > bound {
@@ -380,7 +380,7 @@ fn decode_count(header: &mut &[u8], what: &'static str, bound: usize, bytes_each
     Ok(count)
 }
 
-/// One version without its value, and the value's length.
+/// Decodes one version from an item header. Returns it without its value, along with the value's length.
 pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), RecordError> {
     if header.get(FLAGS_AT).is_none_or(|flags| header.len() < version_bytes(*flags)) {
         return Err(RecordError::Truncated);

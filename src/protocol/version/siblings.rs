@@ -1,8 +1,8 @@
-//! The state of one item: its concurrent versions and the past that they replaced.
+//! The state of one item: its concurrent versions and the version vector of the writes that they replaced.
 //!
-//! In a last-writer-wins table the join is the greatest (HLC, dot), and does not ask what happened before what: each
-//! coordinator stamps above all that it replaces, so the greatest is never an old one, and the join is a join even for
-//! states that no coordinator of ours makes.
+//! In a last-writer-wins table, the join keeps the greatest (HLC, dot) and ignores causality. A coordinator timestamps
+//! each write above everything that it replaces, so a replaced version never wins. The join laws also hold for states
+//! that no correct coordinator produces.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -10,33 +10,34 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::{CausalContext, Dot, Receipt, Receipts, RequestFingerprint, VectorEntry, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 
-/// One write's value, or its tombstone.
+/// The value or tombstone of one write, with its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
-    /// The write's name.
+    /// The dot that uniquely identifies this version.
     pub dot: Dot,
-    /// When its coordinator stamped it.
+    /// The timestamp assigned by the coordinator.
     pub hlc: Hlc,
-    /// The client's name for it.
+    /// The client's ID for the write, shared by all retries.
     pub write_id: WriteId,
-    /// A version without a value: a delete, or a value that has expired.
+    /// Whether the version has no value because it is a delete or has expired.
     pub tombstone: bool,
-    /// From when on it is not shown any more, and may be made a tombstone.
+    /// The time from which the value is hidden from reads and may be turned into a tombstone.
     pub expires_at: Expiry,
-    /// The fingerprint of the context that its client sent ([`CausalContext::fingerprint`]).
+    /// The [`CausalContext::fingerprint`] of the context that the client sent.
     pub context_hash: u16,
-    /// Its coordinator went by the other policy than the one that its table began with ([`Version::policy`]).
+    /// Whether the version was written under the opposite of its table's initial conflict policy ([`Version::policy`]).
     pub policy_flipped: bool,
     /// The time of the original write, if this version was imported or restored. See [`Version::write_time`].
     pub preserved_time: Option<Hlc>,
-    /// End-to-end checksum over address, write id, kind and value, made where the value entered ([`checksum`]).
+    /// The end-to-end [`checksum`] of the address, write ID, tombstone flag and value, computed where the value entered
+    /// the system.
     pub checksum: u64,
     /// The value; empty for a tombstone.
     pub value: Bytes,
 }
 
 impl Version {
-    /// Whether both are the same but for the bytes of their values.
+    /// Returns whether two versions are equal, ignoring their value bytes.
     #[must_use]
     pub fn same_metadata(&self, other: &Self) -> bool {
         self.dot == other.dot
@@ -58,14 +59,14 @@ impl Version {
         self.preserved_time.unwrap_or(self.hlc)
     }
 
-    /// The policy by which it was written, in a table that began with `initial_policy`. It is the version's own for
-    /// ever: nodes that know of different policies, or of none, make the same of it.
+    /// Returns the conflict policy under which the version was written, given its table's initial policy. The result is
+    /// the same on all nodes, even if they disagree on the current policy.
     #[must_use]
     pub const fn policy(&self, initial_policy: ConflictPolicy) -> ConflictPolicy {
         if self.policy_flipped { initial_policy.other() } else { initial_policy }
     }
 
-    /// Whether a reader is shown it: it is no tombstone, and not over.
+    /// Returns whether the version is visible to reads: neither a tombstone nor expired.
     #[must_use]
     pub const fn is_live(&self, now: WallTime) -> bool {
         !self.tombstone && !self.expires_at.is_expired(now)
@@ -77,19 +78,19 @@ impl Version {
         (self.hlc, self.dot)
     }
 
-    /// What tells a retry of this write from its id used again.
+    /// Returns the fingerprint that distinguishes a retry of this write from another request with the same write ID.
     #[must_use]
     pub const fn fingerprint(&self) -> RequestFingerprint {
         RequestFingerprint::new(self.checksum, self.context_hash)
     }
 
-    /// Whether both are one write under two dots: several owners coordinated it.
+    /// Returns whether two versions come from the same write, which happens if several owners coordinated it.
     #[must_use]
     pub fn is_duplicate_of(&self, other: &Self) -> bool {
         self.write_id == other.write_id && self.fingerprint() == other.fingerprint()
     }
 
-    /// Whether the value is still the one that the client sent to this address.
+    /// Returns whether the version matches its end-to-end checksum for `address`.
     #[must_use]
     pub fn has_valid_checksum(&self, address: &Address) -> bool {
         // An expired value keeps its checksum, which identifies retries of its write.
@@ -98,8 +99,10 @@ impl Version {
     }
 }
 
-/// The end-to-end checksum: XXH3-64 over the lengths and bytes of address, write id, kind and value.
-/// It finds damage on the way and on disks; it is no defence against a forger, whom mutual TLS keeps out.
+/// Computes a write's end-to-end checksum: XXH3-64 of the length-prefixed address parts, write ID, tombstone flag and
+/// value.
+///
+/// It detects corruption in transit and on disk. Protection against tampering is left to mutual TLS.
 #[must_use]
 pub fn checksum(address: &Address, write_id: WriteId, tombstone: bool, value: &[u8]) -> u64 {
     let part = |bytes: &Bytes| u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_be_bytes();
@@ -114,9 +117,10 @@ pub fn checksum(address: &Address, write_id: WriteId, tombstone: bool, value: &[
     hash.digest()
 }
 
-/// The state of an item: versions sorted by dot, and the vector of what they replaced.
+/// The state of an item: its concurrent versions, sorted by dot, and the version vector of the writes that they
+/// replaced.
 ///
-/// A dot that the vector covers and that is no version here is known to be replaced.
+/// A dot has been replaced if the vector covers it and it is not among the versions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Siblings {
     pub(super) vector: VersionVector,
@@ -127,15 +131,16 @@ pub struct Siblings {
 /// An item as a client sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VisibleItem {
-    /// Concurrent live versions, one per write, by rising dot. Empty when the item is absent or deleted.
+    /// The concurrent live versions, one per write, in dot order. Empty if the item is absent or deleted.
     pub live: Vec<Version>,
-    /// What a client has seen that is shown this.
+    /// The causal context to return to the client.
     pub context: CausalContext,
 }
 
 impl VisibleItem {
-    /// The same as the reader of a table sees it that does this with concurrent versions now. Siblings of a time when
-    /// it kept them are there until the item is written again, and covered by the context.
+    /// Applies the table's current conflict policy, keeping only the latest version under last-writer-wins.
+    ///
+    /// Siblings from before a policy change remain stored until the next write, and the context still covers them.
     #[must_use]
     pub fn with_policy(mut self, policy: ConflictPolicy) -> Self {
         if policy == ConflictPolicy::LastWriterWins && self.live.len() > 1 {
@@ -147,20 +152,20 @@ impl VisibleItem {
 }
 
 impl Siblings {
-    /// Puts decoded parts together; `None` unless the versions rise by dot.
+    /// Creates an item from decoded parts. Returns `None` unless the dots of `versions` are strictly ascending.
     #[must_use]
     pub fn from_parts(vector: VersionVector, versions: Vec<Version>) -> Option<Self> {
         let rising = versions.windows(2).all(|pair| matches!(pair, [a, b] if a.dot < b.dot));
         rising.then_some(Self { vector, versions, receipts: Receipts::default() })
     }
 
-    /// What the versions replaced.
+    /// Returns the version vector of the replaced writes.
     #[must_use]
     pub fn vector(&self) -> &VersionVector {
         &self.vector
     }
 
-    /// The versions, by rising dot, tombstones included.
+    /// Returns the versions in dot order, including tombstones.
     #[must_use]
     pub fn versions(&self) -> &[Version] {
         &self.versions
@@ -183,7 +188,7 @@ impl Siblings {
         self.versions.is_empty() && self.vector.is_empty() && self.receipts.is_empty()
     }
 
-    /// The past of a client that has seen all of this.
+    /// Returns a version vector that covers all current and replaced versions of the item.
     #[must_use]
     pub fn context(&self) -> VersionVector {
         let mut vector = self.vector.clone();
@@ -193,20 +198,21 @@ impl Siblings {
         vector
     }
 
-    /// The highest counter of an actor in [`context`](Self::context).
+    /// Returns the highest counter of `actor` in [`context`](Self::context).
     #[must_use]
     pub fn counter(&self, actor: ActorId) -> u64 {
         let stored = self.versions.iter().filter(|version| version.dot.actor() == actor);
         stored.map(|version| version.dot.counter()).fold(self.vector.counter(actor), u64::max)
     }
 
-    /// Whether the write is known here: held, or replaced.
+    /// Returns whether the item holds or has replaced the version with this dot.
     #[must_use]
     pub fn knows(&self, dot: Dot) -> bool {
         self.vector.covers(dot) || self.versions.iter().any(|version| version.dot == dot)
     }
 
-    /// Whether the write was replaced: it is in the past, and no version here.
+    /// Returns whether the version with this dot has been replaced: the vector covers it, and the item does not hold
+    /// it.
     #[must_use]
     pub fn has_replaced(&self, dot: Dot) -> bool {
         self.vector.covers(dot) && self.version(dot).is_none()
@@ -218,37 +224,37 @@ impl Siblings {
         self.versions.get(self.versions.binary_search_by_key(&dot, |version| version.dot).ok()?)
     }
 
-    /// What a client has seen that is shown this item.
+    /// Returns the context of a client that has read this item.
     pub(super) fn causal_context(&self) -> CausalContext {
         let context = CausalContext { vector: self.context(), hlc: self.hlc(), ..CausalContext::default() };
         CausalContext { has_open_receipt: self.receipts.has_open(&context), ..context }
     }
 
-    /// Whether everything that the client has seen is known here.
+    /// Returns whether the item holds or has replaced every write that `context` covers.
     #[must_use]
     pub fn knows_all(&self, context: &CausalContext) -> bool {
         let own = context.own.is_none_or(|dot| self.knows(dot));
         own && context.vector.iter().all(|dot| self.counter(dot.actor()) >= dot.counter())
     }
 
-    /// The versions with this write id that are held: several when several owners coordinated the write.
+    /// Returns the versions with this write ID. There can be several if several owners coordinated the write.
     pub fn versions_of(&self, write_id: WriteId) -> impl Iterator<Item = &Version> {
         self.versions.iter().filter(move |version| version.write_id == write_id)
     }
 
-    /// The highest stamp among the versions.
+    /// Returns the highest timestamp among the item's versions.
     #[must_use]
     pub fn hlc(&self) -> Hlc {
         self.versions.iter().map(|version| version.hlc).max().unwrap_or_default()
     }
 
-    /// Bytes of all values.
+    /// Returns the total size of the item's values in bytes.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
         self.versions.iter().map(|version| version.value.len()).sum()
     }
 
-    /// Whether both are the same but for the bytes of their values: the values' checksums say what those are.
+    /// Returns whether two items are equal, comparing their values by checksum only.
     #[must_use]
     pub fn same_metadata(&self, other: &Self) -> bool {
         let same = |(ours, theirs): (&Version, &Version)| ours.same_metadata(theirs);
@@ -258,7 +264,7 @@ impl Siblings {
             && self.versions.iter().zip(&other.versions).all(same)
     }
 
-    /// Takes the values that are empty here from the same versions of another copy, whose checksums were verified.
+    /// Fills in missing values from the matching versions of another copy, whose checksums must have been verified.
     pub fn fill_values(&mut self, from: &Self) {
         for version in self.versions.iter_mut().filter(|version| version.value.is_empty()) {
             if let Some(stored) = from.version(version.dot).filter(|stored| stored.same_metadata(version)) {
@@ -267,7 +273,8 @@ impl Siblings {
         }
     }
 
-    /// These versions and nothing else: no item, but a way to send their values.
+    /// Returns only the versions with the given dots, for sending their values. The result has no vector and is not a
+    /// valid copy of the item.
     #[must_use]
     pub fn select(&self, dots: &[Dot]) -> Self {
         let versions = self.versions.iter().filter(|version| dots.contains(&version.dot)).cloned().collect();
@@ -325,23 +332,21 @@ impl Siblings {
             && !self.versions.iter().any(|version| older.has_replaced(version.dot))
     }
 
-    /// Joins what another replica holds. Returns whether anything here changed.
+    /// Merges another replica's copy into this item, and returns whether the item changed.
     ///
-    /// `initial_policy` is the policy that the table began with, which all nodes know. What it does now is not asked:
-    /// that may have changed, and not everybody hears of it at once. Each version is judged by the policy under which
-    /// it was written, so all nodes make the same of the same copies:
+    /// The table's current policy is not used, because nodes learn of a change at different times. Each version is
+    /// handled according to the policy under which it was written, relative to `initial_policy`, so all nodes get the
+    /// same result:
     ///
-    /// ```text
-    ///   a version that is in the other's past, and not held there   is replaced
-    ///   of several last writes                                      the latest stays
-    ///   a sibling                                                   gives way to no last write that had not seen it
-    ///   a sibling whose write was replaced under a receipt's dot    is replaced
-    ///   a value that has expired on one side                        has expired
-    /// ```
+    /// - A version that the other copy has replaced is dropped.
+    /// - Of several last-writer-wins versions, the latest is kept.
+    /// - A sibling is never dropped for a last-writer-wins write that had not seen it.
+    /// - A sibling whose write was replaced under the dot of a receipt is dropped.
+    /// - A value that has been turned into a tombstone by expiry in either copy is a tombstone in the result.
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         let before = self.clone();
-        // Between last writes causality is not asked: every coordinator raised its stamp above what it replaced, so the
-        // greatest stamp is never an old one, and a maximum of a total order cannot depend on the order of joins.
+        // Last-writer-wins ignores causality. Coordinators timestamp a write above the versions that it replaces, so a
+        // replaced version never wins, and a maximum does not depend on the order of joins.
         let by_stamps = all_lww(&self.versions, initial_policy) && all_lww(&other.versions, initial_policy);
         if !by_stamps {
             self.versions.retain(|stored| !other.has_replaced(stored.dot));
@@ -358,16 +363,16 @@ impl Siblings {
         *self != before
     }
 
-    /// Whether nothing here has a value: only deletes, or nothing but a past.
+    /// Returns whether the item has no versions other than tombstones.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.versions.iter().all(|version| version.tombstone)
     }
 
-    /// What a client is shown at a moment: tombstones beside live versions are not, nor what is over, and of one write
-    /// only its lower dot is. Two values under one write id are two writes.
+    /// Returns the item as a client sees it at `now`, without tombstones and expired values.
     ///
-    /// The context covers what is over as well: whoever writes with it replaces that, as if it were deleted already.
+    /// A write with duplicate dots appears once, under the lowest dot. Different values with the same write ID count as
+    /// different writes. The context also covers the hidden versions, so a write with it replaces them.
     #[must_use]
     pub fn visible(&self, now: WallTime) -> VisibleItem {
         let mut live: Vec<Version> = Vec::with_capacity(self.versions.len());
@@ -379,7 +384,7 @@ impl Siblings {
         VisibleItem { live, context: self.causal_context() }
     }
 
-    /// The same, of an item that nobody needs afterwards: its values are handed on.
+    /// Like [`Self::visible`], but consumes the item to avoid cloning a single version.
     #[must_use]
     pub fn into_visible(mut self, now: WallTime) -> VisibleItem {
         if self.versions.len() > 1 {
@@ -453,7 +458,7 @@ impl Siblings {
     }
 }
 
-/// Whether nothing but last writes was ever joined to an item, as far as its versions tell.
+/// Returns whether an item's versions indicate that it has only received last-writer-wins writes.
 fn all_lww(versions: &[Version], initial_policy: ConflictPolicy) -> bool {
     let is_lww = |version: &Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
     versions.iter().all(is_lww) && (initial_policy == ConflictPolicy::LastWriterWins || !versions.is_empty())

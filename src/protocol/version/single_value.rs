@@ -1,6 +1,7 @@
-//! An item with one value that never ends, as most are: shown from its record, which nobody takes apart for that.
+//! A fast path for the most common kind of item: exactly one value and no expiry.
 //!
-//! A page of a hundred small items is laid out in about half of the time so: each would be half a dozen allocations.
+//! Reading such an item directly from its record saves about six allocations, which halves the time to encode a page of
+//! 100 small items.
 
 use core::iter::once;
 
@@ -10,19 +11,20 @@ use super::record::{ENTRY_BYTES, VERSION_BYTES, decode_version, header_of, paylo
 use super::{VectorEntry, Version};
 use crate::types::Expiry;
 
-/// What there is to be shown of such an item.
+/// A zero-copy view of an item record that has exactly one value and no expiry.
 #[derive(Debug)]
 pub struct SingleValue<'a> {
-    /// What it has replaced: the entries of a vector.
+    /// The encoded version vector entries.
     vector: &'a [u8],
-    /// Without its value.
+    /// The version's metadata. Its `value` field is empty.
     pub version: Version,
-    /// What was written.
+    /// The value, borrowed from the record.
     pub value: &'a [u8],
 }
 
 impl<'a> SingleValue<'a> {
-    /// None where there is anything else to a record; [`Siblings::decode`](super::Siblings::decode) says what.
+    /// Parses a record with exactly one value and no expiry. Returns `None` for any other record, which needs
+    /// [`Siblings::decode`](super::Siblings::decode).
     #[must_use]
     pub fn parse(record: &'a [u8]) -> Option<Self> {
         let mut header = header_of(record).ok()?;

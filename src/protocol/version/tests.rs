@@ -1,4 +1,4 @@
-//! Laws of the join against a model that remembers the whole history.
+//! Tests of the join laws, using a model that keeps the full causal history.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ enum Step {
     Read { replica: usize, slot: usize },
     /// A client writes at a replica with the context in a slot.
     Put { replica: usize, slot: usize, hlc_lag: u64 },
-    /// A client writes with the context that its last write answered.
+    /// A client writes with the context returned by its previous write.
     Chain { replica: usize, slot: usize },
     /// A client writes without a context.
     BlindPut { replica: usize },
@@ -43,7 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The full history: what each write had seen, and what each replica knows of.
+/// The full causal history: the dots that each write had seen, and those known to each replica.
 #[derive(Default)]
 struct History {
     seen: Vec<(Dot, BTreeSet<Dot>)>,
@@ -51,7 +51,7 @@ struct History {
 }
 
 impl History {
-    /// The maximal elements of what a replica knows.
+    /// Returns the dots known to a replica that no known write has replaced.
     fn maximal(&self, replica: usize) -> Vec<Dot> {
         let known = &self.known[replica];
         let replaced = |dot: &Dot| self.seen.iter().any(|(by, seen)| known.contains(by) && seen.contains(dot));
@@ -82,8 +82,8 @@ fn version(dot: Dot, hlc: u64) -> Version {
     }
 }
 
-/// Runs a history with stamps as skewed as `hlc_lag` says. In a last-writer-wins table a coordinator raises its
-/// stamp above what it knows, unless `raise` is off.
+/// Runs a history with timestamps skewed by `hlc_lag`. If `raise` is set, a coordinator raises each timestamp above the
+/// versions that it knows.
 fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> ModelState {
     let mut items = vec![Siblings::default(); REPLICAS];
     let mut states = vec![Siblings::default()];
@@ -171,7 +171,7 @@ proptest! {
     }
 
     #[test]
-    fn state_dominates_another_exactly_when_their_join_is_it(
+    fn dominates_holds_exactly_when_join_changes_nothing(
         steps in prop::collection::vec(step(), 1..60),
         picks in prop::array::uniform2(any::<prop::sample::Index>()),
     ) {
@@ -241,7 +241,7 @@ proptest! {
     }
 
     #[test]
-    fn torn_record_is_refused(steps in prop::collection::vec(step(), 5..40), cut in any::<prop::sample::Index>()) {
+    fn truncated_record_is_rejected(steps in prop::collection::vec(step(), 5..40), cut in any::<prop::sample::Index>()) {
         let record = run(&steps, ConflictPolicy::Siblings, true).items[0].to_record();
         let torn = record.slice(..cut.index(record.len()));
         prop_assert!(Siblings::decode(&torn).is_err());
@@ -257,10 +257,10 @@ fn item(vector: &[(u64, u64)], versions: Vec<Version>) -> Siblings {
     Siblings::from_parts(VersionVector::from_sorted(entries).unwrap(), versions).unwrap()
 }
 
-/// x has the greatest stamp, y overwrote x all the same (its coordinator did not raise), z is concurrent and between.
-/// No coordinator of ours makes such a y; a peer's old disk might, and replicas must still agree.
+/// Version y replaced x but has a lower timestamp, and the concurrent z lies between them. No correct coordinator
+/// produces such a y, but a peer's old disk might, and replicas must still converge.
 #[test]
-fn last_writer_wins_join_is_associative_on_the_triple_y_z_x() {
+fn lww_join_is_associative_when_timestamps_contradict_causality() {
     let x = item(&[], vec![version(dot(1, 1), 30)]);
     let y = item(&[(1, 1)], vec![version(dot(2, 1), 10)]);
     let z = item(&[], vec![version(dot(3, 1), 20)]);
@@ -269,10 +269,10 @@ fn last_writer_wins_join_is_associative_on_the_triple_y_z_x() {
     }
 }
 
-/// The design's section 4 I3 collapses at merge. Then this triple gives two outcomes, by order of merging:
-/// d1 and d2 are one write, c replaced d1. Joined first, d1 stands for both and c replaces it; joined last, d2 stays.
+/// Shows why the join does not collapse duplicate dots. Let d1 and d2 be the same write, and let c replace d1. If d1
+/// and d2 are collapsed first, c replaces both. If d2 is joined with c first, d2 survives.
 #[test]
-fn collapse_in_the_join_would_not_be_associative() {
+fn collapsing_duplicates_in_the_join_would_not_be_associative() {
     let collapse = |mut item: Siblings| {
         if item.versions().len() > 1 && item.versions()[0].write_id == item.versions()[1].write_id {
             let mut vector = item.vector().clone();
@@ -303,10 +303,10 @@ fn two_versions_of_one_write_are_shown_once_and_replaced_together() {
     assert_eq!(both.versions().len(), 1);
 }
 
-/// A client that knew a write under one dot replaced it; the other dot was left beside the new value. The earlier
-/// sibling of the twin's actor, which nobody has replaced, must stay.
+/// Regression test: a client replaced a write under one dot, and the duplicate dot remained as a sibling. An earlier,
+/// unreplaced sibling from the duplicate's actor must survive.
 #[test]
-fn put_over_one_twin_replaces_the_other_and_no_sibling_of_its_actor() {
+fn replacing_one_duplicate_replaces_both_but_no_other_sibling() {
     let one = version(dot(1, 2), 1);
     let two = Version { dot: dot(2, 1), ..one.clone() };
     let seen_in_full = CausalContext::of(&item(&[], vec![two.clone()]));
@@ -336,7 +336,7 @@ fn put_with_old_context_creates_sibling() {
 }
 
 #[test]
-fn tombstone_beside_one_live_version_reads_as_that_version() {
+fn tombstone_with_live_sibling_reads_as_that_sibling() {
     let tomb = Version { tombstone: true, value: Bytes::new(), ..version(dot(1, 1), 1) };
     let state = item(&[], vec![tomb, version(dot(2, 1), 2)]);
     let visible = state.visible(WallTime::default());
@@ -363,7 +363,7 @@ mod token {
     }
 
     #[test]
-    fn token_comes_back_as_it_went() {
+    fn token_round_trips() {
         let token = context().to_token(&address("k"), &keys());
         let text = CausalContext::token_to_text(&token);
         assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'));
@@ -372,7 +372,7 @@ mod token {
     }
 
     #[test]
-    fn every_single_changed_byte_is_refused() {
+    fn changing_any_token_byte_is_rejected() {
         let token = context().to_token(&address("k"), &keys());
         for at in 0..token.len() {
             let mut forged = token.to_vec();
@@ -382,13 +382,13 @@ mod token {
     }
 
     #[test]
-    fn token_of_another_address_is_refused_as_such() {
+    fn token_for_another_address_is_rejected() {
         let token = context().to_token(&address("k"), &keys());
         assert_eq!(CausalContext::from_token(&token, &address("l"), &keys()), Err(ContextError::Address));
     }
 
     #[test]
-    fn token_of_a_rotated_key_is_believed_until_the_key_is_dropped() {
+    fn token_of_rotated_key_is_accepted_until_key_is_dropped() {
         let token = context().to_token(&address("k"), &keys());
         let rotated = TokenKeys { current: TokenKey::new(2, [8; 16]), previous: Some(keys().current) };
         assert!(CausalContext::from_token(&token, &address("k"), &rotated).is_ok());
@@ -397,7 +397,7 @@ mod token {
     }
 
     #[test]
-    fn truncated_foreign_and_garbage_tokens_are_told_apart() {
+    fn invalid_length_format_and_text_give_distinct_errors() {
         let token = context().to_token(&address("k"), &keys());
         assert!(matches!(
             CausalContext::from_token(&token[..10], &address("k"), &keys()),
@@ -417,10 +417,10 @@ mod token {
     }
 }
 
-/// Two clients write without a context at one coordinator; the second goes on with the context of its own answer.
-/// A vector alone would say that it had seen the first client's write, and would drop it.
+/// Two clients write with empty contexts at one coordinator, and the second writes again with the context from its
+/// reply. A plain vector would also cover the first client's write and drop it.
 #[test]
-fn context_of_a_write_does_not_cover_the_sibling_beside_it() {
+fn write_reply_context_does_not_cover_unseen_sibling() {
     let mut state = Siblings::default();
     let policy = ConflictPolicy::Siblings;
     state.put(&CausalContext::default(), version(dot(1, 1), 1), policy);
@@ -431,10 +431,10 @@ fn context_of_a_write_does_not_cover_the_sibling_beside_it() {
     assert_eq!(stored, [dot(1, 1), dot(1, 3)]);
 }
 
-/// Of the header of the golden record.
+/// The header checksum of the golden record.
 const CHECKSUM: &str = "8e31364da71af276";
 
-/// Data on disks and frames between versions of the program depend on these bytes.
+/// Stored data and wire compatibility between releases depend on these bytes.
 #[test]
 fn golden_record_pins_the_format() {
     let tomb = Version { tombstone: true, value: Bytes::new(), ..version(dot(2, 3), 5) };
@@ -450,7 +450,7 @@ fn golden_record_pins_the_format() {
 }
 
 #[test]
-fn record_says_until_when_it_shows_something() {
+fn record_liveness_check_matches_the_decoded_item() {
     let at = WallTime::from_millis;
     let ends =
         |actor, millis| Version { expires_at: Expiry::from_millis(millis).unwrap(), ..version(dot(actor, 9), 7) };

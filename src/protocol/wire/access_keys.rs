@@ -1,8 +1,8 @@
-//! Access keys of the S3 door: a name for whoever signs, and the secret that both sides sign with.
+//! Access keys for the S3 API.
 //!
-//! A signature can only be checked with the secret itself, so members keep it, beside the keys of context tokens, and
-//! show it to nobody but each other and administrators. Whoever has more of them tells the others: they join, and one
-//! that was revoked stays revoked.
+//! Verifying a request signature requires the secret itself, so every member stores the secrets, as it does the context
+//! token keys. They are sent only to members and administrators. Members merge each other's key sets, and a revocation
+//! always wins.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,52 +13,52 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::control::encode_control;
 use crate::types::WallTime;
 
-/// Keys of a cluster at most, revoked ones included.
+/// The maximum number of S3 access keys in a cluster, including revoked ones.
 pub const ACCESS_KEYS_MAX: usize = 1_000;
 
-/// A secret: no log shows it.
+/// The secret of an S3 access key, redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AccessSecret(String);
 
-/// What somebody may do who signs with a key.
+/// An S3 access key, with its secret and permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessKey {
-    /// What people call it.
+    /// The key's human-readable name.
     pub name: String,
-    /// What both sides sign with; empty once it is revoked.
+    /// The secret that signs requests. It is erased when the key is revoked.
     pub secret: AccessSecret,
-    /// The only bucket that it opens; all when none.
+    /// The only bucket that the key may access, or `None` for all buckets.
     pub bucket: Option<String>,
-    /// It changes nothing.
+    /// Whether the key permits only reads.
     pub read_only: bool,
-    /// When it was made.
+    /// The time at which the key was created.
     pub created: WallTime,
-    /// It opens nothing any more.
+    /// Whether the key has been revoked.
     pub revoked: bool,
 }
 
-/// Keys by the id that requests name.
+/// A mergeable set of S3 access keys, indexed by access key ID.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AccessKeys(BTreeMap<String, AccessKey>);
 
-/// Tells a member what keys there are, and asks for those that it has more. Answered with its keys, or with none when
-/// they are those that the asker has.
+/// A request to synchronize S3 access keys with a member. The reply contains the member's keys, or is empty if they
+/// match `digest`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AccessKeysRequest {
-    /// [`AccessKeys::digest`] of the asker's.
+    /// The [`AccessKeys::digest`] of the sender's keys.
     pub digest: u64,
-    /// To be joined with the member's own. A revoked one ends it there.
+    /// New or revoked keys for the member to merge into its own set.
     pub updates: AccessKeys,
 }
 
 impl AccessSecret {
-    /// The secret.
+    /// Wraps a plaintext secret.
     #[must_use]
     pub const fn new(secret: String) -> Self {
         Self(secret)
     }
 
-    /// Shows it, to check a signature or to whoever made it.
+    /// Returns the plaintext secret, for verifying a signature or showing it to the key's creator.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
@@ -72,36 +72,36 @@ impl fmt::Debug for AccessSecret {
 }
 
 impl AccessKeys {
-    /// One key.
+    /// Creates a set that contains one access key.
     #[must_use]
     pub fn single(id: String, key: AccessKey) -> Self {
         Self([(id, key)].into())
     }
 
-    /// The key that a request names, when it opens anything.
+    /// Returns the access key with this ID, unless it has been revoked.
     #[must_use]
     pub fn get(&self, id: &str) -> Option<&AccessKey> {
         self.0.get(id).filter(|key| !key.revoked)
     }
 
-    /// Those that open something, by id.
+    /// Iterates over the access keys that have not been revoked, in ID order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &AccessKey)> {
         self.0.iter().filter(|(_, key)| !key.revoked).map(|(id, key)| (id.as_str(), key))
     }
 
-    /// How many there are and were.
+    /// Returns the number of access keys, including revoked ones.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there never was one.
+    /// Returns whether the set has no keys, not even revoked ones.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The keys with this name or id, revoked.
+    /// Returns revoked copies of the active keys with this name or ID. Merging them into a set revokes those keys.
     #[must_use]
     pub fn revoked(&self, name: &str) -> Self {
         let matching = self.0.iter().filter(|(id, key)| !key.revoked && (*id == name || key.name == name));
@@ -112,7 +112,7 @@ impl AccessKeys {
         Self(revoked.collect())
     }
 
-    /// What both know together.
+    /// Returns the union of two key sets. A key that is revoked in either is revoked in the result.
     #[must_use]
     pub fn join(mut self, other: Self) -> Self {
         for (id, key) in other.0 {
@@ -124,7 +124,7 @@ impl AccessKeys {
         self
     }
 
-    /// The same for the same keys, and otherwise not.
+    /// Returns a hash of the key set, for checking whether two members have the same keys.
     #[must_use]
     pub fn digest(&self) -> u64 {
         xxh3_64(&encode_control(self))
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_tell_each_other_end_with_the_same_keys_and_a_revoked_one_stays_revoked() {
+    fn key_sets_converge_and_revocation_is_permanent() {
         let (ann, bob) =
             (AccessKeys::single("A".to_owned(), key("ann")), AccessKeys::single("B".to_owned(), key("bob")));
         let both = ann.clone().join(bob.clone());
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn no_log_shows_a_secret() {
+    fn debug_output_redacts_the_secret() {
         assert!(!format!("{:?}", AccessKeys::single("A".to_owned(), key("ann"))).contains("secret of"));
     }
 }

@@ -1,22 +1,23 @@
-//! Laying bodies. A message says once what it is made of: its length is what that comes to when it is only counted.
+//! Encoding of message bodies. A message's length is computed by encoding it into a counting sink, so its layout is
+//! defined only once.
 
 use bytes::Bytes;
 
 use crate::types::Address;
 
-/// A message that is laid by hand.
+/// A wire message with a hand-written binary encoding.
 pub trait Body {
-    /// Appends the body.
+    /// Appends the encoded message to `out`.
     fn encode(&self, out: &mut impl Sink);
 
-    /// Bytes of the body. Nothing is copied for it.
+    /// Returns the encoded length in bytes, without copying any data.
     fn body_bytes(&self) -> usize {
         let mut length = ByteCounter(0);
         self.encode(&mut length);
         length.0
     }
 
-    /// The body, in a buffer of its size.
+    /// Encodes the message into a new buffer of exactly the right size.
     fn to_body(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.body_bytes());
         self.encode(&mut out);
@@ -24,9 +25,9 @@ pub trait Body {
     }
 }
 
-/// Where a body is laid. Numbers are big-endian. Not `bytes::BufMut`, which no type can be without `unsafe`.
+/// A destination for encoded message bytes. It replaces `bytes::BufMut`, which cannot be implemented without `unsafe`.
 pub trait Sink {
-    /// Appends bytes as they are.
+    /// Appends raw bytes.
     fn put_slice(&mut self, bytes: &[u8]);
 
     /// Appends one byte.
@@ -34,22 +35,22 @@ pub trait Sink {
         self.put_slice(&number.to_be_bytes());
     }
 
-    /// Appends two bytes.
+    /// Appends a big-endian `u16`.
     fn put_u16(&mut self, number: u16) {
         self.put_slice(&number.to_be_bytes());
     }
 
-    /// Appends four bytes.
+    /// Appends a big-endian `u32`.
     fn put_u32(&mut self, number: u32) {
         self.put_slice(&number.to_be_bytes());
     }
 
-    /// Appends eight bytes.
+    /// Appends a big-endian `u64`.
     fn put_u64(&mut self, number: u64) {
         self.put_slice(&number.to_be_bytes());
     }
 
-    /// Appends sixteen bytes.
+    /// Appends a big-endian `u128`.
     fn put_u128(&mut self, number: u128) {
         self.put_slice(&number.to_be_bytes());
     }
@@ -62,7 +63,7 @@ impl Sink for Vec<u8> {
     }
 }
 
-/// Counts bytes, and keeps none.
+/// A [`Sink`] that only counts the bytes written to it.
 struct ByteCounter(usize);
 
 impl Sink for ByteCounter {

@@ -1,4 +1,4 @@
-//! Reading bodies without trusting them.
+//! Bounds-checked decoding of untrusted message bodies.
 
 use bytes::{Buf, Bytes};
 
@@ -6,52 +6,52 @@ use crate::ring::ReplicaConfigError;
 use crate::types::{Address, AddressError};
 use crate::version::{Dot, RecordError};
 
-/// The protocol version that this program speaks.
+/// The wire protocol version of this build.
 pub const PROTOCOL_VERSION: u8 = 2;
 
-/// A frame that cannot be understood. Whose fault: the sender's. Nothing changed.
+/// A failure to decode a frame that a client or peer sent. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Fewer bytes than the message needs.
+    /// The frame ends within the named field.
     #[error("the frame is cut short in its {0}")]
     Truncated(&'static str),
-    /// More bytes than the message has.
+    /// The frame has this many bytes after the end of its message.
     #[error("the frame has {0} bytes after its end")]
     Trailing(usize),
-    /// A frame over the bound for its sender.
+    /// The frame exceeds the size limit for its sender.
     #[error("a frame of {found} bytes was announced; the limit here is {limit}")]
     Oversized {
-        /// What was announced.
+        /// The length in the frame's header, in bytes.
         found: usize,
-        /// What is allowed.
+        /// The maximum length in bytes.
         limit: usize,
     },
-    /// A frame of a protocol that this program does not speak.
+    /// The frame has an unsupported protocol version.
     #[error("the frame speaks protocol version {0}; this node speaks {PROTOCOL_VERSION}")]
     Version(u8),
-    /// A value that its field cannot have.
+    /// A field has an invalid value.
     #[error("the frame's {what} cannot be {found}")]
     Field {
-        /// Which field.
+        /// The name of the field.
         what: &'static str,
-        /// What it was.
+        /// The invalid value.
         found: u64,
     },
-    /// A bad address.
+    /// The frame contains an invalid item address.
     #[error(transparent)]
     Address(#[from] AddressError),
-    /// A bad item.
+    /// The frame contains an invalid item record.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// A bad holding.
+    /// The frame contains an invalid replica configuration.
     #[error(transparent)]
     ReplicaConfig(#[from] ReplicaConfigError),
-    /// A control message that postcard refuses.
+    /// The named control message is not valid postcard.
     #[error("the {0} message is malformed")]
     Control(&'static str),
 }
 
-/// Walks over a body; every step checks what is left first.
+/// A bounds-checked cursor over an encoded message body.
 pub(super) struct Reader {
     rest: Bytes,
 }
@@ -94,7 +94,7 @@ impl Reader {
         Ok(self.rest.get_u128())
     }
 
-    /// A slice of the frame itself: nothing is copied or allocated.
+    /// Reads `length` bytes as a slice of the frame, without copying.
     pub(super) fn bytes(&mut self, length: usize, what: &'static str) -> Result<Bytes, WireError> {
         self.ensure_remaining(length, what)?;
         Ok(self.rest.split_to(length))
@@ -118,7 +118,7 @@ impl Reader {
         Ok(Address::new(table, key, sort)?)
     }
 
-    /// A count whose elements of at least `bytes_each` can still be in the frame.
+    /// Reads an element count and checks that the frame can hold that many elements of at least `bytes_each` bytes.
     pub(super) fn count(&mut self, bytes_each: usize, what: &'static str) -> Result<usize, WireError> {
         let count = usize::from(self.u16(what)?);
         self.ensure_remaining(count * bytes_each, what)?;

@@ -1,4 +1,5 @@
-//! Messages that are rare: greetings, creation, views and status. serde and postcard, bounded by the frame.
+//! Infrequent control messages: handshake, bootstrap, views and status. They are encoded with postcard and bounded by
+//! the frame size limit.
 
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -13,31 +14,30 @@ use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSe
 use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, NodeId, PartitionId};
 use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
 
-/// The first frame of each direction of a connection: who speaks, and what it can.
+/// The handshake message with which each side of a connection identifies itself and its protocol versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The lowest protocol version it speaks.
+    /// The lowest protocol version that the sender supports.
     pub version_min: u8,
-    /// The highest protocol version it speaks.
+    /// The highest protocol version that the sender supports.
     pub version_max: u8,
-    /// The cluster it belongs to, when it does.
+    /// The sender's cluster, if it belongs to one.
     pub cluster: Option<ClusterId>,
-    /// The node it is; none for a client or an administrator.
+    /// The sender's node ID, or `None` for a client or an administrator.
     pub node: Option<NodeId>,
-    /// How often its data directory was opened.
+    /// The number of times that the sender's data directory has been opened.
     pub generation: BootGeneration,
-    /// Its data directory.
+    /// The ID of the sender's data directory.
     pub disk: DiskId,
-    /// Drawn at the process's start: two processes on copies of one directory differ in this only.
+    /// A random number chosen at process start, which distinguishes processes that run on copies of one directory.
     pub process: u64,
-    /// The UDP ports of its shards; partition p is with shard `p mod count`.
+    /// The UDP ports of the sender's shards. Partition `p` belongs to shard `p % shard_ports.len()`.
     pub shard_ports: Vec<u16>,
-    /// Its live layouts.
+    /// The IDs of the layouts that the sender is using.
     pub layouts: Vec<LayoutId>,
 }
 
-/// One run of the server on one data directory. No two processes have the same, not even those on copies of a
-/// directory.
+/// The identity of one server process, unique even among processes that run on copies of a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ProcessId {
     generation: BootGeneration,
@@ -46,56 +46,57 @@ pub struct ProcessId {
 }
 
 impl Hello {
-    /// Which process speaks.
+    /// Returns the identity of the process that sent this message.
     #[must_use]
     pub const fn process_id(&self) -> ProcessId {
         ProcessId { generation: self.generation, disk: self.disk, number: self.process }
     }
 }
 
-/// A table's settings.
+/// A table's name and conflict policy at cluster creation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TableRecord {
-    /// Its name.
+    /// The table name.
     pub name: String,
-    /// What it does with concurrent versions.
+    /// The table's initial conflict policy.
     pub policy: ConflictPolicy,
 }
 
-/// Gives a table other settings. Refused unless the table's newest entry is the one that is expected, so that two
-/// administrators do not undo each other's changes without seeing them.
+/// A compare-and-set request that changes a table's settings, so that concurrent administrators cannot unknowingly
+/// overwrite each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableChange {
-    /// Its name.
+    /// The table name.
     pub name: String,
-    /// The stamp of its entry; none where it has none.
+    /// The expected timestamp of the table's current settings entry, or `None` if it should have no entry.
     pub expected: Option<Hlc>,
-    /// What it gets; none to forget what it has.
+    /// The new settings, or `None` to remove the table's settings.
     pub settings: Option<TableSettings>,
 }
 
-/// Everything that makes a set of nodes a cluster. The same on every node, byte for byte.
+/// The initial definition of a cluster, byte for byte identical on every node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// Its members.
+    /// The initial members.
     pub roster: Roster,
-    /// Partitions, replicas, hash seed.
+    /// The partition count, replication factor and hash seed.
     pub parameters: RingParameters,
-    /// Layout 1. Its record is beside this one: in `Create` frames behind it, in stores under a name of its own.
+    /// The ID of the first layout. The layout itself follows the spec in a `Create` frame and is stored under a
+    /// separate key.
     pub layout: LayoutId,
-    /// The keys of context tokens. Secret: only administrators are sent them.
+    /// The secret keys of context tokens, which nodes send only to administrators.
     pub token_keys: TokenKeys,
-    /// Tables with settings of their own.
+    /// The tables that start with an explicit conflict policy.
     pub tables: Vec<TableRecord>,
 }
 
 impl ClusterSpec {
-    /// A cluster on its first day, of which these members own everything. `secret` is for the keys of context tokens.
+    /// Creates the spec of a new cluster. `secret` becomes the first context token key.
     ///
     /// # Errors
-    /// There is no such layout.
+    /// Fails if no layout can be computed for the roster and parameters.
     pub fn initial(
         cluster: ClusterId,
         roster: Roster,
@@ -108,178 +109,181 @@ impl ClusterSpec {
     }
 }
 
-/// Whether a node belongs to a cluster, and to which.
+/// A node's identity and its cluster spec, if it has joined a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeState {
-    /// The node.
+    /// The node's ID.
     pub node: NodeId,
-    /// Its label in its own configuration.
+    /// The name in the node's configuration.
     pub name: String,
-    /// What created it; none while it waits.
+    /// The spec of the node's cluster, or `None` if the node is waiting to join one.
     pub spec: Option<ClusterSpec>,
 }
 
-/// Has a member go by other keys of context tokens. It refuses unless it has those that are expected, so that two
-/// administrators do not undo each other's steps.
+/// A compare-and-set request that replaces a member's context token keys, so that concurrent rotations cannot undo each
+/// other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RekeyRequest {
-    /// What it has.
+    /// The keys that the member must currently have.
     pub expected: TokenKeys,
-    /// What it gets.
+    /// The keys to install.
     pub keys: TokenKeys,
 }
 
-/// What clients need to send a request to the right shard of the right node.
+/// The cluster information with which clients route requests to the right node and shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewReply {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// Its members.
+    /// The current members.
     pub roster: Roster,
-    /// Partitions, replicas, hash seed.
+    /// The partition count, replication factor and hash seed.
     pub parameters: RingParameters,
-    /// The newest layout. Its record comes behind this message, for who can read it.
+    /// The ID of the newest layout. The encoded layout follows this message in the frame.
     pub layout: LayoutId,
-    /// The read quorum used when a request names none.
+    /// The default read quorum R.
     pub read_quorum: u8,
-    /// The write quorum used when a request names none.
+    /// The default write quorum W.
     pub write_quorum: u8,
 }
 
-/// How far a data directory has come under one process. Members remember each other's, and so find out when one is a
-/// new disk or an older copy (`protocol::epoch`).
+/// A marker of one process's write progress in a data directory. Peers remember it to detect a replaced or rolled-back
+/// disk (see `crate::epoch`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct DiskEpoch {
-    /// Drawn by the process at its start.
+    /// A random number chosen at process start.
     pub process: u64,
-    /// Raised by the process while it writes.
+    /// A counter that the process increments as it writes.
     pub counter: u32,
 }
 
-/// A node asks a member whether it remembers more of its directory than the directory knows.
+/// A request that a peer check whether the sender's data directory was rolled back or replaced, by comparing disk
+/// epochs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochCheck {
-    /// Where the directory is.
+    /// The current epoch of the sender's data directory.
     pub current: DiskEpoch,
-    /// What may be forgotten for that: earlier lives of the directory, and what its node has noted that it lacks.
+    /// The epochs that the peer may now forget: the directory's earlier epochs, and those that the sender has already
+    /// recorded as missing.
     pub previous: Vec<DiskEpoch>,
 }
 
-/// What a member says to that.
+/// A peer's reply to an [`EpochCheck`], with any evidence that the requester's disk has lost writes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EpochCheckReply {
-    /// What it remembers and the directory does not know; empty when it vouches.
+    /// The requester's epochs that the peer remembers but the request did not include. Empty if the check passed.
     pub unknown: Vec<DiskEpoch>,
-    /// Who does not answer it, and what it remembers of them: they cannot say so themselves.
+    /// The members that the peer cannot reach, with the disk epochs that it remembers for them.
     pub absent: Vec<AbsentMember>,
 }
 
-/// A member to which another has no connection.
+/// An unreachable member and its last known disk epochs, as reported by a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbsentMember {
-    /// The member that is away.
+    /// The ID of the unreachable member.
     pub node: NodeId,
-    /// It has been away for so long that nobody need wait for its word.
+    /// Whether the member has been unreachable for so long that epoch checks need not wait for it.
     pub timed_out: bool,
-    /// How far its directory had come.
+    /// The last known epochs of the member's data directory.
     pub epochs: Vec<DiskEpoch>,
 }
 
-/// What a node has of one partition.
+/// The status of one node's copy of a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionCopy {
-    /// Which partition.
+    /// The partition ID.
     pub partition: PartitionId,
-    /// Bytes here: table files and memtables, as they were seconds ago.
+    /// The size of the copy's SST files and memtables in bytes, sampled every few seconds.
     pub bytes: u64,
-    /// What the node is to it: `owner`, `joining`, `guest` or `leaving`.
+    /// The node's role in the partition: `owner`, `joining`, `learner` or `leaving`.
     pub role: String,
     /// Whether the copy may lack acknowledged writes.
     pub unverified: bool,
-    /// Whether the partition is on the move.
+    /// Whether the partition is moving to other owners.
     pub is_moving: bool,
-    /// Whom its move waits for, as far as this node sees.
+    /// The nodes that the move is waiting for, as far as this node knows.
     pub waits_for: Vec<NodeId>,
 }
 
-/// What a node has, and what moves there.
+/// A node's rebalancing status: its layout and the state of each partition that it stores.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeMoves {
-    /// The layout that it follows.
+    /// The node's current layout.
     pub layout: LayoutId,
-    /// The copies of the node, in the order of their partitions.
+    /// The node's copies, in partition order.
     pub copies: Vec<PartitionCopy>,
 }
 
-/// How a node sees one of its peers.
+/// The status of a peer, as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// The peer.
+    /// The peer's node ID.
     pub node: NodeId,
-    /// Its label.
+    /// The peer's name.
     pub name: String,
-    /// Where it should be.
+    /// The peer's network address.
     pub address: SocketAddr,
-    /// Whether there is a connection to it now.
+    /// Whether this node is connected to the peer.
     pub connected: bool,
-    /// Why not, when there is none: the last error. With a connection: that it has another roster or layout.
+    /// The last connection error or, for a connected peer, a description of a roster or layout mismatch.
     pub error: Option<String>,
-    /// What this node believes of it: `alive`, `suspect` or `unreachable`.
+    /// The failure detector's verdict on the peer: `alive`, `suspect` or `unreachable`.
     pub liveness: String,
 }
 
-/// How a node sees itself.
+/// A node's report on its own health and that of its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The node.
+    /// The node's ID.
     pub node: NodeId,
-    /// Its label.
+    /// The node's name.
     pub name: String,
-    /// The program's version.
+    /// The Quorate version that the node runs.
     pub version: String,
-    /// Its cluster, once it has one.
+    /// The cluster ID, or `None` if the node is not a member yet.
     pub cluster: Option<ClusterId>,
-    /// Its layout, once it has one.
+    /// The current layout, or `None` if the node is not a member yet.
     pub layout: Option<LayoutId>,
-    /// `waiting` or `member`.
+    /// The node's membership state: `waiting` or `member`.
     pub role: String,
-    /// Partitions that it holds.
+    /// The number of partitions that the node stores.
     pub partitions: u32,
-    /// All partitions.
+    /// The number of partitions in the cluster.
     pub partitions_total: u32,
-    /// Its shards.
+    /// The number of shards on the node.
     pub shards: u16,
-    /// `sync`, `interval` or `os`.
+    /// The durability setting: `sync`, `interval` or `os`.
     pub durability: String,
-    /// It may have lost acknowledged writes; its answers do not count toward R.
+    /// Whether the node may have lost acknowledged writes, so that its replies do not count toward R.
     pub unverified: bool,
-    /// How much room its disk has: `plenty`, `reserve` (new values are refused) or `emergency` (larger copies too).
+    /// The free disk space level: `plenty`, `reserve` (new values are rejected) or `emergency` (replicated writes that
+    /// enlarge an item are rejected too).
     pub disk_level: String,
-    /// Bytes that are free on it.
+    /// The free disk space in bytes.
     pub disk_free: u64,
-    /// Bytes of its reserve.
+    /// The configured disk reserve in bytes.
     pub disk_reserve: u64,
-    /// Bytes of all items here: table files and memtables, as they were seconds ago.
+    /// The size of the node's items in SST files and memtables, in bytes, sampled every few seconds.
     pub stored_bytes: u64,
-    /// Hints that it keeps for other nodes.
+    /// The number of hints that the node stores for other nodes.
     pub hints: u64,
-    /// Bytes of the hints that it keeps.
+    /// The total size of the stored hints in bytes.
     pub hint_bytes: u64,
-    /// Milliseconds since the last moment at which every partition here agreed with its other owners' copies; none
-    /// until all of them once did.
+    /// The milliseconds since every local partition last agreed with its other owners, or `None` until anti-entropy has
+    /// covered them all.
     pub in_sync_ms: Option<u64>,
-    /// Partitions that were not compared with all their other owners yet.
+    /// The number of partitions that have not yet been compared with all their other owners.
     pub never_in_sync: u32,
-    /// Milliseconds that its clock is ahead of most members', or behind them when negative; 0 while nobody knows
-    /// better.
+    /// The offset of the node's clock from most members' clocks in milliseconds: positive if ahead, negative if behind,
+    /// 0 if unknown.
     pub clock_error_ms: i64,
-    /// Seconds since it started.
+    /// The process uptime in seconds.
     pub uptime_s: u64,
-    /// How often its data directory was opened.
+    /// The number of times that the node's data directory has been opened.
     pub generation: BootGeneration,
-    /// The other members.
+    /// The status of the other members.
     pub peers: Vec<PeerStatus>,
-    /// The state of its purge horizon, once it is a member.
+    /// The state of tombstone purging, or `None` if the node is not a member yet.
     pub purge: Option<PurgeSummary>,
 }
 
@@ -296,7 +300,7 @@ pub struct PurgeSummary {
     pub status: PurgeStatus,
 }
 
-/// A control message's body.
+/// Encodes a control message with postcard.
 pub fn encode_control<T: Serialize>(message: &T) -> Bytes {
     postcard::to_allocvec(message).expect("our own control messages have no type that postcard cannot write").into()
 }
@@ -306,7 +310,7 @@ pub fn encode_with_layout<T: Serialize>(message: &T, layout: &Layout) -> Bytes {
     [encode_control(message), layout.to_record().into()].concat().into()
 }
 
-/// Reads a control message's body; `what` names it in the error. Postcard allocates no more than the body has bytes.
+/// Decodes a control message, allocating in proportion to the input only. `what` names the message in errors.
 pub fn decode_control<T: DeserializeOwned>(body: &[u8], what: &'static str) -> Result<T, WireError> {
     let (message, rest) = decode_with_layout(body, what)?;
     if rest.is_empty() { Ok(message) } else { Err(WireError::Trailing(rest.len())) }

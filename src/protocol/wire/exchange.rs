@@ -1,15 +1,15 @@
-//! What two replicas say to each other while they compare a partition.
+//! Messages for anti-entropy exchanges and partition transfers.
 //!
 //! ```text
 //!   Compare       partition u16 | root u64 | count u8 | inner node u8*
-//!   CompareReply  ready u8 (1, and 2 in doubt) | incarnation u64 | count u16 | sum u64*
+//!   CompareReply  flags u8 (1 ready, 2 unverified) | incarnation u64 | count u16 | sum u64*
 //!   Keys          partition u16 | leaf u16 | after len u16 | after | until len u16 | until | running hash u64
-//!   KeysReply     0 all, 1 more, 2 same u8 | count u16 | (key len u16 | key | hash u64)*
+//!   KeysReply     status u8 (0 all, 1 more, 2 same) | count u16 | (key len u16 | key | hash u64)*
 //!   Page          partition u16 | after len u16 | after
 //!   PageReply     more u8 | count u16 | (key len u16 | key | record len u32 | record)*
 //! ```
 //!
-//! A `Compare` without a node asks for the sums of the inner nodes themselves, which are left out when the roots are
+//! A `Compare` that lists no inner nodes requests the sums of all inner nodes, which are omitted if the roots are
 //! equal.
 
 use bytes::Bytes;
@@ -19,81 +19,81 @@ use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
 use crate::types::PartitionId;
 
-/// Asks a replica for sums of its hash tree.
+/// An anti-entropy request for sums from a replica's Merkle tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CompareRequest {
-    /// Of which partition.
+    /// The partition to compare.
     pub partition: PartitionId,
-    /// The root of the asker's tree.
+    /// The root of the sender's Merkle tree.
     pub root: u64,
-    /// The leaves of these inner nodes; none for the inner nodes themselves.
+    /// The inner nodes whose leaf sums are requested, or empty to request the inner sums.
     pub inner: Vec<u8>,
 }
 
-/// Sums of a hash tree, node by node in the order in which they were asked for.
+/// The Merkle tree sums that a [`CompareRequest`] requested, in request order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CompareReply {
-    /// The tree speaks for all of the partition; otherwise it is being built, and there are no sums.
+    /// Whether the replica's tree is fully built. If not, `sums` is empty.
     pub ready: bool,
-    /// The answerer may lack acknowledged writes.
+    /// Whether the replica may lack acknowledged writes.
     pub unverified: bool,
     /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
     pub incarnation: u64,
-    /// The sums; none when the root is that of the question.
+    /// The requested sums, or empty if the roots are equal.
     pub sums: Vec<u64>,
 }
 
-/// Asks a replica which items of a leaf it has.
+/// An anti-entropy request for the keys and hashes of a replica's items in one Merkle leaf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysRequest {
-    /// Of which partition.
+    /// The partition to compare.
     pub partition: PartitionId,
-    /// Which leaf.
+    /// The index of the Merkle leaf.
     pub leaf: u16,
-    /// After this item key; empty for the beginning.
+    /// The exclusive lower bound, or empty for the start of the leaf.
     pub after: Bytes,
-    /// Up to this item key, inclusive; empty for the end.
+    /// The inclusive upper bound, or empty for the end of the leaf.
     pub until: Bytes,
-    /// The running hash of what the asker has there: the items are left out when the answerer has the same.
+    /// The running hash of the sender's items in the range. The reply omits the items if the replica's hash is equal.
     pub hash: u64,
 }
 
-/// A page of a leaf's items.
+/// A page of item keys and hashes, with which two replicas find the items that differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysReply {
-    /// How far it goes.
+    /// Whether the listing is complete, partial or omitted.
     pub status: PageStatus,
-    /// Item keys and the hashes of what is stored there, rising by key.
+    /// The key and hash of each item, in key order.
     pub items: Vec<(Bytes, u64)>,
 }
 
-/// Asks a replica for its items, whole: by one that has nothing of the partition yet.
+/// A request for a page of full item records, sent by a node that is copying a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageRequest {
-    /// Of which partition.
+    /// The partition to copy.
     pub partition: PartitionId,
-    /// After this item key; empty for the beginning.
+    /// The item key after which to resume, or empty for the first page.
     pub after: Bytes,
 }
 
-/// A page of items in key order.
+/// A page of full item records in a partition transfer, in key order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageReply {
-    /// There may be more after the last of them.
+    /// Whether more items may follow this page.
     pub more: bool,
-    /// Item keys, and what is stored there.
+    /// The key and record of each item.
     pub items: Vec<(Bytes, Bytes)>,
 }
 
-/// How far a page goes.
+/// The completeness of the item listing in a [`KeysReply`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum PageStatus {
-    /// These are all.
+    /// The reply lists all items in the range.
     All = 0,
-    /// There may be more after the last.
+    /// More items may follow this page.
     More = 1,
-    /// The items are those that the question's hash is of, and left out.
+    /// The items match the request's hash and were omitted.
     Same = 2,
 }
 
@@ -107,7 +107,7 @@ impl Body for CompareRequest {
 }
 
 impl CompareRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let partition = PartitionId::new(reader.u16("partition")?);
@@ -134,7 +134,7 @@ impl Body for CompareReply {
 }
 
 impl CompareReply {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let ready = reader.u8("ready")?;
@@ -160,7 +160,7 @@ impl Body for KeysRequest {
 }
 
 impl KeysRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let partition = PartitionId::new(reader.u16("partition")?);
@@ -183,7 +183,7 @@ impl Body for KeysReply {
 }
 
 impl KeysReply {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let status = match reader.u8("reach")? {
@@ -210,7 +210,7 @@ impl Body for PageRequest {
 }
 
 impl PageRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let out = Self { partition: PartitionId::new(reader.u16("partition")?), after: reader.bytes_u16("cursor")? };
@@ -231,7 +231,7 @@ impl Body for PageReply {
 }
 
 impl PageReply {
-    /// Reads the body; the records are still to be opened.
+    /// Decodes the message from a frame body, without decoding or verifying the item records.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let more = reader.u8("more")? != 0;

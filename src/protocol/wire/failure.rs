@@ -1,4 +1,4 @@
-//! The answer to a request that was not carried out, or not as far as was asked.
+//! The error reply to a request that failed or completed only partially.
 
 use core::time::Duration;
 
@@ -6,35 +6,35 @@ use serde::{Deserialize, Serialize};
 
 use super::request::StoredCopy;
 
-/// What kind of failure it was. The HTTP door maps it to a status, the command line to an exit code.
+/// The category of a failed request. The HTTP API maps it to a status code, and the CLI to an exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FailureCode {
-    /// The request is wrong; it never succeeds as it is.
+    /// The request is invalid, and a retry cannot succeed.
     BadInput,
-    /// The value, key or item is over a limit.
+    /// The value, key or item exceeds a size limit.
     TooLarge,
-    /// The sender's certificate does not allow it.
+    /// The sender's certificate does not authorize the request.
     NotAllowed,
-    /// The node has too much to do; try again, slower.
+    /// The node is overloaded. Retry with backoff.
     Overloaded,
-    /// Fewer replicas answered than were asked for. A write may still surface.
+    /// Fewer replicas replied than the quorum requires. A write may still take effect.
     QuorumNotMet,
-    /// The time was over before enough replicas answered. A write may still surface.
+    /// The deadline passed before enough replicas replied. A write may still take effect.
     TimedOut,
-    /// The sender's layout is not this node's; learn the new one and ask again. Nothing was applied.
+    /// The sender's layout differs from this node's. Nothing was applied; fetch the current layout and retry.
     Stale,
     /// The node does not belong to a cluster yet.
     Uninitialised,
-    /// The node's own copy cannot be read, so it neither answers from it nor coordinates it. Or its clock is wrong,
-    /// where that decides which write is the last one. Another owner may do it.
+    /// The node cannot read its own copy of the item, or its clock is too skewed for a last-writer-wins write. Another
+    /// owner may be able to serve the request.
     Unreadable,
     /// The node is stopping.
     Stopping,
-    /// The frame's kind or a critical flag is unknown here.
+    /// The node does not support the frame's kind or one of its critical flags.
     Unsupported,
-    /// The request contradicts what is already there, such as a second, different `Create`.
+    /// The request conflicts with existing state, such as a second `Create` with a different spec.
     Conflict,
-    /// The node's disk is nearly full: it takes no new values. Nothing was applied; another node may have room.
+    /// The node's disk is too full for new values. Nothing was applied; another node may accept the write.
     DiskFull,
     /// The item no longer remembers whether this write was executed, so it was not executed again. An earlier attempt
     /// may have been applied. Read the item, and write it with a new ID if necessary.
@@ -45,7 +45,7 @@ pub enum FailureCode {
 }
 
 impl FailureCode {
-    /// All of them, so that a number can be shown before there is one.
+    /// All failure codes, so that metrics can report zero for codes that have not occurred.
     pub const ALL: [Self; 15] = [
         Self::BadInput,
         Self::TooLarge,
@@ -64,7 +64,7 @@ impl FailureCode {
         Self::TooManySiblings,
     ];
 
-    /// The code as people and scripts see it.
+    /// Returns the code's name as it appears in error responses and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -86,7 +86,7 @@ impl FailureCode {
         }
     }
 
-    /// Whether the same request, with the same write id, may succeed later or elsewhere.
+    /// Returns whether a retry with the same write ID may succeed later or on another node.
     #[must_use]
     pub const fn is_retryable(self) -> bool {
         match self {
@@ -109,29 +109,28 @@ impl FailureCode {
     }
 }
 
-/// An honest account of a request that failed.
+/// The error reply to a request, including any copies that a failed write left behind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// What kind.
+    /// The category of the failure.
     pub code: FailureCode,
-    /// What, where, the limit and the way out, for a person.
+    /// A human-readable description of the failure and its remedy.
     pub message: String,
-    /// For a write: the copies that exist all the same, and from which it may still surface.
+    /// The copies that a failed write did store, through which it may still become visible.
     pub stored: Vec<StoredCopy>,
-    /// When it is worth asking this node again, milliseconds from now; 0 when the node cannot tell. Whoever waits adds
-    /// a random part of its own, or all come back at once.
+    /// The suggested delay before a retry in milliseconds, or 0 if unknown. Clients should add jitter.
     pub retry_after_ms: u32,
 }
 
 impl Failure {
-    /// A failure that left no copies behind.
+    /// Creates a failure without stored copies or a retry delay.
     #[must_use]
     pub fn new(code: FailureCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), stored: Vec::new(), retry_after_ms: 0 }
     }
 
-    /// There is too much to do: nothing was applied, and this is when to ask again.
+    /// Creates an overload failure with a suggested retry delay. The request was not applied.
     #[must_use]
     pub fn overloaded(message: impl Into<String>, retry_after: Duration) -> Self {
         let retry_after_ms = u32::try_from(retry_after.as_millis()).unwrap_or(u32::MAX);

@@ -1,4 +1,4 @@
-//! Frames: the header, and cutting a stream of bytes into them.
+//! The frame header, and the decoder that splits a byte stream into frames.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -9,40 +9,40 @@ use super::kind::Kind;
 use crate::purge::PurgeEpoch;
 use crate::ring::LayoutId;
 
-/// Bytes of a header, its length field included.
+/// The size of a frame header in bytes, including the length field.
 pub const HEADER_BYTES: usize = 36;
-/// Bytes of the length field, which counts what follows it.
+/// The size of a frame's length field, whose value excludes the field itself.
 const LENGTH_BYTES: usize = 4;
 
-/// Flags from here up must be understood; an unknown one below may be ignored.
+/// The mask of the flags that a receiver must understand. Other unknown flags may be ignored.
 const FLAGS_CRITICAL: u16 = 0xff00;
-/// A client's request passed on by a node that is no replica of its key; it is not passed on again.
+/// The client request was forwarded by a node that does not own its key, and must not be forwarded again.
 const FLAG_FORWARDED: u16 = 1;
-/// The answer is wanted only once what it confirms is fsynced, whatever the durability.
+/// The receiver must fsync before it acknowledges, regardless of its durability setting.
 const FLAG_FSYNC: u16 = 2;
 /// On a `Put`: an earlier attempt of the write may have been sent. On a `PutReply`: the write has left a receipt.
 const FLAG_REPEAT: u16 = 4;
-/// The head of a large item will do: its asker has, or asks somebody else for, the values.
+/// The replica may return only the header of a large item, because the coordinator gets the values elsewhere.
 const FLAG_HEADER_ONLY: u16 = 8;
-/// The write is a data model's own, and may go to its tables.
+/// The write comes from a data model and may modify that model's internal tables.
 const FLAG_MODEL: u16 = 16;
-/// The asker of a `Merge` reads an answer that is to several.
+/// The sender of a `Merge` accepts one reply that acknowledges several merges.
 const FLAG_BATCHED_ACKS: u16 = 64;
 
-/// What is known of a frame before its body is decoded.
+/// The fixed-size header of a wire frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// The kind's number; it may be one that this program does not know.
+    /// The raw [`Kind`] of the frame, which may be unknown to this build.
     pub kind: u8,
-    /// See [`Header::forwarded`]; bits of the upper half are critical.
+    /// Flag bits such as [`Header::forwarded`]. The receiver must understand any that are set in the upper byte.
     pub flags: u16,
-    /// The asker's name for the request; the answer carries it back.
+    /// The sender's ID for the request, which the reply echoes.
     pub correlation: u64,
-    /// How long the asker will wait, milliseconds from sending.
+    /// The time that the sender will wait for the reply, in milliseconds from sending.
     pub budget_ms: u32,
     /// The number of the newest layout that the sender knows; 0 for none.
     pub layout_number: u32,
-    /// The first 64 bits of that layout's hash.
+    /// The first 64 bits of the hash of the sender's layout.
     pub layout_hash: u64,
     /// Between nodes, the purge epoch that the frame's data comes from. Zero in the frames of clients.
     pub purge_epoch: PurgeEpoch,
@@ -51,7 +51,7 @@ pub struct Header {
 /// A frame with its body still encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// The header.
+    /// The decoded frame header.
     pub header: Header,
     /// The body, a slice of the receive buffer.
     pub body: Bytes,
@@ -79,26 +79,26 @@ impl Header {
         self
     }
 
-    /// Whether a node passed this client's request on; of an answer, that the one that was asked did.
+    /// Returns whether this client request, or the request that this frame replies to, was forwarded to another node.
     #[must_use]
     pub const fn forwarded(&self) -> bool {
         self.flags & FLAG_FORWARDED != 0
     }
 
-    /// The same header, marked as passed on.
+    /// Marks the frame as forwarded.
     #[must_use]
     pub const fn as_forwarded(mut self) -> Self {
         self.flags |= FLAG_FORWARDED;
         self
     }
 
-    /// Whether the asker wants to hear only of what is fsynced.
+    /// Returns whether the receiver must fsync before it acknowledges the request.
     #[must_use]
     pub const fn wants_fsync(&self) -> bool {
         self.flags & FLAG_FSYNC != 0
     }
 
-    /// The same header, for an answer that waits for an fsync.
+    /// Requires the receiver to fsync before it acknowledges the request.
     #[must_use]
     pub const fn with_fsync(mut self) -> Self {
         self.flags |= FLAG_FSYNC;
@@ -119,58 +119,58 @@ impl Header {
         self
     }
 
-    /// Whether the head of a large item is answer enough.
+    /// Returns whether a read of a large item may return only the item header.
     #[must_use]
     pub const fn wants_header_only(&self) -> bool {
         self.flags & FLAG_HEADER_ONLY != 0
     }
 
-    /// The same header, for a read to which a head is answer enough.
+    /// Allows a read of a large item to return only the item header.
     #[must_use]
     pub const fn with_header_only(mut self) -> Self {
         self.flags |= FLAG_HEADER_ONLY;
         self
     }
 
-    /// Whether a data model writes.
+    /// Returns whether the write comes from a data model and may modify internal tables.
     #[must_use]
     pub const fn is_model_write(&self) -> bool {
         self.flags & FLAG_MODEL != 0
     }
 
-    /// The same header, for a write of a data model.
+    /// Marks the write as coming from a data model, which allows it to modify internal tables.
     #[must_use]
     pub const fn as_model_write(mut self) -> Self {
         self.flags |= FLAG_MODEL;
         self
     }
 
-    /// Whether the asker of a `Merge` reads an answer that is to several.
+    /// Returns whether the sender of a `Merge` accepts one reply for several merges.
     #[must_use]
     pub const fn accepts_batched_acks(&self) -> bool {
         self.flags & FLAG_BATCHED_ACKS != 0
     }
 
-    /// The same header, for a `Merge` whose asker does.
+    /// Allows the receiver of a `Merge` to acknowledge it together with other merges.
     #[must_use]
     pub const fn with_batched_acks(mut self) -> Self {
         self.flags |= FLAG_BATCHED_ACKS;
         self
     }
 
-    /// What the frame demands that this program does not know of.
+    /// Returns the frame's critical flags that this build does not support.
     #[must_use]
     pub const fn unknown_critical_flags(&self) -> u16 {
         self.flags & FLAGS_CRITICAL
     }
 
-    /// Whether the sender's newest layout is this one.
+    /// Returns whether the frame was sent under `layout`.
     #[must_use]
     pub const fn has_layout(&self, layout: LayoutId) -> bool {
         self.layout_number == layout.number() && self.layout_hash == layout.hash_prefix()
     }
 
-    /// Appends the header for a body of this many bytes.
+    /// Appends the encoded header for a body of `body_bytes` bytes.
     pub fn encode(&self, body_bytes: usize, out: &mut impl BufMut) {
         let length = HEADER_BYTES - LENGTH_BYTES + body_bytes;
         out.put_u32(u32::try_from(length).expect("a frame is bounded by 64 MiB"));
@@ -186,7 +186,7 @@ impl Header {
 }
 
 impl Header {
-    /// Takes a header off the front of at least [`HEADER_BYTES`].
+    /// Decodes a header from the front of `bytes`, which must hold at least [`HEADER_BYTES`].
     fn decode(bytes: &mut impl Buf) -> Result<Self, WireError> {
         bytes.advance(LENGTH_BYTES);
         let version = bytes.get_u8();
@@ -206,29 +206,29 @@ impl Header {
 }
 
 impl Frame {
-    /// A frame from a header and an encoded body.
+    /// Creates a frame from a header and an encoded body.
     #[must_use]
     pub const fn new(header: Header, body: Bytes) -> Self {
         Self { header, body }
     }
 
-    /// A frame that was made in this process, taken apart without a copy.
+    /// Splits a frame that this process encoded into header and body, without copying.
     ///
     /// # Panics
-    /// When the bytes are no frame. What comes from outside goes through a [`FrameDecoder`].
+    /// Panics if the header is invalid. Use a [`FrameDecoder`] for untrusted input.
     #[must_use]
     pub fn from_trusted(mut bytes: Bytes) -> Self {
         let header = Header::decode(&mut bytes).expect("this program speaks its own protocol");
         Self { header, body: bytes }
     }
 
-    /// The kind, when this program knows it.
+    /// Returns the frame's kind, or `None` if this build does not know it.
     #[must_use]
     pub const fn kind(&self) -> Option<Kind> {
         Kind::from_u8(self.header.kind)
     }
 
-    /// Header and body in one buffer.
+    /// Encodes the header and body into one buffer.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(HEADER_BYTES + self.body.len());
@@ -237,12 +237,12 @@ impl Frame {
         out.freeze()
     }
 
-    /// A message straight behind its header.
+    /// Encodes a header and a message directly into one buffer.
     pub fn encode(header: Header, body: &impl Body) -> Bytes {
         Self::build(header, body.body_bytes(), |out| body.encode(out))
     }
 
-    /// The same of a body that is laid from parts.
+    /// Encodes a frame whose body is written by `write_body` and is exactly `body_bytes` long.
     pub(super) fn build(header: Header, body_bytes: usize, write_body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         let mut out = Vec::with_capacity(HEADER_BYTES + body_bytes);
         header.encode(body_bytes, &mut out);
@@ -252,39 +252,39 @@ impl Frame {
     }
 }
 
-/// Bytes that came beside a frame and that it may keep from being freed: as many to each of its own ..
+/// The largest ratio of receive buffer size to frame size at which a frame may share, and thus pin, the buffer.
 const PINNED_RATIO_MAX: usize = 8;
-/// .. or so many in all. Below that a copy costs more than it saves.
+/// The receive buffer size up to which any frame may share the buffer, because a copy would cost more than it saves.
 const PINNED_BYTES_MAX: usize = 8 * 1024;
-/// What comes behind a frame above this is moved away from it: a copy of one read's bytes at most.
+/// The size above which a frame takes over the receive buffer. The bytes after it, at most one read's worth, are copied
+/// out.
 const LARGE_FRAME_BYTES: usize = 64 * 1024;
 
-/// Cuts what a lane delivers into frames. Holds at most one incomplete frame, and of that only what has arrived.
+/// An incremental decoder that splits a byte stream into frames. It buffers at most one partial frame.
 #[derive(Debug)]
 pub struct FrameDecoder {
     buffer: BytesMut,
-    /// Bytes of the allocation that the buffer is a part of.
+    /// The size in bytes of the allocation that backs `buffer`.
     allocated: usize,
     limit: usize,
-    /// Bytes still to come of a frame that was given up.
+    /// The number of bytes of a discarded frame that have yet to arrive.
     to_discard: usize,
 }
 
 impl FrameDecoder {
-    /// A decoder that refuses frames above `limit` bytes as soon as their length is known.
+    /// Creates a decoder that rejects a frame larger than `limit` bytes as soon as its length is known.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self { buffer: BytesMut::new(), allocated: 0, limit, to_discard: 0 }
     }
 
-    /// Takes what arrived.
+    /// Appends received bytes to the decoder's buffer.
     pub fn extend(&mut self, chunk: &[u8]) {
         self.reserve(chunk.len());
         self.append(chunk);
     }
 
-    /// Takes what arrived together in several pieces. The frames in them share one allocation, no larger than it has to
-    /// be.
+    /// Appends several received chunks with at most one allocation, which their frames then share.
     pub fn extend_chunks(&mut self, chunks: &[Bytes]) {
         self.reserve(chunks.iter().map(Bytes::len).sum());
         for chunk in chunks {
@@ -298,21 +298,21 @@ impl FrameDecoder {
         self.buffer.extend_from_slice(&chunk[discarded..]);
     }
 
-    /// Room for so many bytes more, and at once for all of a frame that has begun, so that it is not moved as it grows.
+    /// Reserves space for `bytes` more bytes, and for the rest of a partial frame so that it is not copied as it grows.
     fn reserve(&mut self, bytes: usize) {
         let bytes = bytes.saturating_sub(self.to_discard);
         if self.buffer.capacity() - self.buffer.len() >= bytes {
             return;
         }
         let rest = self.partial_frame_bytes().map_or(0, |frame_bytes| frame_bytes - self.buffer.len());
-        // Not `reserve`: it makes a buffer twice as large as it was, and never smaller than its first.
+        // `BytesMut::reserve` would double the buffer, and never allocates less than its original capacity.
         let mut buffer = BytesMut::with_capacity(self.buffer.len() + bytes.max(rest));
         buffer.extend_from_slice(&self.buffer);
         self.allocated = buffer.capacity();
         self.buffer = buffer;
     }
 
-    /// The next whole frame, when there is one.
+    /// Returns the next complete frame, or `None` if more input is needed.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, WireError> {
         let Some(mut front) = self.buffer.get(..LENGTH_BYTES) else { return Ok(None) };
         let length = usize::try_from(front.get_u32()).unwrap_or(usize::MAX);
@@ -331,8 +331,10 @@ impl FrameDecoder {
         Ok(Some(Frame { header, body }))
     }
 
-    /// Cuts the first frame off. A request of a hundred bytes that waits for a silent peer must not keep the megabytes
-    /// that came beside it, for nobody has counted those.
+    /// Splits the first frame off the buffer.
+    ///
+    /// A small frame is copied out of a large buffer. Otherwise a request that waits for an unresponsive peer could pin
+    /// megabytes that no memory budget accounts for.
     fn split_frame(&mut self, frame_bytes: usize) -> Bytes {
         if self.allocated > PINNED_BYTES_MAX.max(frame_bytes * PINNED_RATIO_MAX) {
             let frame = Bytes::copy_from_slice(&self.buffer[..frame_bytes]);
@@ -343,7 +345,7 @@ impl FrameDecoder {
             return frame;
         }
         if self.buffer.len() == frame_bytes || frame_bytes > LARGE_FRAME_BYTES {
-            // What comes behind it moves, or would keep it; and an emptied buffer would for as long as nothing comes.
+            // Move the remaining bytes to a new buffer. Even an empty remainder would pin the frame's allocation.
             let rest = BytesMut::from(&self.buffer[frame_bytes..]);
             self.allocated = rest.capacity();
             let mut frame = std::mem::replace(&mut self.buffer, rest);
@@ -353,17 +355,18 @@ impl FrameDecoder {
         self.buffer.split_to(frame_bytes).freeze()
     }
 
-    /// The bytes of the frame that has begun and is not whole, once its length is known: what it will take.
+    /// Returns the total size of the partially received frame, once its length field has arrived.
     #[must_use]
     pub fn partial_frame_bytes(&self) -> Option<usize> {
         let length = self.buffer.get(..LENGTH_BYTES)?.get_u32();
-        // One above the limit is an error of `next_frame`, and gets no room.
+        // Reserve nothing for an oversized frame, which `next_frame` rejects.
         let frame_bytes = LENGTH_BYTES + usize::try_from(length).ok().filter(|length| *length <= self.limit)?;
         (self.buffer.len() < frame_bytes).then_some(frame_bytes)
     }
 
-    /// Gives up the frame that has begun, and holds nothing of it any more: the rest is passed over as it comes. None,
-    /// and nothing is given up, while its header has not arrived.
+    /// Discards the partially received frame and returns its header. The rest of the frame is skipped as it arrives.
+    ///
+    /// Returns `None` and discards nothing unless a partial frame's header has arrived.
     pub fn discard_partial(&mut self) -> Result<Option<Header>, WireError> {
         let (Some(frame_bytes), Some(front)) = (self.partial_frame_bytes(), self.buffer.get(..HEADER_BYTES)) else {
             return Ok(None);
@@ -374,13 +377,13 @@ impl FrameDecoder {
         Ok(Some(header))
     }
 
-    /// Bytes that it keeps from others.
+    /// Returns the capacity of the receive buffer in bytes.
     #[cfg(test)]
     pub(super) fn buffer_bytes(&self) -> usize {
         self.buffer.capacity()
     }
 
-    /// Whether the stream stopped inside a frame.
+    /// Returns whether the input so far ends in the middle of a frame.
     #[must_use]
     pub fn is_mid_frame(&self) -> bool {
         !self.buffer.is_empty() || self.to_discard > 0

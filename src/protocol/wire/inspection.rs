@@ -1,14 +1,14 @@
-//! What a node holds of one item, told to people: heads, never values.
+//! Messages for inspecting one node's copy of an item. They carry item headers but never values.
 //!
 //! ```text
 //!   Inspect       address
-//!   InspectReply  result u8 (0 head, 1 absent, 2 unreadable) | flags u8 (1 unverified, 2 kept for others)
-//!                 | the head, or why not, as text
+//!   InspectReply  result u8 (0 header, 1 absent, 2 unreadable) | flags u8 (1 unverified, 2 hinted)
+//!                 | item header, or error text
 //! ```
 //!
-//! The head is that of the record as it lies on the disk ([`Header`](crate::version::Header)); the values behind
-//! it were verified when it was read, so that a damaged copy says "unreadable" here too. The kinds are apart from those
-//! of replicas: who may inspect may not ask for copies, and is sent none.
+//! The [`ItemHeader`](crate::version::ItemHeader) comes from the stored record. The node verifies the values when it
+//! reads the record, so a corrupt copy is reported as unreadable. These frame kinds are separate from `Read` so that
+//! permission to inspect does not include permission to fetch a replica's copy.
 
 use bytes::Bytes;
 
@@ -20,35 +20,35 @@ use crate::types::Address;
 const FLAG_UNVERIFIED: u8 = 1;
 const FLAG_HINTED: u8 = 2;
 
-/// Longest reason why a copy cannot be read, bytes: a sentence or two.
+/// The maximum length in bytes of the error text for an unreadable copy.
 const REASON_BYTES_MAX: usize = 512;
 
-/// Asks a node what it holds of an item.
+/// A diagnostic request for the metadata of one node's copy of an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InspectRequest {
-    /// Which item.
+    /// The address of the item to inspect.
     pub address: Address,
 }
 
-/// What a node holds of an item.
+/// The state of an inspected copy of an item: present, absent or unreadable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InspectResult {
-    /// The head of its record.
+    /// The encoded header of the item record.
     Header(Bytes),
-    /// Nothing.
+    /// The node has no copy of the item.
     Absent,
-    /// It cannot read what it holds, and why.
+    /// The node cannot read its copy, for the given reason.
     Unreadable(String),
 }
 
-/// What a node holds of an item, and as what.
+/// A node's reply to an [`InspectRequest`], describing its copy of the item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InspectReply {
-    /// What it holds.
+    /// The state of the node's copy.
     pub result: InspectResult,
-    /// It may have lost acknowledged writes: its copy does not count toward R.
+    /// Whether the node may have lost acknowledged writes, so that its copy does not count toward R.
     pub unverified: bool,
-    /// It is no owner: these are the hints that it keeps for owners, joined.
+    /// Whether the node is not an owner, in which case `result` describes the merge of its hints for the item.
     pub hinted: bool,
 }
 
@@ -59,7 +59,7 @@ impl Body for InspectRequest {
 }
 
 impl InspectRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let address = reader.address()?;
@@ -81,7 +81,7 @@ impl Body for InspectReply {
 }
 
 impl InspectReply {
-    /// A longer reason than fits is cut.
+    /// Returns the payload that follows the flags. Long error text is truncated at a character boundary.
     fn rest(&self) -> &[u8] {
         match &self.result {
             InspectResult::Header(item_header) => item_header,
@@ -93,7 +93,7 @@ impl InspectReply {
         }
     }
 
-    /// Reads the body; the head is still to be decoded.
+    /// Decodes the message from a frame body, leaving the item header encoded.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let result = reader.u8("result")?;

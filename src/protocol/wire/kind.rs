@@ -1,6 +1,6 @@
-//! The kinds of frames, and who may send which.
+//! Frame kinds, and the roles that may send each kind.
 
-/// Who is at the other end of a connection, by certificate.
+/// The role of the remote end of a connection, as given by its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SenderRole {
     /// A member of the roster.
@@ -13,7 +13,7 @@ pub enum SenderRole {
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $value:literal,)*) => {
-        /// What a frame is.
+        /// The type of message in a frame.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[repr(u8)]
         pub enum Kind {
@@ -21,7 +21,7 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// The kind with this number.
+            /// Returns the frame kind with this wire value, or `None` if it is unknown.
             #[must_use]
             pub const fn from_u8(value: u8) -> Option<Self> {
                 match value {
@@ -30,7 +30,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// Every kind there is.
+            /// All frame kinds.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
         }
     };
@@ -39,134 +39,136 @@ macro_rules! kinds {
 kinds! {
     /// The first frame of each direction of a connection.
     Hello = 1,
-    /// The answer to a frame that could not be carried out: a [`super::Failure`].
+    /// The reply to a failed request: a [`super::Failure`].
     Error = 2,
-    /// Asks whether the other end is alive.
+    /// Checks whether the remote end is alive.
     Ping = 3,
-    /// Answers a `Ping`.
+    /// The reply to a `Ping`.
     Pong = 4,
-    /// Asks a peer which disk of the asker's it remembers: a fresh one may be a lost one.
+    /// Requests that a peer compare the sender's disk epochs with those it remembers, to detect lost data.
     EpochCheck = 5,
-    /// The disk, or none.
+    /// The disk epochs that the peer remembers and the requester lacks.
     EpochCheckReply = 6,
-    /// Tells a member the sender's purge epoch and report: a [`crate::purge::PurgeGossip`]. There is no reply.
+    /// Announces the sender's purge epoch and report: a [`crate::purge::PurgeGossip`]. There is no reply.
     PurgeGossip = 7,
-    /// Asks a member what it believes of all members.
+    /// Requests a member's failure detector state for all members.
     Members = 8,
-    /// What it does.
+    /// The failure detector state of all members.
     MembersReply = 9,
-    /// What does a node have of the partitions, and what moves there?
+    /// Requests a node's rebalancing status.
     Moves = 10,
-    /// The copies of a node, and their moves.
+    /// The status of each partition that the node stores: a [`super::NodeMoves`].
     MovesReply = 11,
-    /// What do tables do that somebody gave settings?
+    /// Requests the settings of all configured tables.
     Tables = 12,
-    /// The entries of all of them.
+    /// The settings of all configured tables.
     TablesReply = 13,
-    /// Gives a table other settings, or none. Answered as [`Kind::Tables`] is.
+    /// Changes or removes a table's settings. The reply is a [`Kind::TablesReply`].
     ChangeTable = 14,
-    /// Makes an uninitialised node a member of a new cluster.
+    /// Makes an uninitialized node a member of a new cluster.
     Create = 16,
-    /// It is one now.
+    /// Confirms that the node has become a member.
     Created = 17,
-    /// Asks for the creation record, secrets included.
+    /// Requests the node's cluster spec, including its secrets.
     State = 18,
-    /// The record, or none.
+    /// The node's identity and cluster spec: a [`super::NodeState`].
     StateReply = 19,
-    /// Asks how a node sees itself and its peers.
+    /// Requests the status of a node and its peers.
     Status = 20,
-    /// How it does.
+    /// The status of a node and its peers: a [`super::NodeStatus`].
     StatusReply = 21,
-    /// Asks for roster, layout and ports.
+    /// Requests the roster, layout and default quorums.
     View = 22,
-    /// Roster, layout and ports.
+    /// The roster, layout and default quorums: a [`super::ViewReply`].
     ViewReply = 23,
-    /// Asks what a node has counted.
+    /// Requests a node's request counters and latency histograms.
     Counts = 24,
-    /// What it has.
+    /// The node's counters and histograms: a [`super::NodeStatsReply`].
     CountsReply = 25,
-    /// Gives a member other keys of context tokens. Answered as [`Kind::State`] is.
+    /// Replaces a member's context token keys. The reply is a [`Kind::StateReply`].
     Rekey = 26,
-    /// Wants other nodes to own the partitions, or others to be members. Answered with the charter.
+    /// Changes the cluster's members or layout. The reply contains the cluster metadata.
     Change = 27,
-    /// Makes a node a member of a cluster that there is. Answered like `Create`.
+    /// Makes a node a member of an existing cluster. The reply is a [`Kind::Created`].
     Join = 28,
-    /// Who is a member, and who is to own what?
+    /// Requests the cluster metadata.
     Metadata = 29,
-    /// The cluster's charter.
+    /// The cluster metadata: member registry, layout and table settings.
     MetadataReply = 30,
     /// Reads an item.
     Get = 32,
-    /// Its versions and context.
+    /// The live versions and context of the item that was read.
     GetReply = 33,
     /// Writes or deletes an item.
     Put = 34,
-    /// Where it is stored.
+    /// The acknowledgment of a write, with the nodes that store it.
     PutReply = 35,
     /// Lists the addresses of a partition.
     Scan = 36,
-    /// A page of them.
+    /// A page of a partition's item keys.
     ScanReply = 37,
-    /// Asks a node what it holds of an item: heads, never values.
+    /// Requests the metadata of one node's copy of an item, without values.
     Inspect = 38,
-    /// What it holds.
+    /// The metadata of the node's copy of an item.
     InspectReply = 39,
     /// Reads the items of one key in order.
     Range = 40,
-    /// A page of them.
+    /// A page of the items under one key.
     RangeReply = 41,
-    /// Tells a member which access keys the S3 door has, and asks for more of them.
+    /// Sends S3 access key updates to a member and requests its keys.
     AccessKeys = 44,
     /// The access keys that the member knows.
     AccessKeysReply = 45,
-    /// Asks a replica for its copy of an item.
+    /// Requests a replica's copy of an item.
     Read = 48,
-    /// The copy.
+    /// The replica's copy of an item.
     ReadReply = 49,
-    /// Gives a replica an item to join.
+    /// Sends a replica an item to merge into its copy.
     Merge = 50,
-    /// It is joined.
+    /// Acknowledges one or more merges.
     MergeReply = 51,
-    /// Gives a stand-in an item to keep for an owner that cannot be reached.
+    /// Sends a fallback an item to store for an unreachable owner.
     Hint = 52,
-    /// It is kept.
+    /// Acknowledges that a hint was stored.
     HintReply = 53,
-    /// Asks a replica whether it has the same items in a stretch of one key.
+    /// Checks whether a replica has the same items in a sort key range.
     RangeDigest = 54,
-    /// It has, or what it has.
+    /// Confirms that the range matches, or lists the replica's item keys and hashes.
     RangeDigestReply = 55,
-    /// Asks a replica for sums of its hash tree.
+    /// Requests sums from a replica's Merkle tree.
     Compare = 56,
-    /// The sums.
+    /// The requested Merkle tree sums.
     CompareReply = 57,
-    /// Asks a replica which items of a leaf it has.
+    /// Requests the keys and hashes of a replica's items in one Merkle leaf.
     Keys = 58,
-    /// A page of them.
+    /// A page of the item keys and hashes in a Merkle leaf.
     KeysReply = 59,
-    /// Asks a replica for its copy of an item, and what it knows of a write that is to replace it.
+    /// Requests a replica's copy of an item and any earlier attempts of the write that will replace it.
     PreRead = 62,
-    /// The copy, and what it knows.
+    /// The replica's copy of an item and the earlier uses of a write ID.
     PreReadReply = 63,
-    /// Tells a member who owns a partition, as far as the sender knows.
+    /// Announces the sender's replica configuration for a partition.
     ReplicaConfig = 68,
-    /// Who owns it as far as the answerer knows. The answer, too, to whatever names another holding: then nothing was
-    /// applied.
+    /// The receiver's replica configuration for a partition. It also rejects any request that was sent under a
+    /// different configuration, in which case nothing was applied.
     ReplicaConfigReply = 69,
-    /// Asks for a page of a partition's items, whole.
+    /// Requests a page of full item records for a partition transfer.
     Page = 70,
-    /// A page of whole items.
+    /// A page of full item records.
     PageReply = 71,
 }
 
 impl Kind {
-    /// The kind as its number.
+    /// Returns the frame kind's wire value.
     #[must_use]
     pub const fn as_u8(self) -> u8 {
         self as u8
     }
 
-    /// Whether a sender may ask this of a node. Clients never send dots, merges or hints: a client that could would be
-    /// able to overwrite what it has not seen.
+    /// Returns whether `sender` may send this kind of request to a node.
+    ///
+    /// Clients may not send merges or hints, because choosing dots would let them overwrite versions that they have not
+    /// seen.
     #[must_use]
     pub const fn is_allowed_from(self, sender: SenderRole) -> bool {
         match self {
@@ -230,7 +232,7 @@ impl Kind {
         }
     }
 
-    /// Whether this is an answer.
+    /// Returns whether this frame kind is a reply.
     #[must_use]
     pub const fn is_reply(self) -> bool {
         matches!(

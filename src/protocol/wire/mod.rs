@@ -1,15 +1,15 @@
-//! What goes over the wire: frames, and the messages in them.
+//! The wire protocol: frames and the messages that they carry. See `src/docs/formats.md` for an overview.
 //!
-//! A lane is a long-lived QUIC stream that carries frames one after the other:
+//! A long-lived QUIC stream carries a sequence of frames:
 //!
 //! ```text
 //!   len u32 | version u8 | kind u8 | flags u16 | correlation u64 | budget_ms u32
 //!           | layout number u32 | layout hash u64 | purge epoch u32 | body
 //! ```
 //!
-//! `len` counts what follows it. The hot path's bodies (requests, replicas) are laid by hand; control messages, which
-//! nobody counts in microseconds, are serde and postcard. Every decoder checks a length against what is there before
-//! it allocates, refuses trailing bytes, and never panics: the fuzz targets under `tests/fuzz` try each family.
+//! `len` counts the bytes that follow it. Client requests and replication messages are on the hot path and encoded by
+//! hand; control messages use serde and postcard. Every decoder checks lengths against the remaining input before
+//! allocating, rejects trailing bytes and never panics. `tests/fuzz.rs` fuzzes each message family.
 
 mod access_keys;
 mod body;
@@ -55,8 +55,8 @@ pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsRepl
 #[cfg(test)]
 mod tests;
 
-/// Tries every decoder of this module on a body; the result of each is dropped. What the fuzz target and the laws call:
-/// whatever a peer sends as a body ends up in one of these.
+/// Runs the message decoders on `body` and returns how many accepted it. Tests use this to check that no input causes a
+/// panic.
 pub fn decode_any(body: &bytes::Bytes) -> usize {
     use crate::version::{ItemHeader, Siblings};
     [

@@ -15,23 +15,24 @@ use super::replication::{ReadReply, ReadRequest};
 use crate::types::WriteId;
 use crate::version::{Dot, RequestFingerprint};
 
-/// Uses of one id that are told at most. A write has a dot for each owner that coordinated it, and there are 7 owners.
+/// The maximum number of uses of one write ID in a pre-read reply. A write has one dot per owner that coordinated it,
+/// and N is at most 7.
 pub const USES_MAX: usize = 64;
 const USE_BYTES: usize = 24;
 
-/// Asks a replica for its copy of an item, on behalf of a write.
+/// A request, sent before a write, for a replica's copy of the item and any earlier attempts of that write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreReadRequest {
-    /// The write that is to replace what is read.
+    /// The ID of the write that will replace the item's versions.
     pub write_id: WriteId,
-    /// The question for the copy.
+    /// The request for the replica's copy.
     pub read: ReadRequest,
 }
 
-/// The copy, and what is known of the write.
+/// A replica's reply to the read before a write: its copy of the item and the earlier uses of the write ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreReadReply {
-    /// What the write id was used for at this item.
+    /// The dot and fingerprint of each logged write to the item with the requested write ID.
     pub uses: Vec<(Dot, RequestFingerprint)>,
     /// The body of a [`ReadReply`], still to be decoded.
     pub read: Bytes,
@@ -45,7 +46,7 @@ impl Body for PreReadRequest {
 }
 
 impl PreReadRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let write_id = WriteId::new(reader.u128("write id")?);
@@ -54,13 +55,13 @@ impl PreReadRequest {
 }
 
 impl PreReadReply {
-    /// The whole frame. Uses beyond [`USES_MAX`] are left out.
+    /// Encodes a complete reply frame with at most [`USES_MAX`] of `uses`.
     #[must_use]
     pub fn encode_frame(header: Header, uses: &[(Dot, RequestFingerprint)], read: &ReadReply) -> Bytes {
         Frame::encode(header, &PreReadReplyRef { uses: uses.get(..USES_MAX).unwrap_or(uses), read })
     }
 
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let count = reader.count(USE_BYTES, "uses of the write id")?;
@@ -76,7 +77,7 @@ impl PreReadReply {
     }
 }
 
-/// A [`PreReadReply`] as its sender has it.
+/// A borrowed form of [`PreReadReply`], used for encoding.
 struct PreReadReplyRef<'a> {
     uses: &'a [(Dot, RequestFingerprint)],
     read: &'a ReadReply,

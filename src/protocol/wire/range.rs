@@ -1,20 +1,19 @@
-//! Reading the items of one key, and the comparing of a stretch of them between replicas.
+//! Messages for range reads over the sort keys of one key, and for comparing such a range between replicas.
 //!
 //! ```text
-//!   Range          address of the first | until len u16 | until | flags u8: 1 after the first, 2 reverse, 4 no values
-//!                  | limit u16 | bytes u32 | r u8 | strictness u8
-//!   RangeReply     end u8 | reach len u16 | reach | count u16
-//!                  | (sort len u16 | sort | state u8: 0 settled, 1 ask | len u32 | body of a GetReply)*
-//!   Stretch        partition u16 | from len u16 | from | until len u16 | until | reverse u8 | running hash u64
-//!   StretchReply   unverified u8 | body of a KeysReply
+//!   Range             first address | until len u16 | until | flags u8 (1 exclude first, 2 reverse, 4 no values)
+//!                     | limit u16 | bytes u32 | r u8 | strictness u8
+//!   RangeReply        end u8 | last sort key len u16 | last sort key | count u16
+//!                     | (sort len u16 | sort | state u8 (0 included, 1 needs get) | [len u32 | GetReply body])*
+//!   RangeDigest       partition u16 | from len u16 | from | until len u16 | until | reverse u8 | running hash u64
+//!   RangeDigestReply  unverified u8 | KeysReply body
 //! ```
 //!
-//! An item that is *settled* is as good as one that was read by itself. One to *ask* for may differ between replicas,
-//! or is not safe yet: whoever asked for the range reads it with a `Get`, which knows how to do all that. It may turn
-//! out to be nothing.
+//! An *included* item has the same guarantees as the result of a `Get`. An item that *needs a get* may differ between
+//! replicas or is not yet safe to return. The requester reads it with a separate `Get`, which may find it absent.
 //!
-//! The state of a range is its `last_sort_key`, the sort key that was looked at last, and nowhere else: the next page
-//! begins behind it, at any node, whatever happened since.
+//! The only pagination state is `last_sort_key`, the last sort key examined. Any node can serve the next page at any
+//! later time.
 
 use std::fmt;
 use std::str::FromStr;
@@ -32,117 +31,117 @@ use crate::types::limits::SORT_KEY_BYTES_MAX;
 use crate::types::{Address, PartitionId, Strictness};
 use crate::version::{SingleValue, TokenSigner};
 
-/// Items of a page at most.
+/// The maximum number of items in a page of a range read.
 pub const RANGE_ITEMS_MAX: u16 = 1_000;
-/// Bytes of a page's records at most; the first item always fits.
+/// The maximum total size in bytes of the records in a range page. The first item is returned regardless of its size.
 pub const RANGE_BYTES_MAX: u32 = 4 * 1024 * 1024;
-/// Items of a page when nothing is said.
+/// The default number of items per range page.
 const ITEMS_DEFAULT: u16 = 100;
-/// Bytes of a page for a request that names no number.
+/// The default size limit of a range page in bytes.
 const BYTES_DEFAULT: u32 = 1024 * 1024;
 
 const FLAG_AFTER: u8 = 1;
 const FLAG_REVERSE: u8 = 2;
 const FLAG_NO_VALUES: u8 = 4;
 
-/// Reads the items of a key whose sort keys lie between two bounds.
+/// A request for the items under one key whose sort keys are between two bounds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The key, and the lower bound of sort keys.
+    /// The table and key to read, with the lower bound as the sort key.
     pub first: Address,
-    /// The lower bound itself is left out.
+    /// Whether the lower bound is exclusive.
     pub after_first: bool,
-    /// The upper bound, exclusive; empty for none.
+    /// The exclusive upper bound of the sort keys, or empty for no bound.
     pub until: Bytes,
-    /// From the upper bound down.
+    /// Whether to read in descending order.
     pub reverse: bool,
-    /// Dots, times and contexts only.
+    /// Whether to return only dots, timestamps and contexts.
     pub without_values: bool,
-    /// At most so many items.
+    /// The maximum number of items in the page.
     pub limit: u16,
-    /// At most about so many bytes.
+    /// The approximate size limit of the page in bytes.
     pub bytes: u32,
-    /// How many replicas must agree, or be asked for an item; 0 for the node's default.
+    /// The read quorum R, or 0 for the node's default.
     pub r: u8,
-    /// What the reads of single items ask for.
+    /// The quorum strictness for items that have to be read individually.
     pub strictness: Strictness,
 }
 
-/// A page of items.
+/// One page of the result of a range read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeReply {
-    /// There is nothing behind the page.
+    /// Whether this is the last page of the range.
     pub end: bool,
-    /// The sort key that was looked at last. A page may be empty and not the end: behind many deleted items.
+    /// The last sort key examined. After many deleted items, a page can be empty without being the last.
     pub last_sort_key: Bytes,
-    /// Sort keys in order, with what there is; none where the item has to be read by itself.
+    /// The sort keys in order, each with its item, or with `None` if the item needs a separate get.
     pub items: Vec<(Bytes, Option<GetReply>)>,
 }
 
-/// The items of a page while it is put together: as they go over the wire.
+/// A buffer that accumulates the items of a range page in their wire encoding.
 #[derive(Debug, Default)]
 pub struct EncodedItems {
     bytes: Vec<u8>,
     count: u16,
 }
 
-/// A [`RangeReply`] as its sender has it.
+/// The sender's form of a [`RangeReply`], with the items already encoded.
 #[derive(Debug)]
 pub struct EncodedPage {
-    /// There is nothing behind the page.
+    /// Whether this is the last page of the range.
     pub end: bool,
-    /// The sort key that was looked at last.
+    /// The last sort key examined.
     pub last_sort_key: Bytes,
-    /// What it shows.
+    /// The encoded items of the page.
     pub items: EncodedItems,
 }
 
-/// Asks a replica whether it has the same items in a stretch of one key.
+/// A request to check by hash whether a replica has the same items as the coordinator in a sort key range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeDigestRequest {
-    /// Of which partition.
+    /// The partition that contains the key.
     pub partition: PartitionId,
-    /// From this item key on, inclusive.
+    /// The inclusive lower bound of the item keys.
     pub from: Bytes,
-    /// Up to this one, exclusive.
+    /// The exclusive upper bound of the item keys.
     pub until: Bytes,
-    /// In falling order.
+    /// Whether the items are in descending order.
     pub reverse: bool,
-    /// The running hash of what the asker has there, in that order.
+    /// The running hash of the sender's items in the range, in the requested order.
     pub hash: u64,
 }
 
-/// What a replica has in a stretch.
+/// A replica's confirmation that a sort key range matches, or its own item keys and hashes in that range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeDigestReply {
-    /// It may have lost acknowledged writes: it does not count toward R.
+    /// Whether the replica may have lost acknowledged writes, so that its reply does not count toward R.
     pub unverified: bool,
-    /// "The same", or its items in the order that was asked for.
+    /// A confirmation of the hash, or the replica's items in the requested order.
     pub keys: KeysReply,
 }
 
-/// Whose fault: the caller's. Nothing was read.
+/// An invalid pagination cursor. Nothing was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CursorError {
-    /// Not the text of one.
+    /// The text is not an encoded cursor.
     #[error("the cursor is none; send it back exactly as it was received")]
     Text,
-    /// Of another range.
+    /// The cursor belongs to a different range.
     #[error("the cursor lies outside of the range; use one that the same range has handed out")]
     Outside,
 }
 
-/// Where a page ended: the next one begins behind it. No node keeps anything for it, so it outlives restarts.
+/// A pagination cursor for range reads. Nodes keep no state for it, so it stays valid across restarts.
 ///
-/// As text it is base64url, and comes back with [`str::parse`].
+/// It is displayed as base64url and parsed with [`str::parse`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Cursor(Bytes);
 
-/// Before the sort key in a cursor's text, so that the empty one has a text as well.
+/// The first byte of an encoded range cursor, which keeps the text nonempty for an empty sort key.
 const CURSOR_FORMAT: u8 = 1;
 
 impl Cursor {
-    /// The cursor behind this sort key.
+    /// Creates a cursor that resumes after `last_sort_key`.
     #[must_use]
     pub const fn after(last_sort_key: Bytes) -> Self {
         Self(last_sort_key)
@@ -184,7 +183,7 @@ impl Body for RangeRequest {
 }
 
 impl RangeRequest {
-    /// The items of a key from this one on.
+    /// Creates a request for the items from `first` to the last sort key, with default limits.
     #[must_use]
     pub fn from(first: Address) -> Self {
         Self {
@@ -200,20 +199,20 @@ impl RangeRequest {
         }
     }
 
-    /// Only those whose sort key begins with that of the first.
+    /// Restricts the range to sort keys that have the lower bound as a prefix.
     #[must_use]
     pub fn within_prefix(mut self) -> Self {
         self.until = end_of_prefix(self.first.sort());
         self
     }
 
-    /// What is behind an earlier page of the same range.
+    /// Advances the request past a cursor from an earlier page. Fails if the cursor is outside the range.
     pub fn after(mut self, Cursor(last_sort_key): &Cursor) -> Result<Self, CursorError> {
         if last_sort_key < self.first.sort() || !self.until.is_empty() && *last_sort_key >= self.until {
             return Err(CursorError::Outside);
         }
         if self.reverse {
-            // Below the least sort key there is nothing, and its page was the end.
+            // Nothing sorts below the empty sort key, so its page was the last one.
             if last_sort_key.is_empty() {
                 return Err(CursorError::Outside);
             }
@@ -226,7 +225,7 @@ impl RangeRequest {
         Ok(self)
     }
 
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let (first, until, flags) = (reader.address()?, reader.bytes_u16("upper bound")?, reader.u8("flags")?);
@@ -250,7 +249,7 @@ impl RangeRequest {
     }
 }
 
-/// The first sort key behind all that begin with a prefix; empty when there is none.
+/// Returns the exclusive upper bound of the sort keys that start with `prefix`, or an empty key if they are unbounded.
 fn end_of_prefix(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Bytes::new() };
     let mut end = prefix.get(..=last).unwrap_or_default().to_vec();
@@ -261,7 +260,7 @@ fn end_of_prefix(prefix: &[u8]) -> Bytes {
 }
 
 impl RangeReply {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let (end, last_sort_key) = (reader.u8("end")? != 0, reader.bytes_u16("reach")?);
@@ -282,25 +281,25 @@ impl RangeReply {
 }
 
 impl EncodedItems {
-    /// None yet, with room for so many bytes.
+    /// Creates an empty item buffer with a capacity of `bytes`.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self { bytes: Vec::with_capacity(bytes), count: 0 }
     }
 
-    /// How many there are.
+    /// Returns the number of encoded items.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.count as usize
     }
 
-    /// Whether there are none.
+    /// Returns whether no item has been encoded.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// An item as a get of it would show it; none for one that has to be read by itself.
+    /// Appends an item with its get reply, or with `None` if the requester must read it separately.
     pub fn push(&mut self, sort: &[u8], reply: Option<&GetReply>) {
         self.start_item(sort, reply.is_none());
         if let Some(reply) = reply {
@@ -309,7 +308,7 @@ impl EncodedItems {
         }
     }
 
-    /// The same of an item with one value, by whose record it is shown.
+    /// Appends an item with a single value directly from its record, without decoding it fully.
     pub fn push_single(&mut self, sort: &[u8], single: &SingleValue<'_>, signer: &TokenSigner) {
         self.start_item(sort, false);
         let length_at = self.bytes.len();
@@ -346,7 +345,7 @@ impl Body for RangeDigestRequest {
 }
 
 impl RangeDigestRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let out = Self {
@@ -369,7 +368,7 @@ impl Body for RangeDigestReply {
 }
 
 impl RangeDigestReply {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let unverified = reader.u8("unverified")? != 0;
@@ -382,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefix_ends_before_the_first_key_that_does_not_begin_with_it() {
+    fn end_of_prefix_is_first_key_without_the_prefix() {
         let ends = [(&b""[..], &b""[..]), (b"a", b"b"), (b"a\xff\xff", b"b"), (b"\xff", b""), (b"2026-", b"2026.")];
         for (prefix, end) in ends {
             assert_eq!(end_of_prefix(prefix), end, "{}", prefix.escape_ascii());
@@ -390,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn cursor_outside_of_its_range_is_refused() {
+    fn cursor_outside_its_range_is_rejected() {
         let first = Address::new("t".into(), "k".into(), "b".into()).unwrap();
         let range = RangeRequest { until: "d".into(), ..RangeRequest::from(first) };
         for outside in ["a", "d", "e"] {
@@ -405,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn item_with_one_value_is_shown_from_its_record_as_any_other() {
+    fn single_value_fast_path_matches_the_general_encoding() {
         use crate::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
         use crate::version::{Dot, Siblings, TokenKey, TokenKeys, VectorEntry, Version, VersionVector};
         let first = Address::new("t".into(), "k".into(), "b".into()).unwrap();

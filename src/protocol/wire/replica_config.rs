@@ -1,12 +1,12 @@
-//! What nodes tell each other of who owns a partition.
+//! Messages with which nodes exchange the replica configuration of a partition.
 //!
 //! ```text
-//!   Hold   partition u16 | from u128 | claim u8 | holding     one's own, and what one says of oneself under its name
-//!   Held   partition u16 | holding                            the other's
+//!   ReplicaConfig       partition u16 | from u128 | catch-up status u8 (0 none, 1 warm, 2 ready) | configuration
+//!   ReplicaConfigReply  partition u16 | configuration
 //! ```
 //!
-//! `ReplicaConfigReply` is also the answer to any question about a partition that names another holding than the
-//! answerer's: then nothing was applied.
+//! A node also sends `ReplicaConfigReply` to reject a request whose configuration differs from its own. Such a request
+//! was not applied: H1 (configurations must match).
 
 use bytes::Bytes;
 
@@ -16,25 +16,25 @@ use super::codec::Reader;
 use crate::ring::{CatchUpStatus, ReplicaConfig};
 use crate::types::{NodeId, PartitionId};
 
-/// Tells a member who owns a partition, as far as the sender knows.
+/// A message that announces the sender's view of a partition's current and pending owners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaConfigRequest {
-    /// Which partition.
+    /// The partition that the configuration describes.
     pub partition: PartitionId,
-    /// Who tells it.
+    /// The ID of the sending node.
     pub from: NodeId,
-    /// What it says of itself under the holding's name.
+    /// The sender's progress in copying the partition under this configuration.
     pub catch_up: Option<CatchUpStatus>,
-    /// By what it goes.
+    /// The sender's replica configuration.
     pub config: ReplicaConfig,
 }
 
-/// What the answerer knows of who owns a partition.
+/// A reply with a node's view of a partition's current and pending owners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaConfigReply {
-    /// Which partition.
+    /// The partition that the configuration describes.
     pub partition: PartitionId,
-    /// By what it goes.
+    /// The replying node's replica configuration.
     pub config: ReplicaConfig,
 }
 
@@ -52,7 +52,7 @@ impl Body for ReplicaConfigRequest {
 }
 
 impl ReplicaConfigRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let partition = PartitionId::new(reader.u16("partition")?);
@@ -75,7 +75,7 @@ impl Body for ReplicaConfigReply {
 }
 
 impl ReplicaConfigReply {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         Ok(Self { partition: PartitionId::new(reader.u16("partition")?), config: read_config(reader)? })

@@ -1,22 +1,21 @@
-//! What a coordinator asks of the replicas.
+//! Messages between a coordinator and the replicas.
 //!
 //! ```text
-//!   Read        address | (count u16 | dot u128 per version whose value is wanted), left out for the whole item
-//!   ReadReply   result u8 (0 found, 1 absent, 2 unreadable, 3 head, 4 part, 5 corrupt)
+//!   Read        address | optional: count u16 | dot u128 per version whose value is requested
+//!   ReadReply   result u8 (0 found, 1 absent, 2 unreadable, 3 header, 4 partial, 5 corrupt)
 //!               | flags u8 (1 unverified) | record
 //!   Merge       address | record
-//!   MergeReply  flags u8 (1 fsynced)
-//!               | correlation u64 per further merge that has this answer, for an asker who says that it reads them
-//!   Hint        home node u128 | address | record
+//!   MergeReply  flags u8 (1 fsynced) | correlation u64 per additional merge, if the sender accepts batched acks
+//!   Hint        target node u128 | address | record
 //!   HintReply   the flags of a MergeReply
 //! ```
 //!
-//! A merge carries the sender's whole item, and the record in it is byte for byte what the disk gets.
+//! A merge carries the sender's entire item, in the same encoding as on disk.
 //!
-//! A read whose header has the flag *head if large* may be answered with a head: the record up to its first value. A
-//! replica that answers so has verified the values' checksums, as for a whole answer. Values that turn out to be
-//! missing are asked for by dot; the answer has these versions only, a part, or the whole item when the replica holds
-//! just these, or lacks one of them by now.
+//! If a read has the header-only flag, the replica may return just the header of a large item, with the same checksum
+//! verification as for a full reply. The coordinator then fetches missing values by dot. The reply to a fetch is a
+//! partial record with those versions, or the full item if the replica has no other versions or no longer has all of
+//! them.
 
 use bytes::Bytes;
 
@@ -32,74 +31,74 @@ const FLAG_UNVERIFIED: u8 = 1;
 const FLAG_FSYNCED: u8 = 1;
 const DOT_BYTES: usize = 16;
 
-/// Asks a replica for its copy of an item.
+/// A coordinator's request for a replica's copy of an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadRequest {
-    /// Which item.
+    /// The address of the item to read.
     pub address: Address,
-    /// Only these versions; none for the whole item.
+    /// The versions to return, or empty for the entire item.
     pub dots: Vec<Dot>,
 }
 
-/// What a replica found.
+/// The outcome of reading an item on one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadResult {
-    /// Its record.
+    /// The full item record.
     Found(Bytes),
-    /// It holds nothing of the item.
+    /// The replica has no copy of the item.
     Absent,
-    /// It cannot read its copy: unknown, which is never "not found".
+    /// The replica cannot read its copy. This must never be treated as "not found".
     Unreadable,
     /// Like `Unreadable`, but permanent: the copy does not match its checksums.
     Corrupt,
-    /// The head of its record, whose values were verified.
+    /// The header of the item record. The replica has verified the omitted values.
     Header(Bytes),
-    /// A record of the versions that were asked for, without a past.
+    /// A record with only the requested versions and no version vector.
     Partial(Bytes),
 }
 
-/// A replica's copy.
+/// A replica's reply to a coordinator's read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReply {
-    /// What it found.
+    /// The replica's copy, or the reason why there is none.
     pub result: ReadResult,
-    /// It may have lost acknowledged writes: its answer adds data but does not count toward R.
+    /// Whether the replica may have lost acknowledged writes. If so, its data is merged but does not count toward R.
     pub unverified: bool,
 }
 
-/// Gives a replica an item to join.
+/// A request that a replica merge an item into its own copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeRequest {
-    /// Which item.
+    /// The address of the item.
     pub address: Address,
-    /// The sender's whole item.
+    /// The sender's full item record.
     pub record: Bytes,
 }
 
-/// Gives a stand-in an item to keep for its owner.
+/// A request that a fallback node store an item for an unreachable owner (hinted handoff).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HintRequest {
     /// The owner that could not be reached.
     pub target: NodeId,
-    /// Which item.
+    /// The address of the item.
     pub address: Address,
-    /// The sender's whole item.
+    /// The sender's full item record.
     pub record: Bytes,
 }
 
-/// The item is joined and stored, or kept for its owner.
+/// The acknowledgment that a replicated item or a hint has been stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MergeReply {
-    /// It survives a power loss.
+    /// Whether the item has been fsynced and survives a power loss.
     pub fsynced: bool,
 }
 
-/// One answer to several merges: that of the header, and these.
+/// A batched acknowledgment of several merge requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeReplies {
-    /// What became of each.
+    /// The acknowledgment that applies to every merge in the batch.
     pub reply: MergeReply,
-    /// Their correlations.
+    /// The correlation IDs acknowledged in addition to the one in the frame header.
     pub other_correlations: Vec<u64>,
 }
 
@@ -117,7 +116,7 @@ impl Body for ReadRequest {
 }
 
 impl ReadRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let mut out = Self { address: reader.address()?, dots: Vec::new() };
@@ -157,7 +156,7 @@ impl Body for ReadReply {
 }
 
 impl ReadReply {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let result = reader.u8("result")?;
@@ -184,7 +183,7 @@ impl Body for MergeRequest {
 }
 
 impl MergeRequest {
-    /// The whole frame for an item, its record encoded straight into it, as its end.
+    /// Encodes a complete merge frame without an intermediate copy. The item record forms the end of the frame.
     #[must_use]
     pub fn encode_frame(header: Header, address: &Address, item: &Siblings) -> Bytes {
         Frame::build(header, address.body_bytes() + item.record_bytes(), |out| {
@@ -193,7 +192,7 @@ impl MergeRequest {
         })
     }
 
-    /// Reads the body; the record is still to be decoded.
+    /// Decodes the message from a frame body, leaving the item record encoded.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let address = reader.address()?;
@@ -210,7 +209,7 @@ impl Body for HintRequest {
 }
 
 impl HintRequest {
-    /// Reads the body; the record is still to be decoded.
+    /// Decodes the message from a frame body, leaving the item record encoded.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let target = NodeId::new(reader.u128("home node")?);
@@ -226,7 +225,7 @@ impl Body for MergeReply {
 }
 
 impl MergeReply {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let flags = reader.u8("flags")?;
@@ -245,7 +244,7 @@ impl Body for MergeReplies {
 }
 
 impl MergeReplies {
-    /// Reads the body, also that of a plain [`MergeReply`].
+    /// Decodes a batched acknowledgment or a plain [`MergeReply`] from a frame body.
     pub fn decode(mut body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body.split_off(body.len().min(1)));
         let mut replies = Self { reply: MergeReply::decode(body)?, other_correlations: Vec::new() };

@@ -1,21 +1,21 @@
-//! What clients ask, and what they are told.
+//! Client requests and their replies.
 //!
 //! ```text
 //!   address    table len u8 | table | key len u16 | key | sort len u16 | sort
 //!   Get        address | r u8 | strictness u8
 //!   GetReply   token len u32 | token | horizon u64
 //!              | count u16 | (dot u128 | hlc u64 | write id u128 | checksum u64 | len u32 | value)*
-//!              | (expiry u64)*, or nothing when none has one
+//!              | (expiry u64)*, only if a version has one
 //!              | (preserved time u64, 0 for none)*, only if a version has one; the expiries are then always present
-//!   Put        address | write id u128 | want u8 | w u8 | strictness u8 | token len u32 | token
-//!              | checksum u64 | len u32 | value | expiry u64, or nothing when it has none
-//!              | preserved time u64, only if it has one; the expiry is then always present
+//!   Put        address | write id u128 | mode u8 | w u8 | strictness u8 | token len u32 | token
+//!              | checksum u64 | len u32 | value | optional expiry u64
+//!              | optional preserved time u64; the expiry is then always present
 //!   PutReply   dot u128 | write id u128 | versions u16 | token len u32 | token | count u16 | (node u128 | flags u8)*
 //!   Scan       partition u16 | limit u16 | table len u16 | table | after len u16 | after | quorum u8
 //!   ScanReply  more u8 | count u16 | (key len u16 | key)*
 //! ```
 //!
-//! An expiry is in wall milliseconds. In a put, one with the highest bit set is a TTL in milliseconds.
+//! An expiry is in Unix milliseconds. In a put, an expiry with the highest bit set is a TTL in milliseconds.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -26,146 +26,146 @@ use super::codec::Reader;
 use crate::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, SingleValue, TokenSigner, Version};
 
-/// Reads an item.
+/// A client's request to read an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetRequest {
-    /// Which item.
+    /// The address of the item to read.
     pub address: Address,
-    /// How many replicas must answer; 0 for the node's default.
+    /// The read quorum R, or 0 for the node's default.
     pub r: u8,
-    /// Whether fallbacks' answers may help.
+    /// Whether replies from fallbacks count toward R.
     pub strictness: Strictness,
 }
 
-/// What was read.
+/// The reply to a client's read: the item's live versions and a context token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetReply {
-    /// The token to hand back with a write. There is one also when nothing was ever written: it says so, and a write
-    /// with it is a first write, which replaces nothing that came meanwhile.
+    /// The context token to send with a subsequent write. An absent item has an empty context, with which a write
+    /// replaces nothing that was written in the meantime.
     pub token: Bytes,
-    /// The concurrent live versions by rising dot.
+    /// The concurrent live versions in dot order.
     pub versions: Vec<Version>,
     /// The purge horizon, if the read is known to include every write below it. Otherwise zero, as in a range.
     pub horizon: Hlc,
 }
 
-/// What a put is meant to do.
+/// The kind of a write: a put or a delete, of either the versions in its context or the current ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteMode {
-    /// Store the value over what the context has seen.
+    /// Replace the versions that the context covers with the value.
     Put,
-    /// Store a tombstone over what the context has seen.
+    /// Replace the versions that the context covers with a tombstone.
     Delete,
-    /// Read a quorum first and store a tombstone over what that saw.
+    /// Read a quorum first, and replace the versions found with a tombstone.
     DeleteCurrent,
-    /// Read a quorum first and store the value over what that saw. What races with it stays beside it.
+    /// Read a quorum first, and replace the versions found with the value. Concurrent writes become siblings.
     Replace,
 }
 
 impl WriteMode {
-    /// Whether it stores a tombstone.
+    /// Returns whether the write stores a tombstone.
     #[must_use]
     pub const fn is_delete(self) -> bool {
         matches!(self, Self::Delete | Self::DeleteCurrent)
     }
 
-    /// Whether its coordinator reads a quorum first, to learn what it replaces.
+    /// Returns whether the coordinator must read a quorum to find the versions to replace.
     #[must_use]
     pub const fn reads_first(self) -> bool {
         matches!(self, Self::DeleteCurrent | Self::Replace)
     }
 }
 
-/// Writes or deletes an item.
+/// A client's request to write or delete an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PutRequest {
-    /// Which item.
+    /// The address of the item to write.
     pub address: Address,
-    /// The client's name for the write, the same in every retry.
+    /// The client's ID for the write, which is the same in every retry.
     pub write_id: WriteId,
-    /// Value or tombstone.
+    /// Whether to write a value or a tombstone, and which versions to replace.
     pub mode: WriteMode,
-    /// How many copies must be stored; 0 for the node's default.
+    /// The write quorum W, or 0 for the node's default.
     pub w: u8,
-    /// Whether copies on fallbacks count.
+    /// Whether hints on fallbacks count toward W.
     pub strictness: Strictness,
-    /// What the client has read; empty when it does not say.
+    /// The context token from an earlier reply, or empty for no context.
     pub token: Bytes,
-    /// End-to-end checksum over address, write id, kind and value.
+    /// The end-to-end checksum of the address, write ID, tombstone flag and value.
     pub checksum: u64,
     /// The value; empty for a delete.
     pub value: Bytes,
-    /// When the value is over. [`Expiry::NEVER`] for one that lives as long as its table says, which is for ever unless
-    /// the table has a time of its own. May be [`Expiry::relative`].
+    /// The value's expiry, which may be [`Expiry::relative`]. [`Expiry::NEVER`] selects the table's default TTL, if it
+    /// has one.
     pub expires_at: Expiry,
     /// The time of the original write, for an import or a restore. Never [`Hlc::ZERO`]. See [`Version::write_time`].
     pub preserved_time: Option<Hlc>,
 }
 
-/// One copy that a write has.
+/// A node's acknowledged copy of a write, as reported to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredCopy {
-    /// On which node.
+    /// The node that stores the copy.
     pub node: NodeId,
-    /// As an owner of the partition, not as a stand-in. While a partition moves, an owner may stand in for one of
-    /// another crew.
+    /// Whether the node counted as an owner rather than a fallback. While a partition moves, an owner may act as a
+    /// fallback for another replica set.
     pub primary: bool,
-    /// It survives a power loss of that node.
+    /// Whether the copy has been fsynced and survives a power loss.
     pub fsynced: bool,
 }
 
-/// The copies of a write.
+/// The acknowledged copies of a write.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StoredCopies {
-    /// In the order in which they were confirmed.
+    /// The copies, in order of acknowledgment.
     pub copies: Vec<StoredCopy>,
 }
 
 impl StoredCopies {
-    /// Copies on owners.
+    /// Returns the number of copies on owners.
     #[must_use]
     pub fn primaries(&self) -> usize {
         self.copies.iter().filter(|copy| copy.primary).count()
     }
 
-    /// Copies on stand-ins.
+    /// Returns the number of copies on fallbacks.
     #[must_use]
     pub fn fallbacks(&self) -> usize {
         self.copies.iter().filter(|copy| !copy.primary).count()
     }
 
-    /// Copies that survive a power loss.
+    /// Returns the number of copies that have been fsynced.
     #[must_use]
     pub fn fsynced(&self) -> usize {
         self.copies.iter().filter(|copy| copy.fsynced).count()
     }
 }
 
-/// An honest account of a write.
+/// The acknowledgment of a client's write, including the nodes that store it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PutReply {
-    /// The name it got.
+    /// The dot assigned to the write.
     pub dot: Dot,
-    /// The client's name for it.
+    /// The client's ID for the write.
     pub write_id: WriteId,
-    /// How many live versions the item has now at the coordinator.
+    /// The number of live versions in the coordinator's copy after the write.
     pub versions: u16,
-    /// A context that has seen the item as the coordinator has it now.
+    /// A context token that covers this write but no sibling that the client has not seen.
     pub token: Bytes,
-    /// Where it is.
+    /// The nodes that acknowledged the write.
     pub stored: StoredCopies,
 }
 
-/// Lists the addresses that a partition has, in key order.
+/// A request for a page of a partition's item keys, in key order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanRequest {
-    /// Which partition.
+    /// The partition to list.
     pub partition: PartitionId,
-    /// At most so many.
+    /// The maximum number of keys.
     pub limit: u16,
-    /// Only this table; empty for all.
+    /// The table to list, or empty for all tables.
     pub table: Bytes,
-    /// After this item key; empty for the beginning.
+    /// The item key after which to resume, or empty for the first page.
     pub after: Bytes,
     /// Whether to list the keys of a quorum of owners. Otherwise the node lists only its own, as owners do for each
     /// other.
@@ -175,9 +175,9 @@ pub struct ScanRequest {
 /// A page of item keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanReply {
-    /// There may be more after the last.
+    /// Whether more keys may follow this page.
     pub more: bool,
-    /// Item keys as the storage has them; `replica::ItemKey` takes them apart.
+    /// The encoded storage keys, which `replica::ItemKey` decodes.
     pub keys: Vec<Bytes>,
 }
 
@@ -223,7 +223,7 @@ impl Body for GetRequest {
 }
 
 impl GetRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let out = Self { address: reader.address()?, r: reader.u8("r")?, strictness: strictness(&mut reader)? };
@@ -232,7 +232,7 @@ impl GetRequest {
     }
 }
 
-/// dot, hlc, write id, checksum, length.
+/// The size of a version's fixed fields in a `GetReply`: dot, timestamp, write ID, checksum and value length.
 const VERSION_FIXED_BYTES: usize = 16 + 8 + 16 + 8 + 4;
 
 fn put_version(out: &mut impl Sink, version: &Version, value: &[u8]) {
@@ -266,7 +266,7 @@ impl GetReply {
         self.versions.iter().any(|version| version.expires_at != Expiry::NEVER)
     }
 
-    /// Appends the body that shows this, with the token for whoever is shown it.
+    /// Appends the encoded reply, including the context token, for an item with a single value.
     pub(super) fn encode_single(out: &mut Vec<u8>, sort: &[u8], single: &SingleValue<'_>, signer: &TokenSigner) {
         let length_at = out.len();
         out.put_u32(0);
@@ -278,7 +278,7 @@ impl GetReply {
         put_version(out, &single.version, single.value);
     }
 
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let token = reader.bytes_u32("context")?;
@@ -339,7 +339,7 @@ impl Body for PutRequest {
 }
 
 impl PutRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let out = Self {
@@ -395,7 +395,7 @@ impl Body for PutReply {
 }
 
 impl PutReply {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let dot = reader.dot()?;
@@ -426,7 +426,7 @@ impl Body for ScanRequest {
 }
 
 impl ScanRequest {
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let out = Self {
@@ -456,8 +456,8 @@ impl Body for ScanReply {
 }
 
 impl ScanReply {
-    /// Reads the answer to a request. Its keys have to rise, from behind the one that was named: an owner that does not
-    /// go on would be asked for the same page for ever.
+    /// Decodes the reply to `request` and checks that its keys ascend from the request's cursor. Otherwise a faulty
+    /// owner could make the caller request the same page forever.
     pub fn decode_for(request: &ScanRequest, body: Bytes) -> Result<Self, WireError> {
         let page = Self::decode(body)?;
         let advances = page.keys.first().is_none_or(|first| *first > request.after);
@@ -467,7 +467,7 @@ impl ScanReply {
         }
     }
 
-    /// Reads the body.
+    /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let more = reader.u8("more")? != 0;

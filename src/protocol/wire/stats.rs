@@ -1,58 +1,58 @@
-//! What a node has counted, for whoever watches it live: two of these, a moment apart, make rates and quantiles.
+//! Cumulative node stats for live monitoring. Rates and quantiles are computed from two consecutive snapshots.
 //!
-//! A control message, so serde and postcard. Its size is bounded by the shards of a node: below a kilobyte each.
+//! This is a control message, encoded with postcard. It takes less than 1 KiB per shard.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Histogram, Scale};
 
-/// What a node's shards have counted since they were started.
+/// The cumulative request stats of all shards on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeStatsReply {
-    /// By shard. One that has said nothing yet is left out.
+    /// The stats of each shard that has published any.
     pub shards: Vec<ShardStatsReply>,
 }
 
-/// What a shard has counted.
+/// One shard's request counters and histograms since it started.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ShardStatsReply {
-    /// The number of the shard in its node.
+    /// The index of the shard within its node.
     pub shard: u16,
-    /// When, nanoseconds on its process's stopwatch: a smaller number than before is another process.
+    /// The time of the snapshot in nanoseconds on the process's monotonic clock. A decrease indicates a restart.
     pub at_ns: u64,
-    /// Reads of clients.
+    /// The stats of client reads.
     pub gets: OperationCounts,
-    /// Writes of clients.
+    /// The stats of client writes.
     pub puts: OperationCounts,
-    /// Requests under way.
+    /// The number of requests in progress.
     pub in_flight: u64,
-    /// Inputs that waited when the shard came to take them.
+    /// A histogram of the number of inputs that were waiting each time the shard polled its inbox.
     pub queued: Vec<HistogramBucket>,
 }
 
-/// Requests of one kind.
+/// The counters and latency histogram for one kind of client request.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OperationCounts {
-    /// Coordinated here.
+    /// The number of requests that this shard started to coordinate.
     pub started: u64,
-    /// Answered as asked.
+    /// The number of requests that succeeded.
     pub succeeded: u64,
-    /// Answered with a failure.
+    /// The number of requests that failed.
     pub failed: u64,
-    /// From request to answer, nanoseconds, of those that succeeded.
+    /// The latency histogram of successful requests, in nanoseconds.
     pub times: Vec<HistogramBucket>,
 }
 
-/// Values of a distribution that are above the bucket before.
+/// One non-cumulative bucket of a histogram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistogramBucket {
-    /// The largest value in it; `u64::MAX` for the last.
+    /// The inclusive upper bound, or `u64::MAX` for the overflow bucket.
     pub up_to: u64,
-    /// How many.
+    /// The number of samples in the bucket.
     pub count: u64,
 }
 
-/// A histogram's buckets, the empty ones too.
+/// Returns all buckets of a histogram in their wire form, including empty ones.
 #[must_use]
 pub fn buckets_of<S: Scale>(histogram: &Histogram<S>) -> Vec<HistogramBucket> {
     histogram.buckets().map(|(up_to, count)| HistogramBucket { up_to, count }).collect()

@@ -1,4 +1,4 @@
-//! Codecs come back as they went, and survive anything.
+//! Round-trip and robustness tests of the wire codecs.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -25,7 +25,7 @@ fn any_dot() -> impl Strategy<Value = Dot> {
     any::<(u64, u64)>().prop_map(|(actor, counter)| Dot::new(ActorId::new(actor), counter))
 }
 
-/// None for every other one.
+/// Derives an expiry from random bits, which is "never" half of the time.
 fn any_expiry(bits: u64) -> Expiry {
     Expiry::from_millis(if bits.is_multiple_of(2) { bits >> 16 } else { 0 }).unwrap()
 }
@@ -97,7 +97,7 @@ fn any_put_reply() -> impl Strategy<Value = PutReply> {
 
 proptest! {
     #[test]
-    fn requests_come_back_as_they_went(
+    fn requests_and_replies_round_trip(
         put in any_put(), get_address in any_address(), r in any::<u8>(), strictness in any_strictness(),
         reply in any_get_reply(), put_reply in any_put_reply(), after in any_bytes(0..300),
         keys in prop::collection::vec(any_bytes(0..50), 0..9), record in any_bytes(0..99), unverified in any::<bool>(),
@@ -172,7 +172,7 @@ proptest! {
 
 
     #[test]
-    fn words_of_exchanges_come_back_as_they_went(
+    fn anti_entropy_messages_round_trip(
         (incarnation, root, leaf, hash) in any::<(u64, u64, u16, u64)>(),
         inner in prop::collection::vec(any::<u8>(), 0..64),
         (after, until) in (any_bytes(0..99), any_bytes(0..99)),
@@ -193,7 +193,7 @@ proptest! {
     }
 
     #[test]
-    fn every_truncation_of_a_request_is_refused(put in any_put(), cut in any::<prop::sample::Index>()) {
+    fn truncated_put_request_is_rejected(put in any_put(), cut in any::<prop::sample::Index>()) {
         let body = put.to_body();
         let cut = cut.index(body.len());
         // The two times at the end are optional. Frames carry their length, so a body is never cut there unnoticed.
@@ -209,7 +209,7 @@ proptest! {
     }
 
     #[test]
-    fn decoders_never_panic_on_damaged_messages(
+    fn decoders_never_panic_on_corrupt_messages(
         put in any_put(),
         reply in any_get_reply(),
         at in any::<prop::sample::Index>(),
@@ -224,7 +224,7 @@ proptest! {
     }
 
     #[test]
-    fn frames_come_out_whole_however_they_are_cut(
+    fn frames_are_reassembled_from_chunks_of_any_size(
         bodies in prop::collection::vec(any_bytes(0..300), 1..9),
         step in 1_usize..200,
     ) {
@@ -262,7 +262,7 @@ proptest! {
 }
 
 #[test]
-fn read_of_no_versions_or_of_too_many_is_refused() {
+fn read_with_zero_or_too_many_dots_is_rejected() {
     let address = Address::new(Bytes::from_static(b"t"), Bytes::from_static(b"k"), Bytes::new()).unwrap();
     let mut body = Vec::new();
     ReadRequest { address, dots: Vec::new() }.encode(&mut body);
@@ -280,14 +280,14 @@ fn read_of_no_versions_or_of_too_many_is_refused() {
 }
 
 #[test]
-fn oversized_frame_is_refused_before_its_body_arrives() {
+fn oversized_frame_is_rejected_before_its_body_arrives() {
     let mut decoder = FrameDecoder::new(1000);
     decoder.extend(&2_000_000_000_u32.to_be_bytes());
     assert_eq!(decoder.next_frame(), Err(WireError::Oversized { found: 2_000_000_000, limit: 1000 }));
 }
 
 #[test]
-fn decoder_holds_nothing_of_a_frame_that_it_delivered_and_no_more_than_one_that_has_begun() {
+fn decoder_buffers_one_frame_and_releases_it_on_delivery() {
     let header = Header::new(Kind::Put, 7, 5, LayoutId::new(1, 7 << 64));
     let whole = Frame::new(header, vec![7; 100_000].into()).to_bytes();
     let mut decoder = FrameDecoder::new(1_000_000);
@@ -306,10 +306,10 @@ fn decoder_holds_nothing_of_a_frame_that_it_delivered_and_no_more_than_one_that_
     assert_eq!((frame.body.len(), decoder.buffer_bytes()), (100_000, 0));
 }
 
-/// A node went from 74 to 533 MiB in six seconds: requests of a hundred bytes that could not end kept what was sent
-/// before them.
+/// Regression test: a node grew from 74 to 533 MiB in six seconds, because stalled 100-byte requests pinned the buffers
+/// of earlier large frames.
 #[test]
-fn small_frame_does_not_keep_the_large_one_that_came_with_it() {
+fn small_frame_does_not_pin_an_adjacent_large_frame() {
     let frame =
         |bytes: usize| Frame::new(Header::new(Kind::Put, 1, 5, LayoutId::default()), vec![7; bytes].into()).to_bytes();
     for sizes in [[1_000_000, 100], [100, 1_000_000]] {
@@ -326,7 +326,7 @@ fn small_frame_does_not_keep_the_large_one_that_came_with_it() {
 }
 
 #[test]
-fn frame_that_is_given_up_is_passed_over_and_the_next_one_comes_out_whole() {
+fn discarded_frame_is_skipped_and_next_frame_is_intact() {
     let frame = |correlation: u64, bytes: usize| {
         Frame::new(Header::new(Kind::Put, correlation, 5, LayoutId::default()), vec![7; bytes].into())
     };
@@ -352,7 +352,7 @@ fn frame_that_is_given_up_is_passed_over_and_the_next_one_comes_out_whole() {
 }
 
 #[test]
-fn clients_may_not_send_what_replicas_send_each_other() {
+fn frame_kinds_are_restricted_by_sender_role() {
     for kind in Kind::ALL {
         assert_eq!(Kind::from_u8(kind.as_u8()), Some(*kind));
         let people_only = matches!(kind, Kind::Inspect);
@@ -369,14 +369,14 @@ fn clients_may_not_send_what_replicas_send_each_other() {
 }
 
 #[test]
-fn failure_comes_back_as_it_went() {
+fn failure_round_trips() {
     let copy = StoredCopy { node: NodeId::new(5), primary: true, fsynced: false };
     let failure = Failure { stored: vec![copy], ..Failure::new(FailureCode::QuorumNotMet, "1 of 2") };
     assert_eq!(decode_control::<Failure>(&encode_control(&failure), "error"), Ok(failure));
 }
 
 #[test]
-fn long_reasons_are_cut_between_letters_and_longer_ones_refused() {
+fn long_reason_is_truncated_on_encode_and_rejected_on_decode() {
     let reply_body = |reason: &str| {
         let found = InspectResult::Unreadable(reason.to_owned());
         let reply = InspectReply { result: found, unverified: false, hinted: false };
@@ -394,7 +394,7 @@ fn long_reasons_are_cut_between_letters_and_longer_ones_refused() {
 }
 
 #[test]
-fn counts_come_back_as_they_went() {
+fn node_stats_round_trip() {
     let mut times = crate::types::Histogram::<crate::types::Seconds>::default();
     times.record(7);
     let verb = OperationCounts { started: 9, succeeded: 7, failed: 2, times: buckets_of(&times) };

@@ -1,9 +1,9 @@
-//! The node behind the HTTP door.
+//! The node's implementation of the HTTP API's [`Backend`].
 //!
-//! Whoever reaches the port may ask for status and numbers, as often as they like. What they are made of is under locks
-//! that other threads need, the gossip's among them, and a page takes a millisecond. So each is made a few times a
-//! second at most, and shown to all who ask meanwhile. But whoever was told that a node has joined, or counts again,
-//! must not read here that it has not: another view or standing is shown at once.
+//! Any client that can reach the port may request status and metrics at any rate. Producing them takes about a
+//! millisecond and locks that other threads need, including the gossip lock, so both are cached briefly. A change of
+//! the view or of the verification state invalidates the cache immediately. Otherwise, a client could see a node as
+//! waiting after `quorate cluster create` reported that it had joined.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,7 +26,7 @@ use crate::cluster::membership::Gossip;
 use crate::metrics::{NodeStats, render};
 use crate::state::{NodeShared, role_name};
 
-/// What HTTP requests are carried to. Clones are the same node.
+/// A cloneable handle through which HTTP handlers reach the node.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeBackend {
     shared: Arc<NodeShared>,
@@ -34,18 +34,18 @@ pub(crate) struct NodeBackend {
     credentials: ReloadableCredentials,
     status: Arc<TtlCache<NodeStatus>>,
     metrics_page: Arc<TtlCache<Bytes>>,
-    /// How long the newest page took.
+    /// The time that it took to render the latest metrics page.
     last_scrape: Arc<Mutex<Option<Duration>>>,
 }
 
-/// How long something is shown before it is made anew: as long as what shards pin up
-/// ([`PUBLISH_INTERVAL`](crate::shard::status::PUBLISH_INTERVAL)).
+/// The time for which status and metrics are cached. It equals the shards'
+/// [`PUBLISH_INTERVAL`](crate::shard::status::PUBLISH_INTERVAL).
 const CACHE_TTL: Duration = Duration::from_millis(250);
 
-/// What a node says of itself in its answers, and so must not contradict here.
+/// The node state whose change invalidates cached status and metrics immediately.
 type CacheValidator = (Option<Arc<View>>, Verification);
 
-/// Something that is made for one, and shown to all who ask soon after.
+/// A single cached value that expires after [`CACHE_TTL`] or when its validator changes.
 #[derive(Debug)]
 struct TtlCache<T>(Mutex<Option<(Instant, CacheValidator, T)>>);
 
@@ -57,7 +57,7 @@ impl<T> Default for TtlCache<T> {
 
 impl<T: Clone> TtlCache<T> {
     fn get_or_refresh(&self, now: Instant, validator: CacheValidator, make: impl FnOnce() -> T) -> T {
-        // Only the door's own thread comes here, so nobody waits while it is made.
+        // Only the HTTP thread takes this lock, so holding it during the refresh blocks no other thread.
         let mut entry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((cached_at, cached_validator, value)) = &*entry
             && now < *cached_at + CACHE_TTL
@@ -84,12 +84,12 @@ impl NodeBackend {
         }
     }
 
-    /// Looks at the process again and again, for the numbers.
+    /// Samples the process's resource usage periodically for the metrics. Never returns.
     pub(crate) async fn sample_process(&self) {
         self.shared.process.run().await;
     }
 
-    /// Cleans up behind objects, as long as the node runs.
+    /// Runs object garbage collection until the node stops.
     pub(crate) async fn run_object_gc(&self) {
         run_object_gc(self.shared.clone()).await;
     }
@@ -98,7 +98,7 @@ impl NodeBackend {
         (self.shared.view(), self.shared.verification())
     }
 
-    /// The numbers as text, of at most [`CACHE_TTL`] ago.
+    /// Returns the metrics in Prometheus text format. The page is at most [`CACHE_TTL`] old.
     fn metrics_page(&self, now: Instant) -> Bytes {
         self.metrics_page.get_or_refresh(now, self.cache_validator(), || {
             let started = Instant::now();
@@ -108,7 +108,7 @@ impl NodeBackend {
         })
     }
 
-    /// Copies of what the node's threads have left in memory. Not async: there is nothing here to wait for.
+    /// Collects the statistics that the node's threads have published in memory, without waiting for any thread.
     fn node_stats(&self) -> NodeStats {
         let now = self.shared.clock.instant();
         let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
@@ -142,7 +142,7 @@ impl NodeBackend {
         }
     }
 
-    /// Partitions on the move.
+    /// Returns, for each moving partition, this node's role and the names of the members that the move is waiting for.
     fn moves(&self, view: Option<&View>) -> Vec<(&'static str, Vec<String>)> {
         let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
         let name = |node: &NodeId| view.map(|view| view.roster.name_of(*node)).unwrap_or_default();
@@ -150,7 +150,7 @@ impl NodeBackend {
         moves.map(|movement| (role_name(movement.role), movement.waits_for.iter().map(name).collect())).collect()
     }
 
-    /// Of the control links that are up.
+    /// Returns the peer name and round-trip time of each connected control link.
     fn round_trips(&self, view: Option<&View>) -> Vec<(String, Duration)> {
         let links = self.shared.links();
         let peers = links.iter().filter_map(|(node, link)| Some((*node, link.peer()?)));
@@ -194,7 +194,7 @@ impl Backend for NodeBackend {
                 "this node's clock differs from most members' by {offset} s; the limit is {limit} s: correct the clock"
             ));
         }
-        // In the reserve it serves reads, deletes and replication all the same.
+        // A node that is merely below its reserve stays ready, since it still serves reads, deletes and replication.
         if self.shared.disk_space.last().0 == DiskLevel::Emergency {
             return Err(self.shared.disk_space.warning().unwrap_or_default());
         }

@@ -1,4 +1,4 @@
-//! This node as the items that data models stand on: for its own doors and its housekeeping.
+//! The node's implementation of [`ItemStore`], used by its APIs and background tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,18 +17,19 @@ use tokio::time::Instant;
 use crate::entropy::random;
 use crate::state::NodeShared;
 
-/// Time for each request of a model with its retries, as for those of the Rust client: there are many to an object.
+/// Time limit of one item request including retries, as in the Rust client. It is generous because a single object
+/// takes many requests.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for one attempt: what is asked while an owner dies is asked again of the others.
+/// Time limit of one attempt, so that a request to a failed owner can be retried on the other owners.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two attempts, unless the shard says when to come back.
+/// Minimum delay between attempts. The shard can request a longer one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-/// A wish to be left alone for longer is not granted.
+/// Maximum delay between attempts, even if the shard requests a longer one.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-/// Requests that are larger wait for their turn: chunks of objects, of which there are always more.
+/// Requests above this size, mainly object chunks, queue for admission instead of being rejected under load.
 const SMALL_REQUEST_BYTES: usize = 64 * 1024;
 
-/// The items of the cluster as this node reaches them, for somebody.
+/// An [`ItemStore`] that sends requests to this node's shards on behalf of one client.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeItemStore {
     shared: Arc<NodeShared>,
@@ -36,18 +37,19 @@ pub(crate) struct NodeItemStore {
 }
 
 impl NodeItemStore {
-    /// For whoever came to a door.
+    /// Creates a store whose requests count against the quota of `client`.
     pub(crate) const fn for_client(shared: Arc<NodeShared>, client: ClientIdentity) -> Self {
         Self { shared, client }
     }
 
-    /// For what the node does by itself.
+    /// Creates a store for the node's own background tasks.
     pub(crate) fn for_node(shared: Arc<NodeShared>) -> Self {
         let client = ClientIdentity::Certificate(Role::Node(shared.node));
         Self::for_client(shared, client)
     }
 
-    /// Asks until there is an answer that can be read, or no time is left. A write is the same write each time.
+    /// Sends a request and decodes the reply, retrying transient failures until [`TIMEOUT`]. Retries of a write keep
+    /// the same write ID.
     async fn call<T>(
         &self,
         (kind, expected): (Kind, Kind),
@@ -55,7 +57,7 @@ impl NodeItemStore {
         decode: impl Fn(Bytes) -> Result<T, WireError> + Send + Sync,
     ) -> Result<T, Failure> {
         let admission = self.shared.admission.for_http_client(&self.client);
-        // However many are before it, it has all its time from then on.
+        // Time in the admission queue does not count against the deadline.
         let mut permit = match body.len() {
             ..=SMALL_REQUEST_BYTES => None,
             large => Some(admission.admit_queued(large).await?),
@@ -135,22 +137,22 @@ impl ItemStore for NodeItemStore {
     }
 }
 
-/// A write as a shard takes it.
+/// Encodes a put request and releases its value.
 fn encode_put(request: PutRequest) -> Bytes {
     let body = request.to_body();
-    // A chunk of an object would be there twice until the answer.
+    // Otherwise, an object chunk would be in memory twice until the reply arrives.
     drop(request);
     body
 }
 
-/// A version does not match its checksum.
+/// The error for a reply in which a version fails its checksum.
 const CHECKSUM_MISMATCH: WireError = WireError::Field { what: "checksum of a version", found: 0 };
 
 fn is_intact(reply: &GetReply, address: &Address) -> bool {
     reply.versions.iter().all(|version| version.has_valid_checksum(address))
 }
 
-/// Another owner may answer better, so it is asked again.
+/// Logs a malformed reply and returns a retryable failure, because another owner may have an intact copy.
 fn malformed_reply(error: &WireError) -> Failure {
     tracing::error!(%error, "an answer within this node makes no sense");
     Failure::new(FailureCode::Unreadable, format!("the answer was damaged on its way ({error}); ask again"))
@@ -165,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn value_is_there_once_while_its_write_waits_for_an_answer() {
+    fn encoding_a_put_releases_the_original_value() {
         let value = Bytes::from(vec![7; 1000]);
         let address = Address::new("table".into(), "key".into(), Bytes::new()).unwrap();
         let quorum = QuorumOptions { r: 2, w: 2, strictness: Strictness::Strict };

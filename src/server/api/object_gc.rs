@@ -1,7 +1,8 @@
-//! The sweeper: chunks of objects that nobody names any more go by themselves.
+//! Periodic garbage collection of unreferenced object chunks.
 //!
-//! Each bucket is swept every 20 seconds by one of the owners of its manifests, in turns. No turn is agreed upon: when
-//! two sweep, whatever both do is done once, and when the one whose turn it is does not run, the next one comes soon.
+//! Every 20 seconds, one owner of a bucket's manifests collects that bucket. The owners take turns by wall-clock time,
+//! without coordination. Collection is idempotent, so overlapping turns are harmless, and the next owner makes up for a
+//! missed turn.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,13 +14,13 @@ use quorate_protocol::ring::{KeyHash, partition_of};
 use super::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
-/// How often a bucket is swept.
+/// The interval between garbage collection passes over a bucket.
 const GC_INTERVAL: Duration = Duration::from_secs(20);
 /// The pause after a check of the deleted buckets, as a multiple of its duration. The check passes over the tombstones
 /// of all their objects until those are purged.
 const DELETED_BUCKETS_PAUSE_FACTOR: u32 = 100;
 
-/// Sweeps as long as the node runs.
+/// Runs object garbage collection until the node stops.
 pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
     let objects = ObjectStore::new(NodeItemStore::for_node(shared.clone()));
     let mut cursors = HashMap::<BucketName, GcCursor>::new();

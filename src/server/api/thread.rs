@@ -1,5 +1,5 @@
-//! The HTTP door's thread. Whatever is asked there, and however often: the control thread has its time for itself, and
-//! goes on telling the other members that this node lives.
+//! The thread that serves the HTTP and S3 APIs. It is separate from the control thread so that API load cannot delay
+//! replies to the failure detector's probes.
 
 use std::io;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use tokio::sync::{oneshot, watch};
 use super::backend::NodeBackend;
 use crate::shard::driver::STOP_TIMEOUT;
 
-/// The door finishes its requests within a bound of its own; past this nobody waits for it.
+/// Maximum time to wait for the HTTP thread to stop: slightly more than its own timeout for draining requests.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(STOP_TIMEOUT.as_secs() + 1);
 
-/// The thread, until it is told to end.
+/// A handle to the thread that serves the HTTP and S3 APIs.
 #[derive(Debug)]
 pub(crate) struct HttpThread {
     stop: watch::Sender<bool>,
@@ -21,7 +21,7 @@ pub(crate) struct HttpThread {
 }
 
 impl HttpThread {
-    /// Serves the node to whoever comes to these listeners.
+    /// Spawns the thread that serves `listeners`, samples process metrics and runs object GC.
     pub(crate) fn start(listeners: Listeners, backend: NodeBackend) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = watch::channel(false);
@@ -38,13 +38,13 @@ impl HttpThread {
                 }
             });
             drop(runtime);
-            // Also where the thread panics: whoever waits hears that the sender is gone.
+            // Dropping the sender wakes `shutdown`. This also happens if the thread panics.
             drop(done_tx);
         })?;
         Ok(Self { stop, done_rx })
     }
 
-    /// Closes the door, and waits for the end of what is under way.
+    /// Closes the listeners and waits up to [`SHUTDOWN_TIMEOUT`] for requests in progress.
     pub(crate) async fn shutdown(self) {
         self.stop.send_replace(true);
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.done_rx).await.is_err() {

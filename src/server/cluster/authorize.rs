@@ -1,10 +1,9 @@
-//! Who is let in: members by the roster, clients and administrators by their certificate, and of each member only one
-//! process.
+//! Connection authorization. Members must be on the roster, while clients and administrators only need a valid
+//! certificate. At most one process per member may be connected.
 //!
-//! Two processes with one identity (told apart by a number that each draws) are a copied disk, or a restart. The newer
-//! one is refused while the older is connected, unless it comes from the same port: only one process has that, so the
-//! older is gone, whatever its connections look like. One that comes from elsewhere has the older one's connections
-//! poked, so that dead ones are found.
+//! Each process has a random ID. Two processes with the same node ID indicate a restart or a cloned disk. The newer one
+//! is rejected while the older one is connected, unless both use the same address and port, which proves that the older
+//! one has exited. A rejection also probes the older connections to detect dead ones sooner.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,10 +17,10 @@ use quorate_protocol::wire::{Hello, ProcessId};
 use quorate_transport::close_code::{CloseCode, close};
 use quorate_transport::{AuthPolicy, Peer};
 
-/// What is sent to find out whether a connection is alive; no gossip.
+/// The datagram that tests whether a connection is still alive. Receivers do not pass it to gossip.
 pub(crate) const LIVENESS_PROBE: &[u8] = b"alive?";
 
-/// The sessions of one member, all of one process.
+/// The currently accepted process of a member, with its incoming connections.
 #[derive(Debug)]
 struct PeerProcess {
     id: ProcessId,
@@ -34,7 +33,7 @@ impl PeerProcess {
         Self { id: hello.process_id(), generation: hello.generation, connections: Vec::new() }
     }
 
-    /// Those that have not ended, or whose end is not known yet.
+    /// Returns the connections that are not known to be closed.
     fn open_connections(&self) -> impl Iterator<Item = &quinn::Connection> {
         self.connections.iter().filter(|connection| connection.close_reason().is_none())
     }
@@ -43,12 +42,12 @@ impl PeerProcess {
 #[derive(Debug, Default)]
 struct AuthorizerState {
     roster: Option<Roster>,
-    /// Who ever was a member, and who is gone.
+    /// All current and removed members.
     registry: MemberRegistry,
     processes: BTreeMap<NodeId, PeerProcess>,
 }
 
-/// The policy of all endpoints of a node. Clones are the same one.
+/// The connection authorization policy that all QUIC endpoints of a node share.
 #[derive(Debug, Clone)]
 pub(crate) struct RosterAuthorizer {
     me: NodeId,
@@ -60,8 +59,8 @@ impl RosterAuthorizer {
         Self { me, state: Arc::default() }
     }
 
-    /// The node is a member of this roster from now on. The sessions of those who were given up end; one that has left
-    /// by itself ends them when it has heard that it may.
+    /// Replaces the roster and closes the sessions of forcibly removed members. A member that left gracefully closes
+    /// its own sessions once its departure is confirmed.
     pub(crate) fn set_roster(&self, roster: Roster, registry: MemberRegistry) {
         let mut state = self.lock();
         state.processes.retain(|node, process| {
@@ -76,7 +75,7 @@ impl RosterAuthorizer {
         (state.roster, state.registry) = (Some(roster), registry);
     }
 
-    /// Notes a session that was let in.
+    /// Records an accepted session, so that a second process of the same member can be detected.
     pub(crate) fn register_session(&self, peer: &Peer) {
         let Some(node) = peer.node() else { return };
         let hello = peer.hello();
@@ -90,7 +89,7 @@ impl RosterAuthorizer {
     }
 
     fn lock(&self) -> MutexGuard<'_, AuthorizerState> {
-        // Every change is one assignment or insertion, so the state is whole even if a holder panicked.
+        // Each update is a single assignment or insertion, so the state is consistent even after a panic.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -117,11 +116,13 @@ impl AuthPolicy for RosterAuthorizer {
         }
     }
 
-    /// Two live processes with one `NodeId` are a copied disk or a copied certificate: the newer is refused. But an
-    /// older one that was killed looks alive until its connections time out, and who replaces a disk would wait for
-    /// that. The port tells: only one process has it, so whoever greets from it is the successor of whoever did before.
-    /// One that comes from elsewhere has the older poked: should that be dead, and another process have its port, that
-    /// one disowns the connection, and the newer, which asks again soon, is let in.
+    /// Rejects a second process with the same `NodeId`, which indicates a copied disk or certificate.
+    ///
+    /// A killed process appears alive until its connections time out, which would delay a disk replacement. Only one
+    /// process can bind a port, so a process that connects from the same address replaces the previous one immediately.
+    ///
+    /// A process at another address is rejected, and the old connections are probed. If the old process is dead and its
+    /// successor has bound the port, the probe triggers a connection reset, and the next attempt is accepted.
     fn authorize_hello(&self, identity: &Identity, hello: &Hello, from: SocketAddr) -> Result<(), String> {
         let Role::Node(node) = identity.role else { return Ok(()) };
         let mut state = self.lock();

@@ -1,4 +1,4 @@
-//! The members' wall clocks, asked for over the control links, and what follows for this node's own.
+//! Polls the members' wall clocks over the control links to detect whether this node's clock is wrong.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,13 @@ use quorate_transport::{Link, StreamClass};
 use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
-/// Between two questions to each member: clocks that are set by hand are wrong for as long, and no drift matters.
+/// The interval between clock polls of each member. It bounds the time to detect a clock step, and drift within it is
+/// negligible.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// The correlation of the question on a control link. 1 and 2 are of vouches and of members' tables.
+/// The correlation ID of pings on a control link. Epoch checks use 1, and member table requests use 2.
 const CORRELATION: u64 = 3;
 
-/// Asks a member for the time.
+/// Requests a member's wall-clock time.
 pub(crate) fn send_ping(shared: &NodeShared, node: NodeId, link: &Link) {
     shared.peer_clocks.record_ping(node, shared.clock.instant());
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
@@ -37,7 +38,7 @@ pub(crate) fn handle_pong(shared: &NodeShared, node: NodeId, frame: &Frame) {
     }
 }
 
-/// Asks all members again and again, and says aloud when this node's clock turns out to be wrong, or is right again.
+/// Polls the clocks of all members periodically, and logs when this node's clock skew crosses the limit.
 pub(crate) async fn run(shared: Arc<NodeShared>) {
     let mut was_skewed = false;
     let mut ticker = tokio::time::interval(PING_INTERVAL);

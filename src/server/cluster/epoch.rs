@@ -1,5 +1,5 @@
-//! The shell of `protocol::epoch`: its records on the disk, its questions on the control links, its verdict for the
-//! shards and for the log.
+//! The I/O driver of [`EpochTracker`], which detects a data directory that may have lost writes. It persists the
+//! tracker's records, sends its epoch checks, and passes the result to the shards and the log.
 
 use std::sync::atomic::Ordering;
 
@@ -15,7 +15,7 @@ use quorate_transport::StreamClass;
 use crate::error::NodeError;
 use crate::state::NodeShared;
 
-/// The name of a record.
+/// Returns the key under which a disk epoch record is stored. The keys are part of the disk format.
 pub(crate) const fn record_name(record: EpochRecordKind) -> &'static str {
     match record {
         EpochRecordKind::Verification => "verification",
@@ -24,7 +24,8 @@ pub(crate) const fn record_name(record: EpochRecordKind) -> &'static str {
     }
 }
 
-/// Finds out what the directory is, and notes what follows from it before anything is acknowledged.
+/// Loads the disk epoch records, determines whether the data directory may have lost writes, and persists the result.
+/// Must run before the node acknowledges any write.
 pub(crate) fn open(
     (store, boot): (&Store, BootInfo),
     (now, process): (Instant, u64),
@@ -63,7 +64,7 @@ pub(crate) fn open(
     for output in epochs.drain() {
         match output {
             EpochOutput::Persist(record, bytes) => meta.put_record(record_name(record), &bytes)?,
-            // It has no links yet.
+            // There are no control links yet.
             EpochOutput::SendCheck(..) => {}
             EpochOutput::SetVerification(verification, reason) => log_verification(verification, reason.as_ref()),
         }
@@ -71,8 +72,8 @@ pub(crate) fn open(
     Ok(epochs)
 }
 
-/// Does what the machine says, in its order. Records are fsynced on another thread: this one answers the members'
-/// probes, and a slow disk would have them call the node unreachable.
+/// Executes the outputs of the disk epoch tracker in order. Records are fsynced on a blocking thread, because a slow
+/// disk must not delay this thread's replies to failure detector probes.
 pub(crate) async fn handle_outputs(
     epochs: &mut EpochTracker,
     store: &Store,
@@ -117,7 +118,8 @@ fn log_verification(verification: Verification, reason: Option<&UnverifiedReason
     }
 }
 
-/// Asks a member what it remembers of this node's disk. It is asked again when it does not answer.
+/// Sends an epoch check, which makes a member compare this node's disk epochs with those that it last saw. The tracker
+/// resends unanswered checks.
 fn send_epoch_check(shared: &NodeShared, node: NodeId, check: &EpochCheck) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), encode_control(check)).to_bytes();

@@ -1,7 +1,7 @@
-//! Gossip: the membership machine on the control thread, its datagrams on the control links.
+//! Drives the membership state machine on the control thread and sends its datagrams over the control links.
 //!
-//! A standing is advice. It reaches the shards as "do not ask this one now", and an operator as status and metrics; who
-//! is a member is the roster's, and what a node owns the layout's.
+//! Member states are advisory: shards use them to avoid unreachable peers, and operators see them in status and
+//! metrics. Only the roster determines membership, and only the layout determines ownership.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ use super::membership::Gossip;
 use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
-/// Lets the machine act when it wants to, for as long as the node runs.
+/// Ticks the membership state machine and executes its outputs until the node stops.
 pub(crate) async fn run(gossip: Gossip, shared: Arc<NodeShared>) {
     loop {
         let (outputs, due) = gossip.tick();
         for output in outputs {
             handle_output(&shared, output);
         }
-        // Elapsed or nudged: the next round finds out what there is.
+        // A timeout and a notification both lead to the next tick.
         drop(tokio::time::timeout_at(TokioInstant::now() + due, gossip.notified()).await);
     }
 }
@@ -32,7 +32,8 @@ fn handle_output(shared: &NodeShared, output: GossipOutput) {
     match output {
         GossipOutput::Send { to, bytes } => {
             let link = shared.links().get(&to).cloned();
-            // Without a link nothing is sent; the link tries by itself, and the machine knows that it is down.
+            // Drop the datagram if the link is down. Links reconnect automatically, and the state machine tracks their
+            // state.
             if let Some(Err(error)) = link.map(|link| link.send_datagram(bytes)) {
                 tracing::trace!(%to, %error, "gossip not sent");
             }
@@ -41,13 +42,13 @@ fn handle_output(shared: &NodeShared, output: GossipOutput) {
         GossipOutput::Fetch { from, topic: SyncTopic::Table } => {
             send_request(shared, from, (Kind::Members, 2), Bytes::new());
         }
-        // Both are in the charter, and both sides have all of it then. A member that does not answer is told of in the
-        // status and by a metric.
+        // The metadata contains both roster and layout, and one round trip updates both nodes. If the member does not
+        // reply, the mismatch remains visible in status and metrics.
         GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout } => send_metadata(shared, from),
     }
 }
 
-/// Tells a member this node's charter, and asks for its own.
+/// Sends this node's cluster metadata to a member, which replies with its own.
 pub(crate) fn send_metadata(shared: &NodeShared, member: NodeId) {
     let record = shared.metadata().map(|metadata| metadata.to_record().into()).unwrap_or_default();
     send_request(shared, member, (Kind::Metadata, 4), record);
@@ -63,7 +64,7 @@ pub(crate) fn send_request(shared: &NodeShared, from: NodeId, (kind, correlation
     }
 }
 
-/// A member's standing changed: the shards are told whether to ask it.
+/// Logs a member's new state and notifies the shards whether the member is reachable.
 fn handle_state_change(shared: &NodeShared, node: NodeId, state: MemberState) {
     match state {
         MemberState::Unreachable => {

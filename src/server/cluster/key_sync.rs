@@ -1,4 +1,4 @@
-//! Access keys of the S3 door, told from member to member: whoever was away when one was made or revoked hears of it.
+//! Replicates S3 access keys between members, so that a node learns of keys created or revoked while it was down.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -14,20 +14,21 @@ use quorate_transport::StreamClass;
 use crate::entropy::random;
 use crate::state::NodeShared;
 
-/// How often the members are asked what keys they have.
+/// The interval at which a node compares its S3 access keys with each member.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// Answers are known by their kind, so one number does for all questions.
+/// The correlation ID of all access key requests. Replies are recognized by their frame kind.
 const CORRELATION: u64 = u64::MAX - 2;
 
-/// Letters of an access key's id, as Amazon's have them: five bits each.
+/// The base32 alphabet of access key IDs, as used by AWS.
 const ID_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
-/// Letters of it behind the first, which says whose it is.
+/// The number of random characters in an access key ID, after the prefix `Q`.
 const ID_RANDOM_CHARS: usize = 19;
 
-/// A new access key and the id that requests name.
+/// Generates an S3 access key and returns it with its ID.
 ///
 /// # Panics
-/// When the operating system has no entropy to give.
+///
+/// Panics if the operating system's random source fails.
 #[must_use]
 pub fn generate_key(name: &str, bucket: Option<String>, read_only: bool) -> (String, AccessKey) {
     let random_bytes: [u8; ID_RANDOM_CHARS] = random();
@@ -40,7 +41,7 @@ pub fn generate_key(name: &str, bucket: Option<String>, read_only: bool) -> (Str
     (id, AccessKey { name: name.to_owned(), secret, bucket, read_only, created, revoked: false })
 }
 
-/// Asks all members again and again for keys that this node does not know.
+/// Polls all members periodically for S3 access keys that this node is missing.
 pub(crate) async fn run(shared: Arc<NodeShared>) {
     let mut ticker = tokio::time::interval(SYNC_INTERVAL);
     loop {

@@ -1,4 +1,4 @@
-//! What this node believes of the members: the membership machine behind its lock. `gossip` carries out what it wants.
+//! The membership state machine behind a lock. The `gossip` module executes its outputs.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use crate::clock::Clock;
 use crate::metrics::MemberCounts;
 
-/// The machine, shared by the tasks of the control thread. Clones are the same one.
+/// A shared handle to the SWIM failure detector.
 #[derive(Debug, Clone)]
 pub(crate) struct Gossip(Arc<GossipInner>);
 
@@ -27,7 +27,7 @@ impl Gossip {
         Self(Arc::new(GossipInner { clock, membership: Mutex::new(membership), notify: Notify::new() }))
     }
 
-    /// The cluster has changed: others are members, or another layout is wanted.
+    /// Updates the failure detector's member list and metadata digests after a cluster change.
     pub(crate) fn update_metadata(&self, metadata: &ClusterMetadata) {
         let (now, (roster, layout)) = (self.0.clock.now().instant, metadata.digests());
         let mut membership = self.lock();
@@ -40,38 +40,38 @@ impl Gossip {
         self.0.notify.notify_one();
     }
 
-    /// A member's link came up or broke.
+    /// Records that the control link to a member went up or down.
     pub(crate) fn handle_link(&self, node: NodeId, up: bool) {
         let now = self.0.clock.now().instant;
         self.lock().handle_link(now, node, up);
         self.0.notify.notify_one();
     }
 
-    /// A member sent a datagram.
+    /// Handles a gossip datagram from a member.
     pub(crate) fn handle_datagram(&self, from: NodeId, bytes: &Bytes) {
         let now = self.0.clock.now().instant;
         self.lock().handle_datagram(now, from, bytes);
         self.0.notify.notify_one();
     }
 
-    /// A member sent the table that it was asked for.
+    /// Merges the table of member states that a peer sent in reply to a sync request.
     pub(crate) fn handle_table(&self, from: NodeId, record: &Bytes) {
         let now = self.0.clock.now().instant;
         self.lock().handle_table(now, from, record);
         self.0.notify.notify_one();
     }
 
-    /// This node's table, for a member that asks.
+    /// Encodes this node's table of member states for a peer's sync request.
     pub(crate) fn table_record(&self) -> Bytes {
         self.lock().table_record()
     }
 
-    /// What is believed of a member.
+    /// Returns whether a member is alive, suspect or unreachable, or `None` for an unknown node.
     pub(crate) fn member_state(&self, node: NodeId) -> Option<MemberState> {
         self.lock().state(node)
     }
 
-    /// What a member has that this node has not, in words; none while both have the same roster and layout.
+    /// Describes how a member's roster and layout digests differ from this node's. Returns `None` if they match.
     pub(crate) fn describe_mismatch(&self, node: NodeId) -> Option<String> {
         let membership = self.lock();
         let (_, theirs) = membership.differing().find(|(member, _)| *member == node)?;
@@ -85,7 +85,7 @@ impl Gossip {
         Some(format!("it has {}", mismatches.join(" and ")))
     }
 
-    /// How many members are believed to be what.
+    /// Returns the number of alive, suspect and unreachable members.
     pub(crate) fn member_counts(&self) -> MemberCounts {
         let mut count = MemberCounts::default();
         for (_, state) in self.lock().members() {
@@ -102,7 +102,7 @@ impl Gossip {
         self.lock().counters()
     }
 
-    /// Does what is due: what is to be carried out, and how long it is until more is due.
+    /// Runs the failure detector's timers. Returns its pending outputs and the time until the next deadline.
     pub(crate) fn tick(&self) -> (Vec<GossipOutput>, Duration) {
         let now = self.0.clock.now().instant;
         let mut membership = self.lock();
@@ -110,14 +110,14 @@ impl Gossip {
         (membership.drain().collect(), membership.next_deadline().since(now))
     }
 
-    /// Waits until something has come in.
+    /// Waits until the failure detector has received new input.
     pub(crate) async fn notified(&self) {
         self.0.notify.notified().await;
     }
 
     fn lock(&self) -> MutexGuard<'_, Membership> {
-        // The machine is whole between two inputs, and an input that panicked is a defect that the tests of the machine
-        // look for; going on is better than a node without a detector.
+        // The state machine is consistent between inputs, and its tests check for panics. If one happens anyway,
+        // continuing is better than running without a failure detector.
         self.0.membership.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -126,7 +126,7 @@ impl Gossip {
 struct GossipInner {
     clock: Clock,
     membership: Mutex<Membership>,
-    /// Something came in: there may be something to send, or something due earlier.
+    /// Wakes the gossip task after an input, which may have produced output or an earlier deadline.
     notify: Notify,
 }
 
@@ -134,7 +134,7 @@ fn member_ids(metadata: &ClusterMetadata) -> MemberIds {
     MemberIds::new(metadata.roster().members().iter().map(|member| member.id))
 }
 
-/// A standing as people and scripts see it.
+/// Returns the name of a member state for status output.
 pub(crate) const fn state_name(state: MemberState) -> &'static str {
     match state {
         MemberState::Alive => "alive",

@@ -1,4 +1,4 @@
-//! What the members have said of their wall clocks. `skew` asks them.
+//! The wall-clock readings that members reported. The `clock_skew` module polls them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,17 +9,17 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Instant, NodeId, WallTime};
 use quorate_shard::Now;
 
-/// What the members have said.
+/// The other members' wall-clock readings, used to estimate this node's clock skew.
 #[derive(Debug, Default)]
 pub(crate) struct PeerClocks(Mutex<PeerClockState>);
 
 impl PeerClocks {
-    /// What a member that pings is told.
+    /// Encodes the reply to a ping: this node's wall-clock time in milliseconds.
     pub(crate) fn encode_pong(now: Now) -> Bytes {
         Bytes::copy_from_slice(&now.wall_time.as_millis().to_be_bytes())
     }
 
-    /// Milliseconds that this node's clock is ahead of most members', or behind them when negative.
+    /// Returns the milliseconds by which this node's clock is ahead of most members' clocks (negative if behind).
     pub(crate) fn offset_ms(&self, now: Now) -> i64 {
         self.bounds().error(now.instant, now.wall_time)
     }
@@ -41,12 +41,12 @@ impl PeerClocks {
         self.bounds().confirms(now.instant, now.wall_time, HLC_AHEAD_MAX)
     }
 
-    /// A member owes an answer from now on.
+    /// Records the time at which a ping was sent to a member.
     pub(crate) fn record_ping(&self, node: NodeId, now: Instant) {
         self.lock().pings.insert(node, now);
     }
 
-    /// The bounds that follow from a member's answer; none when it owed none.
+    /// Records a member's clock reading and returns the updated clock bounds, or `None` if no ping was outstanding.
     pub(crate) fn record_pong(&self, node: NodeId, wall_time: WallTime, now: Instant) -> Option<ClockBounds> {
         let mut state = self.lock();
         let sent_at = state.pings.remove(&node)?;
@@ -69,7 +69,7 @@ struct PeerClockState {
     skew: ClockSkew,
     /// The bounds of `skew`, cached because computing them allocates.
     bounds: ClockBounds,
-    /// Members that owe an answer, and since when.
+    /// The send time of each member's outstanding ping.
     pings: BTreeMap<NodeId, Instant>,
 }
 

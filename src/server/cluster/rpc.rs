@@ -1,4 +1,4 @@
-//! The control endpoint: greetings, creation, views, status, counts, and the control links between members.
+//! The control port: RPC handlers for administration and status, and the control links between members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,49 +29,49 @@ use crate::shard::driver::send_reply;
 use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
-/// Something that the node itself has to do, off the sessions' tasks.
+/// A command that connection tasks send to the main loop of the control thread.
 #[derive(Debug)]
 pub(crate) enum ControlCommand {
-    /// Become a member. Answered with what the node is then.
+    /// Create or join a cluster. The reply is the node's resulting state.
     Create(Box<Bootstrap>, oneshot::Sender<Result<NodeState, Failure>>),
-    /// Go by other keys of context tokens.
+    /// Change the keys that authenticate context tokens.
     Rekey(Box<RekeyRequest>, oneshot::Sender<Result<NodeState, Failure>>),
-    /// Say what created this node.
+    /// Return the node's bootstrap state.
     State(oneshot::Sender<NodeState>),
-    /// Say whether more is remembered of a peer's disk than the disk knows.
+    /// Check a peer's disk epochs against the latest ones that this node saw, to detect a rollback.
     EpochCheck(NodeId, EpochCheck, oneshot::Sender<EpochCheckReply>),
-    /// A peer told what it remembers of this node's disk.
+    /// Handle a peer's reply to this node's disk epoch check.
     EpochCheckReply(NodeId, EpochCheckReply),
-    /// Want other nodes to own the partitions, or others to be members, in place of the layout that is named. Answered
-    /// with the charter as it is then.
+    /// Apply new members or a new layout, provided that the current layout has the given ID. The reply is the resulting
+    /// cluster metadata.
     ChangeLayout(LayoutId, Box<ClusterMetadata>, oneshot::Sender<Result<Bytes, Failure>>),
-    /// An administrator, by name, gives a table other settings. Answered with those of all tables.
+    /// Change a table's settings on behalf of the named administrator. The reply has the settings of all tables.
     ChangeTable(String, TableChange, oneshot::Sender<Result<Bytes, Failure>>),
-    /// A member told its charter. Answered with this node's, which has all of it then and is on the disk.
+    /// Merge and persist a member's cluster metadata. The optional reply is the merged metadata.
     Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
-    /// Keep more access keys of the S3 door. Answered with all that there are then.
+    /// Merge and persist S3 access keys. The optional reply has all keys.
     AccessKeys(AccessKeys, Option<oneshot::Sender<Result<AccessKeys, Failure>>>),
     /// Pass a member's gossip to the purge tracker.
     PurgeGossip(NodeId, PurgeGossip),
     /// Send the purge state to a member whose control link has come up.
     LinkUp(NodeId),
-    /// Look at the control links: one came up or broke.
+    /// Recheck the control links, because one went up or down.
     LinksChanged,
 }
 
-/// Orders that wait for the control thread at once: one of each member, and an administrator's few.
+/// Capacity of the control command queue: enough for one command per member and a few from administrators.
 pub(crate) const COMMAND_QUEUE_MAX: usize = 1_024;
-/// Most orders are a record in the node's own column family, fsynced.
+/// The retry delay suggested when the control command queue is full. Most commands take an fsync.
 const COMMAND_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// What control sessions and links stand on.
+/// The state shared by a node's incoming control sessions and outgoing control links.
 #[derive(Debug, Clone)]
 pub(crate) struct ControlContext {
     pub(crate) shared: Arc<NodeShared>,
     pub(crate) endpoint: quinn::Endpoint,
     pub(crate) credentials: ReloadableCredentials,
     pub(crate) accept_policy: AcceptPolicy,
-    /// How often it may be asked how it is.
+    /// Rate limits for control requests from clients and administrators.
     pub(crate) rate_limiter: RateLimiter,
     pub(crate) commands: mpsc::Sender<ControlCommand>,
 }
@@ -92,7 +92,7 @@ impl SessionHandler for ControlContext {
     }
 }
 
-/// Answers what is asked on a control connection.
+/// The request handler of one connection to the control port.
 struct ControlHandler(ControlContext);
 
 impl RequestHandler for ControlHandler {
@@ -119,7 +119,7 @@ impl ControlHandler {
         send_reply(sender, frame.to_bytes());
     }
 
-    /// The answer, or none when it comes later.
+    /// Handles a control request. Returns the reply, or `None` if it is sent asynchronously or none is needed.
     fn handle(&self, peer: &Peer, frame: &Frame, sender: &FrameSender) -> Result<Option<(Kind, Bytes)>, Failure> {
         let shared = &self.0.shared;
         let (sender, correlation) = (sender.clone(), frame.header.correlation);
@@ -231,7 +231,7 @@ impl ControlHandler {
         Ok(())
     }
 
-    /// Has the node do something and answers when it is done.
+    /// Queues a command for the control loop and sends its result to the peer when it completes.
     fn submit<T: Send + 'static>(
         &self,
         sender: FrameSender,
@@ -267,7 +267,7 @@ fn bad_input(error: &impl ToString) -> Failure {
     Failure::new(FailureCode::BadInput, error.to_string())
 }
 
-/// Keeps a control link to every other member, where it is now, and to nobody else.
+/// Opens, updates and closes control links so that there is one to the current address of every other member.
 pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
     cx.shared.retain_links(|node| view.roster.member(node).is_some());
     let links = cx.shared.links();
@@ -294,7 +294,7 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
     }
 }
 
-/// The control link to one member.
+/// The event handler for the outgoing control link to one member.
 struct ControlLink {
     cx: ControlContext,
     node: NodeId,
@@ -339,7 +339,7 @@ impl LinkOwner for ControlLink {
         }
         if frame.kind() == Some(Kind::MetadataReply) {
             match ClusterMetadata::from_record(&frame.body) {
-                // A full queue loses nothing for good: gossip finds the difference again.
+                // Dropping the command on a full queue is safe, because gossip detects the mismatch again.
                 Ok(metadata) => drop(self.cx.commands.try_send(ControlCommand::Metadata(Box::new(metadata), None))),
                 Err(error) => tracing::warn!(member = %self.node, %error, "its charter cannot be followed"),
             }
@@ -348,7 +348,7 @@ impl LinkOwner for ControlLink {
             && let Ok(keys) = decode_control::<AccessKeys>(&frame.body, "access keys")
             && !keys.is_empty()
         {
-            // A full queue loses nothing for good: the member is asked again.
+            // Dropping the command on a full queue is safe, because the keys are polled periodically.
             drop(self.cx.commands.try_send(ControlCommand::AccessKeys(keys, None)));
         }
         if frame.kind() == Some(Kind::Pong) {
@@ -357,8 +357,8 @@ impl LinkOwner for ControlLink {
         if frame.kind() == Some(Kind::EpochCheckReply)
             && let Ok(check_reply) = decode_control::<EpochCheckReply>(&frame.body, "vouched")
         {
-            // The node ends first, or the order is carried out; there is nobody to tell.
-            // A full queue loses nothing for good either: who does not answer is asked again.
+            // A closed queue means that the node is stopping. A full queue is harmless, because unanswered checks are
+            // resent.
             drop(self.cx.commands.try_send(ControlCommand::EpochCheckReply(self.node, check_reply)));
         }
     }
@@ -377,7 +377,7 @@ impl LinkOwner for ControlLink {
 }
 
 impl ControlLink {
-    /// Where the queue of orders is full they are looked at all the same, a little later.
+    /// Notifies the control loop of a link state change. If its queue is full, it notices the change on its next tick.
     fn links_changed(&self) {
         drop(self.cx.commands.try_send(ControlCommand::LinksChanged));
     }

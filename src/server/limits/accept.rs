@@ -1,8 +1,8 @@
-//! The entrance of a port: who connects is greeted, finds a place, and is served.
+//! The accept loop of a QUIC port.
 //!
 //! ```text
-//!   first packet --greeting: TLS, belief, hello--> a place of its own kind --> served until the session ends
-//!        \-- many are being greeted: come back with a token, which shows that the address is yours, and not too often
+//!   first packet --handshake: TLS, authorization, Hello--> session permit --> served until the session ends
+//!        \-- too many pending handshakes: QUIC Retry to validate the address, then a rate limit per address
 //! ```
 
 use std::net::SocketAddr;
@@ -20,27 +20,27 @@ use super::rejection_log::RejectionLog;
 use super::sessions::{SessionLimit, SessionPermit};
 use crate::cluster::authorize::RosterAuthorizer;
 
-/// Who receives the sessions of a port.
+/// A handler for the sessions that a QUIC port accepts.
 pub(crate) trait SessionHandler: Clone + Send + Sync + 'static {
-    /// What this node says first.
+    /// Returns the `Hello` that this node sends during the handshake.
     fn hello(&self) -> Hello;
 
-    /// Serves a session, and says why it ended.
+    /// Serves a session until it ends, and returns the reason.
     fn serve(self, session: Session) -> impl Future<Output = SessionError> + Send;
 }
 
-/// What all entrances of a node go by. Clones are the same.
+/// The authorization, memory budgets and statistics that all QUIC ports of a node share.
 #[derive(Debug, Clone)]
 pub(crate) struct AcceptPolicy {
     pub(crate) authorizer: RosterAuthorizer,
     pub(crate) stats: Arc<TransportStats>,
-    /// For what the lanes of clients hold.
+    /// Memory budgets for client stream buffers.
     pub(crate) budgets: SessionBudgets,
-    /// What the log has to tell.
+    /// The rate-limited log of rejected connections.
     pub(crate) rejections: RejectionLog,
 }
 
-/// Where connections to a port come in.
+/// The accept loop and session limit of one QUIC port.
 #[derive(Debug)]
 pub(crate) struct Acceptor {
     endpoint: quinn::Endpoint,
@@ -50,12 +50,12 @@ pub(crate) struct Acceptor {
 }
 
 impl Acceptor {
-    /// Of an endpoint that accepts.
+    /// Creates an acceptor for a server endpoint.
     pub(crate) fn new(endpoint: quinn::Endpoint, purpose: ConnectionPurpose, accept_policy: AcceptPolicy) -> Self {
         Self { endpoint, purpose, accept_policy, sessions: SessionLimit::default() }
     }
 
-    /// Takes connections until the endpoint closes; each is one task.
+    /// Accepts connections until the endpoint closes, spawning one task for each.
     pub(crate) async fn run(self, handler: impl SessionHandler) {
         let handshakes = PendingHandshakes::default();
         let acceptor = Arc::new(self);
@@ -79,7 +79,7 @@ impl Acceptor {
         }
     }
 
-    /// One connection, from its first packet to its end.
+    /// Completes the handshake of an incoming connection and serves it until it closes.
     async fn serve_connection(
         self: Arc<Self>,
         incoming: quinn::Incoming,
@@ -111,17 +111,17 @@ impl Acceptor {
     }
 }
 
-/// The node's policy toward one connection: whoever is welcome takes a place, and has it until the guest is gone.
+/// The authorization policy for one connection. It acquires a session permit and holds it until the connection closes.
 struct ConnectionPolicy<'a> {
     acceptor: &'a Acceptor,
     permit: OnceLock<SessionPermit>,
 }
 
 impl ConnectionPolicy<'_> {
-    /// A session with what its peer may have of this node's memory.
+    /// Applies the memory budgets and flow control windows for the session's peer.
     fn apply_limits(&self, session: Session) -> Session {
         if session.peer().node().is_some() {
-            // A member's lanes are bounded by its own queues; what clients leave lying must not cost it any.
+            // Members are bounded by their own queues, and must not be affected when clients exhaust the budgets.
             return session;
         }
         let session = session.with_budgets(&self.acceptor.accept_policy.budgets);

@@ -1,18 +1,17 @@
-//! Admission: how many requests, and bytes of them, a node takes in before it says "slower".
+//! Admission control: limits the number and total size of the requests in flight on a node.
 //!
 //! ```text
-//!   frame --permit--> inbox, other shards, machine, fsync --answer handed to its lane--> permit freed
-//!      \-- no permit: answered "overloaded", with when to ask again; the frame is dropped, nothing was begun
+//!   frame --permit--> inbox, other shards, state machine, fsync --reply queued on its stream--> permit released
+//!      \-- no permit: "overloaded" reply with a retry delay; the request has no effect
 //! ```
 //!
-//! A permit counts a request, and the bytes of its frame, against its asker's name and against the node, from the
-//! moment that it was read until its answer was handed over or nobody is there to take it. A client's name has no more
-//! under way than it leaves free, however many sessions it has ([`accounts`](quorate_transport::client_quota)). Clients
-//! are refused first: members may have twice as much under way, so that writes which were admitted elsewhere still find
-//! their replicas here.
+//! A permit charges a request and its frame bytes to both the requester and the node, until the reply is queued or
+//! discarded. Across all its sessions, a client may use at most as much as remains free
+//! ([`client_quota`](quorate_transport::client_quota)). The limit for members is twice as high, so clients are rejected
+//! first and writes admitted on other nodes can still replicate.
 //!
-//! Whoever stores large objects has more chunks than there is room for. They wait for their turn: were they refused,
-//! and asked again in no order, some uploads would get nothing for as long as others go on.
+//! Large uploads always have more chunks than fit, so chunks wait in a FIFO queue. If they were rejected and retried in
+//! random order, some uploads would starve.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -24,54 +23,55 @@ use quorate_protocol::wire::Failure;
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 use tokio::time::{Instant, sleep};
 
-/// Requests of a node at once, of clients: as many as one of its shards carries out.
+/// Maximum number of client requests in flight on a node. It equals the limit of a single shard.
 pub(crate) const NODE_REQUESTS_MAX: usize = 16_384;
-/// Bytes of their frames: 128 of the usual largest values. A frame that is taken may be the one that goes beyond.
+/// Maximum total size of client requests in flight: 128 values of the default maximum size. The last admitted frame may
+/// exceed the limit.
 pub(crate) const NODE_REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Members may have so many times as much.
+/// The factor by which the admission limits for members exceed those for clients.
 const MEMBER_LIMIT_FACTOR: usize = 2;
-/// Bytes of answers that all clients of a node leave unread together (`transport::memory_budget`).
+/// Maximum total size of the replies that a node's clients have not yet read (see `transport::memory_budget`).
 pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Bytes of frames that they have begun to send and not finished: as many as of those that are whole.
+/// Maximum total size of partially received client frames.
 pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
-/// When to ask again: what is under way takes some milliseconds each.
+/// The retry delay suggested to a rejected client. Requests in flight typically finish within milliseconds.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Those who wait for their turn give up when none of them found room for so long.
+/// Queued requests stop waiting once none of the requester's queue has been admitted for this long.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Whoever is the next one looks for room so often: a chunk is under way for longer.
+/// The interval at which the head of the admission queue checks for capacity. Writing a chunk takes longer than this.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a node has taken in. Clones are the same account.
+/// The node-wide limiter of requests in flight. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Admission {
     node: Arc<InFlightUsage>,
     by_role: ClientUsage<InFlightUsage>,
-    /// Those who come over HTTP without a certificate.
+    /// Usage of the HTTP clients that have no client or administrator certificate.
     http_clients: ClientUsage<InFlightUsage, ClientIdentity>,
     rejected: Arc<AtomicU64>,
 }
 
-/// Requests and their bytes.
+/// The number and total size of the requests in flight, for one requester or for the node.
 #[derive(Debug, Default)]
 struct InFlightUsage {
     requests: AtomicUsize,
     bytes: AtomicUsize,
-    /// Whoever waits holds it while it is the next one. When one found room last.
+    /// The FIFO queue of large requests, whose head holds the lock. The value is the time of the last admission.
     queue: tokio::sync::Mutex<Option<Instant>>,
 }
 
-/// Whose requests they are.
+/// The sender of a request, which determines the admission limits that apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Requester {
-    /// A client's or an administrator's.
+    /// A client or administrator, identified by its certificate.
     Client(Role),
-    /// Somebody's without a certificate, over HTTP.
+    /// An HTTP client without a client or administrator certificate.
     HttpClient(ClientIdentity),
-    /// A member's. Its lanes are bounded by its own queues, and what it sends was admitted there.
+    /// Another member. Its own queues bound its streams, and it has already admitted the requests that it sends.
     Member,
 }
 
-/// The part of one asker.
+/// A handle that admits requests against the quota of one client or member.
 #[derive(Debug)]
 pub(crate) struct RequesterAdmission {
     admission: Admission,
@@ -79,7 +79,7 @@ pub(crate) struct RequesterAdmission {
     requester: Requester,
 }
 
-/// A request that was admitted, until its answer is handed over.
+/// The capacity held by an admitted request, released on drop.
 #[derive(Debug)]
 pub(crate) struct AdmissionPermit {
     node: Arc<InFlightUsage>,
@@ -88,7 +88,7 @@ pub(crate) struct AdmissionPermit {
 }
 
 impl Admission {
-    /// For a session with this peer.
+    /// Returns the admission handle for a QUIC peer with the given certificate role.
     pub(crate) fn for_role(&self, role: &Role) -> RequesterAdmission {
         let requester = match role {
             Role::Node(_) => Requester::Member,
@@ -97,8 +97,8 @@ impl Admission {
         RequesterAdmission { admission: self.clone(), own: self.by_role.get_or_create(role), requester }
     }
 
-    /// For a request over HTTP. A certificate is one name, however it comes, and a node's is no member's there: what it
-    /// asks was admitted nowhere.
+    /// Returns the admission handle for an HTTP client. A certificate has one quota across HTTP and QUIC. A node
+    /// certificate gets client limits here, because no other node has admitted its requests.
     pub(crate) fn for_http_client(&self, client: &ClientIdentity) -> RequesterAdmission {
         let (own, requester) = match client {
             ClientIdentity::Certificate(role @ (Role::Client(_) | Role::Admin(_))) => return self.for_role(role),
@@ -109,22 +109,23 @@ impl Admission {
         RequesterAdmission { admission: self.clone(), own, requester }
     }
 
-    /// Requests that were refused.
+    /// Returns the total number of requests that admission control has rejected.
     pub(crate) fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }
 
-    /// Bytes of requests that are admitted and not answered.
+    /// Returns the total size in bytes of the requests in flight.
     pub(crate) fn bytes(&self) -> usize {
         self.node.bytes.load(Ordering::Relaxed)
     }
 }
 
 impl RequesterAdmission {
-    /// A permit for a request of so many bytes.
+    /// Acquires a permit for a request of `bytes` bytes, without waiting.
     ///
     /// # Errors
-    /// What there is too much of, and when to ask again.
+    ///
+    /// Returns an `Overloaded` failure with the usage, the limits and a retry delay.
     pub(crate) fn admit(&self, bytes: usize) -> Result<AdmissionPermit, Failure> {
         let (own, total) = (self.own.load(), self.admission.node.load());
         let is_admitted = match self.requester {
@@ -146,11 +147,12 @@ impl RequesterAdmission {
         Ok(AdmissionPermit { node: self.admission.node.clone(), own: self.own.clone(), bytes })
     }
 
-    /// The same for a large request, which waits until there is room for all of it. Those of one asker come in the
-    /// order in which they asked, and small ones find room beside them.
+    /// Waits until a large request fits entirely, then acquires its permit. Each requester's large requests are
+    /// admitted in FIFO order and leave capacity for small ones.
     ///
     /// # Errors
-    /// There was none for a long time.
+    ///
+    /// Returns an `Overloaded` failure if there is still no capacity after [`QUEUE_TIMEOUT`] without progress.
     pub(crate) async fn admit_queued(&self, bytes: usize) -> Result<AdmissionPermit, Failure> {
         let enqueued = Instant::now();
         let mut last = self.own.queue.lock().await;
@@ -163,15 +165,15 @@ impl RequesterAdmission {
         Ok(permit)
     }
 
-    /// Whether a large write leaves room to the next request: here, and in its shard, which has it as value and as
-    /// record.
+    /// Returns whether admitting a large write would leave capacity for another request. The requester's bytes count
+    /// twice, because the shard holds both the value and its encoded record.
     fn has_capacity_for(&self, bytes: usize) -> bool {
         let (own, total) = (self.own.load(), self.admission.node.load());
         within_fair_share(own.0 + 1, total.0 + 1, NODE_REQUESTS_MAX)
             && within_fair_share(2 * (own.1 + bytes), total.1 + bytes, NODE_REQUEST_BYTES_MAX)
     }
 
-    /// Why a request was refused while so many requests and bytes were under way.
+    /// Formats the overload error from the `(requests, bytes)` usage of the requester and of the node.
     fn rejection_message(&self, own: (usize, usize), total: (usize, usize)) -> String {
         let name = match &self.requester {
             Requester::Client(client) => client.to_string(),
@@ -196,7 +198,7 @@ impl RequesterAdmission {
 }
 
 impl InFlightUsage {
-    /// Requests, and their bytes.
+    /// Returns the number of requests in flight and their total size in bytes.
     fn load(&self) -> (usize, usize) {
         (self.requests.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
@@ -235,7 +237,7 @@ mod tests {
         Role::client(name).unwrap()
     }
 
-    /// Takes permits for requests of so many bytes until there is none, and says why there is none.
+    /// Admits requests of `bytes` bytes until one is rejected. Returns the permits and the rejection.
     fn fill(requester: &RequesterAdmission, bytes: usize) -> (Vec<AdmissionPermit>, Failure) {
         let mut permits = Vec::new();
         loop {
@@ -247,11 +249,11 @@ mod tests {
     }
 
     #[test]
-    fn client_is_bounded_by_its_name_however_many_sessions_it_has() {
+    fn client_quota_is_shared_by_all_its_sessions() {
         let admission = Admission::default();
         let mut permits = Vec::new();
         for _ in 0..5 {
-            // A session that has ended leaves its requests behind.
+            // Requests still count after their session ends.
             permits.extend(fill(&admission.for_role(&client("app")), 100).0);
         }
         assert_eq!(permits.len(), NODE_REQUESTS_MAX / 2);
@@ -273,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_refused_before_members() {
+    fn clients_are_rejected_before_members() {
         let admission = Admission::default();
         let member = admission.for_role(&Role::Node(NodeId::new(1)));
         let mut permits: Vec<AdmissionPermit> =
@@ -286,9 +288,9 @@ mod tests {
         permits.extend(more);
     }
 
-    /// More than 16 uploads at a time, of four chunks each, had some that got nothing for 30 s and failed.
+    /// Regression test: with over 16 concurrent uploads of four chunks each, some starved for 30 s and failed.
     #[tokio::test]
-    async fn large_requests_of_one_asker_come_in_turn_and_leave_room_to_small_ones() {
+    async fn large_requests_queue_in_order_without_blocking_small_ones() {
         let admission = Admission::default();
         let (requester, admitted) = (admission.for_http_client(&ClientIdentity::UnixUser(1)), Mutex::new(Vec::new()));
         let count = 3 * NODE_REQUEST_BYTES_MAX / MIB;

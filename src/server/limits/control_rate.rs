@@ -1,16 +1,13 @@
-//! The pace of questions on the control port: nobody who asks how a node is keeps it from saying that it lives.
+//! Rate limits on the control port, so that status requests cannot delay failure detection.
 //!
-//! Status, counts and views are put together on the control thread, which also answers the members' probes: a client
-//! that asks without end would have the node called unreachable. So clients and administrators have leaves to ask,
-//! which come back with time: those of a session, those of its certificate's name, and those of all of its kind.
+//! The control thread builds status, stats and view replies, and also replies to the members' probes. An unthrottled
+//! client could therefore make the node appear unreachable. Each request from a client or administrator takes a token
+//! from three buckets: one per session, one per certificate name and one per role.
 //!
-//! ```text
-//!   a leave is there     the question is looked at
-//!   none is              it is refused, with when to ask again, and the session is not read for a second
-//! ```
+//! If a bucket is empty, the request is rejected with a retry delay, and the session is not read for one second.
 //!
-//! A frame that its sender may not send needs one too: to refuse it costs as much. Members ask as they like: they have
-//! the roster's word, and what they ask is part of the protocol.
+//! Unauthorized frames also take tokens, because rejecting them costs as much. Members are exempt, since they are on
+//! the roster and the protocol depends on their requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,19 +21,20 @@ use tokio::time::Instant;
 
 use super::token_bucket::{Rate, TokenBucket};
 
-/// Questions of one session: `quorate top` asks twice a second.
+/// The control request rate allowed per session. For comparison, `quorate top` sends two requests per second.
 const SESSION_RATE: Rate = Rate { per_second: 50, burst: 100 };
-/// Of all sessions with one name: half, so that there is something left for others.
+/// The control request rate allowed per certificate name: half of the rate for all clients, to leave some for others.
 const IDENTITY_RATE: Rate = Rate { per_second: 1_000, burst: 2_000 };
-/// Of all clients: some hundredths of a core, and a thousand programs that start at once.
+/// The control request rate allowed for all clients together. It costs a few percent of a core, and the burst lets a
+/// thousand programs start simultaneously.
 const CLIENTS_RATE: Rate = Rate { per_second: 2_000, burst: 4_000 };
-/// Of all administrators, whom no client keeps from finding out what goes on.
+/// The control request rate allowed for all administrators together. Clients cannot use up this separate limit.
 const ADMINS_RATE: Rate = Rate { per_second: 1_000, burst: 2_000 };
 
-/// How long a session is not read that asked too much. To refuse a batch of a thousand takes a millisecond.
+/// The time for which a rate-limited session is not read. Even rejections cost about 1 ms per thousand requests.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The leaves of a whole node.
+/// The token buckets that all control sessions of a node share.
 #[derive(Debug, Default)]
 struct NodeBuckets {
     clients: TokenBucket,
@@ -44,12 +42,12 @@ struct NodeBuckets {
     by_role: ClientUsage<TokenBucket>,
 }
 
-/// The pace of a whole node. Clones are the same one.
+/// The node-wide rate limiter for control requests. Clones share the same token buckets.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RateLimiter(Arc<NodeBuckets>);
 
 impl RateLimiter {
-    /// Puts itself before the handler of a session with somebody. The gate is the one that the session is served with.
+    /// Adds rate limiting to a session's request handler. `gate` must be the gate that controls reads of that session.
     pub(crate) fn wrap<H: RequestHandler>(&self, handler: H, gate: ReadGate, role: &Role) -> RateLimitedHandler<H> {
         RateLimitedHandler {
             handler,
@@ -61,7 +59,7 @@ impl RateLimiter {
     }
 }
 
-/// A handler that is asked at a bounded pace.
+/// A request handler wrapper that rejects control requests above the rate limits.
 pub(crate) struct RateLimitedHandler<H> {
     handler: H,
     gate: ReadGate,
@@ -92,7 +90,7 @@ impl<H> RateLimitedHandler<H> {
         Err(Failure::overloaded(text, PAUSE))
     }
 
-    /// Reads nothing more for a while. What was read already is refused, which costs little.
+    /// Stops reading from the session for [`PAUSE`]. Frames that were already read are cheap to reject.
     fn pause(&self) {
         if self.gate.is_open() {
             self.gate.close();
@@ -127,16 +125,16 @@ impl<H: RequestHandler> RequestHandler for RateLimitedHandler<H> {
 mod tests {
     use super::*;
 
-    /// One certificate had an administrator's rotation of keys refused, three times out of five.
+    /// Regression test: one busy client caused three out of five key rotations by an administrator to be rejected.
     #[tokio::test]
-    async fn name_that_asks_all_it_may_leaves_administrators_and_other_clients_theirs() {
+    async fn greedy_client_does_not_starve_admins_or_other_clients() {
         let limiter = RateLimiter::default();
         let count_admitted = |role: &Role, times: u32| {
             let handler = limiter.wrap(|_: &Peer, _: &FrameSender, _: Frame| {}, ReadGate::new(), role);
             (0..times).filter(|_| handler.try_acquire(role).is_ok()).count()
         };
         let (app, other) = (Role::client("app").unwrap(), Role::client("other").unwrap());
-        // Its account lasts as long as it has a connection.
+        // A name's token bucket exists only while it has a connection, so keep one reference alive.
         let _first = limiter.0.by_role.get_or_create(&app);
         let greedy: usize = (0..100).map(|_| count_admitted(&app, 100)).sum();
         assert!((2_000..4_000).contains(&greedy), "{greedy} questions of one name were answered at once");

@@ -1,19 +1,19 @@
-//! Connections that are being greeted: nothing is known yet of who is there.
+//! Limits on pending handshakes, whose peers are not yet authenticated.
 //!
 //! ```text
-//!   [ 256: whoever comes | 768: who answered at its address (a QUIC Retry, RFC 9000, 8.1) ]  the oldest makes way
+//!   [ 256: any source | 768: only addresses validated by a QUIC Retry (RFC 9000, 8.1) ]  the oldest is evicted
 //! ```
 //!
-//! Anybody can send first packets, with any address as their sender, and each is a handshake that this end begins and
-//! then waits 5 s for. So when a quarter of the places is taken, or very many came lately, whoever comes is sent a
-//! token to come back with, for which this end remembers nothing. Who does come back has an address, and a token is
-//! good for any number of handshakes for 15 s: so each address that was checked has leaves to begin some. Without one
-//! its packet is passed over, and whoever is honest sends it again by itself. A handshake costs the control thread a
-//! millisecond, and that thread also tells the members that the node lives. Who shares an address with somebody who
-//! begins them without end waits with it.
+//! An attacker can send Initial packets from spoofed addresses, and each starts a handshake that takes 5 s to time out.
+//! Once a quarter of the slots is in use or the rate is too high, new peers must first echo a stateless Retry token.
 //!
-//! Where many addresses together begin more than there are places, the oldest goes, and an honest one takes a few round
-//! trips.
+//! A token is valid for any number of handshakes for 15 s. Each handshake takes about 1 ms on the control thread, which
+//! also replies to failure detector probes. Validated addresses therefore have their own token buckets. Excess packets
+//! are dropped, and legitimate peers retransmit them. A peer that shares its address with an attacker also shares the
+//! delay.
+//!
+//! If many addresses together fill all slots, the oldest handshake is evicted. Legitimate handshakes finish within a
+//! few round trips, so they rarely become the oldest.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -24,44 +24,43 @@ use tokio::time::Instant;
 
 use super::token_bucket::{Rate, TokenBucket};
 
-/// Connections that are greeted at once: those of a cluster of a thousand nodes, all started together.
+/// Maximum number of pending handshakes per port: enough for a thousand nodes that start simultaneously.
 const HANDSHAKES_MAX: usize = 1_024;
-/// So many may be of addresses that nobody has checked.
+/// The number of pending handshakes at which new peers must validate their address with a QUIC Retry.
 const UNVALIDATED_MAX: usize = HANDSHAKES_MAX / 4;
 
-/// Handshakes of addresses that nobody has checked: a quarter of a core at most.
+/// The handshake rate allowed for all unvalidated addresses together, which costs at most a quarter of a core.
 const UNVALIDATED_RATE: Rate = Rate { per_second: 250, burst: 512 };
-/// Handshakes of one address that was checked: a thousand programs of a machine that start at once, and as little
-/// afterwards.
+/// The handshake rate allowed per validated address. The burst lets a thousand programs on one machine start together.
 const VALIDATED_RATE: Rate = Rate { per_second: 250, burst: 1_024 };
-/// Addresses whose leaves are not all back. Whoever has more of them than that has better ways to do harm.
+/// Maximum number of addresses with a tracked token bucket. An attacker with more addresses has easier attacks.
 const ADDRESSES_MAX: usize = 4_096;
 
-/// The greetings of a port. Clones are the same port's.
+/// The limiter of pending handshakes on one port. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PendingHandshakes(Arc<Mutex<HandshakeTable>>);
 
-/// What becomes of somebody's first packet.
+/// The action to take on the first packet of an incoming connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HandshakeDecision {
-    /// The handshake begins.
+    /// Start the handshake.
     Accept,
-    /// It is to come back with a token.
+    /// Send a QUIC Retry to validate the peer's address.
     Retry,
-    /// It is passed over. Who is there sends it again.
+    /// Drop the packet. A legitimate peer will retransmit it.
     Ignore,
 }
 
 #[derive(Debug, Default)]
 struct HandshakeTable {
     next_id: u64,
-    /// In the order in which they came. Who is dropped here makes way.
+    /// Pending handshakes in order of arrival. Dropping a sender evicts its handshake.
     pending: BTreeMap<u64, oneshot::Sender<()>>,
     unvalidated: TokenBucket,
     validated: BTreeMap<IpAddr, TokenBucket>,
 }
 
-/// One of them, until it is dropped.
+/// The slot of one pending handshake, released on drop.
 #[derive(Debug)]
 pub(crate) struct HandshakePermit {
     handshakes: PendingHandshakes,
@@ -70,7 +69,7 @@ pub(crate) struct HandshakePermit {
 }
 
 impl PendingHandshakes {
-    /// What becomes of a first packet from an address that was checked, or was not.
+    /// Decides whether to start a handshake with `from`. `validated` means that the peer has proven to own the address.
     pub(crate) fn admit(&self, from: IpAddr, validated: bool, now: Instant) -> HandshakeDecision {
         let mut table = self.lock();
         if !validated {
@@ -90,7 +89,7 @@ impl PendingHandshakes {
         }
     }
 
-    /// Another one begins, in place of the oldest if there are too many.
+    /// Registers a new handshake, evicting the oldest one if all slots are in use.
     pub(crate) fn start(&self) -> HandshakePermit {
         let (evict_tx, evicted) = oneshot::channel();
         let mut table = self.lock();
@@ -105,12 +104,12 @@ impl PendingHandshakes {
     }
 
     fn lock(&self) -> MutexGuard<'_, HandshakeTable> {
-        // Every change is one insertion or removal, so the map is whole even if a holder panicked.
+        // Each update is a single insertion or removal, so the table is consistent even after a panic.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What one site has of addresses: with IPv6, 64 bits of each are its own.
+/// Returns the address to rate-limit by: the IPv4 address, or the IPv6 /64 prefix, since one site controls all of it.
 fn rate_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
@@ -119,9 +118,9 @@ fn rate_limit_key(address: IpAddr) -> IpAddr {
 }
 
 impl HandshakePermit {
-    /// Returns when it has to make way for another one.
+    /// Waits until this handshake is evicted by a newer one.
     pub(crate) async fn evicted(&mut self) {
-        // Nothing is ever sent: the sender is dropped.
+        // Eviction drops the sender without sending a value.
         (&mut self.evicted).await.unwrap_or_default();
     }
 }
@@ -139,7 +138,7 @@ mod tests {
     const REMOTE: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 0, 1));
 
     #[tokio::test]
-    async fn who_comes_last_is_greeted_and_the_oldest_makes_way() {
+    async fn new_handshake_evicts_the_oldest_when_full() {
         let (handshakes, now) = (PendingHandshakes::default(), Instant::now());
         let mut permits: Vec<HandshakePermit> = (0..UNVALIDATED_MAX - 1).map(|_| handshakes.start()).collect();
         assert_eq!(handshakes.admit(REMOTE, false, now), HandshakeDecision::Accept);
@@ -157,9 +156,9 @@ mod tests {
         assert_eq!(handshakes.admit(REMOTE, false, now), HandshakeDecision::Accept);
     }
 
-    /// One answer to one challenge let 6,000 handshakes a second in, and members called the node unreachable.
+    /// Regression test: one Retry token allowed 6,000 handshakes per second, and members declared the node unreachable.
     #[test]
-    fn address_that_was_checked_begins_no_handshakes_without_end() {
+    fn handshakes_from_validated_addresses_are_rate_limited() {
         let (handshakes, now) = (PendingHandshakes::default(), Instant::now());
         let accepted = |from: &str, validated: bool| {
             let from = from.parse().unwrap();

@@ -1,8 +1,8 @@
-//! Connections that were refused or cut off, as the log tells of them: at most a line a second of each kind.
+//! Rate-limited logging of rejected and aborted connections.
 //!
-//! Strangers decide how many there are, so the log may not grow with each. The first is told of at once with its
-//! reason; those of the next second are counted, and the newest of them is named. What somebody does who has a
-//! certificate has a line of its own, so that a flood does not hide why a member is refused.
+//! Unauthenticated peers can cause any number of rejections. The first is logged immediately. After that, one line per
+//! second gives the count and the latest reason. Authenticated peers get a separate line, so that a flood cannot hide
+//! why a member was rejected.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -10,18 +10,18 @@ use std::time::Duration;
 use quorate_transport::SessionError;
 use tokio::sync::Notify;
 
-/// Between two lines of one kind.
+/// Minimum interval between log lines for each category of rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What was refused and is not told of yet. Clones are the same.
+/// A shared, rate-limited log of rejected connections.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RejectionLog(Arc<RejectionLogState>);
 
 #[derive(Debug, Default)]
 struct RejectionLogState {
-    /// Of those who have shown no certificate that is believed.
+    /// Rejections of peers that may not have presented a trusted certificate.
     unauthenticated: Mutex<PendingRejections>,
-    /// Of the others.
+    /// Rejections of peers with a trusted certificate.
     authenticated: Mutex<PendingRejections>,
     notify: Notify,
 }
@@ -29,12 +29,12 @@ struct RejectionLogState {
 #[derive(Debug, Default)]
 struct PendingRejections {
     count: u64,
-    /// Who it was, and why.
+    /// The peer and the reason of the latest rejection.
     newest: Option<(String, String)>,
 }
 
 impl RejectionLog {
-    /// Notes why a connection is over that should not have been, or not have ended so.
+    /// Records a rejected or aborted connection for the next log line.
     pub(crate) fn record(&self, peer: String, error: &SessionError) {
         let kind = if error.may_be_unauthenticated() { &self.0.unauthenticated } else { &self.0.authenticated };
         let mut pending = kind.lock().unwrap_or_else(PoisonError::into_inner);
@@ -44,7 +44,7 @@ impl RejectionLog {
         self.0.notify.notify_one();
     }
 
-    /// Tells of them for as long as it is polled.
+    /// Logs recorded rejections at most once per [`LOG_INTERVAL`]. Never returns.
     pub(crate) async fn run(self) {
         loop {
             self.0.notify.notified().await;
@@ -59,7 +59,7 @@ impl RejectionLog {
         }
     }
 
-    /// The newest of each kind, and how many there were.
+    /// Returns the latest peer, the latest error and the count for each category of rejections, and resets them.
     fn take(&self) -> Vec<(String, String, u64)> {
         let take = |kind: &Mutex<PendingRejections>| {
             let pending = std::mem::take(&mut *kind.lock().unwrap_or_else(PoisonError::into_inner));
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flood_of_strangers_is_one_line_and_does_not_hide_why_a_member_is_refused() {
+    fn unauthenticated_flood_does_not_hide_a_member_rejection() {
         let rejections = RejectionLog::default();
         rejections.record("1".to_owned(), &SessionError::Unauthorized("node 7 is not on the roster".to_owned()));
         for peer in 2..1_000 {

@@ -1,12 +1,11 @@
-//! Places at a port: how many sessions it has, and whose they are.
+//! Limits on the number of sessions per port.
 //!
 //! ```text
-//!   a member: 256     administrators: 128     clients: 2,048
+//!   each member: 256     all administrators: 128     all clients: 2,048
 //! ```
 //!
-//! Each kind has places of its own, so that no client's certificate keeps a member out that comes back from a restart,
-//! nor the administrator who is to find out why. Clients and administrators are counted by name: see
-//! [`transport::accounts`](quorate_transport::client_quota).
+//! The limits are separate, so that clients cannot lock out a restarted member or an administrator. Clients and
+//! administrators also have a quota per certificate name: see [`client_quota`](quorate_transport::client_quota).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,20 +13,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorate_pki::Role;
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 
-/// Sessions of clients. Each may pin unread bytes, so this bounds what strangers with a certificate can make a port
-/// hold.
+/// Maximum number of client sessions per port. Each session can pin unread data, so this also bounds memory use.
 const CLIENTS_MAX: usize = 2_048;
-/// Sessions of administrators: people, and a few programs that watch.
+/// Maximum number of administrator sessions per port, enough for operators and a few monitoring tools.
 const ADMINISTRATORS_MAX: usize = 128;
-/// Sessions of one member: one for each of its up to 64 shards, their successors while certificates are renewed, and
-/// as many of the process before it, which nobody has found dead yet.
+/// Maximum number of sessions of one member per port: one for each of 64 shards, doubled for certificate renewal, and
+/// doubled again for a previous process whose sessions have not timed out yet.
 const MEMBER_MAX: usize = 256;
 
-/// So many sessions of a name have windows for much that is on its way, 1 MiB each; those that come later get along
-/// with an eighth of that.
+/// The number of sessions per certificate name that get 1 MiB flow control windows. Further sessions get 128 KiB.
 const LARGE_WINDOW_SESSIONS_MAX: usize = 64;
 
-/// The sessions of a port. Clones are the same port's.
+/// The limiter of open sessions on one port. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SessionLimit {
     clients: Arc<AtomicUsize>,
@@ -35,22 +32,23 @@ pub(crate) struct SessionLimit {
     by_role: ClientUsage<AtomicUsize>,
 }
 
-/// A session's place, until it is dropped.
+/// The slot of one open session, released on drop.
 #[derive(Debug)]
 pub(crate) struct SessionPermit {
-    /// Sessions of its name.
+    /// The number of open sessions with the same certificate name.
     own: Arc<AtomicUsize>,
-    /// Sessions of its kind, where those share.
+    /// The number of open sessions of all clients or of all administrators. `None` for members, which share no limit.
     total: Option<Arc<AtomicUsize>>,
-    /// Those that its name had before it.
+    /// The number of sessions that the same certificate name already had when this one opened.
     index: usize,
 }
 
 impl SessionLimit {
-    /// A place for somebody who was believed.
+    /// Acquires a session permit for an authenticated peer.
     ///
     /// # Errors
-    /// Why there is none, in words for whoever is refused.
+    ///
+    /// Returns a message for the peer if it has reached its session limit.
     pub(crate) fn try_acquire(&self, role: &Role) -> Result<SessionPermit, String> {
         let own = self.by_role.get_or_create(role);
         let open = own.load(Ordering::Relaxed);
@@ -84,7 +82,7 @@ impl SessionPermit {
         permit
     }
 
-    /// Whether its name has so few that each may be given much room.
+    /// Returns whether the session is among the first of its certificate name, which get large flow control windows.
     pub(crate) const fn has_large_window(&self) -> bool {
         self.index < LARGE_WINDOW_SESSIONS_MAX
     }
@@ -108,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes places until there is none, and says why there is none.
+    /// Acquires session permits until one is denied. Returns the permits and the error.
     fn fill(limit: &SessionLimit, role: &Role) -> (Vec<SessionPermit>, String) {
         let mut permits = Vec::new();
         loop {
@@ -120,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn client_that_takes_all_it_can_keeps_out_nobody_else() {
+    fn greedy_client_does_not_lock_out_other_peers() {
         let limit = SessionLimit::default();
         let (app, reason) = fill(&limit, &Role::client("app").unwrap());
         assert_eq!(app.len(), CLIENTS_MAX / 2);
@@ -133,7 +131,7 @@ mod tests {
         assert!(reason.contains("256 connections"), "{reason}");
         assert!(limit.try_acquire(&Role::Node(NodeId::new(2))).is_ok());
         assert!(limit.try_acquire(&Role::admin("ops").unwrap()).is_ok());
-        // Who leaves makes room.
+        // Closing sessions releases their slots.
         drop((app, other));
         assert_eq!(fill(&limit, &Role::client("third").unwrap()).0.len(), CLIENTS_MAX / 2);
     }

@@ -1,28 +1,28 @@
-//! How often something may be done: leaves that are used up, and come back one by one.
+//! A token bucket for rate limits.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How often something may be done.
+/// The sustained rate and burst size of a token bucket.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rate {
-    /// Leaves that come back in a second.
+    /// The number of tokens added per second.
     pub(crate) per_second: u32,
-    /// All that there are.
+    /// The capacity of the bucket, in tokens.
     pub(crate) burst: u32,
 }
 
-/// Leaves to do something; all of them are there at first.
+/// A token bucket, initially full.
 #[derive(Debug, Default)]
 pub(crate) struct TokenBucket {
-    /// When all of them are back.
+    /// The time at which the bucket will be full again, or `None` if it was never used.
     full_at: Mutex<Option<Instant>>,
 }
 
 impl TokenBucket {
-    /// Takes one, if there is one.
+    /// Takes one token. Returns `false` if the bucket is empty.
     pub(crate) fn try_acquire(&self, now: Instant, rate: Rate) -> bool {
         let interval = Duration::from_secs(1) / rate.per_second;
         let mut full_at = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -34,7 +34,7 @@ impl TokenBucket {
         has_token
     }
 
-    /// Whether all of them are back, so that nothing has to be remembered.
+    /// Returns whether the bucket is full, in which case it can be discarded without losing state.
     pub(crate) fn is_full(&self, now: Instant) -> bool {
         self.full_at.lock().unwrap_or_else(PoisonError::into_inner).is_none_or(|full_at| full_at <= now)
     }
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaves_are_used_up_at_once_and_come_back_one_by_one() {
+    fn bucket_allows_a_burst_and_refills_at_its_rate() {
         let (bucket, rate, now) = (TokenBucket::default(), Rate { per_second: 10, burst: 3 }, Instant::now());
         assert!(
             (0..3).all(|_| bucket.try_acquire(now, rate)) && !bucket.try_acquire(now, rate) && !bucket.is_full(now)

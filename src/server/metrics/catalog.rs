@@ -1,15 +1,17 @@
-//! Every metric of a node: name, type, unit, labels, help, and where its value is.
+//! The name, type, labels, help text and source of every metric.
 //!
-//! A plain count of the shards' machines is a metric by being declared ([`Counters`]). All others are ONE table:
+//! Plain shard counters are declared in [`Counters`] and exported automatically. All other metrics are rows of
+//! `METRICS`:
 //!
-//! | constructor | for |
+//! | Constructor | Use |
 //! |---|---|
-//! | `counter` | something that only grows; its name ends with `_total` |
-//! | `gauge` | something that goes up and down, and is always known |
-//! | `optional_gauge` | the same, absent while it is not known |
-//! | `family` | everything else: with labels, or a histogram |
+//! | `counter` | A value that only increases. Its name ends with `_total`. |
+//! | `gauge` | A value that can increase and decrease |
+//! | `optional_gauge` | A gauge that is absent while its value is unknown |
+//! | `family` | A metric with labels, or a histogram |
 //!
-//! Names are in base units: `_seconds`, `_bytes`; a ratio is left to whoever divides. A label's values are bounded.
+//! Names use base units (`_seconds`, `_bytes`), and ratios of counters are left to queries. Every label has a bounded
+//! set of values.
 
 use quorate_shard::{CounterMetric, Counters};
 use quorate_storage::ItemCacheStats;
@@ -18,49 +20,49 @@ use super::families::{by_verb, expired, failures, merge_histograms, purge_blocke
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
 
-/// What a metric counts in, as its name says.
+/// The unit of a metric, as indicated by the suffix of its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricUnit {
     /// Time, in seconds.
     Seconds,
     /// Memory, disk or traffic, in bytes.
     Bytes,
-    /// Anything else, one by one.
+    /// A count or another dimensionless value.
     Count,
 }
 
-/// Where the value is.
+/// The function that extracts a metric's value from a stats snapshot.
 #[derive(Debug, Clone, Copy)]
 pub enum MetricSource {
-    /// A count of the shards' machines.
+    /// A per-shard counter, summed over all shards.
     ShardCounter(fn(&Counters) -> u64),
-    /// A count of anybody else.
+    /// A node-wide counter.
     Counter(fn(&NodeStats) -> u64),
-    /// A number that is always known.
+    /// A gauge that always has a value.
     Gauge(fn(&NodeStats) -> f64),
-    /// A number, once it is known.
+    /// A gauge that is omitted while its value is unknown.
     OptionalGauge(fn(&NodeStats) -> Option<f64>),
-    /// Any number of samples.
+    /// A labeled metric or histogram with any number of samples.
     Family(fn(&NodeStats, &mut Samples)),
 }
 
-/// A row of the catalogue.
+/// The definition of one Prometheus metric.
 #[derive(Debug, Clone, Copy)]
 pub struct Metric {
-    /// Unique, with its unit.
+    /// The unique metric name, including its unit suffix.
     pub name: &'static str,
-    /// What can be done with it.
+    /// The Prometheus metric type.
     pub kind: MetricKind,
-    /// Names of its labels.
+    /// The names of the metric's labels.
     pub labels: &'static [&'static str],
-    /// A sentence for a person.
+    /// The description in the metric's `# HELP` line.
     pub help: &'static str,
-    /// Where its value is.
+    /// The function that reads the metric's value.
     pub source: MetricSource,
 }
 
 impl Metric {
-    /// What it counts in.
+    /// Returns the metric's unit, based on the suffix of its name.
     #[must_use]
     pub fn unit(&self) -> MetricUnit {
         let name = self.name.trim_end_matches("_total");
@@ -98,7 +100,7 @@ const fn family(
 
 use MetricKind::{Counter, Gauge, Histogram as Distribution};
 
-/// Every metric of a node, in the order of the page.
+/// Returns the definitions of all metrics, in the order of the `/metrics` page.
 pub fn catalog() -> impl Iterator<Item = Metric> {
     let shard_counter = |&(name, help, read): &CounterMetric| Metric {
         name,
@@ -111,7 +113,7 @@ pub fn catalog() -> impl Iterator<Item = Metric> {
 }
 
 const METRICS: &[Metric] = &[
-    // Requests of clients, and the quorums behind them.
+    // Client requests and quorums.
     family("quorate_requests_total", Counter, &["operation"], "Client requests coordinated by this node.", |n, out| {
         out.push(&["get"], n.sum_counter(|c| c.gets) as f64);
         out.push(&["put"], n.sum_counter(|c| c.puts) as f64);
@@ -192,7 +194,7 @@ const METRICS: &[Metric] = &[
             out.push(&["failed"], n.sum_counter(|c| c.ranges_failed) as f64);
         },
     ),
-    // What keeps copies equal.
+    // Anti-entropy.
     gauge(
         "quorate_background_share",
         "Part of its usual pace that background work has where it has least: 1/16 to 1.",
@@ -234,7 +236,7 @@ const METRICS: &[Metric] = &[
         "1 for each member that holds up the next purge epoch.",
         purge_blockers,
     ),
-    // Writes kept for others.
+    // Hinted handoff.
     gauge("quorate_hints_pending", "Hints kept for other nodes.", |n| n.sum(|s| s.hints) as f64),
     gauge("quorate_hints_bytes", "Bytes of the hints kept for other nodes.", |n| n.sum(|s| s.hint_bytes) as f64),
     gauge("quorate_hints_oldest_seconds", "Age of the oldest hint, from when this process knew.", |n| {
@@ -335,7 +337,7 @@ const METRICS: &[Metric] = &[
             }
         },
     ),
-    // Turns of the shards.
+    // Shard event loops.
     family(
         "quorate_turn_seconds",
         Distribution,
@@ -363,7 +365,7 @@ const METRICS: &[Metric] = &[
     family("quorate_commit_writes", Distribution, &[], "Records written by a commit.", |n, out| {
         out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.commit_writes)));
     }),
-    // The disk.
+    // Storage.
     family("quorate_fsync_seconds", Distribution, &[], "Fsyncs of the write-ahead log.", |n, out| {
         out.push_histogram(&[], &n.storage.fsync_times);
     }),
@@ -476,7 +478,7 @@ const METRICS: &[Metric] = &[
     counter("quorate_frames_malformed_total", "Sessions ended by a malformed frame.", |n| n.quic.frames_malformed),
     counter("quorate_frames_not_allowed_total", "Frames that their sender may not ask.", |n| n.quic.frames_not_allowed),
     counter("quorate_frames_unsupported_total", "Frames of an unknown kind.", |n| n.quic.frames_unsupported),
-    // The HTTP door.
+    // The HTTP API.
     family(
         "quorate_http_requests_total",
         Counter,
@@ -516,7 +518,7 @@ const METRICS: &[Metric] = &[
     counter("quorate_object_sweeps_failed_total", "Buckets that could not be swept, or not whole.", |n| {
         n.objects.gc_failures
     }),
-    // The process. Names and meanings as all of Prometheus' own clients have them.
+    // Process metrics, with the same names and meanings as in the official Prometheus clients.
     family("process_cpu_seconds_total", Counter, &[], "User and system CPU time of the process.", |n, out| {
         out.push(&[], n.process.cpu_seconds);
     }),

@@ -1,7 +1,7 @@
-//! The page of a scrape: the catalogue's rows, each with its samples, in the text format of the crate `prometheus`.
+//! Renders the metrics in the Prometheus text format.
 //!
-//! The crate's own counters are atomics in a registry. Ours are plain numbers of other threads, copied before; so the
-//! page is made of the crate's plain families, and its encoder writes them.
+//! The `prometheus` crate's registry of atomic counters is not used, because the values come from a snapshot of plain
+//! integers. This module builds the crate's `MetricFamily` values directly and passes them to its encoder.
 
 use prometheus::proto::{MetricFamily, MetricType};
 use prometheus::{Encoder, TextEncoder};
@@ -10,10 +10,11 @@ use super::catalog::{Metric, MetricSource, catalog};
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
 
-/// The text of a scrape.
+/// Renders a stats snapshot in the Prometheus text format.
 ///
 /// # Panics
-/// When a row of the catalogue contradicts itself, which the test of this module would have found.
+///
+/// Panics if a metric's samples do not match its declared type or labels, which the unit tests check.
 #[must_use]
 pub fn render(stats: &NodeStats) -> String {
     let families: Vec<MetricFamily> = catalog().filter_map(|metric| family(&metric, stats)).collect();
@@ -23,7 +24,7 @@ pub fn render(stats: &NodeStats) -> String {
     String::from_utf8(text).unwrap_or_default()
 }
 
-/// A row with its samples; none while there is nothing to say: a zero would be a claim.
+/// Collects the samples of one metric. Returns `None` if there are none, since reporting zero would be misleading.
 fn family(metric: &Metric, stats: &NodeStats) -> Option<MetricFamily> {
     let mut samples = Samples::new(metric.kind, metric.labels);
     match metric.source {

@@ -1,4 +1,4 @@
-//! Rows of the catalogue that need more than a line: several samples, of all shards together.
+//! Collectors for metrics that have several samples or aggregate all shards.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,19 @@ use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, TableRequestSt
 use super::samples::Samples;
 use super::snapshot::NodeStats;
 
-/// What clients ask for.
+/// The client operations that have their own `operation` label value.
 const VERBS: [Verb; 2] = [Verb::Get, Verb::Put];
-/// What tables and peers beyond their bounds are counted under: no table can have this name.
+/// The label value for tables and peers beyond the cardinality limit. It is not a valid table name.
 const OTHER_LABEL: &str = "(other)";
 
-/// What all shards have counted.
+/// Merges per-shard histograms into one.
 pub(super) fn merge_histograms<'a, S: Scale + 'a>(histograms: impl Iterator<Item = &'a Histogram<S>>) -> Histogram<S> {
     let mut sum = Histogram::default();
     histograms.for_each(|histogram| sum.merge(histogram));
     sum
 }
 
-/// A distribution of both verbs.
+/// Adds one histogram for gets and one for puts, each merged over all shards.
 pub(super) fn by_verb(stats: &NodeStats, out: &mut Samples, select: fn(&VerbStats) -> &Histogram<Seconds>) {
     for verb in VERBS {
         out.push_histogram(
@@ -32,7 +32,8 @@ pub(super) fn by_verb(stats: &NodeStats, out: &mut Samples, select: fn(&VerbStat
     }
 }
 
-/// Every outcome of both, also those that did not happen: the first failure is then a rise, not a beginning.
+/// Adds the response count of every operation and outcome. Zeros are included, so that Prometheus sees the first
+/// failure as an increase instead of a new series.
 pub(super) fn responses(stats: &NodeStats, out: &mut Samples) {
     for verb in VERBS {
         let succeeded: u64 = stats.request_stats().map(|request_stats| request_stats.verb(verb).succeeded).sum();
@@ -45,7 +46,7 @@ pub(super) fn responses(stats: &NodeStats, out: &mut Samples) {
     }
 }
 
-/// Every code, as above.
+/// Adds the error count of every failure code, including zeros.
 pub(super) fn failures(stats: &NodeStats, out: &mut Samples) {
     for code in FailureCode::ALL.map(FailureCode::as_str) {
         let failed: u64 = stats.shards.iter().filter_map(|shard| shard.counters.failures.get(code)).sum();
@@ -53,7 +54,7 @@ pub(super) fn failures(stats: &NodeStats, out: &mut Samples) {
     }
 }
 
-/// What came too late, also what did not.
+/// Adds the number of expired requests of every kind, including zeros.
 pub(super) fn expired(stats: &NodeStats, out: &mut Samples) {
     for kind in REQUEST_KIND_LABELS {
         let expired: u64 = stats.shards.iter().filter_map(|shard| shard.counters.expired.get(kind)).sum();
@@ -68,7 +69,7 @@ pub(super) fn purge_blockers(stats: &NodeStats, out: &mut Samples) {
     }
 }
 
-/// By table, and what is left.
+/// Adds the request counts of each table, with untracked tables under [`OTHER_LABEL`].
 pub(super) fn tables(stats: &NodeStats, out: &mut Samples) {
     let mut tables = BTreeMap::<&str, TableRequestStats>::new();
     let by_table = |request_stats| {
@@ -87,7 +88,7 @@ pub(super) fn tables(stats: &NodeStats, out: &mut Samples) {
     }
 }
 
-/// Peers whose answers nobody has measured are left out, this node among them.
+/// Adds a round-trip time histogram for each peer that has at least one measurement.
 pub(super) fn round_trips(stats: &NodeStats, out: &mut Samples) {
     for (index, name) in stats.node_names.iter().enumerate() {
         let sum =

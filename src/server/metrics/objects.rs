@@ -1,4 +1,4 @@
-//! Objects, counted: what comes and goes at the S3 door, and what the sweeper does behind them.
+//! Counters of S3 traffic and object garbage collection.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use quorate_model::objects::GcStats;
 
 use crate::metrics::ObjectStats;
 
-/// Counts since the node was started.
+/// Counters of S3 traffic and object garbage collection since the node started.
 #[derive(Debug, Default)]
 pub(crate) struct ObjectCounters {
     received_bytes: AtomicU64,
@@ -20,33 +20,33 @@ pub(crate) struct ObjectCounters {
 }
 
 impl ObjectCounters {
-    /// Bytes have come at the S3 door.
+    /// Counts body bytes received by the S3 API.
     pub(crate) fn record_received(&self, bytes: usize) {
         self.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Bytes have left by it.
+    /// Counts body bytes sent by the S3 API.
     pub(crate) fn record_sent(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Looks at the memory of the door's transfers, of which there is one.
+    /// Registers the memory budget of S3 transfers so that its usage is reported. Only the first call has an effect.
     pub(crate) fn set_transfer_budget(&self, transfers: HttpMemoryBudget) {
         self.transfers.get_or_init(|| transfers);
     }
 
-    /// A bucket was swept.
+    /// Records the result of a garbage collection pass over a bucket.
     pub(crate) fn record_gc(&self, stats: &GcStats) {
         self.gc_chunks.fetch_add(stats.chunks, Ordering::Relaxed);
         self.abandoned_uploads.fetch_add(stats.abandoned, Ordering::Relaxed);
     }
 
-    /// Another one could not be swept, or not whole.
+    /// Counts a garbage collection pass that failed or did not finish.
     pub(crate) fn record_gc_failure(&self) {
         self.gc_failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What they stand at.
+    /// Returns a snapshot of the counters.
     pub(crate) fn stats(&self) -> ObjectStats {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         ObjectStats {

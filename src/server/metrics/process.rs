@@ -1,7 +1,7 @@
-//! The process as its operating system tells, from `/proc`: that is memory of the kernel, no disk.
+//! Process statistics from `/proc`, which can be read without disk I/O.
 //!
-//! Sampled every two seconds on the thread of the HTTP door, not by each scrape, for a process with ten thousand
-//! connections has as many entries in `/proc/self/fd`. Where there is no `/proc` the numbers stay zero.
+//! The HTTP thread samples them every two seconds instead of on each scrape, because `/proc/self/fd` has an entry for
+//! every connection. Without `/proc`, all values are zero.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -11,10 +11,10 @@ use procfs::{ProcResult, WithCurrentSystemInfo as _, boot_time_secs, ticks_per_s
 
 use crate::metrics::ProcessStats;
 
-/// How often it is sampled.
+/// The interval between samples of the process statistics.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The newest sample.
+/// The latest sample of the process's CPU, memory and file descriptor usage.
 #[derive(Debug, Default)]
 pub(crate) struct ProcessSampler(Mutex<ProcessStats>);
 
@@ -23,7 +23,7 @@ impl ProcessSampler {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Samples for as long as the node runs.
+    /// Samples the process statistics periodically. Never returns.
     pub(crate) async fn run(&self) {
         let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
         loop {
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_memory_and_files() {
+    fn sample_reports_memory_open_files_and_start_time() {
         let stats = sample().unwrap();
         assert!(stats.resident_bytes > 0 && stats.open_files > 0 && stats.open_files_max > 0, "{stats:?}");
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();

@@ -1,21 +1,21 @@
-//! The samples of one row of the catalogue, as the crate `prometheus` has them.
+//! Builds the samples of one metric in the types of the `prometheus` crate.
 
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram as HistogramSample, LabelPair, Metric as Sample};
 use quorate_protocol::types::{Histogram, Scale};
 
-/// What can be done with a metric.
+/// The type of a Prometheus metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricKind {
-    /// It only grows: rates of it make sense.
+    /// A value that only increases.
     Counter,
-    /// It goes up and down.
+    /// A value that can increase and decrease.
     Gauge,
-    /// A distribution: quantiles of its rates make sense.
+    /// A distribution of observations over buckets.
     Histogram,
 }
 
 impl MetricKind {
-    /// As Prometheus has it.
+    /// Returns the name of the type as written in a Prometheus `# TYPE` line.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -26,7 +26,7 @@ impl MetricKind {
     }
 }
 
-/// The samples of one row.
+/// A collector for the labeled samples of one metric.
 #[derive(Debug)]
 pub struct Samples {
     kind: MetricKind,
@@ -39,10 +39,11 @@ impl Samples {
         Self { kind, labels, series: Vec::new() }
     }
 
-    /// A value, with the values of the row's labels in their order.
+    /// Adds a counter or gauge sample. `labels` has the label values in the order that the metric declares.
     ///
     /// # Panics
-    /// When there are more or fewer of them than the row has labels.
+    ///
+    /// Panics if the metric is a histogram or the number of labels is wrong.
     pub fn push(&mut self, labels: &[&str], value: f64) {
         let mut sample = self.labeled(labels);
         match self.kind {
@@ -61,10 +62,11 @@ impl Samples {
         self.series.push(sample);
     }
 
-    /// A distribution, with the values of the row's labels in their order.
+    /// Adds a histogram sample. `labels` has the label values in the order that the metric declares.
     ///
     /// # Panics
-    /// When there are more or fewer of them than the row has labels.
+    ///
+    /// Panics if the metric is not a histogram or the number of labels is wrong.
     pub fn push_histogram<S: Scale>(&mut self, labels: &[&str], histogram: &Histogram<S>) {
         assert!(self.kind == MetricKind::Histogram, "a row that is not a histogram's has values");
         let bucket = |(bound, count)| {

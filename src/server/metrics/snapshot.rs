@@ -1,6 +1,6 @@
-//! What a scrape is laid out from: copies of what the threads of a node have counted, and nothing that can wait.
+//! Snapshots of a node's statistics. They are plain copies, so rendering metrics from them never blocks.
 //!
-//! What a number means is said once, in the help of its row in the `catalog`; here stands only what that leaves open.
+//! Undocumented fields are described by the help text of their metric in `catalog`.
 
 #![expect(missing_docs, reason = "the catalogue says what they are")]
 
@@ -14,75 +14,75 @@ use quorate_shard::{Counters, RequestStats};
 use quorate_storage::{ItemCacheStats, StorageStats};
 use quorate_transport::QuicStats;
 
-/// Everything that a node knows about itself.
+/// A snapshot of all statistics of a node, from which its metrics are rendered.
 #[derive(Debug, Clone)]
 pub struct NodeStats {
-    /// How the node sees itself.
+    /// The node's status, as shown by `quorate status`.
     pub status: NodeStatus,
     /// The commit that the binary was built from.
     pub commit: &'static str,
-    /// Each shard that has said something yet.
+    /// The statistics of each shard that has published a report.
     pub shards: Vec<ShardStats>,
-    /// The labels of the layout's nodes, by their place in it.
+    /// The names of the nodes in the view, in peer index order.
     pub node_names: Vec<String>,
-    /// 1 once this node goes by a layout: what is taken over is in `moves`.
+    /// 1 if this node has loaded a layout, otherwise 0.
     pub layouts_live: u64,
-    /// Partitions on the move: what this node is to each, and the labels of the members that it waits for.
+    /// For each moving partition, this node's role and the names of the members that the move is waiting for.
     pub moves: Vec<(&'static str, Vec<String>)>,
-    /// What the members say of each other.
+    /// Counters of the gossip failure detector.
     pub gossip: membership::GossipCounters,
-    /// How many of them are believed to be what, this node included.
+    /// The number of members in each state, including this node.
     pub member_counts: MemberCounts,
-    /// Requests that were refused before they were looked at, because there are too many.
+    /// The number of requests rejected because of overload.
     pub rejected: u64,
-    /// Bytes of requests that were taken in and not answered.
+    /// The total size in bytes of the requests in flight.
     pub request_bytes: u64,
-    /// RocksDB, its log and its disk.
+    /// Statistics of RocksDB, its write-ahead log and the disk.
     pub storage: StorageStats,
-    /// How often the disk's life was renewed.
+    /// The number of times that this process has advanced the counter of its disk epoch.
     pub disk_epoch_updates: u64,
-    /// Connections between nodes, and of clients.
+    /// Statistics of the QUIC connections with nodes and clients.
     pub quic: QuicStats,
-    /// Requests to the HTTP door.
+    /// Request statistics of the HTTP API.
     pub http: HttpStats,
-    /// Objects and their sweeper.
+    /// Statistics of S3 traffic and object garbage collection.
     pub objects: ObjectStats,
-    /// CPU, memory and files of the process.
+    /// The CPU, memory and file descriptor usage of the process.
     pub process: ProcessStats,
-    /// The last second of each certificate that this node stands on, since 1970.
+    /// The expiry times of the `node` and `ca` certificates, in Unix seconds.
     pub certificates: Vec<(&'static str, u64)>,
-    /// How often renewed certificate files were taken.
+    /// The number of successful certificate reloads.
     pub certificate_renewals: u64,
-    /// The certificate files hold something that cannot be used.
+    /// Whether the certificate files on disk currently fail to load.
     pub certificate_reload_failing: bool,
-    /// How long it took to lay out the page before this one.
+    /// The time that it took to render the previous metrics page.
     pub last_scrape: Option<Duration>,
 }
 
 impl NodeStats {
-    /// A count of all shards.
+    /// Sums a counter over all shards.
     pub(super) fn sum_counter(&self, select: fn(&Counters) -> u64) -> u64 {
         self.shards.iter().map(|shard| select(&shard.counters)).sum()
     }
 
-    /// A number of all shards.
+    /// Sums a statistic over all shards.
     pub(super) fn sum(&self, select: fn(&ShardStats) -> u64) -> u64 {
         self.shards.iter().map(select).sum()
     }
 
-    /// What the machines of all shards have measured.
+    /// Returns the request statistics of each shard.
     pub(super) fn request_stats(&self) -> impl Iterator<Item = &RequestStats> {
         self.shards.iter().map(|shard| &shard.request_stats)
     }
 
-    /// When everything here agreed with the other owners' copies; none while that is not known of all.
+    /// Returns the longest time since any partition last matched its other replicas, or `None` if unknown for any.
     pub(super) fn in_sync_age(&self) -> Option<Duration> {
         let ages = self.shards.iter().flat_map(|shard| &shard.in_sync_ages);
         ages.map(|(_, age)| *age).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 }
 
-/// What one shard has counted and measured.
+/// A snapshot of one shard's counters, gauges and histograms.
 #[derive(Debug, Clone, Default)]
 pub struct ShardStats {
     pub counters: Counters,
@@ -90,17 +90,17 @@ pub struct ShardStats {
     pub turns: TurnStats,
     pub item_cache: ItemCacheStats,
     pub in_flight: u64,
-    /// The part of its usual pace that background work has.
+    /// The rate of background work as a fraction of its unthrottled rate.
     pub background_share: f64,
     pub hints: u64,
     pub hint_bytes: u64,
-    /// How long this process has known of the oldest of them.
+    /// The age of the oldest pending hint, counted from when this process stored or loaded it.
     pub oldest_hint: Duration,
-    /// By partition, how long ago it agreed with the other owners' copies; none while that is not known.
+    /// The time since each partition last matched all its other replicas, or `None` if unknown.
     pub in_sync_ages: Vec<(PartitionId, Option<Duration>)>,
 }
 
-/// A shard's turns.
+/// Histograms of the duration and batch sizes of a shard's event loop iterations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TurnStats {
     pub times: Histogram<Seconds>,
@@ -110,18 +110,18 @@ pub struct TurnStats {
     pub commit_writes: Histogram<BatchSizes>,
 }
 
-/// Members by what is believed of them.
+/// The number of members in each failure detector state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemberCounts {
-    /// Members that answer.
+    /// Members that reply to probes.
     pub alive: u64,
-    /// They do not, and may still refute it.
+    /// Members that missed a probe but can still refute the suspicion.
     pub suspect: u64,
-    /// They do not, as the members agree.
+    /// Members that did not refute a suspicion in time.
     pub unreachable: u64,
 }
 
-/// Objects that came and went at the S3 door, and what the sweeper did.
+/// A snapshot of the counters for S3 traffic and object garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ObjectStats {
     pub received_bytes: u64,
@@ -132,15 +132,15 @@ pub struct ObjectStats {
     pub gc_failures: u64,
 }
 
-/// The process, as its operating system tells.
+/// The resource usage of the process, as reported by the operating system.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ProcessStats {
-    /// Seconds of CPU time, user and system.
+    /// Total user and system CPU time, in seconds.
     pub cpu_seconds: f64,
     pub resident_bytes: u64,
     pub threads: u64,
     pub open_files: u64,
     pub open_files_max: u64,
-    /// When the process was started, seconds since 1970.
+    /// The start time of the process, in Unix seconds.
     pub start_time: f64,
 }

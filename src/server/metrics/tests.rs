@@ -1,4 +1,4 @@
-//! The catalogue's own rules, and the page as Prometheus would read it.
+//! Tests of metric naming conventions and of the rendered page.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use quorate_transport::QuicStats;
 
 use super::*;
 
-/// Every label that a metric may have: each is a series per value on somebody's disk.
+/// Every allowed label, with the bound on its values. Each value costs Prometheus one time series.
 const LABELS: &[(&str, &str)] = &[
     ("operation", "get, put, read, merge"),
     ("outcome", "ok and the codes of failures"),
@@ -126,7 +126,7 @@ fn node_stats() -> NodeStats {
 }
 
 #[test]
-fn every_name_is_one_in_base_units_and_says_its_type() {
+fn metric_names_are_unique_and_follow_prometheus_conventions() {
     let mut names = BTreeSet::new();
     for metric in catalog() {
         let name = metric.name;
@@ -163,7 +163,7 @@ fn every_label_has_a_known_bound() {
 }
 
 #[test]
-fn units_are_what_names_say() {
+fn unit_is_derived_from_the_name_suffix() {
     let unit = |name: &str| catalog().find(|metric| metric.name == name).unwrap().unit();
     assert_eq!(unit("quorate_fsync_seconds"), MetricUnit::Seconds);
     assert_eq!(unit("process_cpu_seconds_total"), MetricUnit::Seconds);
@@ -172,7 +172,7 @@ fn units_are_what_names_say() {
 }
 
 #[test]
-fn shards_are_summed() {
+fn rendered_metrics_sum_all_shards() {
     let text = render(&node_stats());
     for line in [
         "quorate_requests_total{operation=\"get\"} 6",
@@ -211,7 +211,7 @@ fn shards_are_summed() {
 }
 
 #[test]
-fn what_is_not_known_is_absent_rather_than_zero() {
+fn unknown_values_are_omitted_instead_of_zero() {
     let mut unknown = node_stats();
     unknown.shards[0].in_sync_ages[0].1 = None;
     let text = render(&unknown);
@@ -221,7 +221,7 @@ fn what_is_not_known_is_absent_rather_than_zero() {
 }
 
 #[test]
-fn every_number_says_what_it_is() {
+fn every_rendered_metric_has_a_help_line() {
     let text = render(&node_stats());
     for line in text.lines().filter(|line| line.starts_with("# TYPE ")) {
         let name = line.split(' ').nth(2).unwrap();

@@ -1,4 +1,4 @@
-//! The access keys of the S3 door, as this node keeps them.
+//! Persistence of the S3 access keys.
 
 use quorate_protocol::wire::{ACCESS_KEYS_MAX, AccessKeys, Failure, FailureCode, decode_control, encode_control};
 use quorate_storage::Store;
@@ -7,10 +7,10 @@ use tokio::sync::oneshot;
 use crate::error::NodeError;
 use crate::state::NodeShared;
 
-/// Their record.
+/// The name of the metadata record that stores the S3 access keys.
 const ACCESS_KEYS_RECORD: &str = "access-keys";
 
-/// The keys that the disk has.
+/// Reads the S3 access keys from the store.
 pub(super) fn load(store: &Store) -> Result<AccessKeys, NodeError> {
     match store.meta().record(ACCESS_KEYS_RECORD)? {
         None => Ok(AccessKeys::default()),
@@ -20,7 +20,7 @@ pub(super) fn load(store: &Store) -> Result<AccessKeys, NodeError> {
     }
 }
 
-/// Somebody knows keys that this node may not know.
+/// Merges S3 access keys from an administrator or a member, and sends the result to `reply_tx` if there is one.
 pub(super) fn handle_keys(
     shared: &NodeShared,
     store: Option<&Store>,
@@ -29,14 +29,14 @@ pub(super) fn handle_keys(
 ) {
     let result = merge_and_persist(shared, store, new_keys);
     if let Some(reply_tx) = reply_tx {
-        // Whoever asked may be gone by now.
+        // The requester may have disconnected.
         drop(reply_tx.send(result));
     } else if let Err(error) = result {
         tracing::warn!(%error, "access keys of another member are not kept");
     }
 }
 
-/// Takes more access keys: on the disk first, for one that was revoked must stay so.
+/// Merges new access keys and persists the result before using it, so that a restart cannot undo a revocation.
 fn merge_and_persist(shared: &NodeShared, store: Option<&Store>, new_keys: AccessKeys) -> Result<AccessKeys, Failure> {
     let keys = shared.access_keys();
     let joined = keys.as_ref().clone().join(new_keys);

@@ -1,13 +1,11 @@
-//! What makes a node a member, and how its store keeps that: the creation, the charter, and who owns the partitions.
+//! The stored state that makes a node a member: the cluster spec, the cluster metadata and the replica configurations.
 //!
-//! ```text
-//!   the cluster's first day   its layout is in force: every partition is owned as it says
-//!   a cluster that there is   the node owns nothing that it knows of, and asks; also when it was a member before, for
-//!                             others may have moved on while it had no disk
-//! ```
+//! - In a new cluster, the initial layout takes effect immediately.
+//! - A node that joins an existing cluster starts with unknown replica configurations and learns them from its peers.
+//!   This also applies after a disk replacement, because partitions may have moved in the meantime.
 //!
-//! The creation is kept as the cluster is now: with the members and the layout of the charter. So whoever is given it
-//! later does not get those of the first day.
+//! The stored spec is updated with the current members and layout, so that a node that joins later does not receive the
+//! initial ones.
 
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutError, ReplicaConfig, ReplicaSet};
@@ -17,7 +15,7 @@ use quorate_storage::{MetaError, Store};
 
 use crate::error::NodeError;
 
-/// A cluster's creation, and its charter.
+/// The cluster spec and metadata with which a node creates or joins a cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Bootstrap {
     pub(crate) spec: ClusterSpec,
@@ -26,24 +24,24 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// On the cluster's first day. `record` is the layout's.
+    /// Creates the bootstrap state for a new cluster. `record` is the encoded initial layout.
     pub(crate) fn new(spec: ClusterSpec, record: &[u8]) -> Result<Self, LayoutError> {
         let layout = Layout::resolve(spec.layout, record, &spec.roster, spec.parameters)?;
         let metadata = ClusterMetadata::initial(&spec.roster, layout)?;
         Ok(Self { spec, metadata, is_new_cluster: true })
     }
 
-    /// Into a cluster that there is.
+    /// Creates the bootstrap state for joining an existing cluster.
     pub(crate) fn joining(spec: &ClusterSpec, metadata: ClusterMetadata) -> Self {
         Self { spec: current_spec(spec, &metadata), metadata, is_new_cluster: false }
     }
 
-    /// Returns the origin of an empty data directory that becomes a member's in this way.
+    /// Returns how an empty data directory is classified: as part of a new cluster, or as a possible replacement disk.
     pub(crate) const fn disk_origin(&self) -> DiskOrigin {
         if self.is_new_cluster { DiskOrigin::Founder } else { DiskOrigin::Replaced }
     }
 
-    /// Whether this is how a node that belongs to that cluster would join it once more.
+    /// Returns whether this is a repeated request to join the cluster that `current` describes.
     pub(crate) fn is_rejoin(&self, current: &ClusterSpec) -> bool {
         !self.is_new_cluster && self.spec.cluster == current.cluster && self.spec.parameters == current.parameters
     }
@@ -56,7 +54,8 @@ impl Bootstrap {
         Ok(Self::joining(spec, metadata))
     }
 
-    /// Makes the store a member's. Who owns what goes first: a charter without that is one of a node that has to ask.
+    /// Writes the replica configurations, then the cluster spec and metadata. In the opposite order, a crash in between
+    /// would leave a member that has to learn its partitions' owners from its peers.
     pub(crate) fn persist(&self, store: &Store, me: NodeId) -> Result<(), MetaError> {
         let layout = self.metadata.layout();
         store.put_replica_configs(layout.partitions().map(|partition| {
@@ -70,19 +69,19 @@ impl Bootstrap {
     }
 }
 
-/// What is kept when the charter changes, all of it or none.
+/// Returns the records that must be written atomically when the cluster metadata changes.
 pub(crate) fn records(spec: &ClusterSpec, metadata: &ClusterMetadata) -> Vec<(&'static str, bytes::Bytes)> {
     vec![(METADATA_RECORD, metadata.to_record().into()), (SPEC_RECORD, encode_control(spec))]
 }
 
-/// The creation of a cluster as it is by now.
+/// Returns `spec` updated with the current roster and layout from `metadata`.
 pub(crate) fn current_spec(spec: &ClusterSpec, metadata: &ClusterMetadata) -> ClusterSpec {
     ClusterSpec { roster: metadata.roster(), layout: metadata.layout().id(), ..spec.clone() }
 }
 
-/// The charter's record in a store.
+/// The name of the record that stores the cluster metadata. It is part of the disk format.
 const METADATA_RECORD: &str = "charter";
-/// The creation's, as `MetaStore::cluster_spec` reads it.
+/// The name of the record that stores the cluster spec. It must match `MetaStore::cluster_spec`.
 const SPEC_RECORD: &str = "creation";
 
 #[cfg(test)]
@@ -129,7 +128,7 @@ mod tests {
         ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap()
     }
 
-    /// Who owns the partitions, as a shard would find it.
+    /// Loads the stored replica configurations, as a shard does at startup.
     fn replica_configs(store: &Store) -> Vec<ReplicaConfig> {
         let (completed, durable, failed) = (|_| (), |_| (), |_: &str| ());
         let callbacks = ShardCallbacks {
@@ -146,12 +145,12 @@ mod tests {
     }
 
     #[test]
-    fn node_that_joins_a_cluster_owns_nothing_before_it_is_told() {
+    fn joining_node_starts_with_unknown_replica_configs() {
         let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
         let store = store(dir.path());
         let record = Layout::initial(&spec.roster, spec.parameters).unwrap().to_record();
         let first = Bootstrap::new(spec.clone(), &record).unwrap();
-        // An attempt that was given up left something.
+        // Simulate the leftovers of an abandoned attempt to create a cluster.
         first.persist(&store, ME).unwrap();
         let nodes = (1..5).map(|id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }).collect();
         let layout = first.metadata.layout().next(nodes, Vec::new(), "alice").unwrap();
@@ -167,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn store_with_missing_or_malformed_metadata_is_refused() {
+    fn store_with_missing_or_malformed_metadata_is_rejected() {
         let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
         let store = store(dir.path());
         assert!(Bootstrap::load(&store, &spec).unwrap_err().to_string().contains("missing"));

@@ -1,9 +1,11 @@
-//! Certificate files that change under a running node.
+//! Reloads the certificate files while the node runs.
 //!
-//! They are read again every few seconds and compared by content, which also finds a directory that was exchanged as a
-//! whole; a SIGHUP does it at once. Certificate and key are two files, so what has just changed is looked at once more
-//! before it counts. What cannot be used changes nothing: the node goes on with what it has, says why, once, and shows
-//! it as a metric until the files are good again.
+//! The files are polled every two seconds and compared by content, which also detects a swapped directory. The
+//! certificate and key are separate files, so a change must be stable for two polls before it is loaded. SIGHUP forces
+//! an immediate reload.
+//!
+//! If the new files are invalid, the node keeps its current credentials, logs the error once, and reports it in a
+//! metric until the files are fixed.
 
 use std::io::Read;
 use std::path::Path;
@@ -14,12 +16,12 @@ use quorate_pki::{CertTime, CredentialFiles, Credentials, CredentialsError, Relo
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Between two looks at the files.
+/// The interval between polls of the certificate files.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Bytes of a file that are compared: more than any certificate has.
+/// Maximum number of bytes hashed per file to detect a change, far more than any certificate needs.
 const COMPARED_BYTES_MAX: u64 = 1024 * 1024;
 
-/// How renewals went, for metrics, and how to ask for one.
+/// A handle for triggering certificate reloads and reading their status.
 #[derive(Debug, Default)]
 pub(crate) struct CertReloadHandle {
     trigger: Notify,
@@ -28,61 +30,61 @@ pub(crate) struct CertReloadHandle {
 }
 
 impl CertReloadHandle {
-    /// Has the files read now.
+    /// Requests an immediate reload of the certificate files.
     pub(crate) fn trigger(&self) {
         self.trigger.notify_one();
     }
 
-    /// How often newer credentials were taken.
+    /// Returns the number of successful certificate reloads.
     pub(crate) fn reloads(&self) -> u64 {
         self.reloads.load(Ordering::Relaxed)
     }
 
-    /// Whether the files hold something that cannot be used.
+    /// Returns whether the certificate files on disk currently fail to load.
     pub(crate) fn is_failing(&self) -> bool {
         self.failing.load(Ordering::Relaxed)
     }
 }
 
-/// What looking at the files came to.
+/// The result of checking the certificate files for changes.
 #[derive(Debug)]
 enum CertPollResult {
-    /// They are what is in use.
+    /// The files match the credentials in use.
     Unchanged,
-    /// They have just changed: looked at once more before they count.
+    /// The files changed since the previous poll and may still be being written.
     Changing,
-    /// They can be used.
+    /// The files contain new, valid credentials.
     New(Credentials),
-    /// They cannot be used, and why.
+    /// The files changed but cannot be loaded.
     Invalid(CredentialsError),
 }
 
-/// Whoever looks at the files.
+/// The task that polls the certificate files and installs renewed credentials.
 #[derive(Debug)]
 pub(crate) struct CertReloader {
     files: CredentialFiles,
-    /// What is in use.
+    /// The hash of the files from which the credentials in use were loaded.
     active_hash: u64,
-    /// What was there at the last look.
+    /// The hash of the files at the latest poll.
     last_hash: u64,
-    /// Why what is there is not used, as it was told last.
+    /// The latest reload error, kept to avoid logging it repeatedly.
     last_error: Option<String>,
 }
 
 impl CertReloader {
-    /// The first credentials.
+    /// Loads the initial credentials and creates a reloader for their files.
     pub(crate) fn load(files: CredentialFiles, now: CertTime) -> Result<(Self, Credentials), CredentialsError> {
-        // Before they are read: a change in between is then found by the next look.
+        // Hash before loading, so that the next poll detects a change in between.
         let hash = hash_files(&files);
         let credentials = Credentials::load_at(&files, now)?;
         Ok((Self { files, active_hash: hash, last_hash: hash, last_error: None }, credentials))
     }
 
-    /// Looks for as long as the node runs.
+    /// Polls the certificate files until the node stops.
     pub(crate) async fn run(mut self, current: ReloadableCredentials, handle: std::sync::Arc<CertReloadHandle>) {
         loop {
             let forced = tokio::time::timeout(POLL_INTERVAL, handle.trigger.notified()).await.is_ok();
-            // Files may be on a network, and the node's control thread must not wait for one.
+            // The files may be on a network file system, which must not block the control thread.
             let task = tokio::task::spawn_blocking(move || {
                 let result = self.poll(forced, CertTime::now());
                 (self, result)
@@ -145,7 +147,7 @@ impl CertReloader {
     }
 }
 
-/// A name for what the files hold. A file that cannot be read counts as empty: reading it for use will say why.
+/// Hashes the contents of the credential files. An unreadable file counts as empty, since loading it reports the error.
 fn hash_files(files: &CredentialFiles) -> u64 {
     let mut hash = Xxh3::new();
     for path in [&files.certificate, &files.key, &files.ca].into_iter().chain(&files.crl) {

@@ -1,4 +1,4 @@
-//! What the control thread holds: how it is opened, becomes a member, and ends.
+//! The state of the control thread, with node startup, cluster join and shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,34 +43,34 @@ use crate::shard::thread::{ShardStartup, ShardThread, ShardThreadOptions, reload
 use crate::state::NodeShared;
 use crate::{entropy, s3};
 
-/// How a node is to run.
+/// Options for starting a node.
 #[derive(Debug)]
 pub struct NodeOptions {
     /// The node's configuration.
     pub config: ServerConfig,
-    /// Data over HTTP is open to everybody on this machine, whatever the configuration says. For `quorate dev` only.
+    /// Whether to serve data over loopback HTTP without authentication, ignoring `[http.data]`. Only for `quorate dev`.
     pub open_http: bool,
     /// Whether the data directory is trusted although it may lack acknowledged writes or hold deleted values.
     pub accept_loss: bool,
-    /// Who is told what the node is busy with.
+    /// The callback that is notified of the node's startup phases.
     pub phase_reporter: PhaseReporter,
-    /// Nodes that this process runs: they share what it may open.
+    /// The number of nodes in this process, which share its file descriptor limit.
     pub nodes: u16,
     /// The commit that the binary was built from, for the metric `quorate_build_info`.
     pub commit: &'static str,
 }
 
-/// The record of the secret that stateless resets are made with.
+/// The name of the record that stores the secret for QUIC stateless resets.
 const RESET_SECRET: &str = "reset-secret";
 
-/// The control thread's state.
+/// The state of the control thread, which owns the store and manages the node's other threads.
 pub(super) struct ControlPlane {
     pub(super) shared: Arc<NodeShared>,
     pub(super) cx: ControlContext,
     pub(super) store: Option<Store>,
     pub(super) shards: Vec<ShardThread>,
     pub(super) epochs: EpochTracker,
-    /// `None` until the node is a member.
+    /// The tracker of tombstone purge epochs, or `None` until the node is a member.
     pub(super) purge: Option<PurgeTracker>,
     /// The origin of the data directory, if it already belongs to a member.
     disk_origin: DiskOrigin,
@@ -78,17 +78,17 @@ pub(super) struct ControlPlane {
     open_http: bool,
     pub(super) accept_loss: bool,
     http: Option<HttpThread>,
-    /// Connections of the HTTP door.
+    /// Maximum number of HTTP and S3 connections.
     connections_max: usize,
     pub(super) phase_reporter: PhaseReporter,
-    /// When it was seen last whether this node, which is to leave, has anything left.
+    /// The last time that this node, while leaving the cluster, checked whether it still holds data.
     pub(super) leave_checked_at: Instant,
-    /// Another member knows that this node has left.
+    /// Whether another member has confirmed this node's departure.
     pub(super) leave_acknowledged: bool,
 }
 
 impl ControlPlane {
-    /// Everything that can fail before somebody relies on the node.
+    /// Loads the credentials, opens the store, binds the UDP ports and spawns the shard threads. Serves nothing yet.
     pub(super) fn open(
         options: NodeOptions,
         fd_limits: FdLimits,
@@ -103,7 +103,7 @@ impl ControlPlane {
             let (path, role) = (files.certificate.display().to_string(), credentials.identity().role.clone());
             return Err(NodeError::NotANode { path, role });
         };
-        // Both forms are made once here, so that making them again for each connection cannot fail.
+        // Build both TLS configurations once here, so that rebuilding them for each connection cannot fail.
         let accepting = quic_server_config(&credentials)?;
         quic_client_config(&credentials, ExpectedNode::AnyNode)?;
         phase_reporter.enter(NodePhase::RecoveringStorage);
@@ -187,7 +187,7 @@ impl ControlPlane {
         })
     }
 
-    /// Opens the HTTP door, and serves if the node is a member already.
+    /// Starts the HTTP and control listeners and, if the node is already a member, activates its shards.
     pub(super) async fn start(&mut self) -> Result<(), NodeError> {
         if let Some(spec) = self.spec.clone() {
             self.start_purge(self.disk_origin, &spec.roster).await?;
@@ -234,8 +234,8 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// A node that may lack acknowledged writes is believed again once all its partitions were compared with all their
-    /// other owners (I4).
+    /// Marks an unverified node as verified once anti-entropy has compared all its partitions with all other owners.
+    /// See I4 (unknown is not absent).
     pub(super) async fn poll_verification(&mut self) -> Result<(), NodeError> {
         if self.shared.verification() == Verification::Verified || self.shared.view().is_none() {
             return Ok(());
@@ -248,7 +248,8 @@ impl ControlPlane {
         self.flush_epoch_outputs().await
     }
 
-    /// The members of the cluster are known. `created`: since now.
+    /// Passes the cluster's members to the disk epoch tracker. `created` means that this data directory has just
+    /// joined.
     pub(super) async fn join(&mut self, roster: &Roster, created: bool) -> Result<(), NodeError> {
         let others = roster.members().iter().map(|member| member.id).filter(|id| *id != self.shared.node);
         self.epochs.join(self.shared.clock.instant(), others, created);
@@ -273,7 +274,7 @@ impl ControlPlane {
         NodeState { node: self.shared.node, name: self.shared.config.name.clone(), spec: self.spec.clone() }
     }
 
-    /// Creates what is missing of the node's partitions, starts its shards, and reaches out to the other members.
+    /// Creates any missing partitions, starts the shards and connects to the other members.
     pub(super) async fn become_member(&mut self, bootstrap: Bootstrap) -> Result<(), Failure> {
         let Bootstrap { spec, metadata, .. } = bootstrap;
         let bad_input = |text: String| Failure::new(FailureCode::BadInput, text);
@@ -365,14 +366,14 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// The life of the disk goes on.
+    /// Passes the time and the latest write sequence number to the disk epoch tracker, and executes its outputs.
     pub(super) async fn tick_disk_epoch(&mut self) -> Result<(), NodeError> {
         let Some(store) = self.store.as_ref().filter(|_| self.shared.view().is_some()) else { return Ok(()) };
         self.epochs.handle_tick(self.shared.clock.instant(), store.latest_sequence());
         self.flush_epoch_outputs().await
     }
 
-    /// Stops in order: HTTP, shards, links, store.
+    /// Stops the HTTP thread, the shards and the control links, and then closes the store.
     pub(super) async fn shutdown(&mut self) -> Result<(), NodeError> {
         if let Some(http) = self.http.take() {
             http.shutdown().await;
@@ -397,7 +398,8 @@ impl ControlPlane {
     }
 }
 
-/// Takes note of column families that were damaged and rebuilt with gaps: acknowledged writes are missing.
+/// Logs the column families that were rebuilt after corruption, and marks the node as unverified if a partition lost
+/// data.
 fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
     let rebuilt = store.rebuild_reports()?;
     if rebuilt.is_empty() {
@@ -416,7 +418,7 @@ fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
             .meta()
             .put_record(epoch::record_name(EpochRecordKind::Verification), Verification::Lost.as_str().as_bytes())?;
     }
-    // After the standing is on the disk: a crash in between does both again.
+    // Clear the reports only after persisting the verification state, so that a crash in between repeats both steps.
     store.clear_rebuild_reports()?;
     Ok(())
 }

@@ -1,14 +1,14 @@
 //! `quorate dev`: a cluster in one process, with real QUIC and real certificates between its nodes.
 //!
 //! ```text
-//!   DIR/certs/   ca, n1 n2 n3 .., client, admin   made once
+//!   DIR/certs/   ca, n1 n2 n3 .., client, admin   created once
 //!   DIR/n1 n2 .. data directories                 kept between runs
 //!   DIR/client.toml, admin.toml                   profiles for the command line
 //! ```
 //!
-//! The certificates of nodes are the list of them: one that appears while the cluster runs is an order to start its
-//! node (`quorate dev add`). What is left of a node that has left the cluster is removed, and its number is not given
-//! again. The clean-up begins by renaming the certificate to `NAME.removed`, and any later start finishes it.
+//! The node certificates define the set of nodes. When `quorate dev add` creates one, the running cluster starts that
+//! node. The files of a node that has left the cluster are deleted, and its number is never reused. The cleanup begins
+//! by renaming the certificate to `NAME.removed`, so any later start can finish it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,33 +28,33 @@ use super::startup_phase::PhaseReporter;
 use super::{Node, NodeError, NodeOptions};
 use crate::cluster::key_sync::generate_key;
 
-/// Most nodes of a development cluster.
+/// Maximum number of nodes in a development cluster.
 pub const NODES_MAX: u16 = 16;
-/// The smallest number that no node has had, in a file beside the certificates.
+/// The file in the certificate directory that stores the next unused node number.
 const NEXT_NODE_FILE: &str = "next-node";
 /// The extension of the certificate of a node whose files are being deleted.
 const REMOVED_EXTENSION: &str = "removed";
-/// Control port of node i is `base + 10 * i`; its shards follow it.
+/// The distance between the control ports of consecutive nodes. Shard ports follow each control port.
 const PORT_STEP: u16 = 10;
-/// HTTP port of node i is `base + 80 + i`.
+/// The offset of the first node's HTTP port from the base port. The other nodes use the following ports.
 const HTTP_OFFSET: u16 = 80;
-/// The access key that the cluster has from the beginning.
+/// The name of the S3 access key that is created automatically.
 const S3_KEY: &str = "dev";
-/// How long the nodes may take to find each other.
+/// Maximum time to wait at startup for the nodes to connect to each other.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How to run a development cluster.
+/// Options for running a single-process development cluster.
 #[derive(Debug, Clone)]
 pub struct DevOptions {
-    /// Where certificates, data and profiles are.
+    /// The directory for certificates, data and client profiles.
     pub dir: PathBuf,
-    /// Nodes of a new cluster, 1 to [`NODES_MAX`]. One that is there keeps those that it has.
+    /// The number of nodes in a new cluster, 1 to [`NODES_MAX`]. Ignored if the directory already has a cluster.
     pub nodes: u16,
-    /// The first control port.
+    /// The control port of the first node, from which all other ports are derived.
     pub base_port: u16,
-    /// Shards of each node.
+    /// The number of shards per node.
     pub shards: u16,
-    /// `sync`, `interval` or `os`.
+    /// The durability mode of each node: `sync`, `interval` or `os`.
     pub durability: String,
     /// The `purge_after` setting of each node.
     pub purge_after: Duration,
@@ -62,57 +62,57 @@ pub struct DevOptions {
     pub commit: &'static str,
 }
 
-/// What a development cluster is reached by.
+/// The addresses and credentials for connecting to a running development cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DevCluster {
-    /// The profile of a client.
+    /// The path of the client profile.
     pub profile: PathBuf,
-    /// The profile of an administrator.
+    /// The path of the administrator profile.
     pub admin_profile: PathBuf,
-    /// Names of the nodes, in their order.
+    /// The names of the nodes, ordered by node number.
     pub names: Vec<String>,
-    /// Their control addresses.
+    /// The control address of each node.
     pub nodes: Vec<SocketAddr>,
-    /// Addresses of their HTTP doors.
+    /// The HTTP address of each node.
     pub http: Vec<SocketAddr>,
-    /// Where the S3 door of the first node is, and a key for it: its id and its secret.
+    /// The first node's S3 address, with an access key ID and its secret.
     pub s3: Option<(SocketAddr, String, String)>,
-    /// The directory had a cluster from an earlier run.
+    /// Whether the directory already contained a cluster from an earlier run.
     pub reused: bool,
 }
 
-/// A development cluster did not start, or ended by itself.
+/// An error that prevents a development cluster from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum DevError {
-    /// A port number beyond 65,535.
+    /// The base port is outside the supported range.
     #[error("base port {0} leaves no room for the ports of the nodes; use 1024 to 65000")]
     Port(u16),
-    /// As many nodes as there may be.
+    /// The development cluster already has the maximum number of nodes.
     #[error("a development cluster has {NODES_MAX} nodes at most, and n{0} would be another one")]
     Full(u16),
-    /// A file or directory.
+    /// A file or directory operation failed.
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: std::io::Error },
-    /// Certificates cannot be made, or those that are there cannot be used.
+    /// Certificates cannot be created or loaded.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// A profile or a node's configuration.
+    /// A client profile cannot be written, or a node's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// A node did not start, or ended with an error.
+    /// A node failed to start or stopped with an error.
     #[error("node {name}: {source}")]
     Node { name: String, source: Box<NodeError> },
-    /// The nodes make no roster.
+    /// The nodes do not form a valid member list.
     #[error(transparent)]
     Roster(#[from] RosterError),
-    /// The roster makes no layout.
+    /// No partition layout can be computed for the nodes.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The creation of the cluster.
+    /// A node rejected the request to create or join the cluster.
     #[error("the cluster was not created: {0}")]
     Create(Failure),
-    /// The nodes did not find each other.
+    /// The nodes did not connect to each other in time.
     #[error("the nodes did not connect within {} s; `quorate status` shows what each of them sees", .0.as_secs())]
     NotConnected(Duration),
 }
@@ -127,7 +127,7 @@ impl DevError {
     }
 }
 
-/// Runs a development cluster until Ctrl-C or SIGTERM; `ready` is called once it takes requests.
+/// Runs a development cluster until Ctrl-C or SIGTERM. Calls `ready` once the cluster accepts requests.
 pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), DevError> {
     if options.base_port < 1024 || options.base_port > 65_000 {
         return Err(DevError::Port(options.base_port));
@@ -135,7 +135,7 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     let certs = options.dir.join("certs");
     fs::create_dir_all(&certs).map_err(|source| DevError::file(&certs, source))?;
     if options.dir.ends_with(".quorate") {
-        // One that others can write is not trusted by whoever finds the profile in it; an older umask left some.
+        // Profile discovery rejects a directory that other users can write, which a permissive umask may have created.
         let restricted = fs::set_permissions(&options.dir, fs::Permissions::from_mode(0o700));
         restricted.map_err(|source| DevError::file(&options.dir, source))?;
     }
@@ -157,7 +157,8 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     result
 }
 
-/// Makes a certificate for one more node; whoever runs the cluster in this directory then starts it. Its name.
+/// Creates the certificate of a new node and returns the node's name. The `quorate dev` process that runs in `dir`
+/// notices the certificate and starts the node.
 pub fn add_node(dir: &Path) -> Result<String, DevError> {
     let certs = dir.join("certs");
     let number = next_number(&certs)?;
@@ -165,18 +166,18 @@ pub fn add_node(dir: &Path) -> Result<String, DevError> {
     Ok(node_name(number))
 }
 
-/// The nodes of this process.
+/// The supervisor of the nodes in a `quorate dev` process.
 struct DevRunner<'a> {
     options: &'a DevOptions,
     certs: PathBuf,
-    /// By number, from 1.
+    /// The running nodes by node number, starting at 1.
     nodes: BTreeMap<u16, Node>,
-    /// The key of the S3 door that was made for whoever runs the cluster: its id and its secret.
+    /// The ID and secret of the automatically created S3 access key.
     s3_key: (String, String),
 }
 
 impl DevRunner<'_> {
-    /// Starts each node that has a certificate and does not run, and cleans up those that turn out to have left.
+    /// Starts each node that has a certificate but is not running, and cleans up nodes that turn out to have left.
     fn start(&mut self) -> Result<(), DevError> {
         let numbers = node_numbers(&self.certs)?;
         let nodes = u16::try_from(numbers.len()).unwrap_or(u16::MAX);
@@ -209,7 +210,8 @@ impl DevRunner<'_> {
         Ok(())
     }
 
-    /// Creates the cluster, or takes nodes in again that have lost their directory. One that was never in it waits.
+    /// Creates the cluster, or rejoins members that lost their data directory. Nodes that were never added keep
+    /// waiting.
     fn bootstrap(&self) -> Result<(), DevError> {
         let member = self.nodes.values().find(|node| node.is_member());
         let existing = member.and_then(|node| Some((node.state()?.spec?, node.metadata()?)));
@@ -240,7 +242,7 @@ impl DevRunner<'_> {
         Ok(())
     }
 
-    /// Returns when a signal says to stop, or a node has ended that was not to leave.
+    /// Supervises the nodes until a stop signal arrives or a node fails.
     fn wait(&mut self) -> Result<(), DevError> {
         let mut result = Ok(());
         let waited = super::run::wait_for_stop(|| {
@@ -250,7 +252,7 @@ impl DevRunner<'_> {
         result.and(waited.map_err(|source| DevError::node("dev".to_owned(), source)))
     }
 
-    /// Starts nodes that were added, and clears up after those that have left.
+    /// Starts newly added nodes and deletes the files of nodes that have left.
     fn poll_nodes(&mut self) -> Result<(), DevError> {
         let finished: Vec<u16> =
             self.nodes.iter().filter(|(_, node)| node.is_finished()).map(|(number, _)| *number).collect();
@@ -269,7 +271,7 @@ impl DevRunner<'_> {
         Ok(())
     }
 
-    /// A node that has left needs another certificate and another directory to come back.
+    /// Deletes the certificate, key and data of a node that has left, since a removed node can never rejoin.
     fn remove_node_files(&self, number: u16) -> Result<(), DevError> {
         let certificate = self.certs.join(format!("{}.crt", node_name(number)));
         let marked = fs::rename(&certificate, certificate.with_extension(REMOVED_EXTENSION));
@@ -301,7 +303,8 @@ impl DevRunner<'_> {
         Ok(DevCluster { profile, admin_profile, names: numbers().map(node_name).collect(), nodes, http, s3, reused })
     }
 
-    /// The same, made anew unless a node knows it. Nodes that are added hear of it from the others.
+    /// Returns the ID and secret of the `dev` S3 access key, creating it if no node has it. Nodes that are added later
+    /// receive it from their peers.
     fn ensure_s3_key(&self) -> Result<(String, String), DevError> {
         let mut keys = AccessKeys::default();
         // A node that is leaving can stop at any time.
@@ -324,7 +327,7 @@ impl DevRunner<'_> {
     }
 }
 
-/// Deletes the files of all nodes that are marked as removed. The mark goes last, so this can be repeated.
+/// Deletes the files of all nodes that are marked as removed. The marker is deleted last, so this is safe to repeat.
 fn delete_removed_nodes(dir: &Path, certs: &Path) -> Result<(), DevError> {
     let check = |path: &Path, deleted: std::io::Result<()>| match deleted {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(DevError::file(path, source)),
@@ -352,13 +355,13 @@ fn http_address(options: &DevOptions, number: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, options.base_port + HTTP_OFFSET + number - 1).into()
 }
 
-/// The S3 door of a node: the TCP port with the number of its control port, which is UDP. Those of later nodes are
-/// taken by HTTP.
+/// Returns a node's S3 address, which is the TCP port with the same number as its UDP control port. Returns `None`
+/// after the eighth node, where those ports would collide with the HTTP ports.
 fn s3_address(options: &DevOptions, number: u16) -> Option<SocketAddr> {
     (number <= HTTP_OFFSET / PORT_STEP).then(|| control_address(options, number))
 }
 
-/// The numbers of the nodes that have a certificate, rising.
+/// Returns the numbers of the nodes that have a certificate.
 fn node_numbers(certs: &Path) -> Result<BTreeSet<u16>, DevError> {
     numbered_files(certs, "crt")
 }
@@ -370,13 +373,13 @@ fn numbered_files(certs: &Path, extension: &str) -> Result<BTreeSet<u16>, DevErr
     for entry in fs::read_dir(certs).map_err(file_error)? {
         let file = entry.map_err(file_error)?.file_name();
         let name = file.to_str().and_then(|file| file.strip_suffix(extension)?.strip_suffix('.')?.strip_prefix('n'));
-        // A leading zero would be another name for the same node.
+        // Node numbers start at 1.
         numbers.extend(name.and_then(|number| number.parse::<u16>().ok()).filter(|number| *number > 0));
     }
     Ok(numbers)
 }
 
-/// The number of the next node: one that none has had.
+/// Returns a node number that was never used before, or an error if the cluster is full.
 fn next_number(certs: &Path) -> Result<u16, DevError> {
     let after = |numbers: &BTreeSet<u16>| numbers.last().map_or(1, |last| last + 1);
     let recorded = fs::read_to_string(certs.join(NEXT_NODE_FILE)).ok().and_then(|text| text.trim().parse().ok());
@@ -387,7 +390,7 @@ fn next_number(certs: &Path) -> Result<u16, DevError> {
     Ok(number)
 }
 
-/// Whatever is missing of the certificates; what is there stays. `nodes` are made for a new cluster.
+/// Creates the CA, client and administrator certificates if they are missing, and issues `nodes` node certificates.
 fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
     let now = CertTime::now();
     // `replace` renames the certificate into place last, and overwrites a key that an interrupted start left behind.
@@ -414,14 +417,14 @@ fn issue_nodes(authority: &Authority, certs: &Path, numbers: std::ops::Range<u16
     Ok(())
 }
 
-/// The configuration that a `quorate server` of this node would have.
+/// Builds the server configuration of a development node.
 fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<ServerConfig, DevError> {
     let certs = fs::canonicalize(certs).map_err(|source| DevError::file(certs, source))?;
     let dir = fs::canonicalize(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
     let name = node_name(number);
     let files = CredentialFiles::named(&certs, &name);
     let s3 = s3_address(options, number).map(|address| format!("[s3]\nlisten = \"{address}\"\ntls = \"off\"\n"));
-    // Through the parser, so that a development node and a real one differ in nothing.
+    // Use the real parser, so that development nodes get the same defaults and validation as production nodes.
     let text = format!(
         "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\npurge_after = \"{}\"\n\
          [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\n{}\
@@ -440,7 +443,7 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     Ok(ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?)
 }
 
-/// A path as a TOML string.
+/// Formats a path as a TOML string.
 fn quoted(path: &Path) -> String {
     toml::Value::String(path.display().to_string()).to_string()
 }

@@ -1,8 +1,8 @@
-//! The watch over the disk's free space.
+//! Monitoring of free disk space.
 //!
-//! A full disk is met long before the disk is full: at the reserve new values and hints are refused, at half of it
-//! copies that would make items larger (`shard::DiskLevel`). What is left is for deletes, for the files that a
-//! flush or a compaction writes before it may remove others, and for a restart, which has to write its log out.
+//! A node restricts writes well before the disk is full (see [`DiskLevel`]). Below the reserve, it rejects new values
+//! and hints. Below half of the reserve, it also rejects replication that would enlarge an item. The remaining space is
+//! for deletes, for the temporary needs of flushes and compactions, and for flushing the write-ahead log at a restart.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -13,16 +13,16 @@ use quorate_shard::{DiskLevel, DiskSpace};
 
 use crate::error::NodeError;
 
-/// Between two looks: a disk that takes 1 GiB a second fills half of the default reserve in one.
+/// The interval between free space checks. Writing 1 GiB/s consumes half of a 1 GiB reserve in this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The default reserve: at least this, ..
+/// The lower bound of the default disk reserve in bytes, except on very small disks.
 const RESERVE_MIN: u64 = 1 << 30;
-/// .. a fiftieth of the disk, ..
+/// The divisor of the disk size that gives the default reserve (2%).
 const RESERVE_DIVISOR: u64 = 50;
-/// .. and at most an eighth of it.
+/// The divisor of the disk size that caps the default reserve on small disks.
 const RESERVE_CAP_DIVISOR: u64 = 8;
 
-/// The free space of the file system with the data directory, as it was last seen.
+/// The monitor of free space on the data directory's file system.
 #[derive(Debug)]
 pub(crate) struct DiskSpaceMonitor {
     path: PathBuf,
@@ -31,17 +31,17 @@ pub(crate) struct DiskSpaceMonitor {
 }
 
 impl DiskSpaceMonitor {
-    /// Not looked at yet.
+    /// Creates a monitor without taking a measurement. `configured` overrides the default reserve.
     pub(crate) fn new(path: &Path, configured: Option<ByteSize>) -> Self {
         Self { path: path.to_owned(), configured, last: Mutex::default() }
     }
 
-    /// What was seen last.
+    /// Returns the latest measurement of free disk space.
     pub(crate) fn last(&self) -> (DiskLevel, DiskSpace) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Measures. What cannot be measured is as it was. May wait for the disk: not for a thread that must not.
+    /// Measures free disk space, keeping the previous result on error. May block on the disk.
     pub(crate) fn measure(&self) -> (DiskLevel, DiskSpace) {
         let stat = match rustix::fs::statvfs(&self.path) {
             Ok(stat) => stat,
@@ -63,7 +63,7 @@ impl DiskSpaceMonitor {
         *last
     }
 
-    /// Why this node takes less than usual, for people.
+    /// Returns a message for operators if low disk space is restricting writes.
     pub(crate) fn warning(&self) -> Option<String> {
         let (level, DiskSpace { free, reserve }) = self.last();
         let effect = match level {
@@ -88,7 +88,7 @@ fn log_level_change(before: DiskLevel, level: DiskLevel, DiskSpace { free, reser
     }
 }
 
-/// Measures the disk for as long as the node runs, off the control thread: a disk that hangs must not hold that.
+/// Calls `measure` periodically on a blocking thread, so that a hung disk cannot stall the control thread.
 pub(crate) async fn watch_disk(measure: impl Fn() + Clone + Send + 'static) {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -100,7 +100,8 @@ pub(crate) async fn watch_disk(measure: impl Fn() + Clone + Send + 'static) {
     }
 }
 
-/// A full disk looks like a broken one to whoever writes to it; for people it is another thing.
+/// Converts an I/O error caused by a full disk to [`NodeError::DiskFull`], so that it is not mistaken for a disk
+/// failure.
 pub(crate) fn map_disk_full(error: NodeError, data_dir: &Path) -> NodeError {
     let text = error.to_string();
     if !text.contains("No space left on device") || matches!(error, NodeError::DiskFull { .. }) {
@@ -110,7 +111,7 @@ pub(crate) fn map_disk_full(error: NodeError, data_dir: &Path) -> NodeError {
     NodeError::DiskFull { path: data_dir.to_owned(), free, text }
 }
 
-/// The reserve of a disk of so many bytes.
+/// Returns the default reserve in bytes for a disk of `total` bytes.
 fn default_reserve(total: u64) -> u64 {
     (total / RESERVE_DIVISOR).max(RESERVE_MIN).min(total / RESERVE_CAP_DIVISOR)
 }
@@ -120,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserve_is_a_fiftieth_but_at_least_a_gibibyte_and_at_most_an_eighth() {
+    fn default_reserve_is_two_percent_within_its_bounds() {
         const GIB: u64 = 1 << 30;
         for (total, reserve) in [(0, 0), (2 * GIB, GIB / 4), (8 * GIB, GIB), (40 * GIB, GIB), (1000 * GIB, 20 * GIB)] {
             assert_eq!(default_reserve(total), reserve, "of {total}");
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn space_of_a_directory_is_seen_and_that_of_none_is_as_it_was() {
+    fn measure_reports_free_space_and_keeps_last_value_on_error() {
         let dir = tempfile::tempdir().unwrap();
         let disk = DiskSpaceMonitor::new(dir.path(), Some(ByteSize::new(u64::MAX)));
         let (level, space) = disk.measure();

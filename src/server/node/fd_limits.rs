@@ -1,52 +1,54 @@
-//! File descriptors: how many this process may have, and which part of a node may have how many of them.
+//! Divides the process's file descriptor limit among the components of a node.
 //!
-//! Table files, the log, QUIC's sockets and HTTP connections draw on one limit of the process. Whoever meets it fails,
-//! and where that is the log, the node ends. So strangers who connect must never be what uses it up:
+//! SST files, the write-ahead log, QUIC sockets and HTTP connections share one limit. The node stops if it cannot open
+//! a log file, so incoming connections must never be able to exhaust the limit.
 //!
-//! ```text
-//!   the limit, raised to its hard end at start, shared by the nodes of the process (`quorate dev` has three)
-//!     fixed        the log, sockets, runtimes of the shards, files that are read now and then
-//!     two thirds   of the rest: table files, which RocksDB closes and opens again
-//!     one third    of the rest: connections of the HTTP door
-//! ```
+//! At startup, the soft limit is raised to the hard limit and split evenly among the nodes of the process
+//! (`quorate dev` runs several). Each node divides its share as follows:
+//!
+//! - A fixed reserve for the log, sockets, shard runtimes and occasional file reads.
+//! - Two thirds of the rest for SST files, which RocksDB closes and reopens as needed.
+//! - One third of the rest for HTTP connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::error::NodeError;
 
-/// What a node needs beside table files and HTTP connections: RocksDB's log, manifest, locks and the files that a flush
-/// or a compaction writes, the threads of control and HTTP, and files of configuration and `/proc` that are read.
+/// File descriptors reserved per node for RocksDB's log, manifest, locks and flush or compaction outputs, for the
+/// control and HTTP threads, and for reading configuration and `/proc` files.
 const NODE_RESERVED_FDS: u64 = 64;
-/// What a shard needs: its socket, and its runtime's three.
+/// File descriptors reserved per shard, for its socket and the three descriptors of its runtime.
 const SHARD_RESERVED_FDS: u64 = 6;
-/// Table files that a node can work with: a few of its newest, each opened again when it is asked for.
+/// Minimum number of SST files that RocksDB must be able to keep open. It reopens the others on demand.
 const TABLE_FILES_MIN: u64 = 64;
-/// Connections below which a door is none: a scrape, a probe and some clients.
+/// Minimum number of HTTP connections: enough for a scrape, a health probe and a few clients.
 const CONNECTIONS_MIN: u64 = 32;
-/// From here on RocksDB keeps all of its files open: eight terabytes in files of 32 MiB.
+/// The SST descriptor budget at which RocksDB may keep all files open. It corresponds to 8 TiB in 32 MiB files.
 const TABLE_FILES_UNLIMITED_FROM: u64 = 262_144;
 
-/// How a node's part of the limit is divided.
+/// A node's file descriptor budgets for SST files and HTTP connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FdLimits {
-    /// Table files that RocksDB keeps open; none: all of them.
+    /// Maximum number of SST files that RocksDB keeps open, or `None` for no limit.
     pub(crate) table_files: Option<usize>,
-    /// Connections of the HTTP door, all listeners together.
+    /// Maximum number of HTTP connections, across all listeners.
     pub(crate) connections: usize,
 }
 
 impl FdLimits {
-    /// Raises the process's limit as far as it goes, and divides it.
+    /// Raises the process's open file limit as far as possible and returns the budgets of one node.
     ///
     /// # Errors
-    /// [`NodeError::FdLimitTooLow`] when not even an idle node could live with it.
+    ///
+    /// Returns [`NodeError::FdLimitTooLow`] if the limit is too low even for an idle node.
     pub(crate) fn allocate(nodes: u16, shards: u16) -> Result<Self, NodeError> {
         let limit = raise_limit();
         let divided = Self::divide(limit, nodes, shards);
         divided.ok_or_else(|| NodeError::FdLimitTooLow { limit, needed: min_limit(nodes, shards) })
     }
 
-    /// The part of each of `nodes` nodes; none when it is too small.
+    /// Returns the budgets of one of `nodes` nodes that share `limit` descriptors, or `None` if they would be too
+    /// small.
     fn divide(limit: u64, nodes: u16, shards: u16) -> Option<Self> {
         let free = (limit / u64::from(nodes.max(1))).checked_sub(reserved_fds(shards))?;
         let connections = free / 3;
@@ -66,14 +68,14 @@ fn reserved_fds(shards: u16) -> u64 {
     NODE_RESERVED_FDS + SHARD_RESERVED_FDS * u64::from(shards)
 }
 
-/// The smallest limit that [`FdLimits::divide`] takes.
+/// Returns the smallest open file limit that [`FdLimits::divide`] accepts.
 fn min_limit(nodes: u16, shards: u16) -> u64 {
     let rest = (CONNECTIONS_MIN * 3).max(TABLE_FILES_MIN * 3 / 2);
     u64::from(nodes.max(1)) * (reserved_fds(shards) + rest)
 }
 
-/// Raises the soft limit to the hard one, and returns what it is then. The soft one is 1,024 by custom, for programs
-/// that use select(2), which cannot name more; this one does not.
+/// Raises the soft open file limit to the hard limit and returns the resulting limit. The customary soft limit of 1,024
+/// exists for select(2), which this program does not use.
 fn raise_limit() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let (soft, hard) = (current.unwrap_or(u64::MAX), maximum.unwrap_or(u64::MAX));
@@ -89,17 +91,18 @@ fn raise_limit() -> u64 {
     }
 }
 
-/// A process without descriptors looks like a broken disk to whoever writes to it; for people it is another thing.
+/// Converts an I/O error caused by the open file limit to [`NodeError::OutOfFds`], so that it is not mistaken for a
+/// disk failure.
 pub(crate) fn map_fd_exhaustion(error: NodeError) -> NodeError {
     let text = error.to_string();
-    // The whole system's limit has the same words and more: nothing of this process's helps there.
+    // Exclude the system-wide limit (ENFILE), where raising this process's limit would not help.
     if !text.contains("Too many open files") || text.contains("Too many open files in system") {
         return error;
     }
     if matches!(error, NodeError::OutOfFds { .. }) {
         return error;
     }
-    // What stands before it blames the disk.
+    // Drop the prefix, which wrongly blames the disk.
     let text = text.find("IO error").and_then(|at| text.get(at..)).unwrap_or(&text).to_owned();
     NodeError::OutOfFds { limit: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX), text }
 }
@@ -109,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_has_its_share_and_all_together_stay_within_the_limit() {
+    fn budgets_add_up_to_at_most_the_limit() {
         for (limit, nodes, shards) in [(1024, 1, 1), (1024, 3, 1), (1024, 1, 64), (4096, 3, 8), (20_000, 1, 2)] {
             let FdLimits { table_files, connections } = FdLimits::divide(limit, nodes, shards).unwrap();
             let used = reserved_fds(shards) + (table_files.unwrap() + connections) as u64;
@@ -119,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn smallest_limit_that_is_named_is_enough_and_one_less_is_not() {
+    fn reported_minimum_limit_is_exact() {
         for (nodes, shards) in [(1, 1), (1, 64), (3, 1), (3, 4)] {
             let needed = min_limit(nodes, shards);
             assert!(FdLimits::divide(needed, nodes, shards).is_some(), "{needed} for {nodes} and {shards}");
@@ -128,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn running_out_of_descriptors_is_not_called_a_broken_disk() {
+    fn descriptor_exhaustion_is_not_reported_as_disk_failure() {
         let disk = |text: &str| map_fd_exhaustion(NodeError::Disk(text.to_owned()));
         let text = disk("IO error: While open a file: 000012.sst: Too many open files").to_string();
         assert!(text.contains("LimitNOFILE") && text.contains("ulimit -n"), "{text}");

@@ -1,12 +1,12 @@
-//! What the cluster has become since this node joined it: other members, another layout, other settings of tables.
+//! Changes to the cluster metadata: members, layout and table settings.
 //!
 //! ```text
 //!   an administrator's Change, at any member --+
-//!   another member's charter, by gossip -------+-> joined with this node's -> on the disk -> shards, links, gossip
+//!   another member's metadata, by gossip ------+-> merged with the local copy -> persisted -> shards, links, gossip
 //! ```
 //!
-//! Nobody leads: whoever knows more tells it, and all end with the same charter (`ring::ClusterMetadata`). The shards
-//! then move their partitions by themselves (`shard::rebalance`).
+//! There is no leader. Members exchange and merge their [`ClusterMetadata`] until all converge. Each shard then
+//! rebalances its own partitions (see `shard::rebalance`).
 
 use std::time::Duration;
 
@@ -24,12 +24,12 @@ use crate::cluster::gossip::send_metadata;
 use crate::cluster::rpc::sync_member_links;
 use crate::error::NodeError;
 
-/// How often a node that is to leave looks whether it has anything left, and tells the others when it has not.
+/// The interval at which a leaving node checks whether it still holds data and, if not, announces its departure.
 const LEAVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ControlPlane {
-    /// An administrator wants another layout in place of the one that is expected, or other members. One that is in
-    /// force already is success.
+    /// Applies an administrator's change of the members or layout, provided that the current layout is `expected`.
+    /// Repeating an applied change succeeds. Returns the encoded metadata.
     pub(super) async fn change_layout(&mut self, expected: LayoutId, next: ClusterMetadata) -> Result<Bytes, Failure> {
         let Some(ours) = self.shared.metadata() else {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
@@ -56,7 +56,8 @@ impl ControlPlane {
         Ok(self.shared.metadata().map(|metadata| metadata.to_record().into()).unwrap_or_default())
     }
 
-    /// An administrator gives a table other settings, in place of those that are expected.
+    /// Applies an administrator's change of a table's settings, unless they were modified concurrently. Returns the
+    /// encoded settings of all tables.
     pub(super) async fn change_table(&mut self, author: &str, change: &TableChange) -> Result<Bytes, Failure> {
         let bad_input = |error: &dyn std::fmt::Display| Failure::new(FailureCode::BadInput, error.to_string());
         let (Some(metadata), Some(view)) = (self.shared.metadata(), self.shared.view()) else {
@@ -98,12 +99,13 @@ impl ControlPlane {
         tracing::info!(table = name.as_str(), settings = ?change.settings, author, "the settings of a table change");
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
         self.merge_metadata(ClusterMetadata::clone(&metadata).with_tables(next)).await.map_err(unreadable)?;
-        // Gossip would find the difference, a little later.
+        // Push the change now instead of waiting for gossip to detect it.
         self.shared.links().keys().for_each(|member| send_metadata(&self.shared, *member));
         Ok(self.shared.view().map(|view| view.tables().to_record()).unwrap_or_default())
     }
 
-    /// Somebody's charter: what it has more than this node's own is followed once it is on the disk.
+    /// Merges cluster metadata into the local copy, persists the result, and then applies it to shards, links and
+    /// gossip.
     pub(super) async fn merge_metadata(&mut self, theirs: ClusterMetadata) -> Result<(), MetaError> {
         let Some(ours) = self.shared.metadata() else { return Ok(()) };
         let next = ClusterMetadata::clone(&ours).join(theirs);
@@ -137,7 +139,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// A member told its charter, and may want to know this node's.
+    /// Merges a member's cluster metadata, and replies with the result if the member requested it.
     pub(super) async fn handle_peer_metadata(
         &mut self,
         theirs: ClusterMetadata,
@@ -146,14 +148,14 @@ impl ControlPlane {
         self.leave_acknowledged |= theirs.registry().removal(self.shared.node).is_some();
         self.merge_metadata(theirs).await?;
         if let (Some(reply_tx), Some(metadata)) = (reply_tx, self.shared.metadata()) {
-            // Whoever asked may be gone by now.
+            // The requester may have disconnected.
             drop(reply_tx.send(metadata.to_record().into()));
         }
         Ok(())
     }
 
-    /// Whether this node, which an administrator wants to leave, has given away all that it held, and others know that
-    /// it is gone. It says so itself, and for ever: what may surface on its disk later is of the past.
+    /// Advances this node's graceful departure from the cluster. Once it has handed over all data, the node records its
+    /// own permanent removal. Returns `true` when another member has confirmed the removal and the node can stop.
     pub(super) async fn poll_leave(&mut self) -> Result<bool, NodeError> {
         let (me, now) = (self.shared.node, self.shared.clock.instant());
         let Some(metadata) = self.shared.metadata() else { return Ok(false) };

@@ -1,11 +1,9 @@
-//! A node: one control thread, one of the HTTP door, one per shard, one store; from the first port to the last flush.
+//! The lifecycle of a node, which consists of a control thread, an HTTP thread, one thread per shard and a store.
 //!
-//! ```text
-//!   start: credentials, store, boot, ports           an error names what and the way out; nothing runs
-//!   waiting: the control port talks to administrators    -- Create --> member
-//!   member: shards serve, links to the other members
-//!   stop: no new requests, finish, fsync, close      exit 0
-//! ```
+//! 1. Start: load the credentials, open the store, record the boot and bind the ports. On error, nothing keeps running.
+//! 2. Waiting: the control port accepts only administrators, until one sends `Create` or `Join`.
+//! 3. Member: the shards serve requests, and the node keeps links to the other members.
+//! 4. Stop: reject new requests, finish those in flight, fsync and close the store.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -46,7 +44,7 @@ pub mod reload;
 pub mod run;
 pub mod startup_phase;
 
-/// A running node.
+/// A handle to a running node.
 #[derive(Debug)]
 pub struct Node {
     shared: Arc<NodeShared>,
@@ -56,7 +54,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node. Returns once its ports are open and, if it belongs to a cluster, its shards serve.
+    /// Starts a node. Returns once its ports are open and, if it belongs to a cluster, its shards are running.
     pub fn start(options: NodeOptions) -> Result<Self, NodeError> {
         let (stop, stopped) = watch::channel(false);
         let (commands, command_rx) = mpsc::channel(COMMAND_QUEUE_MAX);
@@ -71,13 +69,13 @@ impl Node {
         }
     }
 
-    /// Who the node is.
+    /// Returns the node's ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.shared.node
     }
 
-    /// Whether it belongs to a cluster.
+    /// Returns whether the node belongs to a cluster.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.shared.view().is_some()
@@ -89,25 +87,25 @@ impl Node {
         self.shared.is_admitted()
     }
 
-    /// Whether links to all other members are up.
+    /// Returns whether the links to all other members are up.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.shared.status().peers.iter().all(|peer| peer.connected)
     }
 
-    /// Makes it a member, as an administrator's `Create` does.
+    /// Makes the node an initial member of a new cluster, like an administrator's `Create` request.
     pub fn create(&self, spec: ClusterSpec) -> Result<NodeState, Failure> {
         let layout = Layout::initial(&spec.roster, spec.parameters);
         let bootstrap = layout.and_then(|layout| Bootstrap::new(spec, &layout.to_record()));
         self.bootstrap(bootstrap.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?)
     }
 
-    /// Makes it a member of a cluster that there is, as an administrator's `Join` does.
+    /// Makes the node a member of an existing cluster, like an administrator's `Join` request.
     pub fn join_cluster(&self, spec: &ClusterSpec, metadata: ClusterMetadata) -> Result<NodeState, Failure> {
         self.bootstrap(Bootstrap::joining(spec, metadata))
     }
 
-    /// Who is a member of its cluster, and who is to own what.
+    /// Returns the cluster metadata, or `None` if the node has not joined a cluster.
     #[must_use]
     pub fn metadata(&self) -> Option<ClusterMetadata> {
         self.shared.metadata().map(|metadata| ClusterMetadata::clone(&metadata))
@@ -121,7 +119,7 @@ impl Node {
             && reply_rx.blocking_recv().is_ok()
     }
 
-    /// Gives it more access keys of the S3 door, as an administrator does. All that there are then.
+    /// Merges S3 access keys into the node's key set, persists the result and returns it.
     pub fn merge_access_keys(&self, new_keys: AccessKeys) -> Result<AccessKeys, Failure> {
         let (reply_tx, reply_rx) = oneshot::channel();
         let stopping = || Failure::new(FailureCode::Stopping, "this node is stopping");
@@ -136,7 +134,7 @@ impl Node {
         reply_rx.blocking_recv().unwrap_or_else(|_| Err(stopping()))
     }
 
-    /// What created it, if anything did.
+    /// Returns the node's identity and cluster spec, or `None` if the node has stopped.
     #[must_use]
     pub fn state(&self) -> Option<NodeState> {
         let (reply_tx, reply_rx) = oneshot::channel();
@@ -144,36 +142,36 @@ impl Node {
         reply_rx.blocking_recv().ok()
     }
 
-    /// Feels whether its threads and its disk answer.
+    /// Creates a health check that probes the node's threads and disk.
     pub(crate) fn health_check(&self, data_dir: &Path) -> std::io::Result<HealthCheck> {
         HealthCheck::new(self.shared.clone(), self.commands.clone(), data_dir)
     }
 
-    /// Tells it to stop: no new requests, finish what is under way.
+    /// Starts a graceful shutdown without waiting for it. Requests in flight are allowed to finish.
     pub fn stop(&self) {
         if self.stop.send(true).is_err() {
             tracing::debug!("the node has ended already");
         }
     }
 
-    /// Where one asks it to look at its certificate files now.
+    /// Returns the handle that triggers a reload of the node's certificate files.
     pub(crate) fn cert_reload(&self) -> Arc<CertReloadHandle> {
         self.shared.cert_reload.clone()
     }
 
-    /// Has requests that take this long noted in the log, from now on.
+    /// Returns a callback that sets the threshold of the slow-request log.
     pub(crate) fn slow_log_setter(&self) -> impl Fn(Option<Duration>) + 'static {
         let shared = self.shared.clone();
         move |threshold| shared.set_slow_log_threshold(threshold)
     }
 
-    /// Whether it has ended, by itself or because it was told to.
+    /// Returns whether the node has stopped, for any reason.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.thread.is_finished()
     }
 
-    /// Waits for its end, and says how it was.
+    /// Waits for the node to stop, and returns the error that stopped it, if any.
     pub fn join(self) -> Result<(), NodeError> {
         self.thread.join().unwrap_or(Err(NodeError::Panicked))
     }
@@ -209,7 +207,7 @@ fn control_thread(
 }
 
 impl ControlPlane {
-    /// Carries out orders until the node is told to stop or a shard ends by itself.
+    /// Handles commands and periodic work until the node is stopped, leaves the cluster or loses a shard thread.
     async fn run(
         &mut self,
         mut command_rx: mpsc::Receiver<ControlCommand>,
@@ -222,7 +220,7 @@ impl ControlPlane {
                     Some(command) => self.handle_command(command).await?,
                     None => return Ok(()),
                 },
-                // An error means that the node was dropped: nobody can stop it any more, so it stops.
+                // An error means that the `Node` handle was dropped. Stop now, because no stop signal can arrive later.
                 changed = stopped.changed() => {
                     if changed.is_err() || *stopped.borrow() {
                         return Ok(());
@@ -262,7 +260,7 @@ impl ControlPlane {
                 if !check_reply.unknown.is_empty() {
                     tracing::error!(member = %node, "a member came back with another disk, or an older copy of it");
                 }
-                // What is remembered is on the disk before it is told.
+                // Persist the peer's epoch before confirming it.
                 self.flush_epoch_outputs().await?;
                 if reply_tx.send(check_reply).is_err() {
                     tracing::debug!(member = %node, "the asker is gone");
@@ -294,7 +292,8 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Once, fsynced; the same content again is success, other content is refused with both ids.
+    /// Makes this node a cluster member and persists the result. Repeating the request succeeds, but a request for a
+    /// different cluster spec fails with `Conflict`.
     async fn create(&mut self, bootstrap: Bootstrap) -> Result<NodeState, Failure> {
         let spec = bootstrap.spec.clone();
         if let Some(current) = &self.spec {
@@ -314,7 +313,8 @@ impl ControlPlane {
         }
         self.validate_spec(&spec)?;
         let disk_failed = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
-        // Before it is a member: a node that had another disk must not count because it ends here.
+        // Persist the verification state before the membership. Otherwise, a crash in between could let a node with a
+        // replaced disk count toward read quorums.
         let joined = self.join(&spec.roster, true).await;
         joined.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
         let store = self.store.as_ref().ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
@@ -327,8 +327,8 @@ impl ControlPlane {
         Ok(self.state())
     }
 
-    /// Takes other keys of context tokens: on the disk first, for whoever is given a context may bring it back after a
-    /// restart.
+    /// Replaces the keys that authenticate context tokens. The keys are persisted before use, because clients may
+    /// present a token after the node restarts.
     fn rekey(&mut self, rekey: &RekeyRequest) -> Result<NodeState, Failure> {
         let Some(spec) = &mut self.spec else {
             let text = "this node does not belong to a cluster yet, so it has no keys; run `quorate cluster create`";

@@ -1,19 +1,19 @@
-//! A reload: what a running node takes from its configuration on SIGHUP.
+//! Configuration reload on SIGHUP.
 //!
-//! Whoever can change while the node runs subscribes, with the fields that it looks at. On SIGHUP the file and the
-//! environment are read and checked as at a start, and every subscriber is handed the result. A configuration that is
-//! refused changes nothing; so does a subscriber that refuses its part. Fields that nobody looks at are named: they
-//! wait for a restart.
+//! Each reloadable component subscribes with the fields that it uses. On SIGHUP, the file and the environment are
+//! validated as at startup, and every subscriber receives the result. An invalid configuration changes nothing, and a
+//! subscriber that fails keeps its old settings. Changed fields without a subscriber are reported as requiring a
+//! restart.
 
 use quorate_config::{ConfigError, ServerConfig};
 
-/// What a subscriber made of a configuration: a word on what is different now, nothing, or why it keeps what it had.
+/// The result of reloading one component: a description of the change, `None` if nothing changed, or an error message.
 pub type ReloadResult = Result<Option<String>, String>;
 
 type ConfigLoader = Box<dyn FnMut() -> Result<ServerConfig, ConfigError>>;
 type ReloadCallback = Box<dyn FnMut(&ServerConfig) -> ReloadResult>;
 
-/// Where a configuration comes from, and who takes it.
+/// The handler that reloads the configuration and passes it to subscribed components.
 pub struct ConfigReloader {
     initial: ServerConfig,
     load: ConfigLoader,
@@ -34,13 +34,13 @@ impl std::fmt::Debug for ConfigReloader {
 }
 
 impl ConfigReloader {
-    /// Of a node that was started with this configuration; `load` reads it again.
+    /// Creates a reloader for a node that started with `initial`. Each reload calls `load` to read the configuration.
     pub fn new(initial: ServerConfig, load: impl FnMut() -> Result<ServerConfig, ConfigError> + 'static) -> Self {
         Self { initial, load: Box::new(load), subscribers: Vec::new() }
     }
 
-    /// Somebody who changes while the node runs. `fields` are those that it looks at, as `log.level`; a subscriber is
-    /// called at every reload, also when they are what they were: a file that they name may have changed.
+    /// Registers a component that can apply changes to `fields`, such as `log.level`, without a restart. The callback
+    /// runs on every reload, even if the fields are unchanged, because a file that they name may have changed.
     pub fn subscribe(
         &mut self,
         name: &'static str,
@@ -50,7 +50,7 @@ impl ConfigReloader {
         self.subscribers.push(ReloadSubscriber { name, fields, callback: Box::new(callback) });
     }
 
-    /// Reloads, and says in a line what came of it.
+    /// Reloads the configuration and returns a one-line summary of the result.
     pub(crate) fn reload(&mut self) -> String {
         let config = match (self.load)() {
             Ok(config) => config,
@@ -105,7 +105,8 @@ mod tests {
         ServerConfig::parse(Path::new("/etc/quorate/quorate.toml"), text)
     }
 
-    /// A reload whose file is this text by now, with a subscriber to the log's level that refuses "debug".
+    /// Reloads `text` with a log level subscriber that rejects "debug". Returns the summary and the number of
+    /// callbacks.
     fn reload(text: &'static str) -> (String, usize) {
         let calls = Rc::new(RefCell::new(0));
         let counted = Rc::clone(&calls);
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn subscribers_take_their_fields_and_the_others_wait() {
+    fn reload_applies_subscribed_fields_and_reports_the_rest() {
         assert_eq!(reload(FILE), ("reloaded: nothing has changed".to_owned(), 1));
         let changed = FILE.replace("info", "warn").replace("shards = 1", "shards = 2").leak();
         let expected = "reloaded: log level: warn; changed and waiting for a restart: shards";
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn configuration_that_is_refused_reaches_nobody() {
+    fn invalid_configuration_is_not_passed_to_subscribers() {
         let (report, calls) = reload(FILE.replace("shards = 1", "shards = 99").leak());
         assert_eq!(calls, 0);
         assert!(report.starts_with("reload refused, everything stays as it is: /etc/quorate/quorate.toml:4: shards"));

@@ -1,4 +1,4 @@
-//! `quorate server`: one node until it is told to stop.
+//! `quorate server`: runs one node and handles signals.
 
 use std::time::Duration;
 
@@ -9,11 +9,12 @@ use super::reload::ConfigReloader;
 use super::{Node, NodeError, NodeOptions};
 use crate::systemd::supervisor::Supervisor;
 
-/// Between two looks whether a node has ended by itself.
+/// The interval at which the main thread checks whether the node has stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts a node, calls `ready` when it runs, and returns after SIGTERM or Ctrl-C, or when the node ends by itself.
-/// SIGHUP reloads; who started the process with a `NOTIFY_SOCKET` is told of all of it.
+/// Runs a node until SIGTERM or Ctrl-C, or until it fails or leaves the cluster. Calls `ready` after startup.
+///
+/// SIGHUP reloads the configuration. If `NOTIFY_SOCKET` is set, state changes are reported to systemd.
 pub fn run(options: NodeOptions, mut reloader: ConfigReloader, ready: impl FnOnce(&Node)) -> Result<(), NodeError> {
     let supervisor = Supervisor::from_env()?;
     let options = NodeOptions { phase_reporter: supervisor.phase_reporter(), ..options };
@@ -32,14 +33,14 @@ fn run_supervised(
     supervisor: &Supervisor,
 ) -> Result<(), NodeError> {
     let runtime = runtime()?;
-    // From here on a SIGHUP does not end the process; one that comes during the start is carried out after it. SIGTERM
-    // ends a start at once: nothing is acknowledged yet, and what it writes may be cut off anywhere.
+    // Install the SIGHUP handler first, so that a reload during startup is deferred instead of killing the process.
+    // SIGTERM still kills a starting node, which is safe: nothing is acknowledged yet, and startup tolerates crashes.
     let mut hangup = listen(&runtime, SignalKind::hangup())?;
     let (data_dir, slow_requests) = (options.config.data_dir.clone(), options.config.log.slow_requests);
     let node = Node::start(options)?;
     let mut stop = StopSignals::listen(&runtime)?;
     let cert_reload = node.cert_reload();
-    // It says itself what came of it: the files are read on a thread of their own.
+    // The certificate reloader runs asynchronously and logs its own result.
     reloader.subscribe("certificates", &[], move |_| {
         cert_reload.trigger();
         Ok(None)
@@ -75,7 +76,7 @@ fn run_supervised(
     node.join()
 }
 
-/// Returns when a signal says to stop, or this does, which is asked five times a second.
+/// Blocks until SIGTERM or Ctrl-C, or until `should_stop` returns `true`. It is polled every [`POLL_INTERVAL`].
 pub(crate) fn wait_for_stop(should_stop: impl FnMut() -> bool) -> Result<(), NodeError> {
     let runtime = runtime()?;
     let mut stop = StopSignals::listen(&runtime)?;
@@ -83,7 +84,7 @@ pub(crate) fn wait_for_stop(should_stop: impl FnMut() -> bool) -> Result<(), Nod
     Ok(())
 }
 
-/// SIGTERM and Ctrl-C. One that comes while nobody waits is there for the next who does.
+/// Listeners for SIGTERM and SIGINT. A signal that arrives between waits is kept for the next wait.
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,

@@ -1,35 +1,35 @@
-//! What a node is busy with, from its first step to its last: for `systemctl status`, and for how long it may take.
+//! The lifecycle phases of a node, reported to systemd for `systemctl status` and for extending timeouts.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// A stretch of a node's life.
+/// A phase in a node's lifecycle, from startup to shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodePhase {
-    /// Certificates and their key.
+    /// The node is loading its certificates and private key.
     ReadingCertificates,
-    /// The log of an unclean stop is replayed, damaged files are rebuilt.
+    /// The node is replaying the write-ahead log and rebuilding corrupt column families.
     RecoveringStorage,
-    /// UDP and HTTP.
+    /// The node is binding its UDP and HTTP ports.
     OpeningPorts,
-    /// Column families of the partitions that the node owns and has not made yet.
+    /// The node is creating the missing column families of its partitions.
     CreatingPartitions,
-    /// Clocks, logs and hints of the partitions are read.
+    /// The shards are loading their clocks, change logs and hints.
     StartingShards,
-    /// Nothing is served until an administrator creates the cluster.
+    /// The node serves no data until an administrator adds it to a cluster.
     Waiting,
-    /// Requests are served.
+    /// The node is a cluster member and serves requests.
     Member {
-        /// Partitions that the node owns.
+        /// The number of partitions that the node owns.
         partitions: usize,
     },
-    /// Requests are finished, what is in memory is flushed.
+    /// The node is finishing requests in flight and flushing to disk.
     Stopping,
 }
 
 impl NodePhase {
-    /// Whether this is work with an end, as opposed to a state to be in. Its time depends on the disk and on how much
-    /// there is, so it is extended while it goes on.
+    /// Returns whether this is a startup or shutdown step. Its duration depends on the disk and the data size, so the
+    /// systemd timeout is extended while it makes progress.
     #[must_use]
     pub const fn is_transient(self) -> bool {
         match self {
@@ -59,18 +59,18 @@ impl fmt::Display for NodePhase {
     }
 }
 
-/// Who is told of phases; nobody, by default.
+/// An optional callback for changes of a node's lifecycle phase. The default has no callback.
 #[derive(Clone, Default)]
 pub struct PhaseReporter(Option<Arc<dyn Fn(NodePhase) + Send + Sync>>);
 
 impl PhaseReporter {
-    /// Tells this function, on the node's own threads: it must not wait.
+    /// Creates a reporter that calls `callback` on the node's own threads, so the callback must not block.
     #[must_use]
     pub fn new(callback: impl Fn(NodePhase) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(callback)))
     }
 
-    /// Another phase has begun.
+    /// Reports that the node has entered `phase`.
     pub(crate) fn enter(&self, phase: NodePhase) {
         tracing::debug!(%phase, "phase");
         if let Some(callback) = &self.0 {

@@ -1,7 +1,7 @@
-//! Who may do what, and what nobody can: looked at before an operation begins.
+//! Authorization of S3 requests, and rejection of unsupported features before an operation starts.
 //!
-//! A condition that a server passes over is worse than none: two would believe that they hold one lock. So whatever
-//! would change what an operation means, and is not there, is refused by name.
+//! Silently ignoring a feature can be unsafe. For example, two clients that use conditional writes could both believe
+//! that they hold a lock. Unsupported headers that change an operation's meaning are therefore rejected by name.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ use super::operations::is_supported;
 use super::signature::{self, QueryPairs};
 use crate::state::NodeShared;
 
-/// The keys of the cluster, as this node knows them.
+/// The `s3s` hook that looks up access keys and checks their permissions.
 #[derive(Debug, Clone)]
 pub(super) struct S3Authorizer(pub(super) Arc<NodeShared>);
 
-/// Headers that mean something which is not there, by how they begin.
+/// Header name prefixes of unsupported S3 features, each with the feature's name for the error message.
 const UNSUPPORTED_HEADERS: &[(&str, &str)] = &[
     ("x-amz-server-side-encryption", "encryption by the server"),
     ("x-amz-object-lock-", "locks on objects"),
@@ -34,7 +34,7 @@ const UNSUPPORTED_HEADERS: &[(&str, &str)] = &[
     ("x-amz-source-expected-bucket-owner", "accounts"),
     ("x-amz-rename-source", "renaming"),
 ];
-/// The same on writes only: a read that has them is answered by them.
+/// Prefixes of conditional headers, which are rejected on writes but allowed on reads.
 const UNSUPPORTED_WRITE_HEADERS: &[(&str, &str)] = &[
     ("if-match", "conditions on writes"),
     ("if-none-match", "conditions on writes"),
@@ -42,11 +42,11 @@ const UNSUPPORTED_WRITE_HEADERS: &[(&str, &str)] = &[
     ("if-unmodified-since", "conditions on writes"),
     ("x-amz-if-match-", "conditions on writes"),
 ];
-/// Whose tags a copy has: there are none, and it has none either way.
+/// The header that selects the tags of a copied object. It is safe to ignore, because objects never have tags.
 const TAGGING_DIRECTIVE: &str = "x-amz-tagging-directive";
-/// The only class of storage.
+/// The only supported storage class.
 const STORAGE_CLASS: &[u8] = b"STANDARD";
-/// What an ACL may say: that only the owner of the keys has rights, which is so.
+/// The accepted canned ACLs. They grant access only to the owner, which matches the server's behavior.
 const ACLS: [&str; 3] = ["", "private", "bucket-owner-full-control"];
 
 #[async_trait::async_trait]
@@ -82,7 +82,7 @@ impl S3Access for S3Authorizer {
     }
 }
 
-/// Whether a key is good for an operation.
+/// Checks that an access key permits `operation` on `bucket`.
 fn authorize(key: &AccessKey, operation: &str, bucket: Option<&str>) -> S3Result<()> {
     let is_read = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
     if key.read_only && !is_read {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn put_with_if_none_match_is_refused() {
+    fn conditional_writes_and_unsupported_headers_are_rejected() {
         for name in ["if-match", "if-none-match", "if-unmodified-since", "x-amz-if-match-size"] {
             for method in [Method::PUT, Method::POST, Method::DELETE] {
                 assert!(rejection(&method, name, "*").unwrap().contains(name), "{method} {name}");
@@ -150,28 +150,28 @@ mod tests {
     }
 
     #[test]
-    fn checksum_that_nobody_compares_is_refused() {
+    fn unsupported_checksum_algorithm_is_rejected() {
         assert!(rejection(&Method::PUT, "x-amz-checksum-sha512", "AA==").is_some());
         assert!(rejection(&Method::PUT, "x-amz-trailer", "x-amz-checksum-xxhash3").is_some());
         assert_eq!(rejection(&Method::PUT, "x-amz-trailer", "x-amz-checksum-crc32"), None);
         assert_eq!(rejection(&Method::GET, "x-amz-checksum-mode", "ENABLED"), None);
     }
 
-    /// `aws s3 cp --copy-props none` says it of every copy.
+    /// `aws s3 cp --copy-props none` sends the tagging directive with every copy.
     #[test]
-    fn copy_may_say_whose_tags_it_has_and_may_have_none_of_its_own() {
+    fn tagging_directive_is_accepted_but_tags_are_rejected() {
         assert_eq!(rejection(&Method::PUT, "x-amz-tagging-directive", "REPLACE"), None);
         assert!(rejection(&Method::PUT, "x-amz-tagging", "a=b").unwrap().contains("no tags"));
     }
 
     #[test]
-    fn operations_go_by_the_names_of_amazon() {
+    fn supported_operations_are_matched_by_aws_name() {
         assert!(is_supported("PutObject") && is_supported("ListObjectsV2") && is_supported("UploadPartCopy"));
         assert!(!is_supported("PutBucketPolicy") && !is_supported("PostObject") && !is_supported(""));
     }
 
     #[test]
-    fn key_opens_what_it_was_made_for() {
+    fn read_only_and_bucket_restrictions_are_enforced() {
         let key = |bucket: Option<&str>, read_only| AccessKey {
             name: "backup".to_owned(),
             secret: AccessSecret::default(),

@@ -1,46 +1,46 @@
-//! The frames of bodies that come in chunks, so that none is long: `s3s` keeps a chunk until it has all of it.
+//! Limits the chunk size of `aws-chunked` request bodies, because `s3s` buffers each chunk completely.
 //!
 //! ```text
-//!   hex length [; chunk-signature=..] CRLF | bytes | CRLF     and so on; after length 0 come trailers
+//!   hex length [; chunk-signature=..] CRLF | bytes | CRLF     repeated; trailers follow a chunk of length 0
 //! ```
 //!
-//! Some SDKs (Go's second) send a whole file as one chunk. Where chunks are not signed, each is cut into as many as it
-//! comes in pieces; a signed one has to be short.
+//! Some SDKs, such as the AWS SDK for Go v2, send an entire file as one chunk. Unsigned chunks are split as their bytes
+//! arrive. Signed chunks cannot be split, so their size is limited.
 
 use std::collections::VecDeque;
 
 use bytes::{Buf as _, Bytes};
 
-/// Longest signed chunk, bytes. SDKs send 64 KiB to 1 MiB.
+/// Maximum size of a signed chunk in bytes. SDKs use 64 KiB to 1 MiB.
 const SIGNED_CHUNK_BYTES_MAX: u64 = 2 << 20;
 
-/// Whose fault: the sender's.
+/// A client error in the framing of an `aws-chunked` request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AwsChunkedError {
-    /// Send shorter ones.
+    /// A signed chunk exceeds the size limit. The client can retry with smaller chunks.
     #[error("a signed chunk of the body has {0} bytes; the limit is {SIGNED_CHUNK_BYTES_MAX}")]
     ChunkTooLong(u64),
-    /// This is no chunk.
+    /// The body does not follow the `aws-chunked` syntax.
     #[error("the body is not in chunks as its headers say")]
     Malformed,
 }
 
-/// Where in its frames a body is.
+/// The position of the parser within an `aws-chunked` body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DecoderState {
-    /// In the length of a chunk, which is so far.
+    /// Reading a chunk's hexadecimal length. Holds the value of the digits so far.
     Length(Option<u64>),
-    /// Behind the length, before the end of the line.
+    /// Skipping the rest of a chunk's header line. Holds the chunk length.
     Extension(u64),
-    /// So many bytes of the chunk to go.
+    /// Reading a chunk's data. Holds the number of remaining bytes.
     Data(u64),
-    /// Behind them; so many bytes of the line's end have come.
+    /// Reading the CRLF after a chunk's data. Holds the number of its bytes seen so far.
     DataEnd(usize),
-    /// Behind the last chunk.
+    /// Passing through the trailers after the last chunk.
     Trailers,
 }
 
-/// A body in chunks, while it comes.
+/// A streaming filter for `aws-chunked` bodies that splits unsigned chunks and limits the size of signed ones.
 #[derive(Debug)]
 pub(super) struct AwsChunkedDecoder {
     is_signed: bool,
@@ -48,7 +48,6 @@ pub(super) struct AwsChunkedDecoder {
     output: VecDeque<Bytes>,
 }
 
-/// The end of a line.
 const LINE_END: &[u8; 2] = b"\r\n";
 
 impl AwsChunkedDecoder {
@@ -56,12 +55,12 @@ impl AwsChunkedDecoder {
         Self { is_signed, state: DecoderState::Length(None), output: VecDeque::new() }
     }
 
-    /// The next bytes to hand on.
+    /// Returns the next output buffer to pass to `s3s`, if any.
     pub(super) fn next(&mut self) -> Option<Bytes> {
         self.output.pop_front()
     }
 
-    /// Takes what came.
+    /// Parses received body bytes and queues the resulting output.
     pub(super) fn push(&mut self, mut received: Bytes) -> Result<(), AwsChunkedError> {
         if self.is_signed {
             self.output.push_back(received.clone());
@@ -87,7 +86,7 @@ impl AwsChunkedDecoder {
         Ok(())
     }
 
-    /// Goes one byte on between two chunks.
+    /// Consumes one byte of chunk framing and returns the next parser state.
     fn advance(&mut self, state: DecoderState, byte: u8) -> Result<DecoderState, AwsChunkedError> {
         match (state, byte) {
             (DecoderState::Length(Some(length)), b';' | b'\r') => Ok(DecoderState::Extension(length)),
@@ -111,7 +110,7 @@ impl AwsChunkedDecoder {
         }
     }
 
-    /// Signed chunks are handed on as they came.
+    /// Queues reframed output. Does nothing for signed bodies, which pass through unchanged.
     fn emit(&mut self, parts: &[Bytes]) {
         if !self.is_signed {
             self.output.extend(parts.iter().cloned());
@@ -130,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn long_chunk_is_cut_into_those_that_come_and_trailers_stay() {
+    fn unsigned_chunks_are_split_and_trailers_preserved() {
         let body = b"b\r\nhello world\r\n2\r\n!!\r\n0\r\nx-amz-checksum-crc32:ffff\r\n\r\n";
         assert_eq!(read(false, body, body.len()).unwrap(), body);
         let end = "2\r\n!!\r\n0\r\nx-amz-checksum-crc32:ffff\r\n\r\n";
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn signed_chunks_stay_as_they_are_and_must_be_short() {
+    fn signed_chunks_pass_through_unless_too_large() {
         let body = b"5;chunk-signature=ab\r\nhello\r\n0;chunk-signature=cd\r\n\r\n";
         for size in 1..=body.len() {
             assert_eq!(read(true, body, size).unwrap(), body);
@@ -154,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_chunk_is_refused() {
+    fn malformed_chunk_framing_is_rejected() {
         for body in ["hello", "\r\n", "5\r\nhello!", "5\r\nhello\r5", "fffffffffffffffff\r\n", ";\r\n"] {
             assert_eq!(read(false, body.as_bytes(), 3), Err(AwsChunkedError::Malformed), "{body:?}");
         }

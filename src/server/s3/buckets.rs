@@ -1,4 +1,4 @@
-//! Buckets.
+//! S3 bucket operations.
 
 use quorate_model::objects::ObjectError;
 use s3s::dto::{
@@ -21,7 +21,7 @@ impl S3Handler {
         }
         let name = bucket_name(&request.input.bucket)?;
         match self.objects(&request)?.create_bucket(&name).await {
-            // As in us-east-1, the region of those who name none: to make what one has is no error there.
+            // In the default AWS region, us-east-1, re-creating one's own bucket succeeds.
             Err(ObjectError::BucketExists(_)) if request.input.create_bucket_configuration.is_none() => {}
             result => result.map_err(to_s3_error)?,
         }
@@ -50,7 +50,7 @@ impl S3Handler {
         Ok(S3Response::new(GetBucketLocationOutput::default()))
     }
 
-    /// Versions were never enabled.
+    /// Handles `GetBucketVersioning` by reporting that versioning was never enabled.
     pub(super) async fn versioning(
         &self,
         request: S3Request<GetBucketVersioningInput>,
@@ -59,7 +59,7 @@ impl S3Handler {
         Ok(S3Response::new(GetBucketVersioningOutput::default()))
     }
 
-    /// All that the key of the request opens.
+    /// Lists the buckets that the request's access key may access.
     pub(super) async fn buckets(
         &self,
         request: S3Request<ListBucketsInput>,
@@ -71,7 +71,7 @@ impl S3Handler {
         let prefix = request.input.prefix.clone().unwrap_or_default();
         let entries = all.into_iter().filter(|bucket| bucket.name.as_str().starts_with(&prefix));
         let allowed = entries.filter(|bucket| self.can_access(&request, bucket.name.as_str()));
-        // The token is the last name of the page before.
+        // The continuation token is the last bucket name of the previous page.
         let start_after = request.input.continuation_token.clone().unwrap_or_default();
         let mut rest = allowed.filter(|bucket| bucket.name.as_str() > start_after.as_str());
         let limit = usize::try_from(request.input.max_buckets.unwrap_or(i32::MAX)).ok().filter(|limit| *limit > 0);
@@ -96,7 +96,7 @@ impl S3Handler {
     }
 }
 
-/// Everything is the cluster's.
+/// Returns the fixed owner that is reported for all buckets and objects.
 pub(super) fn owner() -> Owner {
     Owner { display_name: Some("quorate".to_owned()), id: Some("quorate".to_owned()) }
 }

@@ -1,7 +1,7 @@
-//! What a body is, and whether it is what its sender meant: MD5 for the ETag, and whatever checksum came with it.
+//! Computes the MD5 of a request body for its ETag, and verifies the checksums that the client sent.
 //!
-//! New SDKs send a checksum behind the body, as a trailer. `s3s` takes it out of the body; here it is compared, before
-//! anything is named.
+//! Recent SDKs send the checksum in a trailer, which `s3s` extracts from the body. Checksums are verified before the
+//! object's manifest is written.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,43 +18,43 @@ use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::dto::StreamingBlob;
 
-/// Whoever sends nothing for so long has gone.
+/// The time without new body bytes after which an upload fails.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The bytes that came are not those that were announced. The object stays as it was. Whose fault: the sender's, or the
-/// line's.
+/// An upload whose body does not match its declared length or checksum, or that stalled. The stored object is
+/// unchanged, and a retry is safe.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChecksumError {
-    /// They have another checksum.
+    /// The body does not match a checksum that the client sent.
     #[error("the bytes have the {name} {found}, not {expected}: they were damaged on their way; send them again")]
     Mismatch {
-        /// Which checksum.
+        /// The name of the checksum header.
         name: String,
-        /// As it came.
+        /// The checksum that the client sent.
         expected: String,
-        /// As it is.
+        /// The checksum of the received bytes.
         found: String,
     },
-    /// The checksum is none, or was announced and did not come.
+    /// A declared checksum is missing or is not valid base64.
     #[error("the {name} cannot be checked: it is missing or no such checksum")]
     Invalid {
-        /// Which checksum.
+        /// The name of the checksum header.
         name: String,
     },
-    /// Some are missing.
+    /// The length of the body differs from the declared length.
     #[error("{found} bytes came, not the {expected} that were announced")]
     LengthMismatch {
-        /// Bytes that came.
+        /// The number of bytes received.
         found: u64,
-        /// That were announced.
+        /// The number of bytes that the client declared.
         expected: u64,
     },
-    /// No more of them came.
+    /// The client stopped sending the body.
     #[error("nothing more came for {} s", BODY_IDLE_TIMEOUT.as_secs())]
     Timeout,
 }
 
-/// The digests of a body while it comes.
+/// A shared handle that computes the MD5 and other checksums of a streaming body.
 #[derive(Clone)]
 pub(super) struct BodyHasher(Arc<Mutex<HasherState>>);
 
@@ -64,11 +64,11 @@ struct HasherState {
     bytes: u64,
 }
 
-/// What a request says of its body.
+/// The checksums and length that a request declares for its body, in headers or trailers.
 pub(super) struct ExpectedChecksums {
     headers: HeaderMap,
     trailers: Option<TrailingHeaders>,
-    /// Checksums that nobody compares: they are wanted of what is copied.
+    /// Header names of checksums to compute without verifying, for a copied object.
     compute_only: Vec<String>,
 }
 
@@ -76,20 +76,20 @@ const MD5: &str = "content-md5";
 const TRAILER: &str = "x-amz-trailer";
 const LENGTH: &str = "x-amz-decoded-content-length";
 const PREFIX: &str = "x-amz-checksum-";
-/// Checksums that a body may have, by the ends of their headers' names.
+/// The supported checksum algorithms, as suffixes of `x-amz-checksum-` headers.
 const ALGORITHMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
 
-/// The header that a checksum comes in.
+/// Returns the header name for a checksum algorithm, such as `x-amz-checksum-crc32`.
 pub(super) fn checksum_header(algorithm: &str) -> String {
     format!("{PREFIX}{algorithm}")
 }
 
-/// Which checksum a header is, if it is one.
+/// Returns the algorithm of a supported checksum header, or `None` for any other header.
 pub(super) fn checksum_name(header: &str) -> Option<&str> {
     header.strip_prefix(PREFIX).filter(|algorithm| ALGORITHMS.contains(algorithm))
 }
 
-/// A checksum that a request has, in front of its body or behind it, and that nobody here can compare.
+/// Returns the name of the first checksum header or trailer that uses an unsupported algorithm.
 pub(super) fn unknown_checksum(headers: &HeaderMap) -> Option<&str> {
     let trailers = headers.get_all(TRAILER).iter().filter_map(|names| names.to_str().ok());
     let mut names = headers.keys().map(HeaderName::as_str).chain(trailers.flat_map(|names| names.split(',')));
@@ -103,12 +103,12 @@ impl ExpectedChecksums {
         Self { headers: headers.clone(), trailers, compute_only: Vec::new() }
     }
 
-    /// Nothing is known of what is copied; perhaps checksums are wanted, by the names of their headers.
+    /// Creates the settings for a server-side copy, which verifies nothing and computes the named checksum headers.
     pub(super) fn for_copy(compute_only: impl IntoIterator<Item = String>) -> Self {
         Self { headers: HeaderMap::new(), trailers: None, compute_only: compute_only.into_iter().collect() }
     }
 
-    /// The checksums that came, to be told once the body was compared with them.
+    /// Returns the client's checksums, to be echoed in the response after the body is verified.
     pub(super) fn response_headers(&self) -> HeaderMap {
         let names = ALGORITHMS.iter().map(|algorithm| checksum_header(algorithm));
         let header = |name: String| {
@@ -118,7 +118,7 @@ impl ExpectedChecksums {
         names.filter_map(header).collect()
     }
 
-    /// The checksum with this name, in front of the body or behind it.
+    /// Returns the value of the checksum `name` from the request's headers or trailers.
     fn checksum(&self, name: &str) -> Option<String> {
         let text = |headers: &HeaderMap| headers.get(name)?.to_str().ok().map(|value| value.trim().to_owned());
         text(&self.headers).or_else(|| self.trailers.as_ref().and_then(|trailers| trailers.read(text).flatten()))
@@ -133,7 +133,7 @@ impl ExpectedChecksums {
 }
 
 impl BodyHasher {
-    /// The digests that a body needs.
+    /// Creates a hasher for MD5 and all checksum algorithms that the request declares.
     pub(super) fn new(declared: &ExpectedChecksums) -> Self {
         let has = |name: &str| declared.has(&checksum_header(name));
         let checksums = ChecksumHasher {
@@ -146,7 +146,7 @@ impl BodyHasher {
         Self(Arc::new(Mutex::new(HasherState { md5: Md5::new(), checksums, bytes: 0 })))
     }
 
-    /// The body, noted as it passes.
+    /// Returns a stream that hashes `body` as it is read and enforces [`BODY_IDLE_TIMEOUT`].
     pub(super) fn wrap(&self, body: Option<StreamingBlob>) -> impl ByteSource + use<> {
         let hasher = self.clone();
         let body = body.map(|body| (body, hasher));
@@ -173,7 +173,7 @@ impl BodyHasher {
         state.bytes += bytes.len() as u64;
     }
 
-    /// The ETag and the checksums, when the body is what was announced.
+    /// Verifies the body against its declared length and checksums, and returns its ETag and checksums.
     pub(super) fn finish(&self, declared: &ExpectedChecksums) -> io::Result<ObjectDigest> {
         let empty = HasherState { md5: Md5::new(), checksums: ChecksumHasher::default(), bytes: 0 };
         let state = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), empty);
@@ -215,11 +215,11 @@ impl BodyHasher {
     }
 }
 
-/// The ETag of an object that came in parts, as Amazon makes it: the MD5 of the parts' MD5s, and how many there are.
+/// Returns the ETag of a multipart object in the AWS format: the MD5 of the parts' MD5s, a hyphen and the part count.
 pub(super) fn multipart_etag<'a>(etags: impl ExactSizeIterator<Item = &'a str>) -> String {
     let (mut md5, count) = (Md5::new(), etags.len());
     for etag in etags {
-        // A part that the Rust client stored has no MD5: its text does as well.
+        // Parts uploaded by the Rust client have no MD5, so hash the text of their ETag instead.
         md5.update(&unhex(etag).unwrap_or_else(|| etag.as_bytes().to_vec()));
     }
     format!("{}-{count}", hex(&md5.finalize()))
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn body_is_compared_with_all_that_was_announced() {
+    fn body_is_verified_against_declared_checksums_and_length() {
         const HELLO: &str = "5d41402abc4b2a76b9719d911017c592";
         assert_eq!(verify(&[]).unwrap(), HELLO);
         assert_eq!(
@@ -274,8 +274,8 @@ mod tests {
     }
 
     #[test]
-    fn etag_of_parts_is_that_of_amazon() {
-        // aws s3api complete-multipart-upload of two parts "hello" and "hello".
+    fn multipart_etag_matches_the_aws_format() {
+        // Equivalent to `aws s3api complete-multipart-upload` with two parts that both contain "hello".
         let part = "5d41402abc4b2a76b9719d911017c592";
         let etag = multipart_etag([part, part].into_iter());
         let mut md5 = Md5::new();

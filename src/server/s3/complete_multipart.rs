@@ -1,7 +1,8 @@
-//! What somebody says of an object when its parts are put together: its size, their checksums, and one of the whole.
+//! Validation of the object size, part checksums and object checksum in a `CompleteMultipartUpload` request.
 //!
-//! No byte is read again for that. The checksum of the whole is either one over those of the parts, or, of a CRC, the
-//! one of all bytes, which follows from theirs and their sizes. Clients do not always say which they mean.
+//! No object data is read. The object checksum is either composite (a checksum of the parts' checksums) or, for CRCs, a
+//! full-object checksum that is combined from the parts' CRCs and sizes. Clients do not always specify the type, so
+//! both are accepted.
 
 use axum::http::HeaderMap;
 use base64::Engine as _;
@@ -12,7 +13,7 @@ use s3s::dto::{CompleteMultipartUploadInput, CompletedPart};
 
 use super::checksum::{BodyHasher, ChecksumError, ExpectedChecksums, checksum_header, checksum_name};
 
-/// Compares all of it with the parts that were chosen.
+/// Verifies the size and checksums in a completion request against the stored parts that it selects.
 pub(super) fn check(
     headers: &HeaderMap,
     input: &CompleteMultipartUploadInput,
@@ -51,7 +52,7 @@ fn compare(name: String, expected: &str, found: Option<String>) -> Result<(), Ch
     }
 }
 
-/// The checksums that a request names of a part. Some clients send empty elements for the others.
+/// Returns the checksums that the request declares for a part, skipping the empty elements that some clients send.
 fn part_checksums(part: &CompletedPart) -> impl Iterator<Item = (&'static str, &str)> {
     let checksums = [
         ("crc32", &part.checksum_crc32),
@@ -65,7 +66,7 @@ fn part_checksums(part: &CompletedPart) -> impl Iterator<Item = (&'static str, &
         .filter_map(|(algorithm, value)| Some((algorithm, value.as_deref().filter(|value| !value.is_empty())?)))
 }
 
-/// None where the part came without this checksum.
+/// Returns a part's decoded checksum, or `None` if it was uploaded without this algorithm.
 fn stored_checksum(algorithm: &str, part: &ListedPart) -> Option<Vec<u8>> {
     STANDARD.decode(part.checksums.get(&checksum_header(algorithm))?).ok()
 }
@@ -86,7 +87,7 @@ fn full_object_checksum(name: &str, parts: &[ListedPart]) -> Option<String> {
         "crc64nvme" => (CrcAlgorithm::Crc64Nvme, 8),
         _ => return None,
     };
-    // That of no bytes, with all three.
+    // The CRC of empty input is zero for all three algorithms.
     let mut combined = 0;
     for part in parts.iter().filter(|part| part.extent.size > 0) {
         let next = stored_checksum(name, part)?.into_iter().fold(0, |number: u64, byte| number << 8 | u64::from(byte));

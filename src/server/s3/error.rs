@@ -1,4 +1,4 @@
-//! What went wrong, in S3's words.
+//! Conversion of object store errors to S3 errors.
 
 use std::fmt::Display;
 
@@ -9,7 +9,7 @@ use s3s::{S3Error, S3ErrorCode};
 use super::checksum::ChecksumError;
 use super::error_xml;
 
-/// An error of the model as S3 names it.
+/// Converts an object store error to the corresponding S3 error code and message.
 pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
     use S3ErrorCode as Code;
     let text = error.to_string();
@@ -50,7 +50,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
             Some(ChecksumError::Mismatch { .. }) => Code::BadDigest,
             Some(ChecksumError::Invalid { .. }) => Code::InvalidDigest,
             Some(ChecksumError::Timeout) => Code::RequestTimeout,
-            // What `s3s` finds has no type that others can see.
+            // The error types of `s3s` are private, so match on the message.
             None if source.to_string().contains("Mismatch") => Code::BadDigest,
             Some(ChecksumError::LengthMismatch { .. }) | None => Code::IncompleteBody,
         },
@@ -67,7 +67,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
     S3Error::with_message(code, text)
 }
 
-/// The same of an upload, which the client names so.
+/// Returns a converter like [`to_s3_error`] that includes the upload ID in `NoSuchUpload` errors.
 pub(super) fn to_upload_error(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Error {
     move |error| match error {
         ObjectError::NoSuchUpload => no_such_upload(id),

@@ -1,13 +1,14 @@
-//! Errors as programs know them from Amazon: in its words, and what they are about in elements of their own.
+//! S3 error bodies with the messages and detail elements that clients expect from AWS.
 //!
-//! `s3s` writes a code and a message. So what an error is about stands below the message until the answer is there:
+//! `s3s` serializes only a code and a message. Details are therefore appended to the message as extra lines, and
+//! converted to XML elements when the response is sent:
 //!
 //! ```text
 //!   The specified key does not exist.       <Message>The specified key does not exist.</Message>
 //!   Key: photos/cat.jpg                ->   <Key>photos/cat.jpg</Key>
 //! ```
 //!
-//! Where Amazon has no words for something, or says less than helps, they are the server's own.
+//! The server uses its own message where AWS has none or a less helpful one.
 
 use std::fmt::{Display, Write as _};
 
@@ -20,26 +21,26 @@ pub(super) const MALFORMED_XML: &str =
 pub(super) const WRONG_SIGNATURE: &str = "The request signature we calculated does not match the signature you \
                                           provided. Check your key and signing method.";
 
-/// An error with these words, about these things.
+/// Creates an S3 error with the message `summary` and one extra XML element for each entry of `details`.
 pub(super) fn error(code: S3ErrorCode, summary: &str, details: &[(&str, &dyn Display)]) -> S3Error {
     let mut message = summary.to_owned();
     for (name, value) in details {
-        // There is no way to write control characters in XML, and a line ends what is said here.
+        // XML cannot represent most control characters, and a newline would end this detail.
         let value = value.to_string().replace(char::is_control, "?");
         write!(message, "\n{name}: {value}").expect("a string takes all that is written to it");
     }
     S3Error::with_message(code, message)
 }
 
-/// The words of such an error alone.
+/// Returns the message of an S3 error without its detail lines.
 pub(super) fn error_message(error: &S3Error) -> Option<String> {
     error.message().map(|message| message.lines().next().unwrap_or_default().to_owned())
 }
 
-/// The body of an answer with an error, as it is sent; none when it stays as it is.
+/// Converts the detail lines in an XML error body to elements. Returns `None` if the body needs no change.
 pub(super) fn expand_details(body: &str) -> Option<String> {
     let Some((before, message)) = body.split_once("<Message>") else {
-        // `s3s` leaves the words to us.
+        // `s3s` sends `SignatureDoesNotMatch` without a message, so add one.
         let (before, after) = body.split_once("<Code>SignatureDoesNotMatch</Code>")?;
         let code = "<Code>SignatureDoesNotMatch</Code>";
         return Some(format!("{before}{code}<Message>{WRONG_SIGNATURE}</Message>{after}"));
@@ -47,7 +48,7 @@ pub(super) fn expand_details(body: &str) -> Option<String> {
     let (message, after) = message.split_once("</Message>")?;
     let (summary, details) = message.split_once('\n')?;
     let mut xml = format!("{before}<Message>{summary}</Message>");
-    // A line may have come with what somebody asked for.
+    // A message can contain client input, so accept only safe element names.
     let is_name = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphabetic());
     for (name, value) in details.lines().filter_map(|line| line.split_once(": ")).filter(|(name, _)| is_name(name)) {
         xml.extend(["<", name, ">", value, "</", name, ">"]);
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_error_is_about_is_told_in_elements() {
+    fn error_details_become_xml_elements() {
         let error = error(S3ErrorCode::NoSuchKey, "There is none.", &[("Key", &"a: b\nc"), ("Size", &7)]);
         assert_eq!(error_message(&error).unwrap(), "There is none.");
         let body = |message: &str| format!("<Error><Code>NoSuchKey</Code><Message>{message}</Message></Error>");

@@ -1,4 +1,4 @@
-//! What every operation begins with: the objects as this node reaches them for somebody, and names that were checked.
+//! Common helpers of S3 operations: access to the object store, name validation and type conversions.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,14 +13,14 @@ use super::error::to_s3_error;
 use crate::api::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
-/// The node behind the door.
+/// The implementation of the S3 operations on top of this node's object store.
 #[derive(Debug, Clone)]
 pub(super) struct S3Handler {
     pub(super) shared: Arc<NodeShared>,
 }
 
 impl S3Handler {
-    /// The objects, for whoever sent this request.
+    /// Returns an object store whose requests count against the quota of the request's client.
     pub(super) fn objects<T>(&self, request: &S3Request<T>) -> S3Result<ObjectStore<NodeItemStore>> {
         let client = request.extensions.get::<ClientIdentity>().cloned();
         let client =
@@ -28,7 +28,7 @@ impl S3Handler {
         Ok(ObjectStore::new(NodeItemStore::for_client(self.shared.clone(), client)))
     }
 
-    /// Whether the key of a request opens this bucket. The bucket in its path was looked at before.
+    /// Returns whether the request's access key may use `bucket`. The bucket in the request path is already authorized.
     pub(super) fn can_access<T>(&self, request: &S3Request<T>, bucket: &str) -> bool {
         let keys = self.shared.access_keys();
         let key = request.credentials.as_ref().and_then(|credentials| keys.get(&credentials.access_key));
@@ -36,27 +36,27 @@ impl S3Handler {
     }
 }
 
-/// The names of an object.
+/// Validates a bucket name and an object key.
 pub(super) fn parse_names(bucket: &str, key: &str) -> S3Result<(BucketName, ObjectName)> {
     Ok((bucket_name(bucket)?, ObjectName::new(key).map_err(|error| to_s3_error(error.into()))?))
 }
 
-/// The name of a bucket.
+/// Validates a bucket name.
 pub(super) fn bucket_name(bucket: &str) -> S3Result<BucketName> {
     BucketName::new(bucket).map_err(|error| to_s3_error(error.into()))
 }
 
-/// A time as S3 tells it.
+/// Converts a wall-clock time to an S3 timestamp.
 pub(super) fn to_timestamp(at: WallTime) -> Timestamp {
     (SystemTime::UNIX_EPOCH + Duration::from_millis(at.as_millis())).into()
 }
 
-/// An ETag as S3 tells it.
+/// Wraps a string as a strong ETag.
 pub(super) const fn etag(etag: String) -> ETag {
     ETag::Strong(etag)
 }
 
-/// A number that S3 tells with a sign.
+/// Converts a size to the signed integer that S3 responses use, or returns `None` on overflow.
 pub(super) fn to_i64(number: u64) -> Option<i64> {
     i64::try_from(number).ok()
 }

@@ -1,4 +1,4 @@
-//! Lists of objects, in both forms.
+//! The `ListObjects` and `ListObjectsV2` operations.
 
 use std::fmt::Display;
 
@@ -19,14 +19,14 @@ use super::error::to_s3_error;
 use super::error_xml;
 use super::handler::{S3Handler, bucket_name, to_i64, to_timestamp};
 
-/// Names of a page at most, and when nothing is said.
+/// The default and maximum number of entries in one page of a listing.
 pub(super) const PAGE_SIZE_MAX: i32 = 1000;
-/// How a continuation token begins, before it says where the page does.
+/// The prefix of a decoded continuation token, which precedes the start key of the next page.
 const TOKEN_PREFIX: &[u8] = b"from:";
-/// What may stand in a list as it is.
+/// The characters that `encoding-type=url` escapes: all except `/` and the unreserved URL characters.
 const URL_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
-/// How names are written: some have letters that XML cannot say, so clients may ask for them as in addresses.
+/// The encoding of object keys in a listing. Clients can request URL encoding, since XML cannot represent every key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct KeyEncoding {
     is_encoded: bool,
@@ -64,14 +64,14 @@ impl KeyEncoding {
     }
 }
 
-/// The checksums that are kept with an object, by Amazon's names.
+/// Returns the AWS names of the checksum algorithms stored with an object, or `None` if there are none.
 fn checksum_algorithms(labels: &ObjectLabels) -> Option<Vec<ChecksumAlgorithm>> {
     let names = labels.headers.keys().filter_map(|name| checksum_name(name));
     let names: Vec<_> = names.map(|name| ChecksumAlgorithm::from(name.to_uppercase())).collect();
     (!names.is_empty()).then_some(names)
 }
 
-/// How many names a page may have, as the argument with this name says.
+/// Returns the requested page size, capped at [`PAGE_SIZE_MAX`]. `name` is the query parameter to cite in an error.
 pub(super) fn page_limit(requested: Option<i32>, name: &str) -> S3Result<usize> {
     let limit = usize::try_from(requested.unwrap_or(PAGE_SIZE_MAX).min(PAGE_SIZE_MAX));
     limit.map_err(|_| {
@@ -149,7 +149,7 @@ impl S3Handler {
         }))
     }
 
-    /// A page; an empty one that was asked for is the end.
+    /// Returns one page of an object listing. A limit of zero yields an empty page that is not marked as truncated.
     async fn list_page<T>(
         &self,
         request: &S3Request<T>,

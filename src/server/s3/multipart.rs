@@ -1,4 +1,4 @@
-//! Objects that come in parts.
+//! S3 multipart upload operations.
 
 use std::fmt::Display;
 use std::io;
@@ -21,7 +21,7 @@ use super::lists::{KeyEncoding, PAGE_SIZE_MAX, page_limit};
 use super::objects::{Preconditions, body_stream, parse_labels};
 use super::{complete_multipart, error_xml};
 
-/// The number by which an upload is known.
+/// Parses a hexadecimal upload ID. A malformed ID is reported as `NoSuchUpload`.
 fn upload_id(text: &str) -> S3Result<u128> {
     let id = u128::from_str_radix(text, 16);
     id.map_err(|_| no_such_upload(text))
@@ -92,7 +92,7 @@ impl S3Handler {
                 parsed.map_err(|_| s3_error!(InvalidArgument, "{range:?} is no range of bytes"))?.check(size)?
             }
         };
-        // Whoever finishes the upload may name one of these of the whole.
+        // Compute all CRCs, because the completion request may declare a full-object checksum of any of these types.
         let expected = ExpectedChecksums::for_copy(["crc32", "crc32c", "crc64nvme"].map(checksum_header));
         let hasher = BodyHasher::new(&expected);
         let (hasher_clone, objects) = (hasher.clone(), self.objects(&request)?);

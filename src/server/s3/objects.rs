@@ -1,4 +1,4 @@
-//! Single objects: put, get, head, delete, copy.
+//! S3 object operations: put, get, head, delete and copy.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -29,18 +29,18 @@ use super::handler::{S3Handler, bucket_name, etag, parse_names, to_timestamp};
 use super::ranges::ObjectRange;
 use crate::api::item_store::NodeItemStore;
 
-/// Headers that are stored with an object and given back with it.
+/// Request headers that are stored with an object and returned when it is read.
 const STORED_HEADERS: [&str; 6] =
     ["cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires"];
-/// Before the names of metadata.
+/// The header name prefix of user-defined object metadata.
 const METADATA_PREFIX: &str = "x-amz-meta-";
-/// What an object is whose owner does not say it.
+/// The content type of objects that were uploaded without one.
 const DEFAULT_CONTENT_TYPE: &str = "binary/octet-stream";
-/// How the body was sent, which is no part of the object.
+/// The `Content-Encoding` value that describes the upload's framing and is not stored with the object.
 const AWS_CHUNKED: &str = "aws-chunked";
-/// Objects that are deleted at once.
+/// The number of objects that a `DeleteObjects` request deletes concurrently.
 const DELETE_CONCURRENCY: usize = 8;
-/// Objects that one request may delete, as at Amazon.
+/// Maximum number of objects in a `DeleteObjects` request, as in AWS.
 const DELETE_OBJECTS_MAX: usize = 1000;
 
 impl S3Handler {
@@ -124,7 +124,7 @@ impl S3Handler {
         Ok(S3Response::with_headers(output, response_headers(&info.labels, with_checksums)))
     }
 
-    /// There are none. Whoever copies a large object by parts asks for them.
+    /// Returns an empty tag set. Tags are not supported, but clients request them before a multipart copy.
     pub(super) async fn tags(
         &self,
         request: S3Request<GetObjectTaggingInput>,
@@ -134,7 +134,7 @@ impl S3Handler {
         Ok(S3Response::new(GetObjectTaggingOutput { tag_set: Vec::new(), version_id: None }))
     }
 
-    /// One that is not there is deleted, too.
+    /// Deletes an object. Succeeds even if the object does not exist.
     pub(super) async fn delete_object(
         &self,
         request: S3Request<DeleteObjectInput>,
@@ -187,7 +187,7 @@ impl S3Handler {
         Ok(S3Response::new(output))
     }
 
-    /// The bytes go through this node: the copy shares nothing with what it is of.
+    /// Copies an object by streaming its bytes through this node. The copy shares no chunks with the source.
     pub(super) async fn copy(&self, request: S3Request<CopyObjectInput>) -> S3Result<S3Response<CopyObjectOutput>> {
         let input = &request.input;
         let (bucket, name) = parse_names(&input.bucket, &input.key)?;
@@ -207,7 +207,7 @@ impl S3Handler {
             ));
         }
         let mut labels = if replaces { parse_labels(&request.headers)? } else { source.info().labels.clone() };
-        // Counted again, for what is copied may have been damaged on its way.
+        // Recompute the checksums, because the bytes could be corrupted during the copy.
         labels.headers.retain(|name, _| checksum_name(name).is_none());
         let source_checksum = source.info().labels.headers.keys().find(|name| checksum_name(name).is_some()).cloned();
         let requested = input.checksum_algorithm.as_ref().map(|name| checksum_header(&name.as_str().to_lowercase()));
@@ -231,7 +231,7 @@ impl S3Handler {
         Ok(S3Response::new(CopyObjectOutput { copy_object_result: Some(result), ..Default::default() }))
     }
 
-    /// What is to be copied, if the key of the request opens its bucket and it is what was asked for.
+    /// Opens the source object of a copy, checking the access key's permissions and the copy preconditions.
     pub(super) async fn open_copy_source<T>(
         &self,
         request: &S3Request<T>,
@@ -256,7 +256,7 @@ impl S3Handler {
     }
 }
 
-/// What a read asks of the object.
+/// The HTTP conditional headers of an object read or copy.
 #[derive(Clone, Copy)]
 #[expect(clippy::struct_field_names, reason = "named after the HTTP headers")]
 pub(super) struct Preconditions<'a> {
@@ -267,19 +267,19 @@ pub(super) struct Preconditions<'a> {
 }
 
 impl Preconditions<'_> {
-    /// The same for what is to be copied: there is no answer that says that it did not change.
+    /// Evaluates the preconditions for a copy source. Every failure is `PreconditionFailed`, never `NotModified`.
     fn check_copy_source(&self, info: &ObjectInfo) -> S3Result<()> {
         let result = self.check(info);
         result.map_err(|_| precondition_failed("x-amz-copy-source-If"))
     }
 
-    /// In the order of RFC 9110, 13.2.2.
+    /// Evaluates the preconditions against an object in the order of RFC 9110, section 13.2.2.
     fn check(&self, info: &ObjectInfo) -> S3Result<()> {
         let matches_etag = |condition: &ETagCondition| match condition {
             ETagCondition::Any => true,
             ETagCondition::ETag(etag) => etag.value() == info.etag,
         };
-        // HTTP's times have no parts of seconds.
+        // HTTP dates have a resolution of one second.
         let modified =
             to_timestamp(quorate_protocol::types::WallTime::from_millis(info.modified.as_millis() / 1000 * 1000));
         match (self.if_match, self.if_unmodified_since) {
@@ -287,7 +287,7 @@ impl Preconditions<'_> {
             (None, Some(since)) if modified > *since => return Err(precondition_failed("If-Unmodified-Since")),
             _ => {}
         }
-        // Whoever has it already is told what it has, as RFC 9110 wants it in 15.4.5.
+        // A 304 response must include the ETag (RFC 9110, section 15.4.5).
         let unchanged = || {
             let mut error = s3_error!(NotModified);
             let etag = HeaderValue::try_from(format!("\"{}\"", info.etag));
@@ -302,18 +302,18 @@ impl Preconditions<'_> {
     }
 }
 
-/// The object is not what a request asks for.
+/// Returns a `PreconditionFailed` error that names the failed conditional header.
 fn precondition_failed(condition: &str) -> S3Error {
     let text = "At least one of the pre-conditions you specified did not hold";
     error_xml::error(S3ErrorCode::PreconditionFailed, text, &[("Condition", &condition)])
 }
 
-/// Whether this object is what is to be copied.
+/// Returns whether the source of a copy is also its target.
 fn is_same_object(source: &CopySource, target_bucket: &str, name: &str) -> bool {
     matches!(source, CopySource::Bucket { bucket, key, .. } if **bucket == *target_bucket && **key == *name)
 }
 
-/// An object has one version, whose name is null.
+/// Rejects any version ID other than `null`, because versioning is not supported.
 fn reject_version_id(version: Option<&str>) -> S3Result<()> {
     match version {
         None | Some("null") => Ok(()),
@@ -321,7 +321,7 @@ fn reject_version_id(version: Option<&str>) -> S3Result<()> {
     }
 }
 
-/// What a request says of an object.
+/// Extracts the user metadata and the headers to store with an object from the request headers.
 pub(super) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
     let mut labels = ObjectLabels::default();
     for (name, value) in headers {
@@ -345,13 +345,14 @@ pub(super) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
     Ok(labels)
 }
 
-/// What is told of an object beside its bytes. Checksums are those of the whole: who has asked for them compares.
+/// Returns an object's stored headers and metadata as response headers. Checksums cover the entire object and clients
+/// verify them, so `with_checksums` must be `false` for a range.
 fn response_headers(labels: &ObjectLabels, with_checksums: bool) -> HeaderMap {
     let stored = labels.headers.iter().filter(|(name, _)| with_checksums || checksum_name(name).is_none());
     let stored = stored.map(|(name, value)| (name.clone(), Cow::from(value)));
     let metadata =
         labels.metadata.iter().map(|(name, value)| (format!("{METADATA_PREFIX}{name}"), encode_metadata_value(value)));
-    // Names and values came in headers, or a client of another kind has noted what no header can say.
+    // Skip entries that are not valid HTTP headers, which a non-S3 client may have stored.
     let header = |(name, value): (String, Cow<'_, str>)| {
         Some((HeaderName::try_from(name).ok()?, HeaderValue::from_bytes(value.as_bytes()).ok()?))
     };
@@ -360,12 +361,12 @@ fn response_headers(labels: &ObjectLabels, with_checksums: bool) -> HeaderMap {
     headers
 }
 
-/// Metadata as a header can say it: beyond ASCII as an encoded word of RFC 2047, as at Amazon.
+/// Encodes a non-ASCII metadata value as an RFC 2047 encoded word, as AWS does. ASCII values are unchanged.
 fn encode_metadata_value(value: &str) -> Cow<'_, str> {
     if value.is_ascii() { value.into() } else { format!("=?UTF-8?B?{}?=", STANDARD.encode(value)).into() }
 }
 
-/// The bytes of an object, as a body takes them.
+/// Returns a byte range of an object as a stream for a response or upload body.
 pub(super) fn body_stream(
     object: Object<NodeItemStore>,
     range: Range<u64>,
@@ -373,7 +374,7 @@ pub(super) fn body_stream(
     Box::pin(object.read(range).map_err(std::io::Error::other))
 }
 
-/// A stream that several threads may own, one after the other. `s3s` asks for it; nobody ever waits for the lock.
+/// A wrapper that makes a `Send` stream `Sync`, as `s3s` requires. The mutex is never locked.
 struct SyncStream<T>(Mutex<Pin<Box<dyn Stream<Item = T> + Send>>>);
 
 impl<T> SyncStream<T> {
@@ -398,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn framing_of_the_body_is_no_part_of_what_is_said_of_the_object() {
+    fn labels_omit_aws_chunked_and_convert_to_response_headers() {
         let headers = [("content-encoding", "gzip, aws-chunked"), ("x-amz-meta-who", "Tom"), ("host", "x")];
         let headers = headers.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
         let labels = parse_labels(&headers.into_iter().collect()).unwrap();
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn read_is_answered_by_its_conditions() {
+    fn conditional_read_returns_not_modified_or_precondition_failed() {
         let info = ObjectInfo {
             name: "a".to_owned(),
             size: 1,

@@ -1,10 +1,10 @@
-//! The operations that this door has, by Amazon's names. All others are answered with 501, whatever their body is.
+//! The supported S3 operations. All others fail with status 501, regardless of their body.
 
 use s3s::{S3, S3Request, S3Response, S3Result, dto};
 
 use super::handler::S3Handler;
 
-/// `name: Input -> Output = what carries it out`.
+/// Implements the `S3` trait from entries of the form `trait_method: Input -> Output = handler_method`.
 macro_rules! operations {
     ($($name:ident: $input:ident -> $output:ident = $does:ident,)*) => {
         #[async_trait::async_trait]
@@ -14,7 +14,7 @@ macro_rules! operations {
             })*
         }
 
-        /// Whether the door has an operation, by Amazon's name of it.
+        /// Returns whether an S3 operation, such as `PutObject`, is supported.
         pub(super) fn is_supported(operation: &str) -> bool {
             [$(stringify!($input)),*].iter().any(|input| input.strip_suffix("Input") == Some(operation))
         }

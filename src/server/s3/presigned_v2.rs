@@ -1,7 +1,7 @@
-//! Links of signature version 2, which boto3 still makes unless it is told a region.
+//! Presigned URLs with signature version 2, which boto3 still generates if no region is configured.
 //!
-//! `s3s` compares their signatures letter by letter and stops at the first that differs, so the time that it takes
-//! tells how many were right. Here they are compared first, in a time that tells nothing.
+//! `s3s` does not compare these signatures in constant time, so its timing reveals the length of the correct prefix.
+//! This module verifies them first, in constant time.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use base64::Engine as _;
@@ -11,7 +11,7 @@ use ring::hmac::{HMAC_SHA1_FOR_LEGACY_USE_ONLY, Key, verify};
 
 use super::signature::QueryPairs;
 
-/// What a query may say of an operation, in the order of bytes: only that is signed.
+/// The query parameters that signature version 2 covers, in the byte order in which they are signed.
 const SIGNED_SUBRESOURCES: [&str; 25] = [
     "acl",
     "cors",
@@ -40,8 +40,8 @@ const SIGNED_SUBRESOURCES: [&str; 25] = [
     "website",
 ];
 
-/// Takes headers of a request out of its link: whoever made it may have set metadata there, and has signed it as the
-/// headers that it stands for.
+/// Copies the `x-amz-*` query parameters of a version 2 presigned URL into the request headers. Clients put metadata in
+/// the query but sign it as headers.
 pub(super) fn copy_query_headers(query: &QueryPairs, headers: &mut HeaderMap) {
     if query.get("Signature").is_none() || query.get("AWSAccessKeyId").is_none() {
         return;
@@ -55,7 +55,8 @@ pub(super) fn copy_query_headers(query: &QueryPairs, headers: &mut HeaderMap) {
     }
 }
 
-/// Whether a request is such a link with a signature that its key did not make. One of a key that is not there is none.
+/// Returns whether the request is a version 2 presigned URL with a wrong signature. Returns `false` for an unknown
+/// access key, which is rejected later.
 pub(super) fn has_invalid_signature(
     (method, uri): (&Method, &Uri),
     query: &QueryPairs,
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_of_boto3_is_right_and_one_that_differs_is_forged() {
+    fn boto3_presigned_url_verifies_unless_modified() {
         let key = AccessKey {
             name: "tests".to_owned(),
             secret: AccessSecret::new("b".to_owned()),
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn link_says_which_metadata_an_upload_has() {
+    fn presigned_query_metadata_is_copied_to_headers() {
         let taken = |url: &str| {
             let mut headers = HeaderMap::new();
             copy_query_headers(&QueryPairs::from_uri(&url.parse().unwrap()), &mut headers);

@@ -1,8 +1,10 @@
-//! Which bytes of an object a read asks for, and how that is told.
+//! Resolves the `Range` header or `partNumber` parameter of a read to a byte range.
 //!
-//! *Caveats.* A header `Range` that is none is answered with 400, where Amazon passes over it and sends the whole
-//! object. `s3s` reads it behind the gate and before the operation, and offers no way in between. Most clients sign it,
-//! so it cannot be taken out before.
+//! # Limitations
+//!
+//! A malformed `Range` header fails with status 400, whereas AWS ignores it and sends the entire object. `s3s` parses
+//! the header between authorization and the operation, with no hook in between. It cannot be removed earlier, because
+//! most clients sign it.
 
 use std::fmt::Display;
 use std::ops::Range;
@@ -15,18 +17,18 @@ use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 use super::error_xml;
 use super::handler::to_i64;
 
-/// Some bytes of an object.
+/// The byte range of an object that a GET or HEAD request selects.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ObjectRange {
     pub(super) bytes: Range<u64>,
-    /// Where they lie, when they were asked for by that.
+    /// The `Content-Range` header for a partial response.
     pub(super) content_range: Option<String>,
-    /// How many parts the object came in, when one of them was asked for.
+    /// The number of parts of a multipart object, if the request selected a part by number.
     pub(super) parts_count: Option<i32>,
 }
 
 impl ObjectRange {
-    /// What a read with these headers asks for, by a range or by the number of a part, of an object and its parts.
+    /// Resolves the requested range or part number against an object. Without either, selects the entire object.
     pub(super) fn resolve(
         requested: (Option<dto::Range>, Option<i32>),
         headers: &HeaderMap,
@@ -43,7 +45,7 @@ impl ObjectRange {
     }
 
     fn from_range(range: dto::Range, size: u64) -> S3Result<Self> {
-        // `s3s` finds the last bytes of an empty object, which has none.
+        // `s3s` accepts a suffix range on an empty object, although it is not satisfiable.
         let bytes = range.check(size).ok().filter(|bytes| !bytes.is_empty()).ok_or_else(|| {
             let requested = range.to_header_string();
             let details: [(_, &dyn Display); 2] = [("ActualObjectSize", &size), ("RangeRequested", &requested)];
@@ -52,7 +54,8 @@ impl ObjectRange {
         Ok(Self { content_range: content_range(&bytes, size), bytes, parts_count: None })
     }
 
-    /// Parts are counted as they lie in the object, whatever numbers they came with. What came whole is one.
+    /// Selects a part by its 1-based position in the object, regardless of its upload part number. An object that was
+    /// not uploaded in parts counts as one part.
     fn from_part(number: i32, size: u64, parts: Option<&[Extent]>) -> S3Result<Self> {
         let sizes = parts.map_or_else(|| vec![size], |parts| parts.iter().map(|part| part.size).collect());
         let before = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
@@ -74,14 +77,14 @@ impl ObjectRange {
     }
 }
 
-/// Where some bytes lie in an object of this size, as HTTP says it. It has no words for none.
+/// Formats a `Content-Range` header. Returns `None` for an empty range, which HTTP cannot express.
 fn content_range(bytes: &Range<u64>, size: u64) -> Option<String> {
     let last = bytes.end.checked_sub(1).filter(|_| !bytes.is_empty())?;
     Some(format!("bytes {}-{last}/{size}", bytes.start))
 }
 
-/// Whether the object is the one that somebody has a part of, who wants the rest. Only its ETag says so: two may have
-/// been written within the second that a date names.
+/// Returns whether the `If-Range` header is absent or equals the object's ETag. Dates never match, because an object
+/// can be replaced within one second.
 fn if_range_matches(headers: &HeaderMap, info: &ObjectInfo) -> bool {
     headers.get(IF_RANGE).is_none_or(|validator| validator.as_bytes() == format!("\"{}\"", info.etag).as_bytes())
 }
@@ -98,7 +101,7 @@ mod tests {
         ObjectInfo { name, size, etag, modified: WallTime::from_millis(0), labels: ObjectLabels::default() }
     }
 
-    /// Bytes and place of what is asked for by a range.
+    /// Resolves a `Range` header to a byte range and a `Content-Range` value.
     fn ranged(range: &str, headers: &HeaderMap, size: u64) -> S3Result<(Range<u64>, Option<String>)> {
         let requested = (Some(dto::Range::parse(range).unwrap()), None);
         ObjectRange::resolve(requested, headers, (&info(size), None))
@@ -106,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn range_of_an_empty_object_is_refused_whatever_it_is() {
+    fn every_range_of_an_empty_object_is_rejected() {
         let none = HeaderMap::new();
         for range in ["bytes=-5", "bytes=-0", "bytes=0-", "bytes=0-0"] {
             assert_eq!(ranged(range, &none, 0).unwrap_err().code(), &S3ErrorCode::InvalidRange, "{range}");
@@ -116,9 +119,9 @@ mod tests {
         assert_eq!(ObjectRange::resolve((None, None), &none, (&info(0), None)).unwrap(), full);
     }
 
-    /// A download that was resumed after the object had been replaced was half of the one and half of the other.
+    /// Regression test: a download that resumed after the object was replaced mixed the bytes of both objects.
     #[test]
-    fn whoever_wants_the_rest_of_another_object_gets_this_one_whole() {
+    fn if_range_mismatch_returns_the_entire_object() {
         let requested = |validator: &'static str| {
             let headers = [(IF_RANGE, validator.parse().unwrap())].into_iter().collect();
             ranged("bytes=5-", &headers, 9).unwrap()
@@ -130,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn part_is_found_by_its_number_and_an_object_that_came_whole_is_one() {
+    fn part_number_selects_the_byte_range_of_that_part() {
         let parts = [Extent { id: 1, size: 5 }, Extent { id: 2, size: 3 }];
         let requested =
             |number, parts| ObjectRange::resolve((None, Some(number)), &HeaderMap::new(), (&info(8), parts));

@@ -1,7 +1,7 @@
-//! From HTTP to `s3s` and back, behind bounds of our own: what a request may hold of this node's memory.
+//! The adapter between the HTTP listener and `s3s`, which limits the memory that requests can hold.
 //!
-//! A transfer has a few chunks of 1 MiB on their way, however large the object is. So each is charged with as much, and
-//! who finds the purse empty is told to come again: SDKs do.
+//! A transfer buffers only a few 1 MiB chunks regardless of the object's size, so each reserves a fixed amount from a
+//! memory budget. If the budget is exhausted, the request fails with `SlowDown`, which SDKs retry.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -30,29 +30,30 @@ use super::signature::QueryPairs;
 use super::{presigned_v2, signature};
 use crate::state::NodeShared;
 
-/// Bytes of a transfer: four chunks on their way, one that comes, and one that is cut. One visitor may have 64 at once.
+/// The memory reserved per transfer: four chunks in flight, one being received and one being split off. A single client
+/// can run 64 transfers concurrently.
 const TRANSFER_BYTES: usize = 6 << 20;
-/// Of all of them.
+/// The memory budget of all S3 transfers on a node, in bytes.
 const TRANSFER_BYTES_TOTAL_MAX: usize = 768 << 20;
 const _: () = assert!(TRANSFER_BYTES_TOTAL_MAX / 2 >= 64 * TRANSFER_BYTES);
-/// Bodies up to this size are paid for by what they have.
+/// Bodies up to this size reserve their actual length instead of [`TRANSFER_BYTES`].
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
-/// How long a transfer waits for room.
+/// Maximum time that a transfer waits for memory before it fails with `SlowDown`.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two looks.
+/// The interval at which a waiting transfer retries its memory reservation.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Lists of parts and of objects to delete, as XML, bytes: 10,000 parts with checksums.
+/// Maximum size of an XML request body in bytes, enough to list 10,000 parts with checksums.
 const XML_BYTES_MAX: usize = 4 << 20;
 
 struct S3State {
     service: S3Service,
     shared: Arc<NodeShared>,
     memory: HttpMemoryBudget,
-    /// The next request's. They begin with the time at which the node did, so that none comes twice.
+    /// The next `x-amz-request-id`. It is seeded from the start time, so that IDs do not repeat after a restart.
     next_request_id: AtomicU64,
 }
 
-/// The door, for a listener of the HTTP door's.
+/// Returns the HTTP router that serves the S3 API.
 pub(crate) fn router(shared: &Arc<NodeShared>) -> Router {
     let mut builder = S3ServiceBuilder::new(S3Handler { shared: shared.clone() });
     builder.set_auth(S3Authorizer(shared.clone()));
@@ -73,11 +74,11 @@ async fn serve(State(state): State<Arc<S3State>>, mut request: Request<Body>) ->
     let query = QueryPairs::from_uri(&uri);
     presigned_v2::copy_query_headers(&query, request.headers_mut());
     let mut response = state.handle(request, query).await;
-    // `s3s` says 200 to every HEAD.
+    // `s3s` returns 200 for every successful HEAD, even for a range.
     if is_head && response.headers().contains_key(CONTENT_RANGE) {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
-    // SDKs write it into their logs, and what went wrong here stands under it in ours.
+    // SDKs log the request ID, which lets operators find the failure in the server log.
     let id = format!("{:016X}", state.next_request_id.fetch_add(1, Ordering::Relaxed));
     if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
         tracing::warn!(%id, path = uri.path(), "an S3 request failed");
@@ -89,14 +90,14 @@ async fn serve(State(state): State<Arc<S3State>>, mut request: Request<Body>) ->
     response
 }
 
-/// What is wrong with the name of a bucket in a path. `s3s` says only that something is.
+/// Returns the reason that the bucket name in a request path is invalid, if it is. The error from `s3s` gives none.
 fn bucket_error(path: &str) -> Option<String> {
     let name = path.trim_start_matches('/').split('/').next().filter(|name| !name.is_empty())?;
     let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
     BucketName::new(&name).err().map(|error| error.to_string())
 }
 
-/// What the numbers of a request are counted under.
+/// Returns the `route` metric label for an S3 request.
 fn route_label(method: &Method) -> &'static str {
     match *method {
         Method::GET => "s3 GET",
@@ -169,7 +170,7 @@ impl S3State {
             let size = size.or_else(|| response.headers().get("content-length")?.to_str().ok()?.parse().ok());
             self.reserve(&client, size.unwrap_or(u64::MAX)).await
         } else {
-            // What was changed is told, whoever else needs room.
+            // Keep the existing reservation, so that a completed write never fails for lack of memory.
             Some(charge)
         };
         match charge {
@@ -179,7 +180,7 @@ impl S3State {
         }
     }
 
-    /// Room for a body of this size.
+    /// Reserves memory for a body of `size` bytes. Returns `None` if none is available within [`RESERVE_TIMEOUT`].
     async fn reserve(&self, client: &ClientIdentity, size: u64) -> Option<MemoryCharge> {
         let bytes = if size <= SMALL_BODY_BYTES { usize::try_from(size).unwrap_or_default() } else { TRANSFER_BYTES };
         let deadline = Instant::now() + RESERVE_TIMEOUT;
@@ -203,7 +204,7 @@ fn slow_down() -> Response<Body> {
     response
 }
 
-/// An answer as `s3s` writes them.
+/// Builds an XML error response in the same format as `s3s`.
 fn error_response(status: StatusCode, code: &str, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(s3_error(code, text)));
     *response.status_mut() = status;
@@ -211,7 +212,7 @@ fn error_response(status: StatusCode, code: &str, text: &str) -> Response<Body> 
     response
 }
 
-/// A body whose chunks are short.
+/// An S3 request body that counts received bytes and limits the size of `aws-chunked` chunks.
 struct BoundedRequestBody {
     body: Body,
     decoder: Option<AwsChunkedDecoder>,
@@ -237,7 +238,7 @@ impl HttpBody for BoundedRequestBody {
             match (&mut this.decoder, frame.into_data()) {
                 (Some(decoder), Ok(data)) => decoder.push(data)?,
                 (None, Ok(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
-                // Trailers of HTTP itself mean nothing here.
+                // Ignore HTTP trailers. S3 trailers are part of the body.
                 (_, Err(_)) => {}
             }
         }
@@ -251,7 +252,7 @@ impl HttpBody for BoundedRequestBody {
     }
 }
 
-/// A body that is paid for until it is sent.
+/// An S3 response body that counts sent bytes and holds its memory reservation until it is dropped.
 struct ChargedResponseBody {
     body: s3s::Body,
     shared: Arc<NodeShared>,

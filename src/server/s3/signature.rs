@@ -1,24 +1,26 @@
-//! What `s3s` leaves open about signatures.
+//! Signature checks that `s3s` does not perform.
 //!
-//! Version 4 signs the headers that it names. A header that is not among them can be added by whoever hands the request
-//! on, or has got a link: `x-amz-copy-source` makes a copy of an upload. So all that S3 gives a meaning must be signed.
+//! Signature version 4 covers only the headers that it lists, so a proxy or the holder of a presigned URL could add
+//! others. For example, `x-amz-copy-source` turns an upload into a copy. All `x-amz-*` headers must therefore be
+//! signed.
 //!
-//! Version 2 signs all of these, but not always a time. Links have an end in both; requests only in version 4, so those
-//! of version 2 are refused: one that was overheard would be good for ever.
+//! Version 2 covers all such headers, but not always a time. Its presigned URLs expire and are accepted. Requests with
+//! a version 2 `Authorization` header are rejected, because an eavesdropper could replay them indefinitely.
 
 use axum::extract::Query;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, Method, Uri, header};
 use s3s::{S3Result, s3_error};
 
-/// Longest life of a link, seconds: seven days, as at Amazon.
+/// Maximum validity of a version 4 presigned URL in seconds: seven days, as in AWS.
 const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
-/// How headers begin that S3 gives a meaning.
+/// The name prefix of S3-specific headers, which must be signed.
 const AMZ_PREFIX: &str = "x-amz-";
-/// The digest of the body: one that is wrong is found, and links are made before there is a body.
+/// The payload hash header. It need not be signed, because a wrong hash is detected and URLs are presigned before the
+/// body exists.
 const CONTENT_SHA256: &str = "x-amz-content-sha256";
 
-/// What a request says behind the question mark: taken apart once, for the desk and for the gate.
+/// The query parameters of an S3 request, parsed once for both the service and the authorizer.
 #[derive(Debug, Clone)]
 pub(super) struct QueryPairs(Vec<(String, String)>);
 
@@ -36,7 +38,8 @@ impl QueryPairs {
     }
 }
 
-/// Why a request is refused whoever signed it, before its signature and its body are looked at: code and text.
+/// Returns an S3 error code and message for form uploads and version 2 `Authorization` headers, which are rejected
+/// before their signature or body is read.
 pub(super) fn precheck(method: &Method, headers: &HeaderMap) -> Option<(&'static str, &'static str)> {
     let starts_with = |name, prefix: &str| {
         let value = headers.get(name).map(axum::http::HeaderValue::as_bytes).unwrap_or_default();
@@ -49,7 +52,8 @@ pub(super) fn precheck(method: &Method, headers: &HeaderMap) -> Option<(&'static
     is_v2.then_some(("InvalidRequest", "requests are signed with AWS4-HMAC-SHA256 (signature version 4) here"))
 }
 
-/// Refuses what was added to a request after it was signed, and links that live too long. The signature is right.
+/// Rejects version 4 requests with unsigned `x-amz-*` headers or an excessive expiry. The signature must already be
+/// verified.
 pub(super) fn check(query: &QueryPairs, headers: &HeaderMap) -> S3Result<()> {
     if query.get("Signature").is_some() {
         return Ok(());
@@ -89,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn header_that_was_not_signed_makes_no_copy_of_an_upload() {
+    fn unsigned_amz_header_or_excessive_expiry_is_rejected() {
         let url = "/a/b?X-Amz-Signature=x&X-Amz-SignedHeaders=host%3Bx-amz-meta-a&X-Amz-Expires=604800";
         assert_eq!(verify(url, &[("host", "h"), ("x-amz-meta-a", "1"), ("x-amz-content-sha256", "x")]), Ok(()));
         assert!(verify(url, &[("x-amz-copy-source", "/secret/key")]).unwrap_err().contains("x-amz-copy-source"));
@@ -100,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_and_requests_that_are_good_for_ever_are_refused_unread() {
+    fn precheck_rejects_form_uploads_and_v2_authorization() {
         let form = headers(&[("content-type", "Multipart/Form-Data; boundary=x")]);
         assert_eq!(precheck(&Method::POST, &form).unwrap().0, "NotImplemented");
         assert_eq!(precheck(&Method::PUT, &form), None);

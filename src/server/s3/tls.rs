@@ -1,4 +1,4 @@
-//! The S3 door's TLS: everybody may come in, for what they send is signed.
+//! TLS for the S3 listener. Client certificates are not required, because requests are signed.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -11,10 +11,10 @@ use quorate_pki::tls::{no_client_auth_server_config, public_server_config};
 use quorate_pki::{ReloadableCredentials, TlsError};
 use tokio::sync::watch;
 
-/// How often the files of a public pair are looked at.
+/// The interval at which `s3.certificate` and `s3.key` are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Where the door listens, if it does, and its TLS. Must be called on a runtime.
+/// Returns the address and TLS configuration of the S3 listener, or `None` if it is disabled. Requires a Tokio runtime.
 pub(crate) fn listener(
     config: Option<&S3Config>,
     credentials: &ReloadableCredentials,
@@ -22,8 +22,7 @@ pub(crate) fn listener(
     config.map(|config| Ok((config.listen, tls(&config.tls, credentials)?))).transpose()
 }
 
-/// The configuration for new connections, which follows the certificate as it is renewed. None without TLS. Must be
-/// called on a runtime.
+/// Returns a TLS configuration that follows certificate renewals, or `None` if TLS is off. Requires a Tokio runtime.
 fn tls(mode: &S3Tls, credentials: &ReloadableCredentials) -> Result<Option<TlsSource>, TlsError> {
     match mode {
         S3Tls::Off => Ok(None),
@@ -61,7 +60,7 @@ fn read_files(certificate: &Path, key: &Path) -> (Option<Vec<u8>>, Option<Vec<u8
     (std::fs::read(certificate).ok(), std::fs::read(key).ok())
 }
 
-/// Takes a new configuration; one that cannot be made leaves the old one.
+/// Installs a new TLS configuration, or logs the error and keeps the current one.
 fn publish(tls_tx: &watch::Sender<Arc<rustls::ServerConfig>>, result: Result<rustls::ServerConfig, TlsError>) {
     match result {
         Ok(config) => drop(tls_tx.send_replace(Arc::new(config))),

@@ -1,20 +1,21 @@
-//! The answers to a turn's merges, gathered: a peer gets one frame for all that ended alike.
+//! Batches the merge acknowledgments of one turn into a single frame per stream and outcome.
 
 use bytes::Bytes;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeReplies, MergeReply};
 use quorate_transport::FrameSender;
 
-/// What is gathered until the turn has said everything.
+/// A buffer that combines a shard's acknowledgments of replica writes into one frame per stream and outcome.
 #[derive(Debug, Default)]
 pub(crate) struct AckBatch(Vec<(FrameSender, Header, MergeReplies)>);
 
 impl AckBatch {
-    /// Takes the answer to one who reads shared ones. Hands back what says anything else than that a merge is done.
+    /// Buffers a reply for a peer that accepts batched acknowledgments. If the frame is not a merge acknowledgment,
+    /// returns it for the caller to send.
     pub(crate) fn push(&mut self, sender: &FrameSender, encoded: Bytes) -> Option<Bytes> {
         let frame = Frame::from_trusted(encoded.clone());
         let reply = (frame.kind() == Some(Kind::MergeReply)).then(|| MergeReply::decode(frame.body));
         let Some(Ok(reply)) = reply else { return Some(encoded) };
-        // A peer's merges come one after the other.
+        // Search from the end, because a peer's merges usually arrive consecutively.
         match self.0.iter_mut().rfind(|(to, _, replies)| to.same_stream(sender) && replies.reply == reply) {
             Some((_, _, replies)) => replies.other_correlations.push(frame.header.correlation),
             None => self.0.push((sender.clone(), frame.header, MergeReplies { reply, other_correlations: Vec::new() })),
@@ -22,7 +23,7 @@ impl AckBatch {
         None
     }
 
-    /// The frames, and where they go.
+    /// Empties the batch and returns each encoded frame with its destination stream.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = (FrameSender, Bytes)> {
         self.0.drain(..).map(|(sender, header, replies)| (sender, Frame::encode(header, &replies)))
     }
@@ -37,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merges_share_an_answer_only_with_those_of_their_lane_that_ended_alike() {
+    fn acks_are_batched_by_stream_and_outcome() {
         let senders = [FrameSender::unconnected(), FrameSender::unconnected()];
         let stored = MergeReply { fsynced: true };
         let buffered = MergeReply { fsynced: false };

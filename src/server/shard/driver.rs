@@ -1,14 +1,14 @@
-//! The driver: turns the shard machine on one thread.
+//! The event loop that drives one shard state machine on its thread.
 //!
 //! ```text
-//!   inbox --all of it--> machine --one batch--> commit --outputs--> lanes
+//!   inbox --all inputs--> shard --one batch--> commit --outputs--> streams
 //!                           ^                                         |
-//!                           +------------- next turn <---------------+
+//!                           +-------------- next turn <---------------+
 //! ```
 //!
-//! A turn never waits for a peer: a lane that is full or down fails the send at once, and the machine counts that peer
-//! as unknown. It waits for the disk only in the commit, which is a write to the operating system; fsyncs are another
-//! thread's, and lookups that miss the cache go to the read pool.
+//! A turn never waits for a peer. A send to a full or closed stream fails immediately, and the shard treats that peer's
+//! result as unknown. The only blocking disk operation is the commit, which writes to the page cache. Fsyncs run on
+//! another thread, and cache misses go to the read pool.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -33,55 +33,56 @@ use super::status::{PUBLISH_INTERVAL, ShardReport};
 use crate::clock::Clock;
 use crate::metrics::TurnStats;
 
-/// Inputs of one turn at most: a turn of small requests then takes a few milliseconds, and replies do not wait longer.
+/// Maximum number of inputs per shard turn. With small requests, this limits the delay of replies to a few
+/// milliseconds.
 const INPUTS_PER_TURN: usize = 512;
 
-/// Bytes that one turn writes and sends, about: as much as all lanes to one peer hold. With values at their limit a
-/// turn of so many inputs would be half a gigabyte.
+/// Approximate limit of the bytes that one shard turn writes and sends, equal to the stream buffers for one peer.
+/// Without it, a turn of maximum-size values could reach 512 MiB.
 const TURN_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Why a driver ended.
+/// The reason that a shard's event loop exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShardExit {
-    /// It was told to, and finished what was under way.
+    /// The shard shut down on request.
     Stopped,
-    /// The disk failed: the node must end too (I6).
+    /// The disk failed, so the node must stop. See I6 (fsync errors are fatal).
     DiskFailed(String),
 }
 
-/// One shard, its disk and its lanes.
+/// The event loop that connects a shard state machine to its inbox, storage and peer links.
 pub(crate) struct ShardDriver<'db> {
     shard: Shard,
     storage: ShardStorage<'db>,
     inbox: Arc<Inbox>,
-    /// The inboxes of all shards of this node, for requests that belong to another.
+    /// The inboxes of all shards of this node, for forwarding misrouted requests.
     inboxes: Vec<Arc<Inbox>>,
     links: ShardLinks,
     clock: Clock,
     sources: Slab<PendingReply>,
     acks: AckBatch,
-    /// The newest committed sequence.
+    /// The RocksDB sequence number of the latest commit.
     sequence: u64,
-    /// The newest sequence that an fsync was asked for.
+    /// The highest sequence number for which an fsync was requested.
     sync_requested: u64,
     stop_at: Option<Instant>,
     turns: TurnStats,
-    /// When a report was pinned up last.
+    /// The time at which the shard last published a status report.
     published_at: Instant,
     /// Whether the published report lists an unverified partition. Removal plans depend on it, so a change is published
-    /// at once.
+    /// immediately.
     published_unverified: bool,
-    /// Something has happened since.
+    /// Whether the shard has done any work since its last published report.
     report_stale: bool,
     /// The purge progress that was published last.
     purge_progress: Option<ShardProgress>,
     failed_sends: Vec<(PeerIndex, u64)>,
 }
 
-/// Who waits for an answer.
+/// The reply destination of a request that a shard is processing.
 struct PendingReply {
     reply_to: ReplyTo,
-    /// It reads one that is to several merges.
+    /// Whether the requester accepts one frame that acknowledges several merges.
     accepts_batched_acks: bool,
 }
 
@@ -116,7 +117,7 @@ impl<'db> ShardDriver<'db> {
         }
     }
 
-    /// Runs turns until told to stop, or until the disk fails.
+    /// Runs the shard's event loop until it is stopped or the disk fails.
     pub(crate) async fn run(mut self) -> ShardExit {
         let mut inputs = Vec::new();
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
@@ -147,7 +148,7 @@ impl<'db> ShardDriver<'db> {
                 if rest.len() == 0 {
                     break;
                 }
-                // Lanes are written and acknowledgements read between the turns of a long inbox.
+                // Let the network tasks send and receive between the turns of a long queue.
                 tokio::task::yield_now().await;
             }
             drop(rest);
@@ -162,14 +163,14 @@ impl<'db> ShardDriver<'db> {
         }
     }
 
-    /// Until there is something to do.
+    /// Waits for new input or for the next deadline.
     async fn wait(&mut self, mut timer: Pin<&mut Sleep>) {
         let publish_at = self.report_stale.then(|| self.published_at.after(PUBLISH_INTERVAL));
         let due = self.shard.next_deadline().into_iter().chain(self.stop_at).chain(publish_at).min();
         let Some(due) = due else { return self.inbox.notified().await };
-        // One timer for all turns: to put it off is a store, to make and drop one takes the runtime's lock twice.
+        // Reuse one timer: postponing it is an atomic store, while creating and dropping one locks the runtime twice.
         timer.as_mut().reset(TokioInstant::now() + due.since(self.clock.instant()));
-        // Whichever it is, the turn finds out what there is.
+        // The next turn checks both inputs and timers, so the cause of the wakeup does not matter.
         tokio::select! {
             biased;
             () = self.inbox.notified() => {}
@@ -177,14 +178,14 @@ impl<'db> ShardDriver<'db> {
         }
     }
 
-    /// Whether a timer of the machine is due.
+    /// Returns whether the shard's next deadline has passed.
     fn is_due(&mut self) -> bool {
         let now = self.clock.instant();
         self.shard.next_deadline().is_some_and(|due| due <= now)
     }
 
-    /// Pins up a report when there is something new and the last one is old enough. What happens last before a pause
-    /// is pinned up after it: `wait` wakes up for that once.
+    /// Publishes a status report if the shard has been active, normally at most once per [`PUBLISH_INTERVAL`]. When the
+    /// shard goes idle, `wait` wakes up once more to publish the final state.
     fn publish_report(&mut self) {
         let now = self.clock.now();
         let unverified = self.shard.unverified_partitions().next().is_some();
@@ -274,7 +275,7 @@ impl<'db> ShardDriver<'db> {
                 self.shard.set_view(now, view, &mut self.storage);
             }
             ShardInput::Report(reply_tx) => {
-                // Nobody waits any more: nothing is lost.
+                // The requester may have timed out.
                 drop(reply_tx.send(self.report(now)));
             }
             ShardInput::Stop(timeout) => {
@@ -285,7 +286,7 @@ impl<'db> ShardDriver<'db> {
         Ok(())
     }
 
-    /// Commits what the inputs made, and carries out what they said, until nothing is left to say.
+    /// Runs the shard's timers, then commits its batches and sends its outputs until no work remains.
     fn run_turn(&mut self, mut now: Now) -> Result<(), CommitError> {
         self.shard.handle_tick(now, &mut self.storage);
         while self.shard.has_turn() {
@@ -293,7 +294,7 @@ impl<'db> ShardDriver<'db> {
             if !batch.mutations.is_empty() {
                 let started = self.clock.instant();
                 self.sequence = self.storage.commit(&batch)?;
-                // What waited for the commit is told now, and has taken until now.
+                // Refresh the time so that request latencies include the commit.
                 now.instant = self.clock.instant();
                 self.turns.commit_times.record_time(now.instant.since(started));
                 self.turns.commit_writes.record(batch.mutations.len() as u64);
@@ -318,7 +319,7 @@ impl<'db> ShardDriver<'db> {
         Ok(())
     }
 
-    /// Leaves the hash trees to the next process, after the last turn.
+    /// Persists the Merkle trees after the last turn, so that the next start need not rebuild them.
     fn store_trees(&mut self) -> Result<(), CommitError> {
         loop {
             let batch = self.shard.store_trees();
@@ -364,14 +365,14 @@ impl<'db> ShardDriver<'db> {
     }
 }
 
-/// Hands an answer to the asker's lane, or at least why there is none.
+/// Queues a reply on the requester's stream. If it does not fit, tries to send a short `Overloaded` error instead.
 pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
     let correlation = bytes.get(CORRELATION_RANGE).and_then(|field| field.try_into().ok()).map(u64::from_be_bytes);
     if let (Err(SendError::Full { .. }), Some(correlation)) = (sender.try_send(bytes), correlation) {
         let text = "the answer is ready, and too many answers wait to be read on this node; ask again, slower; a write \
                     may have taken place: retry it with the same write id";
         let failure = Failure::overloaded(text, REPLY_BACKLOG_RETRY_AFTER);
-        // Whose own lane is full reads nothing: it gave up, or will at its deadline.
+        // If even the error does not fit, the requester is not reading and will time out.
         sender.try_send(failure_frame(correlation, &failure)).unwrap_or_default();
     }
 }
@@ -384,10 +385,10 @@ fn class_of(bytes: usize) -> StreamClass {
     if bytes > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal }
 }
 
-/// Where a frame has its correlation.
+/// The byte range of the correlation ID in an encoded frame.
 const CORRELATION_RANGE: std::ops::Range<usize> = 8..16;
-/// Unread answers are those of slow readers, or of a slow way.
+/// The retry delay suggested when replies back up because of slow readers or a slow network.
 const REPLY_BACKLOG_RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// How long a stopping shard lets requests under way take.
+/// Maximum time that a stopping shard waits for requests in flight.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);

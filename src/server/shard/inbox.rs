@@ -1,4 +1,4 @@
-//! A shard's inbox: everything that other tasks and threads have for it, taken in one piece per turn.
+//! A shard's inbox: the queue of inputs from other tasks and threads, which the shard drains in bulk.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,89 +16,87 @@ use tokio::sync::{Notify, oneshot};
 use super::status::{ShardReport, StatusCache};
 use crate::limits::admission::AdmissionPermit;
 
-/// Bytes that may wait before the readers of lanes stand still. Eight times what one lane may queue.
+/// The inbox size in bytes above which stream readers are paused. It is eight times the queue limit of one stream.
 const INBOX_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// What an input costs beside its frame.
+/// The estimated memory use of a queued input, excluding its frame body.
 const INPUT_OVERHEAD_BYTES: usize = 256;
 
-/// Where an answer goes, and what the request is counted by until then.
+/// The destination of a reply, with the admission permit that the request holds until the reply is sent.
 #[derive(Debug)]
 pub(crate) enum ReplyTo {
-    /// The lane that the request came by.
+    /// The QUIC stream on which the request arrived.
     Stream(FrameSender, AdmissionPermit),
-    /// The HTTP door, which waits.
+    /// A task in this process, such as an HTTP handler.
     Local(oneshot::Sender<Frame>, AdmissionPermit),
 }
 
-/// One thing for a shard to take in.
+/// A message in a shard's input queue.
 #[derive(Debug)]
 pub(crate) enum ShardInput {
-    /// A request, from wherever an answer can go.
+    /// A request from a client, a peer or a local task.
     Request {
-        /// Who gets the answer.
         reply_to: ReplyTo,
-        /// What is asked.
         frame: Frame,
-        /// When it was read, before it waited here.
+        /// The time at which the node received the request, before any queueing.
         arrived: Instant,
     },
-    /// A peer answers.
+    /// A peer's reply to a request from this shard.
     Reply { peer: PeerIndex, frame: Frame },
     /// A link to one shard of a peer came up or went down.
     Link {
         peer: PeerIndex,
-        /// Which of its shards.
+        /// The index of the peer's shard.
         shard: usize,
-        /// Up or down.
         up: bool,
     },
-    /// A peer answers, or does not, as the members see it together.
+    /// The failure detector changed its verdict on whether a peer is reachable.
     Reachable { peer: PeerIndex, reachable: bool },
-    /// A peer's shards listen on these ports.
+    /// The control link to a peer came up and reported the peer's shard ports.
     Ports {
         peer: PeerIndex,
-        /// By the peer's shard.
+        /// The UDP ports, indexed by the peer's shard number.
         ports: Vec<u16>,
-        /// The process that has them.
+        /// The peer process that listens on the ports.
         process: ProcessId,
     },
-    /// The disk answered.
+    /// An asynchronous storage operation completed.
     Completed(ReadCompletion),
-    /// Everything up to this sequence is fsynced.
+    /// All writes up to this RocksDB sequence number are fsynced.
     Durable(u64),
-    /// The disk failed.
+    /// The disk failed with the given error message.
     Failed(String),
-    /// How much room there is on the disk.
+    /// A new measurement of free disk space.
     DiskLevel(DiskLevel, DiskSpace),
-    /// This node's answers count toward R, or do not.
+    /// Whether this node is unverified and therefore does not count toward read quorums.
     Unverified(bool),
     /// The node's purge state, or `None` if the shard must take no part in replication.
     PurgeState(Option<PurgeState>),
-    /// Where this node's wall clock has to be to agree with most members'.
+    /// The range in which this node's wall clock agrees with most members' clocks.
     ClockBounds(ClockBounds),
-    /// From here on requests that take this long are accounted for.
+    /// A new threshold for the slow-request log, or `None` to disable it.
     SlowLogThreshold(Option<Duration>),
-    /// What to go by from here on.
+    /// A new view of the cluster's members, layout and settings.
     View(Arc<View>),
-    /// Somebody wants the counts.
+    /// A request for a current status report.
     Report(oneshot::Sender<ShardReport>),
-    /// Finish what is under way, within this time, and end.
+    /// A request to shut down, allowing this much time for requests in flight.
     Stop(Duration),
 }
 
-/// What waits.
+/// The pending inputs of a shard and their total size in bytes.
 #[derive(Debug, Default)]
 struct InputQueue {
     inputs: Vec<ShardInput>,
     bytes: usize,
 }
 
-/// A queue with many senders and one receiver. Senders never wait; the gate holds back those that can.
+/// A shard's multi-producer, single-consumer input queue. Pushes never block. Instead, a full inbox closes a gate that
+/// pauses the stream readers.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    /// The gate is shut and opened under its lock: shut by a sender whose input was taken a moment before, it would
-    /// stay so, and nobody who feeds this shard would be read again.
+    /// The pending inputs. `gate` must only change under this lock. Otherwise, a producer could close it just after a
+    /// drain, and it would never reopen.
     queue: Mutex<InputQueue>,
     notify: Notify,
     gate: ReadGate,
@@ -106,12 +104,12 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// The gate of the lanes that feed this inbox.
+    /// Returns the gate that pauses stream readers while this inbox is full.
     pub(crate) fn gate(&self) -> ReadGate {
         self.gate.clone()
     }
 
-    /// What the shard says about itself.
+    /// Returns the cache in which the shard publishes its status.
     pub(crate) fn status_cache(&self) -> &StatusCache {
         &self.status_cache
     }
@@ -131,7 +129,7 @@ impl Inbox {
         }
     }
 
-    /// Takes everything, in order, into an empty vector.
+    /// Moves all queued inputs, in order, to `into`, which must be empty. Resumes any paused stream readers.
     pub(crate) fn drain_into(&self, into: &mut Vec<ShardInput>) {
         let mut queue = self.lock();
         std::mem::swap(&mut queue.inputs, into);
@@ -141,7 +139,7 @@ impl Inbox {
     }
 
     fn lock(&self) -> MutexGuard<'_, InputQueue> {
-        // Nothing that can panic is done with it but to grow.
+        // Only growing the vector can panic under this lock, and that leaves the queue consistent.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -178,9 +176,9 @@ mod tests {
 
     use super::*;
 
-    /// A shard whose gate stayed shut was never asked anything again.
+    /// Regression test: a race between push and drain left the gate closed, so the shard received no more requests.
     #[test]
-    fn gate_is_open_once_everything_was_taken_whoever_was_first() {
+    fn gate_is_open_after_drain_races_with_push() {
         let inbox = Inbox::default();
         let body = Bytes::from(vec![0; INBOX_BYTES_MAX]);
         for _ in 0..2_000 {

@@ -18,7 +18,7 @@ use quorate_transport::{
 use super::inbox::{Inbox, ShardInput};
 use super::reachability::Reachability;
 
-/// What all links of a shard are made with.
+/// The endpoint, credentials and inbox that all outgoing links of a shard share.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkContext {
     pub(crate) endpoint: quinn::Endpoint,
@@ -26,12 +26,12 @@ pub(crate) struct LinkContext {
     pub(crate) hello: Hello,
     pub(crate) stats: Arc<TransportStats>,
     pub(crate) inbox: Arc<Inbox>,
-    /// Which shard of this node they are of.
+    /// The index of the local shard that owns the links.
     pub(crate) shard: usize,
     pub(crate) reachability: Arc<Reachability>,
 }
 
-/// One peer: a link per shard of it.
+/// The links from one local shard to each shard of one peer.
 #[derive(Debug)]
 struct PeerLinks {
     id: NodeId,
@@ -41,7 +41,7 @@ struct PeerLinks {
     was_up: bool,
 }
 
-/// The links of one shard. A peer counts as up when the links to all of its shards are.
+/// The outgoing connections of one shard to all peers. A peer counts as up only if the links to all its shards are up.
 #[derive(Debug)]
 pub(crate) struct ShardLinks {
     cx: LinkContext,
@@ -55,8 +55,8 @@ impl ShardLinks {
         links
     }
 
-    /// The members are these from now on. Whoever is gone is not asked again; one that is new, or elsewhere, is linked
-    /// to once the control link has told its ports.
+    /// Updates the peer list and stops the links to removed members. New or moved members are connected later, when
+    /// their control link reports their ports.
     pub(crate) fn update_view(&mut self, view: &View) {
         for (index, id) in view.nodes().iter().enumerate() {
             let ip = view.roster.member(*id).map(|member| member.address.ip());
@@ -72,8 +72,8 @@ impl ShardLinks {
         }
     }
 
-    /// Opens a link to each shard of a peer; one that is open to the same port of the same process stays. Must be
-    /// called on the runtime.
+    /// Opens a link to each shard of a peer, keeping existing connections to the same process and port. Requires a
+    /// Tokio runtime.
     pub(crate) fn open(&mut self, peer: PeerIndex, ports: &[u16], process: ProcessId) {
         let cx = self.cx.clone();
         let Some(state) = self.peers.get_mut(peer.as_index()) else { return };
@@ -93,19 +93,19 @@ impl ShardLinks {
         }
     }
 
-    /// Notes a link's state. Says when the peer as a whole came up or went down.
+    /// Records that one link went up or down. Returns the peer's overall state if the shard must be notified.
     pub(crate) fn set_link_state(&mut self, peer: PeerIndex, shard: usize, up: bool) -> Option<bool> {
         let state = self.peers.get_mut(peer.as_index())?;
         *state.link_up.get_mut(shard)? = up;
         let now_up = state.link_up.iter().all(|up| *up);
-        // A link that went down and came up again between two turns has lost what was on it.
+        // Report every disconnect, even if the link is already up again, because frames in flight were lost.
         let changed = now_up != state.was_up || (!up && !now_up);
         state.was_up = now_up;
         self.cx.reachability.set(state.id, self.cx.shard, now_up);
         changed.then_some(now_up)
     }
 
-    /// Queues a frame for the shard of the peer that has the partition. Never waits.
+    /// Queues a frame for the peer's shard that handles `partition`, without blocking.
     pub(crate) fn send(
         &self,
         peer: PeerIndex,
@@ -135,7 +135,7 @@ fn start_link(cx: &LinkContext, node: NodeId, address: SocketAddr, peer: PeerInd
     link
 }
 
-/// Hands what happens on a link to the shard's inbox.
+/// The event handler that forwards a peer link's replies and state changes to the local shard's inbox.
 struct ShardLink {
     cx: LinkContext,
     node: NodeId,

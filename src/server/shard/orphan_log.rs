@@ -1,9 +1,9 @@
-//! A line in the log for each hint that did not go home. The machine bounds them.
+//! Logging of hints that cannot be delivered to their target. The shard limits the number of entries.
 
 use quorate_protocol::view::View;
 use quorate_shard::{OrphanHint, OrphanReason};
 
-/// Says whose it was, where its item is, and what became of it. The key itself stays out of the log.
+/// Logs an undeliverable hint with its target node, partition and key hash. The key itself is never logged.
 pub(crate) fn log(view: &View, orphan: &OrphanHint) {
     let OrphanHint { target: home, partition, hash, reason } = orphan;
     let home = view.roster.name_of(*home);

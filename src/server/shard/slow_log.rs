@@ -1,4 +1,4 @@
-//! A line in the log for each slow request: who waited for what. The machine makes the accounts, and bounds them.
+//! The slow-request log. The shard collects the timings and limits the rate of entries.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_protocol::view::View;
 use quorate_shard::{PeerTiming, SlowRequest};
 
-/// Writes the account of a slow request. The key itself stays out of the log: its hash leads to its partition, and
-/// whoever knows the key finds it with `quorate key inspect`.
+/// Logs the timing breakdown of a slow request. The key is logged only as a hash, which `quorate key inspect` shows for
+/// a known key.
 pub(crate) fn log(view: &View, slow: &SlowRequest) {
     let SlowRequest {
         verb, table, hash, partition, correlation: request, write_id, failure, suppressed: left_out, ..
@@ -15,7 +15,7 @@ pub(crate) fn log(view: &View, slow: &SlowRequest) {
     let outcome = failure.map_or("ok", |code| code.as_str());
     let write_id = write_id.map(|id| id.to_string());
     let left_out = Some(*left_out).filter(|count| *count > 0);
-    // The HTTP door has no names for its requests.
+    // HTTP requests have no correlation ID.
     let request = (*request != 0).then(|| format!("{request:016x}"));
     let peers = format_peers(view, &slow.peers);
     tracing::warn!(
@@ -36,7 +36,8 @@ pub(crate) fn log(view: &View, slow: &SlowRequest) {
     );
 }
 
-/// `n2 asked at 0.2 answered at 410.3, n3 asked at 0.2 silent, n4 not asked`, in milliseconds after the request came.
+/// Formats each replica's timing in milliseconds since the request arrived, such as `n2 sent at 0.2 replied at 410.3,
+/// n3 sent at 0.2 no reply, n4 not queried`.
 fn format_peers(view: &View, peers: &[PeerTiming]) -> Option<String> {
     let mut text = String::new();
     for PeerTiming { peer, sent, replied } in peers {
@@ -54,7 +55,7 @@ fn format_peers(view: &View, peers: &[PeerTiming]) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-/// Milliseconds with one digit behind the point.
+/// Converts a duration to milliseconds, rounded to one decimal place.
 fn millis(time: Duration) -> f64 {
     (time.as_secs_f64() * 10_000.0).round() / 10.0
 }

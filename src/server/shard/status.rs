@@ -1,7 +1,7 @@
-//! What a shard says about itself: told to whoever asks, and pinned up for those who do not want to wait.
+//! Shard status reports, available on request or from a cache.
 //!
-//! The control thread asks, where it matters that the answer is of now. A scrape reads what is pinned up: it must not
-//! wait for a shard, least of all for one that waits for its disk.
+//! The control thread requests a report when it needs current data. Metrics scrapes read the cache, because they must
+//! not wait for a shard that may be blocked on its disk.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,44 +14,44 @@ use quorate_storage::ItemCacheStats;
 
 use crate::metrics::{ShardStats, TurnStats};
 
-/// How often a shard that does something pins up a new report: a copy of a few kilobytes.
+/// The interval at which an active shard publishes a status report, which copies a few kilobytes.
 pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A shard's account of itself.
+/// A snapshot of one shard's status and statistics.
 #[derive(Debug, Clone)]
 pub(crate) struct ShardReport {
-    /// When it was made.
+    /// The time at which the report was created.
     pub(crate) at: Instant,
-    /// The machine's counts.
+    /// The event counters of the shard's state machines.
     pub(crate) counters: Counters,
-    /// What the machine has measured.
+    /// Request latencies and outcomes.
     pub(crate) request_stats: RequestStats,
-    /// What the driver has.
+    /// Statistics of the shard's event loop.
     pub(crate) turns: TurnStats,
-    /// What the storage keeps in memory for it.
+    /// Statistics of the shard's item cache.
     pub(crate) item_cache: ItemCacheStats,
-    /// Some partition's answers do not count toward R yet.
+    /// Whether any partition is unverified and therefore does not count toward read quorums.
     pub(crate) unverified: bool,
     /// The partitions whose copies may lack acknowledged writes.
     pub(crate) unverified_partitions: Vec<PartitionId>,
-    /// By partition, since when it is known to agree with the other owners' copies; none while that is not known.
+    /// The last time that each partition matched all its other replicas, or `None` if unknown.
     pub(crate) in_sync: Vec<(PartitionId, Option<Instant>)>,
-    /// Requests under way.
+    /// The number of requests in flight.
     pub(crate) in_flight: usize,
-    /// The part of its usual pace that background work has.
+    /// The rate of background work as a fraction of its unthrottled rate.
     pub(crate) background_share: f64,
-    /// Hints that are kept, and their bytes.
+    /// The number of pending hints and their total size in bytes.
     pub(crate) hints: (u64, u64),
-    /// How long the oldest of them had been known.
+    /// The age of the oldest pending hint when the report was created.
     pub(crate) oldest_hint: Duration,
-    /// Partitions on the move.
+    /// The partitions that are being rebalanced.
     pub(crate) moves: Vec<MoveStatus>,
-    /// The node is to leave, and has nothing left here.
+    /// Whether the node is leaving the cluster and this shard has handed over all its data.
     pub(crate) has_left: bool,
 }
 
 impl ShardReport {
-    /// The report as numbers of now: what it says is as old as it was, ages are as old as they are.
+    /// Converts the report to statistics for metrics. Ages are advanced to `now`, and all other values are unchanged.
     pub(crate) fn stats(&self, now: Instant) -> ShardStats {
         let (hints, hint_bytes) = self.hints;
         let elapsed = if hints == 0 { Duration::ZERO } else { now.since(self.at) };
@@ -71,7 +71,7 @@ impl ShardReport {
         }
     }
 
-    /// The report for whoever watches the node live.
+    /// Converts the report to the wire format for live monitoring with `quorate top`.
     pub(crate) fn counts(&self, shard: u16) -> ShardStatsReply {
         let verb = |started: u64, request_stats: &VerbStats| OperationCounts {
             started,
@@ -90,7 +90,7 @@ impl ShardReport {
     }
 }
 
-/// Where a shard pins up its newest report.
+/// A shard's latest published status, which other threads can read without waiting for the shard.
 #[derive(Debug, Default)]
 pub(crate) struct StatusCache {
     report: Mutex<Option<Arc<ShardReport>>>,
@@ -99,12 +99,12 @@ pub(crate) struct StatusCache {
 }
 
 impl StatusCache {
-    /// Replaces the report.
+    /// Replaces the cached status report.
     pub(crate) fn publish(&self, report: ShardReport) {
         *self.report.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(report));
     }
 
-    /// The newest report; none before the first.
+    /// Returns the shard's latest status report, or `None` if it has not published one yet.
     pub(crate) fn latest(&self) -> Option<Arc<ShardReport>> {
         self.report.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

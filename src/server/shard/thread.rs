@@ -1,7 +1,7 @@
-//! A shard's thread: its runtime, its UDP port, and the driver once the node is a member.
+//! A shard's thread, with its Tokio runtime, UDP port and event loop.
 //!
-//! The port is opened when the process starts, so that a port in use is found before anybody relies on the node; frames
-//! are taken only when the node belongs to a cluster.
+//! The port is bound at startup, so that a conflict is detected before the node joins a cluster. Connections are
+//! accepted only once the node is a member.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
@@ -28,7 +28,7 @@ use crate::clock::Clock;
 use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
 use crate::limits::admission::Admission;
 
-/// What a shard's thread is started with.
+/// The parameters for spawning a shard thread and binding its port.
 #[derive(Debug)]
 pub(crate) struct ShardThreadOptions {
     pub(crate) number: u16,
@@ -42,7 +42,7 @@ pub(crate) struct ShardThreadOptions {
     pub(crate) admission: Admission,
 }
 
-/// What it needs once the node is a member.
+/// The message that activates a shard thread once the node is a cluster member.
 #[derive(Debug)]
 pub(crate) struct ShardStartup {
     pub(crate) view: Arc<View>,
@@ -50,11 +50,11 @@ pub(crate) struct ShardStartup {
     pub(crate) config: ShardConfig,
     pub(crate) hello: Hello,
     pub(crate) accept_policy: AcceptPolicy,
-    /// Told once the shard takes frames, or why it does not.
+    /// The channel on which the shard reports that it is serving or failed to load its state.
     pub(crate) ready: oneshot::Sender<Result<(), ReadError>>,
 }
 
-/// A shard's thread.
+/// A handle to the operating system thread that runs one shard.
 #[derive(Debug)]
 pub(crate) struct ShardThread {
     thread: JoinHandle<ShardExit>,
@@ -62,7 +62,7 @@ pub(crate) struct ShardThread {
 }
 
 impl ShardThread {
-    /// Starts the thread and opens its port.
+    /// Spawns the shard thread and waits until it has bound its UDP port.
     pub(crate) fn start(options: ShardThreadOptions) -> Result<Self, BindError> {
         let (bound_tx, bound_rx) = mpsc::sync_channel(1);
         let (startup_tx, startup_rx) = oneshot::channel();
@@ -78,15 +78,15 @@ impl ShardThread {
         }
     }
 
-    /// The node is a member: serve. Only the first call counts.
+    /// Makes the shard load its state and start serving. Calls after the first have no effect.
     pub(crate) fn activate(&mut self, startup: ShardStartup) {
         if let Some(startup_tx) = self.startup_tx.take() {
-            // A thread that is gone already says why when it is joined.
+            // If the thread has already exited, `join` reports the reason.
             drop(startup_tx.send(startup));
         }
     }
 
-    /// Waits for the end of the thread. One that never began ends now.
+    /// Waits for the shard thread to exit. A thread that was never activated exits immediately.
     pub(crate) fn join(mut self) -> ShardExit {
         drop(self.startup_tx.take());
         self.thread.join().unwrap_or_else(|_| ShardExit::DiskFailed("the shard's thread panicked".to_owned()))
@@ -104,7 +104,7 @@ fn run(
 ) -> ShardExit {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        // Input is polled often: acknowledgements that wait behind a long queue of tasks look like a slow network.
+        // Poll for I/O often, because QUIC mistakes ACKs that wait behind other tasks for network delay.
         .event_interval(31)
         .build()
         .expect("a runtime needs an epoll descriptor, as the process has at its start");
@@ -122,13 +122,13 @@ fn run(
         };
         drop(bound.send(Ok(())));
         tokio::spawn(reload_server_config(endpoint.clone(), renewals, ConnectionPurpose::Data));
-        // Until the node is a member, connections wait unaccepted and are dropped when too many do.
+        // Until the node is a member, incoming connections queue up, and excess ones are dropped.
         let Ok(startup) = startup_rx.await else { return ShardExit::Stopped };
-        // A task, not this future: tokio would ask the kernel for events twice more in each turn, before and after it.
+        // Run as a spawned task. In the `block_on` future, Tokio would poll for I/O two extra times per turn.
         let served = tokio::spawn(serve(options, endpoint.clone(), startup)).await;
         let exit = served.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         endpoint.close(0_u32.into(), b"the node stops");
-        // Says goodbye to the peers, so that they need not find out by a timeout.
+        // Let the close frames reach the peers, so that they need not wait for a timeout.
         let drained = tokio::time::timeout(std::time::Duration::from_millis(200), endpoint.wait_idle()).await;
         tracing::trace!(complete = drained.is_ok(), "endpoint closed");
         exit
@@ -175,7 +175,7 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     exit
 }
 
-/// Has an endpoint accept with the newest credentials, for as long as there can be newer ones.
+/// Updates an endpoint's server configuration whenever the credentials are reloaded.
 pub(crate) async fn reload_server_config(
     endpoint: quinn::Endpoint,
     mut renewals: CredentialsWatch,
@@ -189,7 +189,7 @@ pub(crate) async fn reload_server_config(
     }
 }
 
-/// What sessions are served with.
+/// The handler that passes requests from incoming QUIC sessions to a shard's inbox.
 #[derive(Debug, Clone)]
 struct ShardSessionHandler {
     inbox: Arc<Inbox>,
@@ -205,7 +205,7 @@ impl SessionHandler for ShardSessionHandler {
         self.hello.clone()
     }
 
-    /// A request is admitted, or answered that it is not, before it waits anywhere.
+    /// Serves a session, applying admission control to each request before it is queued.
     async fn serve(self, session: Session) -> SessionError {
         let admission = self.admission.for_role(&session.peer().identity().role);
         let Self { inbox, stats, clock, credentials, .. } = self;
@@ -215,7 +215,7 @@ impl SessionHandler for ShardSessionHandler {
                 let (reply_to, arrived) = (ReplyTo::Stream(sender.clone(), permit), clock.instant());
                 inbox.push(ShardInput::Request { reply_to, frame, arrived });
             }
-            // Who leaves no room for the answer reads none.
+            // If the error does not fit, the peer is not reading replies anyway.
             Err(failure) => drop(sender.try_send(failure_frame(frame.header.correlation, &failure))),
         };
         session.reverify_on(credentials.subscribe()).serve(gate, stats, on_frame).await

@@ -1,21 +1,22 @@
-//! Whether this process gets on with its work: it used CPU since the last look.
+//! Detects progress during long startup and shutdown steps from the process's CPU usage.
 //!
-//! Replaying a log or rebuilding a damaged file takes as long as there is data, and says nothing on the way. More time
-//! is asked for only while it moves; a recovery that hangs on its disk uses no CPU, and systemd's timeout ends it.
+//! Replaying the log or rebuilding a corrupt file takes time proportional to the data and reports no progress. The
+//! systemd timeout is extended only while the process uses CPU, so a recovery that hangs on the disk still times out.
 
 use procfs::process::Process;
 
-/// Least CPU between two looks that counts, in ticks of 10 ms: the look itself takes less.
+/// Minimum CPU time that counts as progress, in 10 ms ticks. It exceeds the cost of the check itself.
 const TICKS_MIN: u64 = 2;
 
-/// The CPU time at the last look.
+/// A detector that treats growth of the process's CPU time as evidence of progress.
 #[derive(Debug, Default)]
 pub(crate) struct CpuProgress {
     ticks: u64,
 }
 
 impl CpuProgress {
-    /// Looks again. Without `/proc` nothing is seen to move.
+    /// Returns whether the process has used significant CPU time since progress was last detected. Always `false`
+    /// without `/proc`.
     pub(crate) fn has_advanced(&mut self) -> bool {
         match Process::myself().and_then(|process| process.stat()) {
             Ok(stat) => self.record(stat.utime + stat.stime),
@@ -37,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_more_cpu_than_the_look_takes_is_progress() {
+    fn progress_requires_at_least_two_cpu_ticks() {
         let mut progress = CpuProgress::default();
         assert!(progress.record(5));
         assert!(!progress.record(5));

@@ -1,4 +1,4 @@
-//! Feels the pulse of a running node: asks its threads and its disk, without waiting for any of them.
+//! Non-blocking liveness probes of a node's threads and disk.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -16,10 +16,10 @@ use crate::shard::inbox::ShardInput;
 use crate::shard::status::ShardReport;
 use crate::state::NodeShared;
 
-/// The file in the data directory that the disk is felt by.
+/// The file in the data directory that the disk probe writes.
 const PROBE_FILE: &str = "pulse";
 
-/// A node and its disk, to be asked.
+/// The liveness probes of a node's control thread, shards and disk, for the systemd watchdog.
 #[derive(Debug)]
 pub(crate) struct HealthCheck {
     shared: Arc<NodeShared>,
@@ -30,7 +30,7 @@ pub(crate) struct HealthCheck {
 }
 
 impl HealthCheck {
-    /// Of this node; `data_dir` is where its disk is felt.
+    /// Creates the health check and spawns the thread that probes the disk of `data_dir`.
     pub(crate) fn new(
         shared: Arc<NodeShared>,
         commands: mpsc::Sender<ControlCommand>,
@@ -40,18 +40,19 @@ impl HealthCheck {
         Ok(Self { shared, commands, disk: DiskProbe::start(data_dir.join(PROBE_FILE))?, control: None, shards })
     }
 
-    /// What the node consists of now. Shards turn once it is a member.
+    /// Returns the components to probe. Shards are included only once the node is a member.
     pub(crate) fn components(&self) -> Vec<Component> {
         let shards = if self.shared.view().is_some() { self.shards.len() } else { 0 };
         [Component::Control, Component::Disk].into_iter().chain((0..shards).map(Component::Shard)).collect()
     }
 
-    /// Asks a part that has no open question.
+    /// Sends a probe to a component, which must not have one outstanding.
     pub(crate) fn probe(&mut self, component: Component) {
         match component {
             Component::Control => {
                 let (reply_tx, reply_rx) = oneshot::channel();
-                // A node that has ended does not answer, which is the truth. Where many orders wait it is asked again.
+                // If the queue is full, `has_responded` retries. If it is closed, the node rightly appears
+                // unresponsive.
                 self.control = self.commands.try_send(ControlCommand::State(reply_tx)).is_ok().then_some(reply_rx);
             }
             Component::Shard(number) => {
@@ -63,7 +64,7 @@ impl HealthCheck {
         }
     }
 
-    /// Whether it has answered. One that dropped the question has not.
+    /// Returns whether a component has replied to its outstanding probe. A dropped probe does not count.
     pub(crate) fn has_responded(&mut self, component: Component) -> bool {
         if component == Component::Control && self.control.is_none() {
             self.probe(component);
@@ -78,10 +79,10 @@ impl HealthCheck {
     }
 }
 
-/// A thread that may wait for the disk, in everybody's place.
+/// A thread that tests whether the disk responds, so that no other thread has to block on it.
 ///
-/// It writes a few bytes over themselves and has them fsynced. What the disk says is another matter: an error is an
-/// answer, and the storage meets the same one and knows what follows from it (I6); a full disk still serves reads.
+/// Each probe overwrites a few bytes and fsyncs them. An error counts as a response: a full disk can still serve reads,
+/// and the storage layer handles real failures according to I6 (fsync errors are fatal).
 #[derive(Debug)]
 struct DiskProbe {
     requests: SyncSender<()>,
@@ -92,7 +93,7 @@ impl DiskProbe {
     fn start(path: PathBuf) -> io::Result<Self> {
         let (requests, request_rx) = sync_channel::<()>(1);
         let (reply_tx, replies) = sync_channel(1);
-        // Not joined: at the end of the process it may be the one thread that still waits for the disk.
+        // The thread is never joined, because it may be stuck on the disk when the process exits.
         thread::Builder::new().name("disk-pulse".to_owned()).spawn(move || {
             while request_rx.recv().is_ok() {
                 if let Err(error) = write_probe_file(&path) {
@@ -117,7 +118,7 @@ impl DiskProbe {
     }
 }
 
-/// One write, in place, and its fsync.
+/// Overwrites the disk probe file in place and fsyncs it.
 fn write_probe_file(path: &Path) -> io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
     file.write_all(b"alive\n")?;

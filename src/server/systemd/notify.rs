@@ -1,7 +1,7 @@
-//! Telling systemd: lines of `NAME=value`, a datagram at a time, to the socket that `NOTIFY_SOCKET` names.
+//! The `sd_notify(3)` protocol: datagrams of `NAME=value` lines, sent to the socket in `NOTIFY_SOCKET`.
 //!
-//! The protocol is `sd_notify(3)`. Not by the crate `sd-notify`: 0.5 knows no abstract names, and its socket waits for
-//! a receiver that does not read. A node that nobody supervises has no `NOTIFY_SOCKET`, and nothing is sent.
+//! The `sd-notify` crate is not used, because version 0.5 does not support abstract socket names and blocks if the
+//! receiver does not read. Without `NOTIFY_SOCKET`, nothing is sent.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::{Display, Write as _};
@@ -14,21 +14,21 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Longest STATUS, characters: it is one line of `systemctl status`.
+/// Maximum length of a `STATUS` message in characters, since `systemctl status` shows it on one line.
 const STATUS_CHARACTERS_MAX: usize = 240;
 
-/// Why there is nobody to tell although somebody asked for it. The node runs all the same.
+/// An error in setting up systemd notifications. The node runs without them.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NotifyError {
-    /// Neither a path nor an abstract name.
+    /// `NOTIFY_SOCKET` is neither an absolute path nor an abstract socket name.
     #[error("NOTIFY_SOCKET={} is neither a path from / nor an abstract name after @; nobody is told", .0.display())]
     Address(OsString),
-    /// No socket to send from, or none to send to.
+    /// The sending socket cannot be created, or the destination address is invalid.
     #[error("NOTIFY_SOCKET={}: {source}; nobody is told", address.display())]
     Socket { address: OsString, source: io::Error },
 }
 
-/// Where notifications go.
+/// A non-blocking sender of `sd_notify` messages to systemd.
 #[derive(Debug)]
 pub(crate) struct Notifier {
     socket: UnixDatagram,
@@ -36,7 +36,7 @@ pub(crate) struct Notifier {
 }
 
 impl Notifier {
-    /// The socket that `NOTIFY_SOCKET` names: a path, or an abstract name after `@`.
+    /// Creates a notifier from the value of `NOTIFY_SOCKET`: an absolute path, or `@` followed by an abstract name.
     pub(crate) fn new(address: &OsStr) -> Result<Self, NotifyError> {
         let failed = |source| NotifyError::Socket { address: address.to_owned(), source };
         let target = match address.as_bytes() {
@@ -45,12 +45,12 @@ impl Notifier {
             _ => return Err(NotifyError::Address(address.to_owned())),
         };
         let socket = UnixDatagram::unbound().map_err(failed)?;
-        // A receiver that does not read must not hold the node: what does not fit is dropped, and said again later.
+        // A stalled receiver must not block the node. Messages that do not fit are dropped, and periodic ones recur.
         socket.set_nonblocking(true).map_err(failed)?;
         Ok(Self { socket, address: target.map_err(failed)? })
     }
 
-    /// Sends one notification. What cannot be sent is logged: nothing in the node waits for systemd.
+    /// Sends a notification to systemd without blocking. Failures are only logged.
     pub(crate) fn send(&self, notification: &Notification) {
         if let Err(error) = self.socket.send_to_addr(notification.0.as_bytes(), &self.address) {
             tracing::warn!(%error, notification = %notification.0.replace('\n', " "), "systemd was not told");
@@ -58,38 +58,39 @@ impl Notifier {
     }
 }
 
-/// What one datagram says.
+/// The contents of one `sd_notify` datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Notification(String);
 
 impl Notification {
-    /// The start, or a reload, is complete.
+    /// Returns the notification that startup or a reload is complete.
     pub(crate) fn ready() -> Self {
         Self("READY=1".to_owned())
     }
 
-    /// A reload has begun. systemd 253 and later compare the time with that of their signal.
+    /// Returns the notification that a reload has begun. systemd 253 and later compare its timestamp with the time of
+    /// their signal.
     pub(crate) fn reloading() -> Self {
         let now = clock_gettime(ClockId::Monotonic);
         Self(format!("RELOADING=1\nMONOTONIC_USEC={}", now.tv_sec * 1_000_000 + now.tv_nsec / 1_000))
     }
 
-    /// The node is stopping.
+    /// Returns the notification that the node is shutting down.
     pub(crate) fn stopping() -> Self {
         Self("STOPPING=1".to_owned())
     }
 
-    /// Shards, control thread and disk get on with their work.
+    /// Returns the keep-alive ping for the systemd watchdog.
     pub(crate) fn watchdog() -> Self {
         Self("WATCHDOG=1".to_owned())
     }
 
-    /// A word for `systemctl status`.
+    /// Returns a notification that only sets the message in `systemctl status`.
     pub(crate) fn status(message: &dyn Display) -> Self {
         Self(String::new()).with_status(message)
     }
 
-    /// The same with a word for `systemctl status`, on one line.
+    /// Adds a message for `systemctl status`, flattened to one line and truncated.
     pub(crate) fn with_status(self, message: &dyn Display) -> Self {
         let line: String = message
             .to_string()
@@ -100,7 +101,7 @@ impl Notification {
         self.with("STATUS", &line)
     }
 
-    /// The same, asking for more time to start or to stop.
+    /// Adds a request to extend systemd's start or stop timeout to `time` from now.
     pub(crate) fn with_extended_timeout(self, time: Duration) -> Self {
         self.with("EXTEND_TIMEOUT_USEC", &time.as_micros())
     }
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notifications_are_lines_and_a_status_is_one() {
+    fn status_is_flattened_to_one_truncated_line() {
         let notification =
             Notification::ready().with_status(&"two\nlines").with_extended_timeout(Duration::from_secs(2));
         assert_eq!(notification.0, "READY=1\nSTATUS=two lines\nEXTEND_TIMEOUT_USEC=2000000");
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn path_and_abstract_socket_are_reached_and_other_words_are_refused() {
+    fn only_path_and_abstract_socket_addresses_are_accepted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let name = format!("quorate-notify-{}", std::process::id());

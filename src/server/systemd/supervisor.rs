@@ -1,13 +1,13 @@
-//! Who supervises the node, and what it is told: systemd, over the socket of `Type=notify`.
+//! Reports the node's state to systemd for a `Type=notify` service.
 //!
 //! ```text
-//!   start     STATUS=recovering the storage    EXTEND_TIMEOUT_USEC=.. while that moves
-//!   serving   READY=1 STATUS=member, serves 64 partitions           WATCHDOG=1 while everything answers
-//!   SIGHUP    RELOADING=1 MONOTONIC_USEC=..    then READY=1 STATUS=what was reloaded
-//!   SIGTERM   STOPPING=1                       EXTEND_TIMEOUT_USEC=.. while the flush moves
+//!   start     STATUS=recovering the storage    EXTEND_TIMEOUT_USEC=.. while recovery makes progress
+//!   serving   READY=1 STATUS=member, serving 64 partitions          WATCHDOG=1 while all components respond
+//!   SIGHUP    RELOADING=1 MONOTONIC_USEC=..    then READY=1 STATUS=<reload summary>
+//!   SIGTERM   STOPPING=1                       EXTEND_TIMEOUT_USEC=.. while the flush makes progress
 //! ```
 //!
-//! One thread says all of it, so that it is said in order. Without `NOTIFY_SOCKET` there is no thread.
+//! A single thread sends all notifications to keep them in order. It is not started without `NOTIFY_SOCKET`.
 
 use std::env;
 use std::ffi::OsString;
@@ -21,27 +21,27 @@ use super::notify::{Notification, Notifier};
 use super::watchdog::{Watchdog, WatchdogVerdict};
 use crate::node::startup_phase::{NodePhase, PhaseReporter};
 
-/// Between two requests for more time.
+/// The interval between requests to extend systemd's start or stop timeout.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(5);
-/// How much more each asks for: three of them may be late.
+/// The duration of each timeout extension, long enough to tolerate three late requests.
 const EXTEND_BY: Duration = Duration::from_secs(20);
-/// Rounds of the watchdog in its time: three in a row may fail before systemd acts.
+/// The number of health check rounds per watchdog timeout. Three in a row can fail before systemd kills the process.
 const ROUNDS_PER_TIMEOUT: u32 = 4;
 
-/// Something to tell.
+/// A node lifecycle event to report to systemd.
 #[derive(Debug)]
 enum SupervisorEvent {
     Phase(NodePhase),
-    /// The node runs, and is felt from now on.
+    /// The node has started, and health checks begin.
     Ready(Box<HealthCheck>),
     Reloading,
-    /// With what came of it.
+    /// A configuration reload finished with the given summary.
     Reloaded(String),
-    /// The node did not start, or ended by itself.
+    /// The node failed to start or stopped with the given error.
     Failed(String),
 }
 
-/// The thread that tells, if there is somebody to be told.
+/// A handle to the thread that notifies systemd. It does nothing if the process is not run by systemd.
 #[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     events: Option<Sender<SupervisorEvent>>,
@@ -49,7 +49,7 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// As the environment says: `NOTIFY_SOCKET`, `WATCHDOG_USEC` and `WATCHDOG_PID`.
+    /// Starts the notification thread as configured by `NOTIFY_SOCKET`, `WATCHDOG_USEC` and `WATCHDOG_PID`.
     pub(crate) fn from_env() -> std::io::Result<Self> {
         let Some(address) = env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty()) else {
             return Ok(Self::default());
@@ -68,16 +68,16 @@ impl Supervisor {
         Ok(Self { events: Some(events), thread: Some(thread) })
     }
 
-    /// Where the node says which phase it is in.
+    /// Returns a reporter that forwards the node's lifecycle phases to systemd.
     pub(crate) fn phase_reporter(&self) -> PhaseReporter {
         match self.events.clone() {
             None => PhaseReporter::default(),
-            // The thread ends only after the node.
+            // The receiving thread outlives the node.
             Some(events) => PhaseReporter::new(move |phase| drop(events.send(SupervisorEvent::Phase(phase)))),
         }
     }
 
-    /// The node serves, or waits for its cluster.
+    /// Notifies systemd that the node has started, even if it is not a member yet, and begins health checks.
     pub(crate) fn ready(&self, health_check: impl FnOnce() -> std::io::Result<HealthCheck>) -> std::io::Result<()> {
         if self.events.is_some() {
             self.send(SupervisorEvent::Ready(Box::new(health_check()?)));
@@ -85,34 +85,35 @@ impl Supervisor {
         Ok(())
     }
 
-    /// SIGHUP has come.
+    /// Notifies systemd that a configuration reload has begun.
     pub(crate) fn reloading(&self) {
         self.send(SupervisorEvent::Reloading);
     }
 
-    /// The reload is over.
+    /// Notifies systemd that a configuration reload has finished, with `report` as the status.
     pub(crate) fn reloaded(&self, report: String) {
         self.send(SupervisorEvent::Reloaded(report));
     }
 
-    /// SIGTERM has come.
+    /// Notifies systemd that the node is shutting down.
     pub(crate) fn stopping(&self) {
         self.send(SupervisorEvent::Phase(NodePhase::Stopping));
     }
 
-    /// The node did not start, or ended by itself.
+    /// Reports a fatal error as the systemd status message.
     pub(crate) fn failed(&self, reason: &dyn std::error::Error) {
         self.send(SupervisorEvent::Failed(reason.to_string()));
     }
 
     fn send(&self, event: SupervisorEvent) {
         if let Some(events) = &self.events {
-            // The thread ends only after this.
+            // The receiving thread runs until this sender is dropped.
             drop(events.send(event));
         }
     }
 
-    /// Says the rest, and ends. The node has ended before, and with it its phases.
+    /// Sends the remaining notifications and joins the thread. The node must have stopped and dropped its phase
+    /// reporter.
     pub(crate) fn shutdown(mut self) {
         drop(self.events.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
@@ -121,7 +122,7 @@ impl Supervisor {
     }
 }
 
-/// The time in which systemd wants a ping from this process.
+/// Returns the systemd watchdog timeout, or `None` if the watchdog is disabled or applies to another process.
 fn watchdog_timeout(usec: Option<OsString>, pid: Option<OsString>, own_pid: u32) -> Option<Duration> {
     let number = |text: OsString| text.to_str().and_then(|text| text.parse::<u64>().ok());
     let is_for_us = pid.is_none_or(|pid| number(pid) == Some(u64::from(own_pid)));
@@ -129,16 +130,16 @@ fn watchdog_timeout(usec: Option<OsString>, pid: Option<OsString>, own_pid: u32)
     Some(Duration::from_micros(usec))
 }
 
-/// The thread's state.
+/// The state of the thread that sends systemd notifications and runs the watchdog.
 struct SupervisorWorker {
     notifier: Notifier,
     started: Instant,
     phase: NodePhase,
     phase_started: Instant,
-    /// As the requests for more time have seen it, and as the watchdog has: each looks at times of its own.
+    /// CPU progress for timeout extensions. The watchdog has a separate detector because it checks at other times.
     extend_progress: CpuProgress,
     watchdog_progress: CpuProgress,
-    /// Between two rounds; none without a watchdog.
+    /// The interval between health check rounds, or `None` if the watchdog is disabled.
     round_interval: Option<Duration>,
     health_check: Option<Box<HealthCheck>>,
     watchdog: Watchdog,
@@ -193,7 +194,7 @@ impl SupervisorWorker {
                 (self.phase, self.phase_started) = (phase, Instant::now());
                 let notification = match phase {
                     NodePhase::Stopping => {
-                        // From here on threads end, and whoever does not answer may be right to.
+                        // Threads exit during shutdown, so a missing response no longer indicates a problem.
                         self.health_check = None;
                         Notification::stopping().with_status(&phase)
                     }
@@ -212,7 +213,7 @@ impl SupervisorWorker {
         }
     }
 
-    /// Asks for more time while a phase moves.
+    /// Extends systemd's timeout if a startup or shutdown phase is making progress.
     fn extend_timeout(&mut self, now: Instant) {
         if self.phase.is_transient() && self.extend_progress.has_advanced() {
             let message = format!("{}, for {} s so far", self.phase, (now - self.phase_started).as_secs());
@@ -236,7 +237,8 @@ impl SupervisorWorker {
             }
         }
         let verdict = self.watchdog.finish_round(now - self.started);
-        // Work that holds the control thread, such as creating partitions, shows itself by moving.
+        // Work such as creating partitions blocks the control thread, so CPU progress counts as healthy in those
+        // phases.
         if verdict == WatchdogVerdict::Healthy || self.phase.is_transient() && self.watchdog_progress.has_advanced() {
             let status = Notification::watchdog();
             self.notifier.send(&if self.unresponsive { status.with_status(&self.phase) } else { status });
@@ -254,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watchdog_is_for_the_process_that_it_names() {
+    fn watchdog_requires_a_valid_timeout_and_matching_pid() {
         let time = |usec: &str, pid: Option<&str>| {
             let usec = Some(usec).filter(|usec| !usec.is_empty()).map(OsString::from);
             watchdog_timeout(usec, pid.map(OsString::from), 42)

@@ -1,28 +1,28 @@
-//! The watchdog's decision: is everything in this process alive, or is systemd to end it?
+//! Decides whether the process is healthy enough to ping the systemd watchdog.
 //!
-//! A process that accepts connections and answers nobody is worse than a dead one, which others notice. So each round
-//! asks every part of the node, and the round is good only if all have answered: the control thread has carried out an
-//! order, every shard has run a turn, the disk has taken a write and an fsync. Only a good round pings.
+//! A hung process that still accepts connections is harder for peers to detect than a dead one. Each round therefore
+//! probes every component: the control thread must handle a command, each shard must process its inbox, and the disk
+//! must complete a write and an fsync. The watchdog is pinged only if all of them respond.
 //!
 //! ```text
-//!   begin_round -> who to ask      answered(part) ..      end_round -> Ping, or who is silent and for how long
+//!   start_round -> components to probe      record_response ..      finish_round -> Healthy or Unresponsive
 //! ```
 //!
-//! A part that has not answered is not asked again, so a stalled one does not gather questions; its late answer makes
-//! the round good in which it comes. No clock, no thread: `health_check` has those.
+//! A component has at most one outstanding probe, so probes do not pile up behind a stall. A late response counts for
+//! the round in which it arrives. This module has no clock or I/O. `health_check` sends the probes.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// What has to answer.
+/// A part of the node that the watchdog probes for liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Component {
     /// The control thread.
     Control,
-    /// A shard's thread.
+    /// The thread of the shard with this index.
     Shard(usize),
-    /// The data directory.
+    /// The disk that holds the data directory.
     Disk,
 }
 
@@ -36,12 +36,12 @@ impl fmt::Display for Component {
     }
 }
 
-/// What a round has shown.
+/// The result of one round of health checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum WatchdogVerdict {
-    /// All parts have answered.
+    /// All components responded.
     Healthy,
-    /// These have not, for this long.
+    /// The listed components have not responded, each for the given time.
     Unresponsive(Vec<(Component, Duration)>),
 }
 
@@ -57,15 +57,15 @@ impl fmt::Display for WatchdogVerdict {
     }
 }
 
-/// Who has been asked, and when.
+/// A tracker of outstanding health probes, which decides whether the node is healthy.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
-    /// Parts with an open question, and the time at which it was asked.
+    /// The components with an outstanding probe, and the time at which each probe was sent.
     pending: BTreeMap<Component, Duration>,
 }
 
 impl Watchdog {
-    /// A round begins. `components` is what the node consists of now; the answer is whom to ask.
+    /// Starts a health check round. Returns the components to probe, which excludes any with an outstanding probe.
     pub(crate) fn start_round(
         &mut self,
         now: Duration,
@@ -77,17 +77,17 @@ impl Watchdog {
         to_probe
     }
 
-    /// A part has answered.
+    /// Records that a component responded to its probe.
     pub(crate) fn record_response(&mut self, component: Component) {
         self.pending.remove(&component);
     }
 
-    /// Whom nobody has heard of yet.
+    /// Returns the components that have not responded to their probes yet.
     pub(crate) fn pending(&self) -> Vec<Component> {
         self.pending.keys().copied().collect()
     }
 
-    /// A round ends.
+    /// Returns the verdict of the current round, which is healthy if no probe is outstanding.
     pub(crate) fn finish_round(&self, now: Duration) -> WatchdogVerdict {
         if self.pending.is_empty() {
             return WatchdogVerdict::Healthy;
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn round_in_which_all_answer_pings() {
+    fn round_is_healthy_if_all_components_respond() {
         let mut watchdog = Watchdog::default();
         for round in 0..3 {
             assert_eq!(watchdog.start_round(at(round), COMPONENTS), COMPONENTS);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn one_stalled_part_stops_the_pings_whichever_it_is() {
+    fn any_stalled_component_makes_the_round_unhealthy() {
         for stalled in COMPONENTS {
             let mut watchdog = Watchdog::default();
             assert_eq!(watchdog.start_round(at(0), COMPONENTS), COMPONENTS);
@@ -130,7 +130,7 @@ mod tests {
                 .filter(|component| **component != stalled)
                 .for_each(|component| watchdog.record_response(*component));
             assert_eq!(watchdog.finish_round(at(5)), WatchdogVerdict::Unresponsive(vec![(stalled, at(5))]));
-            // The others are asked again and answer, which helps nothing; the stalled one gathers no questions.
+            // The next round probes only the other components, and still fails although they respond.
             let probed = watchdog.start_round(at(5), COMPONENTS);
             assert!(probed.len() == 3 && !probed.contains(&stalled), "{probed:?}");
             for component in probed {
@@ -138,7 +138,7 @@ mod tests {
             }
             assert_eq!(watchdog.finish_round(at(10)), WatchdogVerdict::Unresponsive(vec![(stalled, at(10))]));
             assert_eq!(watchdog.pending(), [stalled]);
-            // It answers late: alive again.
+            // A late response makes the node healthy again.
             watchdog.start_round(at(10), COMPONENTS);
             for component in COMPONENTS {
                 watchdog.record_response(component);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_told_with_names_and_times() {
+    fn verdict_names_unresponsive_components_and_durations() {
         let mut watchdog = Watchdog::default();
         watchdog.start_round(at(0), [Component::Shard(3)]);
         watchdog.start_round(at(2), [Component::Shard(3), Component::Disk]);

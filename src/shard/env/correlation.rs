@@ -1,38 +1,38 @@
-//! Correlations: what the number in a frame to a peer says of its answer.
+//! The encoding of correlation IDs, which route a peer's response to the state machine that sent the request.
 //!
-//! An operation's name is below 2^61. Everything else has one of the upper bits, so that an answer finds its way
-//! whatever kind it is of, and also when there is none because the frame could not be sent.
+//! Operation IDs are below 2^61. All other correlation IDs have at least one higher bit set. The ID alone is therefore
+//! enough to route a response of any kind, or a failure to send the request.
 
-/// Set in the correlation of a relayed request.
+/// The bit that marks the correlation ID of a forwarded client request.
 pub(crate) const FORWARD_BIT: u64 = 1 << 63;
-/// Set in the correlation of what no client asked for: hints on their way home, repairs.
+/// The bit that marks the correlation ID of a hint delivery or a read repair.
 const HANDOFF_BIT: u64 = 1 << 62;
-/// Set in the correlation of what is asked of another owner in the background.
+/// The bit that marks the correlation ID of a background request to another owner.
 const RPC_BIT: u64 = 1 << 61;
-/// Set in the correlations of what ranges ask: both bits, which nothing else has.
+/// The combination of bits that marks the correlation ID of a range or scan request.
 const RANGE_BITS: u64 = HANDOFF_BIT | RPC_BIT;
-/// Set beside those in what scans ask.
+/// The bit that, together with `RANGE_BITS`, marks the correlation ID of a scan request.
 const SCAN_BIT: u64 = 1 << 60;
 
-/// Whose frame it was that is answered.
+/// A decoded correlation ID, which identifies the state machine and request that a response belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Correlation {
-    /// An operation's, by its name.
+    /// A request sent for a get or put, with the operation ID.
     Operation(u64),
-    /// A relayed request's, by its name.
+    /// A forwarded client request, with its ID.
     Forward(u64),
-    /// A range's, by its number.
+    /// A request sent for a range read, with the range ID.
     Range(u64),
-    /// A scan's, by its number.
+    /// A request sent for a partition scan, with the scan ID.
     Scan(u64),
-    /// A background request, such as that of an exchange or a repair, by its number.
+    /// A background request, such as that of an exchange or a repair, with its RPC ID.
     Rpc(u64),
-    /// A hint's on its way home, by its number; 0 when nobody waits for the answer.
+    /// A hint delivery, with its ID. ID 0 marks a request whose response is ignored.
     Handoff(u64),
 }
 
 impl Correlation {
-    /// What a correlation says.
+    /// Decodes the correlation ID from a frame header.
     pub(crate) const fn decode(correlation: u64) -> Self {
         if correlation & FORWARD_BIT != 0 {
             return Self::Forward(correlation);
@@ -46,22 +46,22 @@ impl Correlation {
         }
     }
 
-    /// The correlation of an errand.
+    /// Returns the correlation ID for a hint delivery.
     pub(crate) const fn handoff(id: u64) -> u64 {
         HANDOFF_BIT | (id & (RPC_BIT - 1))
     }
 
-    /// The correlation of a question.
+    /// Returns the correlation ID for a background request.
     pub(crate) const fn rpc(id: u64) -> u64 {
         RPC_BIT | (id & (RPC_BIT - 1))
     }
 
-    /// The correlation of what a range asks.
+    /// Returns the correlation ID for the peer requests of a range read.
     pub(crate) const fn range(id: u64) -> u64 {
         RANGE_BITS | id
     }
 
-    /// The correlation of what a scan asks.
+    /// Returns the correlation ID for the peer requests of a partition scan.
     pub(crate) const fn scan(id: u64) -> u64 {
         RANGE_BITS | SCAN_BIT | id
     }

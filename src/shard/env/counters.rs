@@ -1,116 +1,118 @@
-//! What a shard counts. A count with a name is a metric as it stands, and its sentence is that metric's help; those
-//! without one are put under labels by `server::metrics::catalog`, or are for tests.
+//! A shard's event counters.
+//!
+//! A counter with a metric name is exported directly, with its one-line doc comment as the help text. The others are
+//! exported with labels by `server::metrics::catalog`, or are only used in tests.
 
 use std::collections::BTreeMap;
 
 use quorate_protocol::wire::FailureCode;
 
-/// The name of a metric, its sentence, and where its value is.
+/// The name, help text and accessor of a counter that is exported as a Prometheus metric.
 pub type CounterMetric = (&'static str, &'static str, fn(&Counters) -> u64);
 
 macro_rules! counters {
     ($(#[doc = $help:literal] $field:ident: $kind:ty $(=> $name:literal)?,)*) => {
-        /// Counts since the start of the process.
+        /// A shard's event counters, accumulated since the process started.
         #[derive(Debug, Clone, Default, PartialEq, Eq)]
         pub struct Counters {
             $(#[doc = $help] pub $field: $kind,)*
         }
 
         impl Counters {
-            /// Those that have a name.
+            /// The counters that are exported directly as Prometheus metrics, without labels.
             pub const METRICS: &[CounterMetric] = &[$($(($name, $help, |counters| counters.$field),)?)*];
         }
     };
 }
 
 counters! {
-    /// Reads coordinated.
+    /// Number of reads coordinated.
     gets: u64,
-    /// Writes coordinated.
+    /// Number of writes coordinated.
     puts: u64,
-    /// Copies read for peers.
+    /// Number of local copies read on behalf of peers.
     replica_reads: u64,
-    /// Items joined for peers.
+    /// Number of merge requests handled for peers.
     replica_merges: u64,
-    /// Reads whose answers differed and were stored first.
+    /// Number of strict reads that found differing replicas and wrote the merged result back before replying.
     write_backs: u64 => "quorate_write_backs_total",
-    /// Writes without a context for which no quorum said what they replace.
+    /// Number of writes without a context that proceeded although no read quorum reported the versions to replace.
     overwrites_without_read_quorum: u64 => "quorate_unread_replaces_total",
-    /// Values written that are over some time.
+    /// Number of values written with a TTL.
     expiring_writes: u64 => "quorate_expiring_writes_total",
     /// Number of values replaced by a tombstone because their TTL expired.
     values_expired: u64 => "quorate_values_expired_total",
-    /// Ranges whose owners had the same.
+    /// Number of range reads for which the queried owners had identical items.
     ranges_matching: u64,
-    /// Ranges with items that owners differ in, or that are not safe yet: those are read by themselves.
+    /// Number of range reads with items that differed between owners or were not durable, and needed individual reads.
     ranges_differing: u64,
-    /// Ranges for which too few owners answered.
+    /// Number of range reads that failed because too few owners replied.
     ranges_failed: u64,
-    /// Rows looked at for the ranges coordinated here.
+    /// Number of stored rows examined for range reads that this node coordinated.
     range_rows: u64 => "quorate_range_rows_total",
-    /// Rows looked at to tell peers whether they are alike.
+    /// Number of stored rows examined for range reads that other nodes coordinated.
     range_peer_rows: u64 => "quorate_range_peer_rows_total",
-    /// Items that ranges showed, or had asked for.
+    /// Number of items returned by range reads, including those that needed an individual read.
     range_items: u64 => "quorate_range_items_total",
-    /// Items of ranges that had to be read by themselves.
+    /// Number of items in range reads that needed an individual quorum read.
     range_point_reads: u64 => "quorate_range_asks_total",
-    /// Reads that asked one more replica because one was slow.
+    /// Number of reads that queried an additional replica because one was slow.
     hedges: u64 => "quorate_hedges_total",
-    /// Writes that fetched what their context had seen.
+    /// Number of writes that first fetched versions that their context covered but the coordinator lacked.
     fetches: u64 => "quorate_fetches_total",
-    /// Replicas that a read found behind and sent the merge.
+    /// Number of read repairs sent to replicas that returned outdated data.
     read_repairs: u64 => "quorate_read_repairs_total",
-    /// Heads sent to other coordinators in place of large copies.
+    /// Number of replica reads that returned only the header of a large item, without its values.
     header_replies: u64 => "quorate_heads_sent_total",
-    /// Values fetched by the dots that heads named.
+    /// Number of values fetched from replicas that had returned only an item header.
     values_fetched: u64 => "quorate_values_fetched_total",
-    /// Hints that other nodes asked this one to keep.
+    /// Number of requests from other nodes to store a hint.
     hint_requests: u64 => "quorate_hints_asked_total",
-    /// Hints taken in for other nodes.
+    /// Number of hints stored for other nodes.
     hints_stored: u64 => "quorate_hints_stored_total",
-    /// Hints not taken in for want of room; one that was taken in is never dropped.
+    /// Number of hints rejected for lack of space. A hint that was accepted is never dropped.
     hints_rejected: u64 => "quorate_hints_refused_total",
-    /// Hints that their home nodes have fsynced.
+    /// Number of hints delivered to their target node and fsynced there.
     hints_delivered: u64 => "quorate_hints_delivered_total",
-    /// Hints whose records were damaged, kept aside here.
+    /// Number of hints quarantined because they were corrupt.
     hints_corrupt: u64,
-    /// Hints whose home is no member, joined into what owners have or get.
+    /// Number of hints redirected to the current owners because their target no longer owned the partition.
     hints_redirected: u64,
-    /// Fallbacks asked to stand in for an owner.
+    /// Number of requests sent to a fallback node in place of an owner.
     fallback_requests: u64 => "quorate_stand_ins_total",
-    /// Requests coordinated without owning the item.
+    /// Number of requests that this node coordinated as a fallback, without owning the item.
     fallback_coordinations: u64 => "quorate_stood_in_total",
-    /// Exchanges begun here.
+    /// Number of anti-entropy exchanges started by this node.
     exchanges_started: u64 => "quorate_exchanges_begun_total",
-    /// Exchanges that left both sides equal.
+    /// Number of anti-entropy exchanges that ran to completion.
     exchanges_completed: u64 => "quorate_exchanges_completed_total",
-    /// Exchanges that were broken off.
+    /// Number of anti-entropy exchanges that failed or were canceled.
     exchanges_failed: u64 => "quorate_exchanges_failed_total",
-    /// Items that exchanges found to differ.
+    /// Number of items that anti-entropy found to differ between replicas.
     differences: u64 => "quorate_exchange_differences_total",
-    /// Pages of items that were the same on both sides.
+    /// Number of pages of keys that anti-entropy found to be identical on both replicas.
     pages_matched: u64 => "quorate_exchange_pages_matched_total",
-    /// Items fetched by exchanges.
+    /// Number of items fetched from other replicas by anti-entropy.
     exchange_items_fetched: u64 => "quorate_exchange_items_fetched_total",
-    /// Items that came in pages, for partitions of which nothing was here.
+    /// Number of items received in partition transfers.
     transfer_received_items: u64,
-    /// Bytes of items that came in pages, for partitions of which nothing was here: they move, or a disk was lost.
+    /// Bytes of items received in partition transfers, during a rebalance or after a disk was replaced.
     transfer_received_bytes: u64 => "quorate_filled_bytes_total",
-    /// Items given by exchanges.
+    /// Number of items sent to other replicas by anti-entropy.
     exchange_items_sent: u64 => "quorate_exchange_items_given_total",
-    /// Bytes sent by exchanges begun here.
+    /// Bytes of requests sent for anti-entropy exchanges and other background work.
     exchange_bytes: u64 => "quorate_exchange_bytes_total",
-    /// Hash trees left by the process before.
+    /// Number of Merkle trees loaded from disk after a clean shutdown.
     merkle_trees_loaded: u64 => "quorate_trees_taken_total",
-    /// Hash trees built because there was none.
+    /// Number of Merkle trees built by reading a partition because no valid tree was stored.
     merkle_trees_built: u64 => "quorate_trees_built_total",
-    /// Hash trees found to be those of the disk.
+    /// Number of scrubs that found a partition's data to match its Merkle tree.
     merkle_trees_scrubbed: u64 => "quorate_trees_verified_total",
-    /// Partitions found to have changed without a write.
+    /// Number of scrubs that found that a partition's data had changed without a write.
     corruptions_detected: u64 => "quorate_rot_found_total",
     /// Number of times that a partition lost a record or changed owners, which restarts the wait for the purge horizon.
     purge_disturbances: u64 => "quorate_purge_disturbances_total",
-    /// Damaged copies replaced by the other owners'.
+    /// Number of corrupt items replaced with the copies of the other owners.
     corrupt_items_repaired: u64 => "quorate_copies_restored_total",
     /// Number of tombstones removed because the purge horizon passed them.
     tombstones_purged: u64 => "quorate_tombstones_purged_total",
@@ -120,29 +122,29 @@ counters! {
     frames_fenced: u64 => "quorate_frames_fenced_total",
     /// Number of items repaired although W or more copies were corrupt, so that an acknowledged write may be lost.
     lossy_repairs: u64 => "quorate_lossy_repairs_total",
-    /// Writes whose id was known already.
+    /// Number of writes recognized as retries by their write ID.
     retries_recognized: u64 => "quorate_retries_recognised_total",
-    /// Peers that were told who owns a partition, because they went by others.
+    /// Number of replies that sent a partition's replica configuration to a peer.
     replica_configs_sent: u64,
-    /// Requests passed on to an owner.
+    /// Number of client requests forwarded to a node that owns the item.
     forwarded_to_owner: u64 => "quorate_relayed_total",
-    /// Requests passed on to another shard.
+    /// Number of requests forwarded to another shard of this node.
     forwarded_to_shard: u64 => "quorate_forwarded_total",
-    /// Lookups of own copies that memory answered: the turn's own writes, RocksDB's memtables or its block cache.
+    /// Number of local reads served from memory, such as uncommitted writes, memtables or the block cache.
     reads_ready: u64,
-    /// Lookups that had to go to the disk.
+    /// Number of local reads that needed disk I/O.
     reads_pending: u64,
-    /// Own copies that could not be read.
+    /// Number of local reads that failed because of an I/O error or corruption.
     unreadable: u64 => "quorate_unreadable_total",
-    /// Items that reached 16 versions.
+    /// Number of times that an item reached 16 siblings.
     versions_warned: u64 => "quorate_versions_warned_total",
-    /// Items whose vector reached 64 entries.
+    /// Number of times that an item's version vector reached 64 entries.
     vector_warned: u64 => "quorate_vector_warned_total",
-    /// Late, duplicated or unasked answers.
+    /// Number of peer responses ignored because they were late, duplicated or unexpected.
     responses_ignored: u64 => "quorate_answers_ignored_total",
-    /// Requests whose time was over before this shard got to them, by kind: not served, and answered so.
+    /// Number of requests rejected because their deadline passed before the shard started them, by request kind.
     expired: BTreeMap<&'static str, u64>,
-    /// Failures told to clients and peers, by code.
+    /// Number of errors returned to clients and peers, by error code.
     failures: BTreeMap<&'static str, u64>,
 }
 

@@ -1,21 +1,23 @@
-//! Deadlines that frames carry: what comes too late to be of use is not begun.
+//! Request deadlines. A request whose time budget has run out is rejected without being started.
 //!
 //! ```text
-//!   asker: budget 500 ms --frame--> arrived --inbox, other shards, a turn, the disk--> here
-//!                                      +-- 500 ms over: answered "timed out, not begun", counted, nothing applied
+//!   sender: budget 500 ms --frame--> arrival --inbox, other shards, current turn, disk--> deadline check
+//!                                    more than 500 ms since arrival: `TimedOut`, counted, nothing applied
 //! ```
 //!
-//! The budget counts from the moment that the frame was read from its lane. The way there is not known, so the asker
-//! has always given up before: serving it would be work for nobody, and a node that is behind would stay behind, for
-//! every request that it serves late makes the next one late. What is passed on, to other shards, owners and
-//! fallbacks, goes with what is left of the time. The answer is one small frame, and true: nothing was applied.
+//! The budget counts from the moment the frame was read from its stream. Network time is not included, so the sender
+//! has already given up when the deadline passes. Serving the request would waste work and keep an overloaded node
+//! behind, because every late request delays the next one. Requests passed to other shards, owners and fallbacks carry
+//! the remaining budget. The rejection is one small frame and guarantees that nothing was applied.
 //!
-//! **A peer's `Merge` is dropped like everything else.** To apply it late would spare an exchange that one item: but
-//! its coordinator has counted this copy as unknown already, has asked a stand-in or has the pair compared soon, and a
-//! replica that works off a backlog of late merges first confirms nothing in time until it has. An exchange moves what
-//! was dropped when there is room for it, throttled; foreground work comes first.
+//! A peer's late `Merge` is rejected too. Applying it would save anti-entropy one item, but the coordinator has already
+//! counted the copy as unknown and has used a fallback or scheduled an exchange. A replica that first worked through a
+//! backlog of late merges could acknowledge nothing in time. Anti-entropy copies the rejected items later, throttled in
+//! favor of client requests.
 //!
-//! *Caveat.* Time that a frame spends unread in QUIC's buffers, because this node's readers stand still, is not seen.
+//! # Limitations
+//!
+//! Time that a frame spends in QUIC's buffers while this node's readers are stalled is not counted.
 
 use core::time::Duration;
 
@@ -25,16 +27,17 @@ use quorate_protocol::wire::{Header, Kind};
 
 use super::output::{Now, Source};
 
-/// Budget of a request that names none, milliseconds.
+/// Time budget of a request that does not specify one, in milliseconds.
 pub(crate) const BUDGET_MS_DEFAULT: u32 = 2_000;
 
-/// A backlog of this many requests is worked off in a tenth of a second, or else the next answer says so again.
+/// Retry delay suggested to a client whose request was rejected as overloaded. A full backlog normally clears in this
+/// time.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// Every kind of request that can come too late, as metrics name it.
+/// The request kinds by which metrics label requests whose deadline passed before they were started.
 pub const REQUEST_KIND_LABELS: [&str; 8] = ["get", "put", "scan", "read", "merge", "hint", "exchange", "other"];
 
-/// A kind of request, for a metric's label.
+/// Returns the metric label for a kind of request.
 pub(crate) const fn kind_label(kind: Kind) -> &'static str {
     match kind {
         Kind::Get => "get",
@@ -48,18 +51,18 @@ pub(crate) const fn kind_label(kind: Kind) -> &'static str {
     }
 }
 
-/// What is left of a request's time, for those who are asked on its behalf.
+/// Returns the milliseconds left until `deadline`, at least 1, as the time budget for requests to peers.
 pub(crate) fn remaining_ms(now: Now, deadline: Instant) -> u32 {
     u32::try_from(deadline.since(now.instant).as_millis()).unwrap_or(BUDGET_MS_MAX).max(1)
 }
 
-/// How long a request may take, from its arrival.
+/// Returns a request's time budget, measured from its arrival, with the default and the maximum applied.
 pub(super) fn budget_of(header: &Header) -> std::time::Duration {
     let ms = if header.budget_ms == 0 { BUDGET_MS_DEFAULT } else { header.budget_ms.min(BUDGET_MS_MAX) };
     std::time::Duration::from_millis(u64::from(ms))
 }
 
-/// When a request is over.
+/// Returns the time at which a request's time budget runs out.
 pub(crate) fn deadline_of(source: Source, header: &Header) -> Instant {
     source.arrived.after(budget_of(header))
 }

@@ -3,81 +3,89 @@
 //! They can be switched on only with the feature `fault-injection`. Without it, every check for one is constant
 //! `false`.
 
-/// A deliberate violation of one invariant (`src/docs/invariants.md`).
+/// A deliberate bug that tests enable to prove that they detect a violated invariant (`src/docs/invariants.md`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
-    /// What there is of an item is joined as its table would have it now, as far as the joining node has heard.
+    /// A node merges items by the table's current conflict policy instead of its initial policy.
     JoinByNewPolicy,
-    /// I1: a stand-in goes on minting with an actor whose hint was delivered and removed.
+    /// I1 (dots are unique): a fallback keeps issuing dots with an actor whose hint was delivered and removed.
     KeepStandInActor,
-    /// I1: an actor goes on minting after a record of its partition was lost.
+    /// I1 (dots are unique): a node keeps issuing dots with the same actor after its partition lost a record.
     KeepActorOfLostRecord,
-    /// A write without a context replaces what its coordinator's own copy shows.
+    /// A write without a context replaces only the versions in the coordinator's copy, instead of those in a read
+    /// quorum.
     ReplaceOwnCopy,
-    /// I3: replicas that are consulted do not say what they know of a write.
+    /// I3 (retries are idempotent): replicas do not report earlier attempts of a write in their reply to a pre-read.
     ForgetWrites,
-    /// I3: what they said is believed though the item has been written over since.
+    /// I3 (retries are idempotent): a coordinator relies on a pre-read although the item was overwritten in the
+    /// meantime.
     ConsultOnce,
-    /// A range shows what its coordinator holds, and asks nobody else.
+    /// A range read returns the coordinator's local items without comparing them with other owners.
     TrustOwnPage,
-    /// A scan lists what the first owner has who tells.
+    /// A partition scan returns the keys of the first owner that replies, instead of waiting for a quorum.
     ListByOneOwner,
-    /// I4 and I5: the head of an item is taken for the item.
+    /// I4 and I5: a read treats an item header, which has no values, as the complete item.
     TrustHead,
-    /// I5: a write goes by the head of this node's copy though it keeps a value of that.
+    /// I5 (checksums are end to end): a write reads only the header of the local copy, and so loses the values of the
+    /// siblings that it keeps.
     WriteBesideHead,
-    /// I4: an exchange counts before what it brought is fsynced.
+    /// I4 (unknown is not absent): an exchange counts toward verifying a replica before the received items are fsynced.
     CompareBeforeFsync,
-    /// I7: a copy counts though its holder's connection broke before the quorum was met.
+    /// I7 (acknowledgments are accurate): a replica's acknowledgment counts although its connection broke before the
+    /// quorum was met.
     CountGoneCopies,
-    /// Operations that waited for a lookup go on while the item is being looked up again.
+    /// Operations that waited for a disk read of an item continue although another read of that item has started.
     PassLatch,
-    /// I3: a repeated write leaves no receipt in the record.
+    /// I3 (retries are idempotent): a retried write leaves no receipt in the item record.
     OmitReceipts,
-    /// I3: a forwarding node relays the reply to the first attempt although it has sent a repeat.
+    /// I3 (retries are idempotent): a forwarding node returns the reply to a write's first attempt although it has sent
+    /// a retry.
     AcceptFirstAttemptReply,
-    /// I8, floor: a coordinator stamps writes by its wall clock alone.
+    /// I8 (deletes are permanent): a coordinator timestamps writes by its wall clock alone, ignoring the purge epoch's
+    /// minimum timestamp.
     StampBelowCut,
-    /// I8, repair: an epoch is reported without an exchange with the other owners.
+    /// I8 (deletes are permanent): a node reports a purge epoch as complete without an exchange with the other owners.
     ReportUnrepaired,
-    /// I8, drain: an epoch is reported despite hints and requests from earlier epochs.
+    /// I8 (deletes are permanent): a node reports a purge epoch as complete while it has hints or requests from earlier
+    /// epochs.
     ReportUndrained,
-    /// I8, hint age: a hint gets the current epoch, however old its data is.
+    /// I8 (deletes are permanent): a hint is labeled with the current purge epoch, regardless of the age of its data.
     RejuvenateHints,
-    /// I8, frame fence: frames are accepted from any epoch.
+    /// I8 (deletes are permanent): frames from outdated purge epochs are accepted.
     AcceptOldFrames,
-    /// I13: a write gives the vector entries that it takes from its context no new timestamp.
+    /// I13 (pruning needs proof): a write does not renew the timestamps of the version vector entries from its context.
     KeepContextStamps,
-    /// H1: a replica answers whoever goes by another holding.
+    /// H1 (configurations must match): a replica serves requests from peers with a different replica configuration.
     AnswerUnderAnyName,
-    /// H2: a read needs its quorum among the settled owners only.
+    /// H2 (quorums are joint): a read requires a quorum only in the current replica set, ignoring pending sets.
     ReadOldCrewOnly,
-    /// H2: so does a write.
+    /// H2 (quorums are joint): a write requires a quorum only in the current replica set, ignoring pending sets.
     CountOldCrewOnly,
-    /// H2: so does the write-back of a strict read.
+    /// H2 (quorums are joint): the write-back of a strict read requires a quorum only in the current replica set.
     StoreMergeOnOldCrewOnly,
-    /// A holding is gone by that is not written down.
+    /// A node adopts a replica configuration without persisting it.
     ForgetHolding,
-    /// H5: a newcomer is ready without an exchange.
+    /// H5 (new owners sync with a quorum): a joining owner becomes ready without any exchange.
     SettleUncompared,
-    /// H5: a newcomer does not ask the owners of other open crews.
+    /// H5 (new owners sync with a quorum): a joining owner skips the exchanges with the owners in other pending sets.
     CompareSettledCrewOnly,
-    /// H7: an owner that has not caught up yet coordinates.
+    /// H7 (joining owners defer): an owner coordinates requests before it has caught up.
     JoinerJudges,
-    /// H8: an exchange counts without a recheck of the partners.
+    /// H8 (partners are rechecked): an exchange counts without a check that earlier partners still have their data.
     SkipRecheck,
-    /// H9: a partition is dropped before its owners have what only this node had.
+    /// H9 (old owners hand over first): a former owner drops a partition before the owners have received its data.
     DropBeforeLastExchange,
-    /// H10: hints wait for an owner of before.
+    /// H10 (hints follow ownership): hints for a former owner are kept instead of being redirected.
     KeepHintsOfFormerOwners,
-    /// H11: a node that is to leave goes before others have what it holds.
+    /// H11 (removal needs a drain or consent): a node leaves the cluster before it has handed over its data.
     LeaveAtOnce,
-    /// H13: an actor goes on minting under another holding.
+    /// H13 (moves rotate actors): a node keeps issuing dots with the same actor after the replica configuration
+    /// changed.
     KeepActorOnMove,
 }
 
 impl InjectedBug {
-    /// Every one of them.
+    /// All injected bugs, in declaration order.
     pub const ALL: [Self; 34] = [
         Self::JoinByNewPolicy,
         Self::KeepStandInActor,

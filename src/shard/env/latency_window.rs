@@ -1,31 +1,31 @@
-//! How long something took in the last seconds: a histogram of two windows, of which the older is forgotten.
+//! A sliding latency histogram that consists of the current and the previous time window.
 //!
 //! ```text
-//!   before  |.......######..#.|   2 s, complete
-//!   current |......####...    |   up to 2 s            a quantile is of both: of the last 2 to 4 s
+//!   previous |.......######..#.|   2 s, complete
+//!   current  |......####...    |   up to 2 s            quantiles cover both: the last 2 to 4 s
 //! ```
 //!
-//! Buckets are quarters of an octave, so a quantile is at most a quarter too high, and never too low. A sample costs
-//! two shifts and an addition, a quantile one walk over 64 counts.
+//! There are four buckets per power of two, so a quantile is at most 25% too high and never too low. Recording a sample
+//! costs two shifts and an addition. Computing a quantile scans 64 counts.
 
 use core::time::Duration;
 
 use quorate_protocol::types::Instant;
 
-/// How long a window is.
+/// Length of one histogram window.
 const WINDOW: Duration = Duration::from_secs(2);
-/// Buckets to an octave.
+/// Number of histogram buckets per power of two.
 const BUCKETS_PER_OCTAVE: u32 = 4;
-/// From 16 microseconds to one second: 16 octaves.
+/// Number of histogram buckets. They cover 16 powers of two, from 16 microseconds to one second.
 const BUCKETS: usize = 64;
-/// Below two to this many nanoseconds everything is one bucket.
+/// Latencies below `2^OCTAVE_MIN` nanoseconds all fall into the first bucket.
 const OCTAVE_MIN: u32 = 14;
-/// A quantile of fewer samples says little.
+/// Minimum number of samples for a meaningful quantile.
 const SAMPLES_MIN: u32 = 20;
 
 const _: () = assert!(OCTAVE_MIN > 2, "a bucket's bounds are whole nanoseconds");
 
-/// What a duration was like in the last seconds.
+/// A histogram of the latencies observed in the last two to four seconds.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LatencyWindow {
     current: [u16; BUCKETS],
@@ -40,7 +40,7 @@ impl Default for LatencyWindow {
 }
 
 impl LatencyWindow {
-    /// Takes a sample.
+    /// Records one latency sample.
     pub(crate) fn record(&mut self, now: Instant, latency: Duration) {
         self.rotate(now);
         if let Some(count) = self.current.get_mut(bucket_of(latency)) {
@@ -48,7 +48,7 @@ impl LatencyWindow {
         }
     }
 
-    /// The duration that so many of a hundred did not reach; `None` when too little was seen of late.
+    /// Returns an upper bound for the given latency percentile, or `None` if there are too few recent samples.
     pub(super) fn quantile(&mut self, now: Instant, percent: u32) -> Option<Duration> {
         self.rotate(now);
         let counts =
@@ -85,7 +85,7 @@ fn bucket_of(latency: Duration) -> usize {
     usize::try_from(index).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
 
-/// The first duration that is above a bucket.
+/// Returns the exclusive upper bound of a histogram bucket.
 fn upper_bound(bucket: usize) -> Duration {
     let next = u32::try_from(bucket + 1).unwrap_or(0);
     let (octave, sub_bucket) = (OCTAVE_MIN + next / BUCKETS_PER_OCTAVE, u64::from(next % BUCKETS_PER_OCTAVE));
@@ -104,7 +104,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn quantile_is_at_most_a_quarter_above_the_exact_one(
+        fn quantile_overestimates_by_at_most_25_percent(
             latency in prop::collection::vec(16_384_u64..900_000_000, 20..400),
         ) {
             let mut window = LatencyWindow::default();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn quantile_forgets_what_is_older_than_two_windows() {
+    fn quantile_ignores_samples_older_than_two_windows() {
         let mut window = LatencyWindow::default();
         (0..100).for_each(|_| window.record(at(0), Duration::from_millis(100)));
         assert!(window.quantile(at(3_000), 95).unwrap() > Duration::from_millis(100));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn quantile_of_few_samples_is_none_and_extremes_fit() {
+    fn quantile_needs_enough_samples_and_handles_extreme_values() {
         let mut window = LatencyWindow::default();
         (0..19).for_each(|_| window.record(at(0), Duration::ZERO));
         assert_eq!(window.quantile(at(0), 95), None);

@@ -1,6 +1,6 @@
-//! The ground that everything in a shard stands on: who owns what, who can be reached, what is to be said, and counts.
+//! The shard's environment: partition ownership, peer state, the outbox and counters.
 //!
-//! Nothing here knows an item. What a node holds is in `local`, which stands on this.
+//! This module does not deal with items. Stored data is managed by `local`, which depends on it.
 
 mod correlation;
 mod counters;
@@ -48,42 +48,43 @@ use self::deadline::{budget_of, kind_label};
 use self::owners::PartitionTable;
 use self::peers::Peers;
 
-/// Another owner that is asked something in the background answers within this time, or not at all.
+/// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bounds of the delay before a condition of the purge report is tried again. Between them, the delay is half the time
 /// that the epoch has lasted.
 const PURGE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 
-/// What a shard is told once.
+/// The settings with which a shard is created.
 #[derive(Debug, Clone)]
 pub struct ShardConfig {
-    /// Which shard of its node this is: it has the partitions `p` with `p mod shards == shard`.
+    /// The shard's index within its node. It handles the partitions `p` with `p % shards == shard`.
     pub shard: u16,
-    /// How many shards the node has.
+    /// The number of shards on this node.
     pub shards: u16,
-    /// When a write counts as safe here.
+    /// The setting that decides whether a write is acknowledged after the commit or after the fsync.
     pub durability: Durability,
-    /// Largest value that a client may put, bytes.
+    /// Maximum size of a value that a client may write, in bytes.
     pub value_bytes_max: usize,
-    /// The node may have lost acknowledged writes: its answers do not count toward R (I4).
+    /// Whether the node may have lost acknowledged writes, so that its replies must not count toward R (I4).
     pub unverified: bool,
-    /// The operator has said that what nobody can give back may be lost.
+    /// Whether the operator accepts the loss of data that no other owner can restore (`--accept-loss`).
     pub accept_loss: bool,
-    /// Bytes of hints that this shard keeps for one home node at most.
+    /// Maximum bytes of hints that this shard stores for one target node.
     pub hint_bytes_max: u64,
-    /// Bytes of the change log of one partition, about. [`quorate_protocol::replica::LOG_BYTES_MAX`], but for the
-    /// simulated world.
+    /// Approximate maximum size of one partition's change log, in bytes. Only the simulator uses a value other than
+    /// [`quorate_protocol::replica::LOG_BYTES_MAX`].
     pub log_bytes_max: usize,
-    /// How long a move waits for an owner that it can do without. [`crate::ABSENT_AFTER`], but for the
-    /// simulated world: nothing rests on it.
+    /// Time that a partition move waits for an unreachable owner that it does not need. Safety does not depend on it.
+    /// Only the simulator uses a value other than [`crate::ABSENT_AFTER`].
     pub absent_after: Duration,
-    /// How far the members' wall clocks may be apart, or jump. [`HLC_AHEAD_MAX`], but for the simulated world.
+    /// Maximum tolerated skew between members' wall clocks, and maximum tolerated clock jump. Only the simulator uses a
+    /// value other than [`HLC_AHEAD_MAX`].
     ///
     /// [`HLC_AHEAD_MAX`]: quorate_protocol::types::limits::HLC_AHEAD_MAX
     pub skew_max: Duration,
 }
 
-/// What everything in a shard stands on.
+/// The shard state that does not concern stored items: cluster view, partition owners, peers, outbox and counters.
 #[derive(Debug)]
 pub(crate) struct ShardEnv {
     pub(crate) config: ShardConfig,
@@ -91,15 +92,15 @@ pub(crate) struct ShardEnv {
     pub(crate) rng: Xoshiro256PlusPlus,
     pub(crate) peers: Peers,
     partition_table: PartitionTable,
-    /// What this turn has to say, once it is committed.
+    /// The outputs of the current turn, held until it is committed.
     pub(crate) outbox: Vec<Output>,
     pub(crate) counters: Counters,
     pub(crate) throttle: Throttle,
     #[cfg(any(test, feature = "fault-injection"))]
     pub(crate) injected_bug: Option<InjectedBug>,
-    /// No client's request is begun any more.
+    /// Whether the shard is shutting down and rejects new client requests.
     pub(crate) stopping: bool,
-    /// The last number that a question to another owner has, or an exchange.
+    /// The last ID assigned to a background request or an exchange.
     pub(crate) last_rpc_id: u64,
     pub(crate) purge: PurgeState,
     pub(crate) purge_epoch_entered_at: Instant,
@@ -163,8 +164,8 @@ impl ShardEnv {
         self.injected_bug() == Some(bug)
     }
 
-    /// What a table did with concurrent versions on the cluster's first day: by that the versions of its items are
-    /// joined.
+    /// Returns the conflict policy that `table` had when the cluster was created. Merges use this policy so that all
+    /// nodes get the same result, even during a policy change.
     pub(crate) fn initial_policy(&self, table: &TableName) -> ConflictPolicy {
         match self.has_bug(InjectedBug::JoinByNewPolicy) {
             true => self.view.policy(table),
@@ -205,8 +206,8 @@ impl ShardEnv {
     /// Returns by how many milliseconds this node's clock is ahead of most members' (negative if behind), if that is
     /// more than `ShardConfig::skew_max`.
     ///
-    /// While only one of several members has answered, its clock stands for them all. In a cluster of two, no third
-    /// member could ever settle the dispute, so each node keeps to its own clock.
+    /// While only one of several members has replied, its clock represents them all. In a cluster of two, no third
+    /// member can break the tie, so each node trusts its own clock.
     pub(crate) fn clock_error_ms(&self, now: Now) -> Option<i64> {
         let error = self.clock_bounds.disagreement(now.instant, now.wall_time);
         (Duration::from_millis(error.unsigned_abs()) > self.config.skew_max && self.view.others().nth(1).is_some())
@@ -225,7 +226,7 @@ impl ShardEnv {
             || self.view.others().next().is_none()
     }
 
-    /// Why a request is not begun, when its time is over.
+    /// Fails with `TimedOut` if a request's deadline passed before the shard could start it.
     pub(crate) fn check_deadline(&mut self, now: Now, source: Source, header: &Header) -> Result<(), Failure> {
         if now.instant < deadline_of(source, header) {
             return Ok(());
@@ -240,19 +241,20 @@ impl ShardEnv {
         Err(Failure::new(FailureCode::TimedOut, message))
     }
 
-    /// The header of a question to another owner, or to a stand-in. It names who owns the partition as far as this node
-    /// knows; a replica that knows it otherwise applies nothing.
+    /// Returns the header for a request to another owner or a fallback. It carries the ID of the partition's replica
+    /// configuration, which the receiver checks for H1 (configurations must match).
     pub(crate) fn request_header(&self, kind: Kind, correlation: u64, budget: u32, partition: PartitionId) -> Header {
         Header::new(kind, correlation, budget, self.partition_table.config_id(partition))
             .with_purge_epoch(self.purge.epoch)
     }
 
-    /// The header of an answer. It names the layout that this node has.
+    /// Returns the header for a response, which carries this node's layout ID and purge epoch.
     pub(crate) fn response_header(&self, kind: Kind, correlation: u64) -> Header {
         Header::new(kind, correlation, 0, self.view.layout.id()).with_purge_epoch(self.purge.epoch)
     }
 
-    /// A replica applies nothing for a peer that knows other owners: it tells it those that it knows. Whether it did.
+    /// Rejects a peer's request if its replica configuration differs, by replying with the local one. Returns whether
+    /// the request was rejected.
     pub(crate) fn reject_if_stale(&mut self, source: Source, header: &Header, partition: PartitionId) -> bool {
         let is_stale = !header.has_layout(self.partition_table.config_id(partition))
             && !self.has_bug(InjectedBug::AnswerUnderAnyName);
@@ -262,7 +264,7 @@ impl ShardEnv {
         is_stale
     }
 
-    /// Answers with who owns a partition as far as this node knows.
+    /// Replies to a request with this node's replica configuration for `partition`.
     pub(crate) fn reply_with_config(&mut self, source: Source, correlation: u64, partition: PartitionId) {
         self.counters.replica_configs_sent += 1;
         let reply = ReplicaConfigReply { partition, config: self.partition_table.replica_config(partition).clone() };
@@ -270,32 +272,32 @@ impl ShardEnv {
         self.reply(source, bytes);
     }
 
-    /// Whether a member has left for ever, or was given up.
+    /// Returns whether `peer` has been permanently removed from the cluster.
     pub(crate) fn is_gone(&self, peer: PeerIndex) -> bool {
         self.view.node_of(peer).is_some_and(|node| self.view.registry.removal(node).is_some())
     }
 
-    /// The partitions of this shard, its own and others'.
+    /// Returns all partitions that map to this shard, whether or not this node owns them.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         self.partition_table.partitions()
     }
 
-    /// By what this node goes in a partition.
+    /// Returns the replica configuration that this node uses for `partition`.
     pub(crate) fn replica_config(&self, partition: PartitionId) -> &ReplicaConfig {
         self.partition_table.replica_config(partition)
     }
 
-    /// What frames call the holding of a partition by.
+    /// Returns the ID of the replica configuration of `partition`, as carried in frame headers.
     pub(crate) fn config_id(&self, partition: PartitionId) -> LayoutId {
         self.partition_table.config_id(partition)
     }
 
-    /// Goes by another holding, which is written down.
+    /// Adopts a new replica configuration for `partition`. The caller must have persisted it.
     pub(crate) fn set_replica_config(&mut self, partition: PartitionId, config: ReplicaConfig) {
         self.partition_table.set_replica_config(partition, config, &self.view);
     }
 
-    /// What this node is to a partition.
+    /// Returns this node's role in `partition`.
     pub(crate) fn role(&self, partition: PartitionId) -> ReplicaRole {
         self.partition_table.role(partition)
     }
@@ -304,22 +306,22 @@ impl ShardEnv {
         self.partition_table.set_role(partition, role);
     }
 
-    /// Whether this node owns a partition of this shard.
+    /// Returns whether this node owns `partition`, which must map to this shard.
     pub(crate) fn owns(&self, partition: PartitionId) -> bool {
         self.owners(partition).slot_of(self.view.my_index()).is_some()
     }
 
-    /// The number of a hint's home, when that is an owner of the partition.
+    /// Returns the peer index of a hint's target, or `None` if the target does not own `partition`.
     pub(crate) fn hint_target(&self, target: NodeId, partition: PartitionId) -> Option<PeerIndex> {
         self.view.peer_of(target).filter(|target| self.owners(partition).slot_of(*target).is_some())
     }
 
-    /// The owners of a partition of this shard.
+    /// Returns the owners of `partition`, which must map to this shard.
     pub(crate) fn owners(&self, partition: PartitionId) -> &Owners {
         self.partition_table.owners(partition)
     }
 
-    /// The same as nodes.
+    /// Returns the node IDs of the owners of `partition`.
     pub(crate) fn owner_nodes(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         self.owners(partition).peers().filter_map(|peer| self.view.node_of(peer))
     }
@@ -334,11 +336,12 @@ impl ShardEnv {
         (shard != self.config.shard).then_some(shard)
     }
 
-    /// Where a request for an address belongs. One for another shard of this node is on its way when this returns.
+    /// Decides where a request for `address` is handled. If it belongs to another shard of this node, forwards it
+    /// there.
     pub(crate) fn route(&mut self, source: Source, address: &Address, frame: Frame) -> Result<Destination, Failure> {
         let hash = KeyHash::of(address, self.view.layout.parameters().hash_seed);
         let partition = partition_of(hash, self.view.layout.partition_bits());
-        // Also of what this node does not own: a stand-in's hints are its partition's shard's.
+        // This also applies to partitions that the node does not own, because hints belong to their partition's shard.
         if let Some(shard) = self.other_shard(partition) {
             self.counters.forwarded_to_shard += 1;
             self.outbox.push(Output::Forward { shard, source, frame });
@@ -353,7 +356,7 @@ impl ShardEnv {
         Ok(Destination::Local(partition, hash, frame.header))
     }
 
-    /// Where a peer's question about an item belongs. Refuses one from a peer that knows other owners.
+    /// Routes a peer's request for an item, and rejects it if the peer uses a different replica configuration.
     pub(crate) fn route_peer_request(
         &mut self,
         source: Source,
@@ -372,7 +375,7 @@ impl ShardEnv {
         }
     }
 
-    /// Whether a frame about a partition is for this shard; `None` when it is on its way to another one.
+    /// Returns `frame` if `partition` maps to this shard. Otherwise forwards it to the right shard and returns `None`.
     pub(crate) fn route_to_shard(
         &mut self,
         source: Source,
@@ -389,7 +392,8 @@ impl ShardEnv {
         Ok(None)
     }
 
-    /// Whether a request for a partition belongs here; `None` when it is on its way to another shard.
+    /// Returns the header of a request for a partition that this shard owns, or `None` if the request was forwarded to
+    /// another shard. Fails if this node is not an owner.
     pub(crate) fn route_partition(
         &mut self,
         source: Source,
@@ -403,7 +407,8 @@ impl ShardEnv {
         }
     }
 
-    /// The same of a peer's question; `None`, too, when the peer knows other owners and was told.
+    /// Routes a peer's request for a partition. Returns `None` if the request was forwarded to another shard or
+    /// rejected because the peer uses a different replica configuration.
     pub(crate) fn route_peer_partition(
         &mut self,
         source: Source,
@@ -428,7 +433,7 @@ impl ShardEnv {
         self.reply(source, bytes);
     }
 
-    /// Asks another owner of a partition. Returns the number by which its answer is known.
+    /// Sends a background request to another owner of a partition, and returns the ID that identifies its response.
     pub(crate) fn send_rpc(&mut self, now: Now, pair: ExchangePair, kind: Kind, body: &impl Body) -> u64 {
         self.last_rpc_id += 1;
         let rpc_id = self.last_rpc_id;
@@ -447,12 +452,12 @@ impl ShardEnv {
         self.owners(partition).peers().filter(|peer| *peer != me).map(PeerIndex::as_u16).collect()
     }
 
-    /// The other owners who can tell whether something is missing here: those that are gone never will.
+    /// Returns the other owners of `partition`, excluding removed members, which can never verify the local copy.
     pub(crate) fn remaining_owners(&self, partition: PartitionId) -> impl Iterator<Item = u16> {
         self.other_owners(partition).into_iter().filter(|peer| !self.is_gone(PeerIndex::new(*peer)))
     }
 
-    /// Why nobody can be asked about a partition for now.
+    /// Fails as overloaded if `partition` temporarily has more owners or pending replica sets than a request can track.
     pub(crate) fn check_owner_limit(&self, partition: PartitionId) -> Result<(), Failure> {
         if !self.owners(partition).is_over_limit() {
             return Ok(());
@@ -465,18 +470,19 @@ impl ShardEnv {
         Err(Failure::overloaded(message, RETRY_AFTER))
     }
 
-    /// The others who may coordinate requests for a partition: those who have all data.
+    /// Returns the other nodes that can coordinate requests for `partition`: its current owners, which have all its
+    /// data.
     pub(crate) fn coordinators(&self, partition: PartitionId) -> impl Iterator<Item = PeerIndex> + use<> {
         let (owners, me) = (*self.owners(partition), self.view.my_index());
         owners.current().iter().map(move |slot| owners.peer(slot)).filter(move |peer| *peer != me)
     }
 
-    /// Whether this node owns a partition and does not know yet all that its owners of before know.
+    /// Returns whether this node is a joining owner of `partition` that has not caught up with the previous owners.
     pub(crate) fn is_catching_up(&self, partition: PartitionId) -> bool {
         self.role(partition) == ReplicaRole::Joining && !self.has_bug(InjectedBug::JoinerJudges)
     }
 
-    /// Where an operation needs its quorum; `bug` is the one that says so.
+    /// Returns the joint quorum of `required` owners per replica set. If `bug` is injected, pending sets are ignored.
     pub(crate) fn quorums(&self, owners: &Owners, required: u8, bug: InjectedBug) -> JointQuorum {
         if self.has_bug(bug) {
             JointQuorum::joint(required, owners.current(), Vec::new())
@@ -485,18 +491,18 @@ impl ShardEnv {
         }
     }
 
-    /// Whether this node has not caught up yet and another owner has, who can be reached. While none can it does what
-    /// it can.
+    /// Returns whether to forward requests for `partition` because this node is catching up and a current owner is
+    /// reachable. If none is, this node coordinates them itself.
     pub(crate) fn should_forward(&self, partition: PartitionId) -> bool {
         self.is_catching_up(partition) && self.coordinators(partition).any(|peer| self.peers.is_up(peer))
     }
 
-    /// The fallbacks of a partition, in preference-list order.
+    /// Returns the fallbacks of `partition`, in preference-list order.
     pub(crate) fn fallbacks(&mut self, partition: PartitionId) -> Arc<[u16]> {
         self.partition_table.fallbacks(partition, &self.view)
     }
 
-    /// The quorum that a request asks for, with the defaults in place of zeros.
+    /// Validates a request's R and W, substituting the cluster's default for a value of zero.
     pub(crate) fn quorum(&self, r: u8, w: u8) -> Result<Quorum, Failure> {
         let or = |requested: u8, default: u8| if requested == 0 { default } else { requested };
         let n = self.view.layout.parameters().replicas;
@@ -505,15 +511,15 @@ impl ShardEnv {
     }
 }
 
-/// Where a request belongs.
+/// The result of routing a request: handle it locally, send it to an owner, or do nothing more.
 pub(crate) enum Destination {
     Local(PartitionId, KeyHash, Header),
     Remote(PartitionId, Frame),
-    /// Another shard has it, or its asker was told who owns the partition.
+    /// The request was forwarded to another shard, or rejected with the current replica configuration.
     Handled,
 }
 
-/// What a sender of a bad body is told.
+/// Converts an error in decoding a request body into the failure that is returned to the sender.
 pub(crate) fn decode_failure(error: &WireError) -> Failure {
     use quorate_protocol::types::AddressError;
     let code = match error {

@@ -1,4 +1,4 @@
-//! What goes into a shard beside frames, and what comes out.
+//! The types that accompany a shard's inputs, and the shard's outputs.
 
 use bytes::Bytes;
 use quorate_protocol::replica::Mutation;
@@ -6,87 +6,88 @@ use quorate_protocol::types::{Instant, PartitionId, WallTime};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::Frame;
 
-/// The time of an input, on both clocks.
+/// The current time on the monotonic clock and the wall clock, passed to the shard with each input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// The stopwatch: deadlines and hedges.
+    /// The monotonic time, used for deadlines and timers.
     pub instant: Instant,
-    /// The wall: stamps.
+    /// The wall-clock time, used for timestamps.
     pub wall_time: WallTime,
 }
 
 impl Now {
-    /// What the wall said at an earlier moment of the stopwatch, if it has not jumped since.
+    /// Converts an earlier monotonic time to wall-clock time, assuming that the wall clock has not jumped since.
     pub(crate) fn wall_time_at(self, earlier: Instant) -> WallTime {
         let ago = u64::try_from(self.instant.since(earlier).as_millis()).unwrap_or(u64::MAX);
         WallTime::from_millis(self.wall_time.as_millis().saturating_sub(ago))
     }
 }
 
-/// The caller's name for a lane, or a local door, on which answers go back.
+/// A caller-assigned ID for the stream or local listener to which a request's reply is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceId(u64);
 
 impl SourceId {
-    /// The source with this number.
+    /// Creates a source ID from its numeric value.
     #[must_use]
     pub const fn new(value: u64) -> Self {
         Self(value)
     }
 
-    /// The source as a number.
+    /// Returns the numeric value of the source ID.
     #[must_use]
     pub const fn as_u64(self) -> u64 {
         self.0
     }
 }
 
-/// Where a request came from, and when. Its role was checked before the frame came here.
+/// The origin and arrival time of a request. The caller has already checked that the sender's role permits the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Source {
-    /// Where the answer goes.
+    /// The stream or listener to which the reply is sent.
     pub id: SourceId,
-    /// When the frame was read from its lane, before it waited anywhere: its budget counts from here.
+    /// The time at which the frame was read from its stream, before any queueing. The request's time budget starts
+    /// here.
     pub arrived: Instant,
 }
 
-/// Something for the caller to carry out.
+/// An I/O action that a shard requests from its caller, such as sending a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// A frame for the shard of a peer that has this partition.
+    /// Send a request frame to the shard of a peer that handles `partition`.
     Send {
-        /// Which peer.
+        /// The peer that receives the frame.
         peer: PeerIndex,
-        /// Which of its shards.
+        /// The partition of the request, which selects the peer's shard.
         partition: PartitionId,
-        /// Named again in `handle_send_failed`, should the lane refuse it.
+        /// The correlation ID to pass to `Shard::handle_send_failed` if the frame cannot be sent.
         correlation: u64,
-        /// The whole frame.
+        /// The encoded frame, including its header.
         bytes: Bytes,
     },
-    /// A frame for the one who asked.
+    /// Send a reply frame to the client or peer that sent a request.
     Reply {
-        /// Who asked, and waits for the answer.
+        /// The origin of the request.
         source: Source,
-        /// The whole frame.
+        /// The encoded frame, including its header.
         bytes: Bytes,
     },
-    /// A request for another shard of this node; its answer goes to the same source.
+    /// Pass a request to another shard of this node, which replies directly to the original source.
     Forward {
-        /// Which shard.
+        /// The index of the destination shard.
         shard: u16,
-        /// Where its answer goes.
+        /// The origin of the request, which receives the reply.
         source: Source,
-        /// The request.
+        /// The request frame.
         frame: Frame,
     },
-    /// A place on the disk for a partition that this node is going to own; `handle_created` when there is one.
+    /// Create the storage for a partition that this node is going to own, then call `Shard::handle_created`.
     Create(PartitionId),
-    /// Nobody needs this node's copy of a partition any more: its place on the disk is given back.
+    /// Delete the storage of a partition whose local copy is no longer needed.
     Drop(PartitionId),
 }
 
-/// The bytes of a turn, added up as they come.
+/// A running total of the bytes that the current turn writes and sends.
 #[derive(Debug, Default)]
 pub(crate) struct TurnSize {
     mutations: usize,
@@ -95,7 +96,7 @@ pub(crate) struct TurnSize {
 }
 
 impl TurnSize {
-    /// What is written and said so far.
+    /// Adds the mutations and outputs that are new since the last call, and returns the turn's total bytes.
     pub(crate) fn update(&mut self, mutations: &[Mutation], outputs: &[Output]) -> usize {
         let value = |mutation: &Mutation| mutation.value.as_ref().map_or(0, Bytes::len) + mutation.key.len();
         self.bytes += mutations.get(self.mutations..).unwrap_or_default().iter().map(value).sum::<usize>();

@@ -1,12 +1,12 @@
-//! Who owns the partitions of this shard now: by what requests and exchanges go.
+//! The effective owners of this shard's partitions, as used by requests and exchanges.
 //!
-//! That is a partition's [`ReplicaConfig`], not the layout: the layout says what is wanted, and ownership follows it,
-//! one partition after the other. An operation knows owners by *slots*. Each owner of a live crew has one, however many
-//! crews it is in:
+//! Ownership comes from a partition's [`ReplicaConfig`], not from the layout. The layout is the desired state, which
+//! ownership follows one partition at a time. Operations identify owners by *slot*. Each owner has one slot, even if it
+//! belongs to several replica sets:
 //!
 //! ```text
-//!   settled {a b c}                    slots  a 0   b 1   c 2
-//!   settled {a b c}  open {a b m}      slots  a 0   b 1   c 2   m 3      quorums in 012 and in 013
+//!   current {a b c}                     slots  a 0   b 1   c 2
+//!   current {a b c}  pending {a b m}    slots  a 0   b 1   c 2   m 3      quorums in {0 1 2} and in {0 1 3}
 //! ```
 
 use std::collections::BTreeMap;
@@ -17,18 +17,18 @@ use quorate_protocol::ring::{LayoutId, PreferenceList, ReplicaConfig, ReplicaRol
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::{PeerIndex, View};
 
-/// Crews that may be taking over at once.
+/// Maximum number of pending replica sets with which a partition can serve requests.
 const PENDING_SETS_MAX: usize = 3;
 
-/// The owners of a partition, by slot.
+/// The nodes in a partition's current and pending replica sets, numbered by slot for counting quorums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Owners {
     peers: [u16; SLOTS_MAX],
     count: u8,
     current: SlotSet,
-    /// Crews that are taking over; an empty one is none.
+    /// The pending replica sets. Unused entries are empty.
     pending: [SlotSet; PENDING_SETS_MAX],
-    /// More owners or crews than there are places: nobody could ask all of them.
+    /// Whether there are more owners or pending sets than fit, so that a request could not reach every quorum.
     over_limit: bool,
 }
 
@@ -42,7 +42,7 @@ impl Owners {
             over_limit: config.pending().len() > PENDING_SETS_MAX,
         };
         owners.current = owners.assign_slots(config.current(), view);
-        // The owners of each crew have a slot, also where requests wait: they compare what they have, or none settles.
+        // Assign slots even beyond `PENDING_SETS_MAX`: those owners must run exchanges, or no set is ever promoted.
         for (index, replica_set) in config.pending().iter().enumerate() {
             let slots = owners.assign_slots(replica_set, view);
             if let Some(pending) = owners.pending.get_mut(index) {
@@ -52,13 +52,15 @@ impl Owners {
         owners
     }
 
-    /// Whether there are too many to ask all of them: several administrators changed the layout at once. It passes as
-    /// the partition settles; until then requests wait, and what moves it goes on.
+    /// Returns whether the partition has too many owners or pending sets to serve requests.
+    ///
+    /// This happens when several administrators change the layout concurrently. The move continues, and requests
+    /// succeed again once it has progressed.
     pub(crate) fn is_over_limit(&self) -> bool {
         self.over_limit
     }
 
-    /// Gives a slot to each owner of a crew that has none yet.
+    /// Assigns a slot to each owner in `replica_set` that has none, and returns the slots of the set.
     fn assign_slots(&mut self, replica_set: &ReplicaSet, view: &View) -> SlotSet {
         let mut slots = SlotSet::default();
         for peer in replica_set.owners().iter().filter_map(|node| view.peer_of(*node)) {
@@ -76,52 +78,52 @@ impl Owners {
         slots
     }
 
-    /// All slots, those of the settled crew first, in the order in which they are asked to coordinate.
+    /// Returns all slots in the order of preference for coordinating, starting with the current replica set.
     pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + use<> {
         (0..usize::from(self.count)).map(Slot::new)
     }
 
-    /// How many owners there are.
+    /// Returns the number of distinct owners in all replica sets.
     pub(crate) fn count(&self) -> usize {
         usize::from(self.count)
     }
 
-    /// The owners, by slot.
+    /// Returns the owners in slot order.
     pub(crate) fn peers(&self) -> impl Iterator<Item = PeerIndex> + '_ {
         self.peers.iter().take(self.count()).map(|peer| PeerIndex::new(*peer))
     }
 
-    /// The owner in a slot.
+    /// Returns the owner in `slot`.
     pub(crate) fn peer(&self, slot: Slot) -> PeerIndex {
         PeerIndex::new(self.peers.get(slot.as_index()).copied().unwrap_or(u16::MAX))
     }
 
-    /// The slot of an owner.
+    /// Returns the slot of `peer`, or `None` if it is not an owner.
     pub(crate) fn slot_of(&self, peer: PeerIndex) -> Option<Slot> {
         self.slots().find(|slot| self.peer(*slot) == peer)
     }
 
-    /// The owners who have all data, by slot.
+    /// Returns the slots of the current replica set, whose owners have all of the partition's data.
     pub(crate) fn current(&self) -> SlotSet {
         self.current
     }
 
-    /// Where an operation needs its quorum, of `required` owners each.
+    /// Returns the joint quorum that needs `required` owners in the current replica set and in each pending one.
     pub(crate) fn quorums(&self, required: u8) -> JointQuorum {
         let pending = self.pending.iter().copied().filter(|replica_set| replica_set.count() > 0).collect();
         JointQuorum::joint(required, self.current, pending)
     }
 }
 
-/// What is known of who owns one partition.
+/// One partition's replica configuration, with the owners, role and fallbacks derived from it.
 #[derive(Debug)]
 struct PartitionEntry {
     config: ReplicaConfig,
     config_id: LayoutId,
     owners: Owners,
-    /// What this node is to it.
+    /// This node's role in the partition.
     role: ReplicaRole,
-    /// In preference-list order; once they were asked for.
+    /// The fallbacks in preference-list order, computed on first use.
     fallbacks: Option<Arc<[u16]>>,
 }
 
@@ -134,18 +136,20 @@ impl PartitionEntry {
     }
 }
 
-/// Who owns each partition of this shard.
+/// The ownership state of every partition that maps to this shard.
 #[derive(Debug)]
 pub(crate) struct PartitionTable {
     shard: u16,
     shards: u16,
-    /// By partition, of those that are this shard's.
+    /// One entry per partition of this shard, indexed by `partition / shards`.
     entries: Vec<PartitionEntry>,
 }
 
 impl PartitionTable {
-    /// What was written down of who owns the partitions. Who was told nothing owns nothing, and has to ask: also when
-    /// its layout is the first, for it may have lost its disk, and others may have moved on.
+    /// Builds the table from the stored replica configurations.
+    ///
+    /// Without a stored configuration, this node does not own the partition and must query its peers. That holds even
+    /// under the first layout, because the node may have lost its disk and the partition may have moved since.
     pub(super) fn new(
         view: &View,
         (shard, shards): (u16, u16),
@@ -159,7 +163,7 @@ impl PartitionTable {
         Self { shard, shards, entries: shard_partitions.map(entry).collect() }
     }
 
-    /// The partitions of this shard.
+    /// Returns the partitions that map to this shard.
     pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let (shard, shards, count) = (self.shard, self.shards, self.entries.len());
         (0..count)
@@ -167,18 +171,18 @@ impl PartitionTable {
             .map(move |index| PartitionId::new(index * shards + shard))
     }
 
-    /// By what this node goes.
+    /// Returns the replica configuration that this node uses for `partition`.
     pub(super) fn replica_config(&self, partition: PartitionId) -> &ReplicaConfig {
         &self.entries[self.index_of(partition)].config
     }
 
-    /// Goes by another holding, which is written down.
+    /// Replaces the replica configuration of `partition`. The caller must have persisted it.
     pub(super) fn set_replica_config(&mut self, partition: PartitionId, config: ReplicaConfig, view: &View) {
         let index = self.index_of(partition);
         self.entries[index] = PartitionEntry::new(config, view);
     }
 
-    /// What this node is to a partition.
+    /// Returns this node's role in `partition`.
     pub(super) fn role(&self, partition: PartitionId) -> ReplicaRole {
         self.entries[self.index_of(partition)].role
     }
@@ -193,17 +197,16 @@ impl PartitionTable {
         partition.as_index() / usize::from(self.shards)
     }
 
-    /// The owners of a partition.
     pub(super) fn owners(&self, partition: PartitionId) -> &Owners {
         &self.entries[self.index_of(partition)].owners
     }
 
-    /// By what frames call who owns a partition.
+    /// Returns the ID of the replica configuration of `partition`, as carried in frame headers.
     pub(super) fn config_id(&self, partition: PartitionId) -> LayoutId {
         self.entries[self.index_of(partition)].config_id
     }
 
-    /// Who stands in for a partition's owners.
+    /// Returns the fallbacks of `partition` in preference-list order, and caches the result.
     pub(super) fn fallbacks(&mut self, partition: PartitionId, view: &View) -> Arc<[u16]> {
         let index = self.index_of(partition);
         let entry = &mut self.entries[index];
@@ -211,7 +214,7 @@ impl PartitionTable {
         let compute = || {
             let list = PreferenceList::of(&view.layout, partition).fallbacks;
             let listed = list.iter().filter_map(|node| view.peer_of(*node));
-            // Members to whom the layout gives nothing stand in as well, unless they are about to go.
+            // Members outside the layout also serve as fallbacks, unless they are leaving.
             let owns_none = |peer: &PeerIndex| {
                 let node = view.node_of(*peer);
                 node.is_some_and(|node| !view.layout.nodes().contains(&node) && !view.layout.leaving().contains(&node))
@@ -222,7 +225,7 @@ impl PartitionTable {
         entry.fallbacks.get_or_insert_with(compute).clone()
     }
 
-    /// The members may be others: who stands in is looked for again.
+    /// Clears the cached fallback lists, because the members may have changed.
     pub(super) fn clear_fallbacks(&mut self) {
         self.entries.iter_mut().for_each(|entry| entry.fallbacks = None);
     }
@@ -238,7 +241,7 @@ mod tests {
     use crate::tests::cluster::TestCluster;
 
     #[test]
-    fn owners_of_every_open_crew_are_compared_with_however_many_there_are() {
+    fn owners_beyond_the_pending_set_limit_still_get_slots() {
         let mut view = TestCluster::new(3, 3, Durability::Os).views[1].as_ref().clone();
         let layout_node = |id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 };
         let partition = PartitionId::new(0);
@@ -248,7 +251,7 @@ mod tests {
             let next = view.layout.next(nodes, Vec::new(), "ann").unwrap();
             view = view.with_new_layout(next);
             let replica_set = ReplicaSet::of(&view.layout, partition);
-            // As when several sides of a network partition each opened one.
+            // Simulates several sides of a network partition that each add a pending set.
             config = ReplicaConfig::new(config.current().clone()).with_pending(replica_set).unwrap().join(config);
         }
         let owners = Owners::new(&config, &view);

@@ -1,4 +1,4 @@
-//! Which peers answer, and how fast: so that a read does not ask a slow one first, and hedges in good time.
+//! Tracks the availability and latency of peers, to choose replicas for reads and to time hedges and fallbacks.
 
 use core::time::Duration;
 
@@ -7,56 +7,55 @@ use quorate_protocol::view::PeerIndex;
 
 use super::latency_window::LatencyWindow;
 
-/// A peer that owes an answer for longer than this many times its usual round trip is lagging.
+/// A peer is lagging if a response is outstanding for more than this multiple of its mean round-trip time.
 const LAGGING_FACTOR: u64 = 8;
-/// No peer is called lagging before this: on a busy machine a few milliseconds are nobody's fault.
+/// Minimum wait before a peer counts as lagging. Delays of a few milliseconds are normal on a busy machine.
 const LAGGING_MIN: Duration = Duration::from_millis(5);
-/// A lagging peer is asked again after this long, to see whether it is back.
+/// Interval at which a lagging peer receives a read anyway, to detect that it has recovered.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A read asks one more replica when an asked one has not answered within the time in which so many of a hundred of its
-/// reads of the last seconds were answered ..
+/// The percentile of a replica's recent read latency after which a read is hedged to another replica.
 const HEDGE_PERCENT: u32 = 95;
-/// .. or, when there were too few of late to tell, within this many usual round trips ..
+/// The hedge delay as a multiple of the mean round-trip time, used when there are too few recent samples.
 const HEDGE_FACTOR: u64 = 4;
-/// .. but not before this: timers are no finer than a millisecond, and
+/// Minimum delay before a read is hedged. Timers have a resolution of one millisecond.
 const HEDGE_MIN: Duration = Duration::from_millis(2);
-/// not later than this.
+/// Maximum delay before a read is hedged.
 const HEDGE_MAX: Duration = Duration::from_millis(200);
-/// One read in so many may ask one more replica (5 %) ..
+/// Tokens that one hedge costs. Each read earns one token, so 5% of reads can be hedged.
 const HEDGE_COST: u32 = 20;
-/// .. and what was saved up in quiet times is worth so many: a cluster that turns slow as a whole must not be asked for
-/// more by everybody.
+/// Maximum number of hedges that can be saved up. It bounds the extra load from hedging when the entire cluster becomes
+/// slow.
 const HEDGE_BURST: u32 = 100;
 
-/// A write asks a fallback to stand in for an owner that has been silent for this many times its 99th percentile ..
+/// A write uses a fallback once an owner has not responded for this multiple of its 99th percentile round-trip time.
 const FALLBACK_DELAY_FACTOR: u64 = 3;
-/// .. but not before this, and
+/// Minimum wait for an owner before a fallback is used.
 const FALLBACK_DELAY_MIN: Duration = Duration::from_millis(50);
-/// not later than this, so that there is time left for the fallback.
+/// Maximum wait for an owner before a fallback is used, so that the fallback can still reply before the deadline.
 const FALLBACK_DELAY_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct PeerState {
     up: bool,
-    /// The members agree that it does not answer.
+    /// Whether the failure detector has declared the peer unreachable.
     unreachable: bool,
-    /// Moving average of round trips, nanoseconds.
+    /// Moving average of the round-trip time, in nanoseconds.
     mean_rtt: u64,
-    /// About the longest of a hundred round trips, nanoseconds.
+    /// Estimated 99th percentile of the round-trip time, in nanoseconds.
     p99_rtt: u64,
-    /// How long its answers to reads took.
+    /// The peer's recent read latencies.
     read_latency: LatencyWindow,
-    /// Since when an answer is owed.
+    /// The time since which a response has been outstanding. Each probe resets it.
     pending_since: Option<Instant>,
-    /// Since when it has answered nothing although something was asked, probes or not.
+    /// The time of the first request since the peer's last response. Probes do not reset it.
     unresponsive_since: Option<Instant>,
 }
 
-/// The peers of a shard.
+/// The availability and latency of each peer, as observed by one shard.
 #[derive(Debug)]
 pub(crate) struct Peers {
     states: Vec<PeerState>,
-    /// Shares of a hedge that reads have earned.
+    /// The token balance for hedged reads; see `HEDGE_COST`.
     hedge_tokens: u32,
 }
 
@@ -65,7 +64,7 @@ impl Peers {
         Self { states: vec![PeerState::default(); count], hedge_tokens: HEDGE_BURST * HEDGE_COST }
     }
 
-    /// Members came.
+    /// Extends the table to `count` peers after members were added.
     pub(crate) fn grow(&mut self, count: usize) {
         self.states.resize(count.max(self.states.len()), PeerState::default());
     }
@@ -84,12 +83,12 @@ impl Peers {
         }
     }
 
-    /// Whether it may be asked: its link is up, and it is not known to be silent.
+    /// Returns whether requests can be sent to `peer`: its link is up and it has not been declared unreachable.
     pub(crate) fn is_up(&self, peer: PeerIndex) -> bool {
         self.states.get(peer.as_index()).is_some_and(|state| state.up && !state.unreachable)
     }
 
-    /// Something that will be answered was sent.
+    /// Records that a request that expects a response was sent to `peer`.
     pub(crate) fn record_request(&mut self, peer: PeerIndex, now: Instant) {
         if let Some(state) = self.states.get_mut(peer.as_index()) {
             state.unresponsive_since.get_or_insert(now);
@@ -100,7 +99,7 @@ impl Peers {
         }
     }
 
-    /// Any answer came: the peer is alive, and this is about how long it takes.
+    /// Records a response of any kind from `peer` and updates its round-trip time estimates.
     pub(crate) fn record_response(&mut self, peer: PeerIndex, now: Instant) {
         let Some(state) = self.states.get_mut(peer.as_index()) else { return };
         state.unresponsive_since = None;
@@ -108,7 +107,7 @@ impl Peers {
             let sample = u64::try_from(now.since(since).as_nanos()).unwrap_or(u64::MAX);
             state.mean_rtt =
                 if state.mean_rtt == 0 { sample } else { state.mean_rtt - state.mean_rtt / 8 + sample / 8 };
-            // A frugal quantile: up by a step for each sample above it, down by a hundredth of one for each below.
+            // Frugal streaming quantile: one step up for a sample above the estimate, 1/99 of a step down otherwise.
             let step = state.mean_rtt / 2 + 1;
             state.p99_rtt = if sample > state.p99_rtt {
                 state.p99_rtt.saturating_add(step)
@@ -118,8 +117,8 @@ impl Peers {
         }
     }
 
-    /// How little a read should like to ask this peer: down, lagging, or fine. A lagging one is fine now and then, as a
-    /// probe.
+    /// Returns the rank of `peer` when choosing replicas for a read: 0 if healthy, 1 if lagging and 2 if down. A
+    /// lagging peer periodically gets 0, so that it is probed.
     pub(crate) fn penalty(&self, peer: PeerIndex, now: Instant) -> u8 {
         match self.states.get(peer.as_index()) {
             None => 2,
@@ -132,9 +131,10 @@ impl Peers {
         }
     }
 
-    /// After how long from now somebody else is asked to stand in for this peer. `round_trips` as long is waited for
-    /// what takes it more than one round trip. What it has been silent for counts: behind a cut every request would
-    /// wait anew for a peer that has not answered any of them.
+    /// Returns how long to wait for `peer` before using a fallback, for a request that needs `round_trips` round trips.
+    ///
+    /// The time for which the peer has already been unresponsive is subtracted. Otherwise every request during a
+    /// network partition would wait for the full delay.
     pub(crate) fn fallback_delay(&self, peer: PeerIndex, round_trips: u32, now: Instant) -> Duration {
         let state = self.states.get(peer.as_index()).copied().unwrap_or_default();
         let base = Duration::from_nanos(state.p99_rtt.saturating_mul(FALLBACK_DELAY_FACTOR))
@@ -143,15 +143,15 @@ impl Peers {
         (base * round_trips).saturating_sub(unresponsive_for).max(FALLBACK_DELAY_MIN)
     }
 
-    /// A peer answered a read, or has let it wait for so long.
+    /// Records how long `peer` took to reply to a read, or how long the read has waited without a reply.
     pub(crate) fn record_read_latency(&mut self, peer: PeerIndex, now: Instant, latency: Duration) {
         if let Some(state) = self.states.get_mut(peer.as_index()) {
             state.read_latency.record(now, latency);
         }
     }
 
-    /// After how long a read that asked these peers asks one more: the slowest of them sets the pace, for the read
-    /// waits for all of them.
+    /// Returns the delay after which a read of the `queried` peers is hedged. The slowest peer determines it, because
+    /// the read waits for all of them.
     pub(crate) fn hedge_delay(&mut self, now: Instant, queried: impl Iterator<Item = PeerIndex>) -> Duration {
         let mut delay = HEDGE_MIN;
         for peer in queried {
@@ -162,12 +162,12 @@ impl Peers {
         delay.min(HEDGE_MAX)
     }
 
-    /// A read began: it may pay a share of a hedge.
+    /// Adds the hedge token that each read earns.
     pub(crate) fn add_hedge_token(&mut self) {
         self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGE_BURST * HEDGE_COST);
     }
 
-    /// Whether a read may ask one more replica; it has paid for it then.
+    /// Takes the tokens for one hedged read, and returns whether enough were available.
     pub(crate) fn try_hedge(&mut self) -> bool {
         let allowed = self.hedge_tokens >= HEDGE_COST;
         self.hedge_tokens -= if allowed { HEDGE_COST } else { 0 };
@@ -196,18 +196,18 @@ mod tests {
     }
 
     #[test]
-    fn hedge_waits_for_the_95th_percentile_of_the_last_seconds() {
-        // 94 of 100 take 8 ms, 6 take 60: the 95th is one of the slow ones. One fewer of those, and it is not.
+    fn hedge_delay_is_the_recent_95th_percentile() {
+        // With 6 of 100 reads at 60 ms and the rest at 8 ms, the 95th percentile is a slow read. With 5, it is not.
         let slow = |count: u64| (0..100).map(move |number| if number < count { 60 } else { 8 });
         let after = |count: u64| peers_after(slow(count)).hedge_delay(at(1_500), [PEER].into_iter());
         assert!(after(6) > Duration::from_millis(60) && after(6) < Duration::from_millis(76), "{:?}", after(6));
         assert!(after(5) > Duration::from_millis(8) && after(5) < Duration::from_millis(11), "{:?}", after(5));
-        // Not of long ago.
+        // Old samples are ignored.
         assert_eq!(peers_after(slow(6)).hedge_delay(at(9_000), [PEER].into_iter()), HEDGE_MIN);
     }
 
     #[test]
-    fn hedge_is_as_late_as_the_slowest_of_those_asked_and_bounded() {
+    fn hedge_delay_follows_slowest_queried_peer_within_bounds() {
         let mut peers = Peers::new(2);
         (0..100).for_each(|_| peers.record_read_latency(PEER, at(0), Duration::from_micros(100)));
         (0..100).for_each(|_| peers.record_read_latency(PeerIndex::new(1), at(0), Duration::from_secs(1)));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn hedges_are_one_read_in_twenty_and_a_few_saved() {
+    fn hedges_are_limited_to_5_percent_plus_a_burst() {
         let mut peers = Peers::new(0);
         let spent = |peers: &mut Peers| (0..1_000).filter(|_| peers.try_hedge()).count();
         assert_eq!(spent(&mut peers), 100, "a cluster without much traffic hedges too");

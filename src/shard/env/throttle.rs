@@ -1,23 +1,26 @@
-//! How much of the time background work gets: less while the foreground suffers (Dynamo 6.5).
+//! Throttling of background work while client latency is high (Dynamo 6.5).
 //!
-//! Dynamo's admission controller watches the foreground's 99th percentile over a trailing time and gives background
-//! tasks fewer slices of the shared resources when that comes near its threshold. Here:
+//! Dynamo's admission controller monitors the trailing 99th percentile latency of foreground requests, and gives
+//! background tasks fewer resource slices as it nears a threshold. This module adjusts a *share* instead:
 //!
 //! ```text
-//!   every second: p99 of the client requests that ended in it
-//!     p99 > max(target, twice the usual)   share / 2, never below 1/16
-//!     otherwise                            share + 1/8, up to 1
+//!   every second: p99 of the client requests that finished in that second
+//!     p99 > max(target, 2 * baseline)   share / 2, never below 1/16
+//!     otherwise                         share + 1/8, up to 1
 //! ```
 //!
-//! A share of 1/4 means: after each piece of work, such as a page of a tree or an item that an exchange moves, a pause
-//! of three times its usual pace; and a quarter of the exchanges, and of the hints on their way, at once.
+//! With a share of 1/4, units of work such as Merkle tree pages or exchanged items are spaced four times as far apart,
+//! and a quarter as many exchanges and hint deliveries run concurrently.
 //!
-//! *The usual* is what the foreground takes anyway, on slow disks or between far places: it falls with every better
-//! second at once, and rises slowly towards what is seen. So a foreground that is slow of itself, and does not get
-//! better when background work steps back, wins it no eternal precedence.
+//! The *baseline* estimates the latency that clients see anyway, for example on slow disks or between distant sites. It
+//! drops immediately to a lower p99 and rises slowly toward a higher one. Latency that throttling does not improve
+//! therefore does not suppress background work forever.
 //!
-//! Invariants: the share is between 1/16 and 1, so background work always ends (repair that starves is repair that
-//! never happens); without foreground it is back at 1 within eight seconds; same input, same share.
+//! # Invariants
+//!
+//! - The share is between 1/16 and 1, so repair never starves.
+//! - Without client requests, the share returns to 1 within eight seconds.
+//! - The share is a deterministic function of the inputs.
 
 use core::time::Duration;
 
@@ -25,37 +28,37 @@ use quorate_protocol::types::Instant;
 
 use super::transfer_rate::TransferRate;
 
-/// Background work gives way when the slowest hundredth of client requests takes longer than this. Dynamo's example is
-/// 50 ms for disks that turn.
+/// The 99th percentile client latency above which background work is throttled. Dynamo's example is 50 ms for spinning
+/// disks.
 const TARGET_P99: Duration = Duration::from_millis(20);
-/// How often the share is judged.
+/// Interval at which the share of background work is adjusted.
 const WINDOW: Duration = Duration::from_secs(1);
-/// Requests without which a second says nothing: with fewer, one slow one would be the percentile.
+/// Minimum number of requests for a window to count. With fewer, a single outlier would dominate the percentile.
 const SAMPLES_MIN: u32 = 50;
-/// The share in sixteenths: whole ..
+/// The unthrottled share of background work, in sixteenths.
 const SHARE_MAX: u32 = 16;
-/// .. what it rises by ..
+/// The increase of the background share after a window with acceptable latency, in sixteenths.
 const SHARE_STEP: u32 = 2;
-/// .. and the least.
+/// The minimum share of background work, in sixteenths.
 const SHARE_MIN: u32 = 1;
-/// From the least share to the whole, without a foreground that suffers.
+/// Time for the background share to rise from its minimum to its maximum while client latency is acceptable.
 #[cfg(test)]
 const RECOVERY: Duration = Duration::from_secs(8);
-/// Buckets of a window: four for each power of two from 64 us on, which reaches to over a minute.
+/// Number of latency buckets: four per power of two, from 64 us to over a minute.
 const BUCKETS: usize = 84;
 
-/// The controller.
+/// The controller that slows down background work while client latency is high.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     /// The share of background work, in sixteenths.
     share: u32,
-    /// The foreground's usual 99th percentile. At first what the target asks for: a node that starts in the middle of a
-    /// storm is not to take that for the weather.
+    /// The normal 99th percentile of client latency. It starts at half the target, so that a node that starts during an
+    /// overload does not take that latency as normal.
     baseline_p99: Duration,
     window_end: Instant,
     counts: [u32; BUCKETS],
     samples: u32,
-    /// The pace of pages, judged by the same seconds.
+    /// The rate limit for partition transfers, which is adjusted at the end of each window.
     pub(crate) transfer_rate: TransferRate,
 }
 
@@ -73,7 +76,7 @@ impl Default for Throttle {
 }
 
 impl Throttle {
-    /// A client request that arrived at `started_at` has ended.
+    /// Records the latency of a finished client request that arrived at `started_at`.
     pub(crate) fn observe(&mut self, now: Instant, started_at: Instant) {
         self.advance(now);
         let bucket = bucket_of(now.since(started_at));
@@ -83,7 +86,7 @@ impl Throttle {
         }
     }
 
-    /// Judges the seconds that are over.
+    /// Adjusts the background share and starts a new window if the current one has ended.
     pub(crate) fn advance(&mut self, now: Instant) {
         if now < self.window_end {
             return;
@@ -99,42 +102,43 @@ impl Throttle {
             _ => (self.share + SHARE_STEP).min(SHARE_MAX),
         };
         if let Some(p99) = p99 {
-            // Halfway up in three quarters of a minute, and twice that is the limit.
+            // The baseline closes half the gap in about 45 seconds, at which point twice the baseline exceeds `p99`.
             self.baseline_p99 = if p99 < self.baseline_p99 {
                 p99
             } else {
                 self.baseline_p99 + p99.saturating_sub(self.baseline_p99) / 64
             };
         }
-        // Seconds in which nothing ended are good ones.
+        // Idle seconds count as windows with acceptable latency.
         let idle = now.since(self.window_end).as_secs().min(u64::from(SHARE_MAX));
         self.share = (self.share + SHARE_STEP * u32::try_from(idle).unwrap_or(SHARE_MAX)).min(SHARE_MAX);
         self.window_end = now.after(WINDOW);
         (self.counts, self.samples) = ([0; BUCKETS], 0);
     }
 
-    /// The share of background work, in thousandths: 62 to 1,000.
+    /// Returns the share of background work, in thousandths (62 to 1,000).
     pub(crate) fn share_permille(&self) -> u32 {
         self.share * 1_000 / SHARE_MAX
     }
 
-    /// The pause after a piece of work, whose usual pace is `interval`.
+    /// Returns the pause after a unit of background work: `interval` divided by the current share.
     pub(crate) fn pause(&self, interval: Duration) -> Duration {
         interval * SHARE_MAX / self.share
     }
 
-    /// How many of `max` may be under way at once; at least one.
+    /// Returns the concurrency limit `max` scaled by the background share, and at least 1.
     pub(crate) fn concurrency(&self, max: usize) -> usize {
         let (share, share_max) = (usize::try_from(self.share).unwrap_or(1), usize::try_from(SHARE_MAX).unwrap_or(1));
         (max * share / share_max).max(1)
     }
 
-    /// Whether background work gets less than the whole.
+    /// Returns whether background work has less than its full share.
     pub(crate) fn is_throttled(&self) -> bool {
         self.share < SHARE_MAX
     }
 
-    /// The upper edge of the bucket that has the slowest hundredth.
+    /// Returns an upper bound for the 99th percentile latency of the current window, or `None` if there are too few
+    /// samples.
     fn p99(&self) -> Option<Duration> {
         if self.samples < SAMPLES_MIN {
             return None;
@@ -149,17 +153,17 @@ impl Throttle {
     }
 }
 
-/// The longest latency of a bucket.
+/// Returns the highest latency that `bucket` counts.
 fn upper_bound(bucket: usize) -> Duration {
     BUCKET_BOUNDS.get(bucket).copied().unwrap_or(Duration::MAX)
 }
 
-/// Which bucket a latency is counted in.
+/// Returns the index of the bucket that counts `latency`.
 fn bucket_of(latency: Duration) -> usize {
     BUCKET_BOUNDS.partition_point(|edge| latency > *edge).min(BUCKETS - 1)
 }
 
-/// The longest latency of each bucket: 64 us, then a quarter of a power of two more each.
+/// The inclusive upper bound of each latency bucket, starting at 64 us with four steps per power of two.
 static BUCKET_BOUNDS: [Duration; BUCKETS] = {
     let mut edges = [Duration::ZERO; BUCKETS];
     let mut bucket = 0;
@@ -179,7 +183,7 @@ mod tests {
 
     use super::*;
 
-    /// Seconds of a foreground with this latency; the share after each.
+    /// Simulates one second of `count` requests for each latency (in ms), and returns the share after each second.
     fn run_seconds(throttle: &mut Throttle, from: u64, latencies: &[u64], count: u32) -> Vec<u32> {
         let mut shares = Vec::new();
         for (second, millis) in (from..).zip(latencies) {
@@ -195,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn share_halves_while_the_foreground_suffers_and_comes_back_step_by_step() {
+    fn share_halves_under_high_latency_and_recovers_gradually() {
         let mut throttle = Throttle::default();
         assert_eq!(run_seconds(&mut throttle, 1, &[2, 2], 100), [16, 16]);
         assert_eq!(run_seconds(&mut throttle, 10, &[100; 6], 100), [8, 4, 2, 1, 1, 1], "never to zero");
@@ -214,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_request_of_a_hundred_is_no_suffering_and_two_are() {
+    fn throttles_at_two_percent_slow_requests_but_not_one() {
         for (slow, share) in [(1, SHARE_MAX), (2, SHARE_MAX / 2)] {
             let mut throttle = Throttle::default();
             throttle.advance(Instant::from_nanos(1));
@@ -229,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn slowness_that_lasts_becomes_usual() {
+    fn sustained_high_latency_becomes_the_baseline() {
         let mut throttle = Throttle::default();
         run_seconds(&mut throttle, 1, &[5, 5], 100);
         let shares = run_seconds(&mut throttle, 3, &[300; 60], 100);
@@ -239,9 +243,9 @@ mod tests {
         assert_eq!(shares.last(), Some(&(SHARE_MAX / 2)), "a better second is usual at once: {shares:?}");
     }
 
-    /// A lost disk was filled at 15 MiB/s by idle nodes, because their clients had been there a moment before.
+    /// Regression test: idle nodes refilled a replaced disk at only 15 MiB/s because they had recently served clients.
     #[test]
-    fn pages_wait_for_nobody_once_the_clients_are_gone() {
+    fn transfer_rate_limit_is_removed_when_clients_are_idle() {
         let mut throttle = Throttle::default();
         run_seconds(&mut throttle, 1, &[2], 100);
         assert!(throttle.transfer_rate.record_sent(1 << 20) > Duration::ZERO);
@@ -250,13 +254,13 @@ mod tests {
     }
 
     #[test]
-    fn few_requests_say_nothing() {
+    fn window_with_too_few_samples_does_not_throttle() {
         let mut throttle = Throttle::default();
         assert_eq!(run_seconds(&mut throttle, 1, &[900; 5], SAMPLES_MIN - 1), [SHARE_MAX; 5]);
     }
 
     #[test]
-    fn every_latency_has_a_bucket_that_is_a_quarter_wide_at_most() {
+    fn buckets_cover_all_latencies_within_25_percent() {
         assert!(upper_bound(BUCKETS - 1) > Duration::from_mins(1));
         for bucket in 1..BUCKETS {
             let (below, edge) = (upper_bound(bucket - 1), upper_bound(bucket));
@@ -268,9 +272,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens in whatever order, there is a share; and without foreground it is whole again in time.
+        /// For any sequence of requests, the share stays positive, and it recovers fully once clients are idle.
         #[test]
-        fn progress_is_guaranteed(events in prop::collection::vec((0_u64..3_000, 0_u64..70_000, 1_u32..200), 0..100)) {
+        fn share_stays_in_bounds_and_recovers_when_idle(events in prop::collection::vec((0_u64..3_000, 0_u64..70_000, 1_u32..200), 0..100)) {
             let mut throttle = Throttle::default();
             let mut now = Instant::from_nanos(100_000_000_000);
             for (passed, latency, count) in events {

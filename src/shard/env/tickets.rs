@@ -1,47 +1,48 @@
-//! Tickets: what an answer that comes later is known by.
+//! Tickets, which route the completion of an asynchronous operation back to the state machine that started it.
 //!
-//! Who looks at an item, or waits until something is safe, hands in a ticket and keeps what belongs to the question
-//! itself. The answer comes back with the ticket, and the shard gives it to whom it names.
+//! A state machine passes a ticket with a local read or a wait for durability, and keeps the associated state itself.
+//! The dispatcher uses the ticket to deliver the completion.
 //!
-//! A number counts among the looks of its machine, or among what that one waits for to be safe: a copy is the answer to
-//! the one, "it is safe" to the other.
+//! Each state machine numbers its reads and its durability waits separately. The kind of completion shows which of the
+//! two an ID refers to.
 
 use std::collections::BTreeMap;
 
 use quorate_protocol::purge::PurgeEpoch;
 
-/// Whose question an answer is to, and which.
+/// A tag that identifies the state machine and operation waiting for a disk read, a commit or an fsync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ticket {
-    /// The operation with this name waits until its own copy is safe.
+    /// The operation with this ID is waiting for its local write to be committed or fsynced.
     Operation(u64),
-    /// A question of an operation.
+    /// A local read or durability wait of the request coordinator.
     Request(u64),
-    /// A peer's or a person's, who are served.
+    /// A local read that serves a peer's read or an operator's inspection.
     ReplicaRead(u64),
-    /// Of a peer's item that is to be joined into the copy.
+    /// A read of the local copy into which a peer's item is to be merged.
     ReplicaWrite(u64),
-    /// An exchange's.
+    /// A local read for an anti-entropy exchange.
     Exchange(u64),
     /// A record that the purger is reading.
     Purge(u64),
     /// The fsync that completes the confirmation of this purge epoch.
     PurgeEpoch(PurgeEpoch),
-    /// Of a hint that needs another home.
+    /// A read of the item or hint into which an orphaned hint is to be merged.
     OrphanHint(u64),
-    /// Of the item that is being restored.
+    /// The reread of a corrupt item that is being repaired.
     Repair,
-    /// One of the hints that are read together for who is served.
+    /// A read of one of an item's hints, on behalf of a peer or an operator.
     ReplicaHint(u64),
-    /// The same, for an operation.
+    /// A read of one of an item's hints, for a request that this node coordinates.
     RequestHint(u64),
-    /// Of an item that came in a page.
+    /// A read of the local copy of an item received in a partition transfer.
     Transfer(u64),
-    /// Of who owns a partition, that is being written down.
+    /// The fsync of a partition's new replica configuration.
     Rebalance(u64),
 }
 
-/// Questions that are open, each with what belongs to it. One that is answered at once never comes here.
+/// The state of operations that are waiting for storage, by ticket ID. Operations that complete immediately are never
+/// inserted.
 #[derive(Debug)]
 pub(crate) struct TicketTable<T> {
     pending: BTreeMap<u64, T>,
@@ -55,7 +56,7 @@ impl<T> Default for TicketTable<T> {
 }
 
 impl<T> TicketTable<T> {
-    /// The number of the next question that is kept.
+    /// Returns the ID that the next call to `insert` will assign.
     pub(crate) fn next_id(&self) -> u64 {
         self.last_id + 1
     }
@@ -64,13 +65,13 @@ impl<T> TicketTable<T> {
         self.pending.len()
     }
 
-    /// Keeps a question under that number.
+    /// Stores `value` under the ID that `next_id` returned.
     pub(crate) fn insert(&mut self, value: T) {
         self.last_id += 1;
         self.pending.insert(self.last_id, value);
     }
 
-    /// Takes a question whose answer has come.
+    /// Removes and returns the state of the operation with this ticket ID.
     pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
         self.pending.remove(&id)
     }

@@ -1,55 +1,59 @@
-//! How fast a shard gives whole partitions away while it has clients.
+//! The rate limit for sending partition transfer pages while the shard is serving clients.
 //!
-//! ```text
-//!   a second without clients                     no limit
-//!   no page was given in it                      half as fast, never below the least; its p99 says what is calm
-//!   pages were, and p99 > twice the calm one     half of what was given
-//!   otherwise                                    a quarter faster, up to four times what was given
-//! ```
+//! The rate is adjusted every second:
 //!
-//! The share of the throttle does not do for pages. It begins whole and gives way after a bad second, and one bad
-//! second is more than the slowest hundredth of most moves. So pages begin slowly, as TCP does, and are at 40 MiB/s
-//! after 14 good seconds. Who gives sets the pace: a new node has no clients by whom it could tell. It is
-//! asked in turn with the other owners, for a part of each second only: a pace that followed what it gave would never
+//! | Last second | New rate |
+//! |---|---|
+//! | No client requests | Unlimited |
+//! | No pages sent | Halved, but at least `RATE_MIN`; the client p99 updates the baseline |
+//! | Pages sent, and client p99 above twice the baseline | Half of the bytes sent |
+//! | Otherwise | 25% higher, up to four times the bytes sent |
+//!
+//! The share of `Throttle` is not enough for transfers. It starts at its maximum and reacts only after a slow second,
+//! which is already more than 1% of the duration of most moves. Transfers therefore use a slow start, as TCP does, and
+//! reach 40 MiB/s after 14 good seconds.
+//!
+//! The sender sets the rate, because a new node has no clients whose latency it could measure. The receiver alternates
+//! between owners, so each one sends for only part of a second. A rate capped at the bytes actually sent would never
 //! rise.
 
 use core::time::Duration;
 
-/// Bytes a second that are given whatever clients notice: a move always ends.
+/// Minimum transfer rate in bytes per second, regardless of client latency, so that a partition move always finishes.
 const RATE_MIN: u64 = 2 * 1024 * 1024;
 
-/// The controller.
+/// The controller that limits the rate of outgoing partition transfers to protect client latency.
 #[derive(Debug, Default)]
 pub(crate) struct TransferRate {
-    /// Bytes a second; none without clients.
+    /// The limit in bytes per second, or `None` while there are no clients.
     rate: Option<u64>,
-    /// Bytes of pages in this second.
+    /// Bytes of transfer pages sent in the current second.
     bytes_sent: u64,
-    /// The clients' 99th percentile when pages are not to blame for it, a moving average.
+    /// Moving average of the 99th percentile client latency in seconds with little or no transfer traffic.
     baseline_p99: Option<Duration>,
 }
 
 impl TransferRate {
-    /// A second is over in which no request has ended.
+    /// Removes the rate limit after a second in which no client request finished.
     pub(super) fn remove_limit(&mut self) {
         (self.rate, self.bytes_sent) = (None, 0);
     }
 
-    /// A second is over, with this 99th percentile if there were enough requests to have one.
+    /// Adjusts the rate at the end of a second. `p99` is the client latency, or `None` if there were too few requests.
     pub(super) fn adjust(&mut self, p99: Option<Duration>) {
         let bytes_sent = std::mem::take(&mut self.bytes_sent);
         let Some(p99) = p99 else {
-            // Pages may be why so few requests have ended.
+            // Keep a limit while pages are being sent, because they may be the reason that so few requests finished.
             return self.rate = self.rate.filter(|_| bytes_sent > 0).map(|rate| rate.saturating_add(rate / 4));
         };
-        // Clients that come in the middle of a move have not shown yet what they are used to.
+        // Clients that arrive during a transfer have no baseline yet, so start at the minimum rate.
         let Some(rate) = self.rate else { return self.rate = Some(RATE_MIN) };
         let baseline = self.baseline_p99.get_or_insert(p99);
         let next = match p99 > *baseline * 2 {
             true => bytes_sent / 2,
             false => bytes_sent.saturating_mul(4).clamp(rate / 2, rate.saturating_add(rate / 4)),
         };
-        // Slowly while the least is given: clients that suffer all the same do so of something else.
+        // At the minimum rate the baseline adapts slowly, because latency that stays high then has another cause.
         let weight = if bytes_sent == 0 { Some(8) } else { (rate == RATE_MIN).then_some(64) };
         if let Some(weight) = weight {
             *baseline = (*baseline * (weight - 1) + p99) / weight;
@@ -57,12 +61,13 @@ impl TransferRate {
         self.rate = Some(next.max(RATE_MIN));
     }
 
-    /// Whether pages have to wait for each other.
+    /// Returns whether transfer pages are currently rate-limited.
     pub(crate) fn is_limited(&self) -> bool {
         self.rate.is_some()
     }
 
-    /// A page was given: the time that it may take, from when it was begun to when the next one is.
+    /// Records a sent page of `bytes`, and returns the minimum time from the start of that page to the start of the
+    /// next.
     pub(crate) fn record_sent(&mut self, bytes: usize) -> Duration {
         self.bytes_sent += bytes as u64;
         self.rate.map_or(Duration::ZERO, |rate| Duration::from_micros(bytes as u64 * 1_000_000 / rate))
@@ -73,7 +78,7 @@ impl TransferRate {
 mod tests {
     use super::*;
 
-    /// Seconds in which all is given that may be, with these percentiles in milliseconds; MiB a second after each.
+    /// Simulates one second of sending at the limit for each p99 (in ms), and returns the rate in MiB/s after each.
     fn run_seconds(limiter: &mut TransferRate, percentiles: &[u64]) -> Vec<u64> {
         let second = |p99: &u64| {
             limiter.record_sent(usize::try_from(limiter.rate.unwrap()).unwrap());
@@ -90,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_begin_slowly_speed_up_and_give_way() {
+    fn rate_starts_low_grows_and_halves_under_high_latency() {
         let mut limiter = with_baseline(2);
         assert_eq!(run_seconds(&mut limiter, &[3; 14]), [2, 3, 3, 4, 6, 7, 9, 11, 14, 18, 23, 29, 36, 45]);
         assert_eq!(run_seconds(&mut limiter, &[5; 6]), [22, 11, 5, 2, 2, 2], "never to nothing");
@@ -99,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_that_is_asked_for_a_part_of_each_second_speeds_up_too() {
+    fn rate_grows_when_sender_uses_half_of_its_limit() {
         let mut limiter = with_baseline(2);
         for _ in 0..14 {
             limiter.record_sent(usize::try_from(limiter.rate.unwrap() / 2).unwrap());
@@ -109,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_pages_do_to_clients_never_becomes_calm_and_what_else_does_will() {
+    fn baseline_adapts_only_to_latency_not_caused_by_transfers() {
         let mut limiter = with_baseline(10);
         run_seconds(&mut limiter, &[19; 30]);
         assert!(limiter.baseline_p99 < Some(Duration::from_millis(11)), "{limiter:?}");

@@ -1,9 +1,11 @@
-//! Copies whose checksums do not match. The other owners are asked for the item as soon as one is met, whoever looks;
-//! `repair` hears them.
+//! Tracking of local copies that failed their checksum.
 //!
-//! Until all of them have said what they have, the damaged copy stays where it is and answers "unreadable": nothing is
-//! joined to it, it coordinates nothing, and it repairs nobody. An owner that is gone for ever is not waited for: the
-//! move that replaces it waits for this copy.
+//! Any read that finds a corrupt copy requests the item from the other owners, and `repair` handles their replies.
+//! Until all have replied, the copy stays in place and is reported as unreadable. Nothing is merged into it, and it is
+//! not used to coordinate writes or to repair other replicas.
+//!
+//! A repair does not wait for removed owners, because the move that replaces such an owner is itself waiting for this
+//! copy.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,27 +20,28 @@ use quorate_protocol::wire::{Kind, ReadRequest};
 
 use crate::env::{Now, ShardEnv};
 
-/// Items being restored at once. What is found beyond them is found again.
+/// Maximum number of concurrent item repairs. Further corrupt items are repaired when they are next read.
 const REPAIRS_MAX: usize = 64;
 
-/// An owner that has not answered by then is not going to.
+/// Time after which the repair of a corrupt item is abandoned if an owner has not replied.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An item on its way to being restored.
+/// A corrupt local item that is being repaired from the other owners' copies.
 #[derive(Debug)]
 pub(crate) struct CorruptItem {
     pub(crate) partition: PartitionId,
     pub(crate) address: Address,
-    /// The record as it was read.
+    /// The corrupt record as it was read from disk.
     pub(crate) record: Bytes,
-    /// Owners that have not answered yet.
+    /// The owners that have not replied yet.
     pub(crate) waiting: BTreeSet<u16>,
     /// The number of owners that could not read their copies, and of those whose copies are corrupt too.
     pub(crate) unavailable: u8,
     pub(crate) also_corrupt: u8,
-    /// What the others have, joined.
+    /// The merge of the copies received so far.
     pub(crate) merged: Siblings,
-    /// The record was seen damaged again, after the last owner had answered: nothing was written to it since.
+    /// Whether the record was still corrupt when reread after the last reply, so that replacing it overwrites no newer
+    /// write.
     pub(crate) confirmed: bool,
     deadline: Instant,
 }
@@ -50,26 +53,27 @@ impl CorruptItem {
     }
 }
 
-/// All of them.
+/// The corrupt items that a shard is currently repairing.
 #[derive(Debug, Default)]
 pub(crate) struct CorruptItems {
     pub(crate) items: BTreeMap<ItemKey, CorruptItem>,
-    /// Of which item each question to an owner is.
+    /// The item key of each outstanding repair request, by RPC ID.
     rpcs: BTreeMap<u64, ItemKey>,
 }
 
 impl CorruptItems {
-    /// Whether an owner was asked this.
+    /// Returns whether `rpc_id` identifies an outstanding repair request.
     pub(crate) fn has_rpc(&self, rpc_id: u64) -> bool {
         self.rpcs.contains_key(&rpc_id)
     }
 
-    /// The item of which an owner was asked this; once.
+    /// Removes an outstanding repair request and returns the key of its item.
     pub(crate) fn take_rpc(&mut self, rpc_id: u64) -> Option<ItemKey> {
         self.rpcs.remove(&rpc_id)
     }
 
-    /// A stored record is damaged: the other owners are asked for the item, unless one of them is away.
+    /// Starts repairing a corrupt record by requesting the item from all other owners. Does nothing if one of them is
+    /// down or too many repairs are running.
     pub(super) fn start_repair(
         &mut self,
         now: Now,
@@ -106,7 +110,7 @@ impl CorruptItems {
         self.items.insert(key.clone(), corrupt);
     }
 
-    /// Gives up on what nobody answered.
+    /// Abandons the repairs whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Now) {
         let Self { items, rpcs } = self;
         items.retain(|_, corrupt| corrupt.deadline > now.instant);

@@ -1,49 +1,50 @@
-//! Room on the disk: what a node still takes when there is little left of it.
+//! Disk levels, which decide the writes that a node accepts when it runs low on disk space.
 //!
-//! ```text
-//!   free space      plenty            | reserve               | half of the reserve
-//!   new values      taken             | refused               | refused
-//!   new hints       taken             | refused               | refused
-//!   peers' merges   taken             | taken                 | refused when they make an item larger
-//!   deletes, reads, hints on their way home, exchanges outward, compaction: always
-//! ```
+//! | Write | At or above the reserve | Below the reserve | Below half of the reserve |
+//! |---|---|---|---|
+//! | New value | accepted | rejected | rejected |
+//! | New hint | accepted | rejected | rejected |
+//! | Merge from a peer | accepted | accepted | rejected if it enlarges the item |
 //!
-//! What is new goes first: a client can write through another node, and a hint that is refused does not count toward W.
-//! A replica's copy of an acknowledged write is refused last, because each one that is missing weakens a promise, and
-//! an exchange has to bring it later. The last half belongs to what makes room: a delete's own records, its log, the
-//! files that a flush or a compaction writes before it may remove its inputs.
+//! Deletes, reads, hint delivery, outgoing anti-entropy data and compaction continue at every level.
 //!
-//! Left is a level only with an eighth of the reserve to spare, so that one flush does not make it flap.
+//! New data is rejected first, because a client can write through another node and a rejected hint does not count
+//! toward W. Copies of acknowledged writes are rejected last, because each missing copy reduces redundancy until
+//! anti-entropy restores it. The last half of the reserve is for operations that free space: the records and log
+//! entries of deletes, and the files that a flush or compaction writes before it removes its inputs.
+//!
+//! To leave a level, free space must exceed its threshold by an eighth of the reserve. This keeps a single flush from
+//! making the level flap.
 
-/// How much room there is.
+/// The free disk space relative to the configured reserve, which decides the writes that a node accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum DiskLevel {
-    /// Everything is taken.
+    /// Free space is at least the reserve. All writes are accepted.
     #[default]
     Plenty,
-    /// Less than the reserve: no new values and hints.
+    /// Free space is below the reserve. New values and hints are rejected.
     Reserve,
-    /// Less than half of it: nothing that makes an item larger.
+    /// Free space is below half of the reserve. Replicated writes that enlarge an item are rejected too.
     Emergency,
 }
 
-/// A disk's free space, and how much of it is kept for making room.
+/// A measurement of a disk's free space, together with the reserve that is kept for deletes and compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskSpace {
-    /// Bytes that this process can still use.
+    /// The disk space available to this process, in bytes.
     pub free: u64,
-    /// The reserve, bytes.
+    /// The free space below which new values are rejected, in bytes.
     pub reserve: u64,
 }
 
 impl DiskLevel {
-    /// The level that follows this one at a measurement.
+    /// Returns the disk level after a new measurement of free space, with a hysteresis of an eighth of the reserve.
     #[must_use]
     pub fn next(self, space: DiskSpace) -> Self {
         let DiskSpace { free, reserve } = space;
         let margin = reserve / 8;
         let is_in_level = |from: Self, below: u64| {
-            // In this level, or a deeper one, it takes more to get out than it took to get in.
+            // Hysteresis: leaving a level requires more free space than the threshold for entering it.
             let threshold = if self >= from { below.saturating_add(margin) } else { below };
             free < threshold
         };
@@ -54,7 +55,7 @@ impl DiskLevel {
         }
     }
 
-    /// The level as people and scripts see it.
+    /// Returns the name of the disk level as shown in status output.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -65,7 +66,8 @@ impl DiskLevel {
     }
 }
 
-/// By how much a record may grow in an emergency: a tombstone and what it replaces in the vector.
+/// Bytes by which a record may still grow at `DiskLevel::Emergency`: enough for a tombstone and its version vector
+/// entries.
 pub(super) const TOMBSTONE_BYTES: usize = 512;
 
 #[cfg(test)]
@@ -79,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_entered_at_their_edge_and_left_with_an_eighth_to_spare() {
+    fn level_is_entered_at_threshold_and_left_with_hysteresis() {
         let steps = [
             (800, DiskLevel::Plenty),
             (799, DiskLevel::Reserve),
@@ -100,9 +102,9 @@ mod tests {
     }
 
     proptest! {
-        /// However it came to be, a level says the truth about what is free, within the spare part.
+        /// After any sequence of measurements, the level matches the free space within the hysteresis margin.
         #[test]
-        fn level_is_what_is_free(frees in prop::collection::vec(0_u64..2_000, 1..50), reserve in 0_u64..1_500) {
+        fn level_matches_free_space_within_hysteresis_margin(frees in prop::collection::vec(0_u64..2_000, 1..50), reserve in 0_u64..1_500) {
             let mut level = DiskLevel::Plenty;
             for free in frees {
                 level = level.next(DiskSpace { free, reserve });

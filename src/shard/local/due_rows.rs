@@ -1,4 +1,4 @@
-//! The expiry and purge indexes: their maintenance, and the in-memory summary that says when to read them.
+//! Maintenance of the expiry and purge indexes, and the in-memory summary that determines when to read them.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,10 @@ use super::{ShardContext, ShardEvent, StoredItem};
 /// every tombstone that only one side has purged so far. Without the limit, a backlog could hold up repair.
 const PURGE_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// A summary of the indexes of a shard's partitions.
+/// An in-memory summary of the expiry and purge indexes, which shows the partitions that may have data to remove.
 #[derive(Debug, Default)]
 pub(crate) struct DueRows {
-    /// A lower bound on the positions of each index's rows. An index without a bound has no row that is still to list.
+    /// A lower bound on the positions of each index's rows. An index without a bound has no rows left to list.
     bounds: BTreeMap<(DueIndex, PartitionId), u64>,
     /// The rows of the current turn. A listing cannot see them before they are committed.
     uncommitted: Vec<(PartitionId, DueIndex, u64)>,
@@ -26,7 +26,7 @@ pub(crate) struct DueRows {
 }
 
 impl DueRows {
-    /// Adds a partition whose rows are unknown.
+    /// Adds a partition whose index rows are unknown, so that both of its indexes are scanned.
     pub(super) fn add_partition(&mut self, partition: PartitionId) {
         self.bounds.extend(DueIndex::ALL.map(|index| ((index, partition), 0)));
     }
@@ -87,8 +87,8 @@ impl ShardContext<'_> {
         self.env.is_clock_trusted(self.now).then_some(cutoff)
     }
 
-    /// Returns whether this node can tell which values of `item` have expired. It cannot if its clock is known to be
-    /// wrong.
+    /// Returns whether this node can determine which values of `item` have expired. It cannot if its clock is known to
+    /// be wrong.
     pub(crate) fn can_judge_expiry(&self, item: &Siblings) -> bool {
         self.env.clock_error_ms(self.now).is_none() || item.due_times().expiry.is_none()
     }
@@ -104,8 +104,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Removes what has expired or is below the horizon from an item that is about to be stored. Returns whether
-    /// anything was due.
+    /// Removes expired values and everything below the purge horizon from an item that is about to be stored. Returns
+    /// whether anything was due.
     pub(super) fn shrink(&mut self, stored: &mut StoredItem) -> bool {
         if !self.is_due(stored.item.due_times()) {
             return false;

@@ -1,4 +1,4 @@
-//! What may leave when: after the commit, or after the fsync.
+//! The queue that holds back replies and tickets until their data is committed or fsynced.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,40 +9,40 @@ use quorate_protocol::types::{Durability, PartitionId};
 
 use crate::env::{Output, Ticket};
 
-/// Something that waits for a commit or an fsync.
+/// An operation, reply or exchange that is waiting for a commit or an fsync.
 #[derive(Debug)]
 pub(crate) enum Waiter {
-    /// Somebody who goes on then.
+    /// An operation to resume, identified by its ticket.
     Ticket(Ticket),
-    /// A frame that says that something is safe, or shows it.
+    /// A reply that acknowledges a write or returns its data.
     Frame(Output),
-    /// An exchange whose items are in this turn, or in earlier ones.
+    /// A completed exchange whose received items were written in this turn or earlier.
     Exchange(CompletedExchange),
 }
 
-/// An exchange that a move or a verification is waiting for.
+/// A finished anti-entropy exchange that is to count toward a partition move or a replica's verification.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CompletedExchange {
     pub(crate) pair: ExchangePair,
-    /// The replica configuration under which it counts toward a move.
+    /// The replica configuration under which the exchange counts toward a move.
     pub(crate) config_id: LayoutId,
     /// The partner's incarnation during the exchange.
     pub(crate) incarnation: u64,
 }
 
-/// The turns that are committed and not fsynced, and who waits for them.
+/// The commits that are not fsynced yet, and the replies and operations that are waiting for a commit or an fsync.
 #[derive(Debug)]
 pub(crate) struct DurabilityQueue {
     durability: Durability,
-    /// Waits for the commit of the current turn, and with `sync` for its fsync.
+    /// The waiters for the commit of the current turn and, with `sync` durability, for its fsync.
     pub(crate) turn_waiters: Vec<Waiter>,
-    /// Waits for the fsync of these sequences, rising.
+    /// The commits that await an fsync, in ascending order: sequence number, waiters and written keys.
     unsynced_commits: VecDeque<(u64, Vec<Waiter>, Vec<ItemKey>)>,
-    /// Per item, the newest sequence that wrote it and is not fsynced.
+    /// The sequence number of the latest commit that wrote each item, until that commit is fsynced.
     pub(super) unsynced_items: BTreeMap<ItemKey, u64>,
-    /// Wants an fsync of what this turn commits, whatever the durability.
+    /// The waiters that need an fsync of the current turn although the durability is not `sync`.
     pub(crate) fsync_waiters: Vec<Waiter>,
-    /// Everything up to this sequence is fsynced.
+    /// The sequence number up to which all commits are fsynced.
     durable_sequence: u64,
 }
 
@@ -58,7 +58,7 @@ impl DurabilityQueue {
         }
     }
 
-    /// Whether a confirmation means "fsynced".
+    /// Returns whether acknowledgments wait for an fsync.
     pub(crate) fn is_sync(&self) -> bool {
         self.durability == Durability::Sync
     }
@@ -67,13 +67,13 @@ impl DurabilityQueue {
         !self.turn_waiters.is_empty() || !self.fsync_waiters.is_empty()
     }
 
-    /// Whether somebody waits for the commit of this turn.
+    /// Returns whether anything is waiting for the commit of the current turn.
     pub(crate) fn has_waiters(&self) -> bool {
         !self.turn_waiters.is_empty()
     }
 
-    /// Queues a waiter for an item: in the turn that is writing it, or at the fsync that will make it safe. Hands it
-    /// back when the item is safe.
+    /// Queues `waiter` behind the current turn if that writes the item, or else behind the fsync of the item's last
+    /// write. Returns the waiter if it does not need to wait.
     pub(super) fn enqueue(&mut self, key: &ItemKey, written_in_turn: bool, waiter: Waiter) -> Option<Waiter> {
         if written_in_turn {
             self.turn_waiters.push(waiter);
@@ -89,7 +89,8 @@ impl DurabilityQueue {
         }
     }
 
-    /// The turn is committed as `sequence`, with what it wrote. Who goes on now, in two steps.
+    /// Records that the current turn, which wrote the keys `written`, was committed as `sequence`. Returns two groups
+    /// of waiters to resume, in order.
     pub(crate) fn commit(&mut self, sequence: u64, written: Vec<ItemKey>) -> [Vec<Waiter>; 2] {
         let waiters = std::mem::take(&mut self.turn_waiters);
         if !self.is_sync() {
@@ -105,7 +106,7 @@ impl DurabilityQueue {
         for key in &written {
             self.unsynced_items.insert(key.clone(), sequence);
         }
-        // A turn that wrote nothing may have to do with an older commit, and nobody says twice that it is safe.
+        // A turn without writes may reuse a sequence that is already fsynced, and that fsync is not reported again.
         if written.is_empty() && sequence <= self.durable_sequence {
             return [Vec::new(), waiters];
         }
@@ -115,12 +116,13 @@ impl DurabilityQueue {
         [Vec::new(), Vec::new()]
     }
 
-    /// Whether somebody waits for an fsync.
+    /// Returns whether any commit is waiting for an fsync.
     pub(crate) fn wants_fsync(&self) -> bool {
         !self.unsynced_commits.is_empty()
     }
 
-    /// Everything up to `sequence` is fsynced: who waited for the next of these commits.
+    /// Records that all commits up to `sequence` are fsynced, and returns the waiters of the oldest such commit. Call
+    /// repeatedly until it returns `None`.
     pub(crate) fn next_durable(&mut self, sequence: u64) -> Option<Vec<Waiter>> {
         self.durable_sequence = self.durable_sequence.max(sequence);
         self.unsynced_commits.front().filter(|(commit_sequence, _, _)| *commit_sequence <= sequence)?;
@@ -133,7 +135,7 @@ impl DurabilityQueue {
         Some(waiters)
     }
 
-    /// No exchange of a partition that still waits here is going to count.
+    /// Discards the waiting exchanges of `partition`, so that they never count toward a move or a verification.
     pub(crate) fn cancel_exchanges(&mut self, partition: PartitionId) {
         let committed = self.unsynced_commits.iter_mut().map(|(_, waiters, _)| waiters);
         for waiters in committed.chain([&mut self.turn_waiters, &mut self.fsync_waiters]) {
@@ -141,7 +143,7 @@ impl DurabilityQueue {
         }
     }
 
-    /// The turn could not be committed: nobody goes on.
+    /// Discards the waiters of the current turn after its commit failed.
     pub(crate) fn abort_turn(&mut self) {
         self.turn_waiters.clear();
         self.fsync_waiters.clear();

@@ -1,4 +1,4 @@
-//! Notes: what one machine of a shard has to tell another, which it does not know.
+//! The events through which a shard's state machines notify each other without depending on each other.
 
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::ring::LayoutId;
@@ -7,20 +7,20 @@ use quorate_protocol::wire::Frame;
 
 use crate::env::Source;
 
-/// What one part of a shard has to tell another.
+/// A notification from one of a shard's state machines to the others, delivered by the dispatcher.
 #[derive(Debug)]
 pub(crate) enum ShardEvent {
-    /// A write may have missed an owner: an exchange compares the two soon.
+    /// Two replicas should be compared soon, for example because one may have missed a write.
     ExchangeNeeded(ExchangePair),
     /// A completed exchange counts, under this replica configuration: its partners have been rechecked.
     ExchangeConfirmed(ExchangePair, LayoutId),
     /// An earlier exchange no longer counts toward a move, because the partner may have lost data since.
     ExchangeVoided(ExchangePair),
-    /// A request that this node cannot carry out itself, for another owner.
+    /// This node cannot execute a request and must forward it to an owner.
     ForwardToOwner { source: Source, frame: Frame, partition: PartitionId },
-    /// This node goes by another holding of a partition, or has a place for it, or none any more.
+    /// The partition's replica configuration or this node's role changed, or its local storage was created or dropped.
     OwnershipChanged(PartitionId),
-    /// A member that knew other owners of a partition knows the present ones now.
+    /// A peer that had an outdated replica configuration for the partition has adopted the current one.
     PeerConfigUpdated(PartitionId),
     /// A partition has been purged to the horizon, so its exchanges can start.
     Purged,

@@ -1,47 +1,48 @@
-//! Heads in place of large copies: what replicas send when the coordinator has the values already, and the fetching of
-//! values that it turns out to lack.
+//! Header-only reads: a replica sends just the header of a large item, and the coordinator fetches any values that it
+//! lacks.
 //!
-//! A read of a large item that R replicas hold then moves the item once, from the coordinator's own disk. A replica
-//! that sends a head has verified the values behind it when it stored or read them last (I4). Once it has met
-//! damage it says "unreadable" here too; and asked for values that have rotted since, it takes its head back.
+//! If R replicas agree, the values are read only once, from the coordinator's own disk. A replica that sends a header
+//! verified the values when it last stored or read them (I4). Once it has detected corruption, it replies to header
+//! reads with "unreadable" too. If the values turn out to be corrupt when they are fetched, its header no longer
+//! counts.
 //!
-//! A node's own copy may be a head as well, which the storage has in memory (`Storage::cached_header`). That is all
-//! that a write needs which replaces every value, and all that a peer needs who asked for a head. Whatever keeps or
-//! shows a value reads the copy.
+//! A local read can also use a header that the storage has cached (`Storage::cached_header`). That suffices for a write
+//! that replaces every value and for a peer that requested a header. Any operation that keeps or returns a value reads
+//! the full record.
 //!
-//! The hash of the trees stays one of the whole record, and is kept beside the head. A hash of the header alone
-//! would not detect a corrupt value.
+//! Merkle trees hash the full record, so that hash is cached with the header. A hash of the header alone would not
+//! detect a corrupt value.
 
 use quorate_protocol::coordinator::ReplicaRead;
 use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings, Version};
 use quorate_protocol::wire::Header;
 
-/// How much of its copy a replica is to send.
+/// The part of an item that a replica returns for a read: everything, only the header, or selected versions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ReadDetail {
-    /// All of it.
+    /// The complete item.
     Full,
-    /// All of it, or the head when it is large.
+    /// The complete item, or only its header if the item is large.
     HeaderIfLarge,
-    /// These versions.
+    /// Only the versions with these dots.
     Versions(Vec<Dot>),
-    /// All of it or the head, with what is known of a write that is to replace it.
+    /// The item or its header, together with the logged earlier attempts of a write.
     PreRead {
-        /// That write.
+        /// The ID of the write whose earlier attempts are requested.
         write_id: WriteId,
-        /// The head will do where it is large.
+        /// Whether the header is sufficient if the item is large.
         allows_header: bool,
     },
 }
 
 impl ReadDetail {
-    /// Whether the head of a large item is answer enough.
+    /// Returns whether the replica may reply with only the header of a large item.
     pub(crate) const fn allows_header(&self) -> bool {
         matches!(self, Self::HeaderIfLarge | Self::PreRead { allows_header: true, .. })
     }
 
-    /// What a request asks for.
+    /// Derives the detail from a read request's header flags and the dots that it lists.
     pub(crate) fn from_request(header: &Header, wanted: Vec<Dot>) -> Self {
         match (wanted.is_empty(), header.wants_header_only()) {
             (false, _) => Self::Versions(wanted),
@@ -51,7 +52,8 @@ impl ReadDetail {
     }
 }
 
-/// Takes a head. One that does not decode, or whose empty values do not match their checksums, is no answer (I5).
+/// Decodes an item header from a replica's reply. The result is `Unknown` if the header is malformed or one of its
+/// empty values fails its checksum (I5).
 pub(crate) fn decode_header_reply(
     address: &Address,
     item_header: &bytes::Bytes,
@@ -68,9 +70,9 @@ pub(crate) fn decode_header_reply(
     if intact { ReplicaRead::Header { item, missing_values: missing, unverified } } else { ReplicaRead::Unknown }
 }
 
-/// Whether no value of `ours` is left when `theirs` is joined to it.
+/// Returns whether merging `theirs` into `ours` replaces every value of `ours`.
 pub(crate) fn replaces_values(theirs: &Siblings, ours: &Siblings, initial_policy: ConflictPolicy) -> bool {
-    // Between last writes the stamps decide, whatever the past says.
+    // Between last-writer-wins versions, timestamps decide regardless of the version vectors.
     let is_lww = |version: &Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
     let is_new = |version: &Version| !ours.knows(version.dot);
     let new_versions = || theirs.versions().iter().filter(|version| is_lww(version) && is_new(version));

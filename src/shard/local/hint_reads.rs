@@ -1,4 +1,4 @@
-//! Reads of all hints that this node keeps for one item: what it knows of an item that it does not own.
+//! Reads that merge all hints stored for one item. Hints are all that a node has of an item that it does not own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +12,14 @@ use super::ShardContext;
 use super::pending::{LocalCopy, LocalRead, latch_full_error};
 use crate::env::Ticket;
 
-/// The hints for one item, joined.
+/// A read of all hints that this node stores for one item, with the merged result so far.
 #[derive(Debug)]
 pub(crate) struct HintRead<A> {
-    /// On whose behalf they are read.
+    /// The client, peer or operation that requested the read.
     pub(crate) requester: A,
     address: Address,
     remaining: usize,
-    /// One of them cannot be read.
+    /// Whether any of the hints was unreadable.
     pub(crate) unreadable: bool,
     pub(crate) item: Siblings,
     /// The oldest purge epoch among the hints that were found, and that in which the read began.
@@ -27,7 +27,7 @@ pub(crate) struct HintRead<A> {
     pub(crate) keys: Vec<ItemKey>,
 }
 
-/// Those that are being read.
+/// The reads of an item's hints that are still waiting for the disk.
 #[derive(Debug)]
 pub(crate) struct HintReads<A> {
     pending: BTreeMap<u64, HintRead<A>>,
@@ -41,12 +41,13 @@ impl<A> Default for HintReads<A> {
 }
 
 impl<A> HintReads<A> {
-    /// How many are being read.
+    /// Returns the number of hint reads in progress.
     pub(crate) fn len(&self) -> usize {
         self.pending.len()
     }
 
-    /// Looks at the hints for an item. What is at hand at once is returned; otherwise each of them comes with a ticket.
+    /// Starts reading all hints for an item, and returns the result if it is available immediately. Otherwise the
+    /// remaining hints arrive later with a ticket and must be passed to `handle_read`.
     pub(crate) fn start(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -81,7 +82,7 @@ impl<A> HintReads<A> {
         completed
     }
 
-    /// One of the hints was read. Returns all of them when it was the last.
+    /// Merges one hint into the hint read `id`, and returns the completed read if that was the last hint.
     pub(crate) fn handle_read(
         &mut self,
         cx: &ShardContext<'_>,

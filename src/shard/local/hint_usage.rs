@@ -1,9 +1,9 @@
-//! How many hints there are of something, and their bytes.
+//! Accounting of the number and size of stored hints.
 
-/// What is charged for a hint beside its record: its key and RocksDB's own bytes.
+/// Bytes counted for each hint in addition to its record, to cover the key and RocksDB's overhead.
 pub(super) const HINT_OVERHEAD_BYTES: u64 = 128;
 
-/// The hints for one partition of one home node.
+/// The number and total size of the hints for one target node and partition.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct HintUsage {
     pub(super) count: u64,
@@ -11,7 +11,7 @@ pub(super) struct HintUsage {
 }
 
 impl HintUsage {
-    /// One hint.
+    /// Returns the usage of a single hint whose record has `record_bytes` bytes.
     pub(super) fn of_record(record_bytes: usize) -> Self {
         Self { count: 1, bytes: record_bytes as u64 + HINT_OVERHEAD_BYTES }
     }

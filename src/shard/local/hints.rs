@@ -1,8 +1,8 @@
-//! Hints: writes that this node keeps for owners that could not be reached (Dynamo 4.6).
+//! Hints: writes that this node stores for unreachable owners (Dynamo 4.6).
 //!
-//! A hint is the whole item, under the name of its home node, with every dot unchanged. Hints for one item and
-//! purge epoch are joined into one. An accepted hint is never dropped; `handoff` removes it once its home
-//! node has reported that it is fsynced there. What does not fit is refused, and then does not count toward W.
+//! A hint is a complete item with its original dots, keyed by its target node. Hints for the same item, target and
+//! purge epoch are merged into one. An accepted hint is never dropped: `handoff` removes it once the target reports
+//! that it is fsynced. A hint that exceeds the limit is rejected and does not count toward W.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,48 +17,48 @@ use super::hint_usage::HintUsage;
 use super::orphans::OrphanHints;
 use crate::env::ShardEnv;
 
-/// A full store of hints does not empty before its home node is back.
+/// Retry delay suggested when the hint limit is reached. It is long because no space is freed until the target returns.
 pub(super) const HINTS_FULL_RETRY_AFTER: core::time::Duration = core::time::Duration::from_secs(5);
-/// Hints on their way to one home node at first.
+/// Initial number of hints in flight to one target.
 const INITIAL_WINDOW: usize = 4;
-/// How soon after it was stored a hint for a home node that is up leaves.
+/// Delay between storing a hint and delivering it, if the target is up.
 const DELIVERY_DELAY: Duration = Duration::from_millis(200);
 
-/// Hints of a page.
+/// Maximum number of hints read from disk in one page.
 pub(crate) const PAGE_HINTS: usize = 128;
-/// Bytes of a page, about: what one home node may keep in memory here.
+/// Approximate maximum size of a page of hints, in bytes. It bounds the memory used per target.
 pub(crate) const PAGE_BYTES: usize = 1024 * 1024;
 
-/// The hints for one home node, and how they get there.
+/// The size and delivery state of the hints stored for one target node.
 #[derive(Debug)]
 pub(crate) struct HintTarget {
     pub(crate) bytes: u64,
     pub(crate) count: u64,
-    /// Since when this process knows of the oldest of them.
+    /// The time since which this process has continuously had hints for the target.
     pub(crate) oldest_since: Instant,
-    /// How many may be on their way at once.
+    /// The maximum number of hints in flight to the target.
     pub(crate) window: usize,
-    /// On their way: errand, key, bytes of the record.
+    /// The key and record size of each hint in flight, by delivery ID.
     pub(crate) in_flight: BTreeMap<u64, (ItemKey, usize)>,
-    /// Read, not sent yet.
+    /// The hints that have been read but not sent yet.
     pub(crate) queue: VecDeque<(ItemKey, Bytes)>,
-    /// Where the present pass is.
+    /// The partition and key that the current delivery pass has reached.
     pub(crate) cursor: Option<(PartitionId, Option<ItemKey>)>,
-    /// The page that is being read.
+    /// The outstanding hint listing.
     pub(crate) page: Option<ReadId>,
-    /// Changed since the present pass began: what of them was read, or is on its way, is not all of it.
+    /// The hints that changed since the current pass began. Copies that were already read or sent may be incomplete.
     pub(crate) changed: BTreeSet<ItemKey>,
-    /// When to begin the next pass, or to give this one up.
+    /// The time at which the next delivery pass starts or the current one times out.
     pub(crate) wake_at: Option<Instant>,
     pub(crate) failures: u32,
 }
 
-/// All hints of a shard.
+/// The in-memory accounting and delivery state of all hints that a shard stores.
 #[derive(Debug, Default)]
 pub(crate) struct Hints {
     usage: BTreeMap<(PeerIndex, PartitionId), HintUsage>,
     pub(crate) targets: BTreeMap<PeerIndex, HintTarget>,
-    /// Kept for nodes that do not own their partition.
+    /// The hints whose target does not own their partition.
     pub(crate) orphans: OrphanHints,
     /// The number of hints per purge epoch, including orphans.
     by_epoch: BTreeMap<PurgeEpoch, u64>,
@@ -83,7 +83,7 @@ impl HintTarget {
 }
 
 impl Hints {
-    /// Returns the purge epochs of which there are hints.
+    /// Returns the purge epochs for which hints are stored.
     pub(crate) fn epochs(&self) -> impl Iterator<Item = PurgeEpoch> {
         self.by_epoch.keys().copied()
     }
@@ -98,7 +98,7 @@ impl Hints {
         }
     }
 
-    /// Takes hints into the account.
+    /// Adds `usage` to the hint totals of a target and partition.
     pub(super) fn add(&mut self, target: PeerIndex, partition: PartitionId, usage: HintUsage, now: Instant) {
         self.usage.entry((target, partition)).or_default().add(usage);
         let target = self.targets.entry(target).or_insert_with(|| HintTarget::new(now));
@@ -106,7 +106,7 @@ impl Hints {
         target.bytes += usage.bytes;
     }
 
-    /// Takes hints out of the account.
+    /// Subtracts `usage` from the hint totals of a target and partition.
     pub(super) fn remove(&mut self, target: PeerIndex, partition: PartitionId, usage: HintUsage) {
         if let Some(remaining) = self.usage.get_mut(&(target, partition)) {
             remaining.subtract(usage);
@@ -120,7 +120,7 @@ impl Hints {
         }
     }
 
-    /// A hint was stored, in place of one or none.
+    /// Updates the usage after a hint was created or overwritten, and schedules its delivery.
     pub(super) fn replace(
         &mut self,
         (peer, partition): (PeerIndex, PartitionId),
@@ -137,13 +137,13 @@ impl Hints {
             if before.is_none() && target.count == 1 {
                 target.oldest_since = now;
             }
-            // If the home node is up, the hint may leave at the next look around.
+            // The timer fires only while the target is up.
             target.wake_at.get_or_insert(now.after(DELIVERY_DELAY));
         }
     }
 
-    /// Others own a partition: what is kept for those who do not any more is a stray, and of the strays that is none
-    /// any more which is for one who does.
+    /// Reclassifies the hints of `partition` after an ownership change. Hints for former owners become orphans, and
+    /// orphans whose target is now an owner become deliverable again.
     pub(super) fn reclassify(&mut self, env: &ShardEnv, partition: PartitionId, now: Instant) {
         let owners = env.owners(partition);
         let orphaned = |(target, hint_partition): &(PeerIndex, PartitionId)| {
@@ -154,7 +154,7 @@ impl Hints {
         for target in orphaned {
             let Some(usage) = self.usage.get(&(target, partition)).copied() else { continue };
             self.remove(target, partition, usage);
-            // They are adopted now: a delivery would take them out of the account a second time.
+            // Cancel the deliveries of the orphans, which would otherwise subtract their usage a second time.
             if let Some(target) = self.targets.get_mut(&target) {
                 let keep = |key: &ItemKey| key.hint_id().is_none_or(|id| id.partition != partition);
                 target.in_flight.retain(|_, (key, _)| keep(key));
@@ -175,7 +175,7 @@ impl Hints {
         }
     }
 
-    /// Hints for a partition, whoever their home is.
+    /// Returns the number of hints for `partition` across all targets, including orphans.
     pub(crate) fn count_of(&self, partition: PartitionId) -> u64 {
         let targeted = self
             .usage
@@ -185,18 +185,18 @@ impl Hints {
         targeted.sum::<u64>() + self.orphans.count_of(partition)
     }
 
-    /// The first partition from `from` on of which there are hints for a home node.
+    /// Returns the first partition at or after `from` that has hints for `target`.
     pub(crate) fn next_partition(&self, target: PeerIndex, from: PartitionId) -> Option<PartitionId> {
         let last = PartitionId::new(u16::MAX);
         self.usage.range((target, from)..=(target, last)).next().map(|((_, partition), _)| *partition)
     }
 
-    /// Hints in all.
+    /// Returns the total number of hints, including orphans.
     pub(crate) fn count(&self) -> u64 {
         self.targets.values().map(|target| target.count).sum::<u64>() + self.orphans.count()
     }
 
-    /// Bytes of them.
+    /// Returns the total size of the hints in bytes, excluding orphans.
     pub(crate) fn bytes(&self) -> u64 {
         self.targets.values().map(|target| target.bytes).sum()
     }

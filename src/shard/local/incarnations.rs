@@ -1,4 +1,4 @@
-//! Incarnations, by which another replica can tell whether a copy of a partition is still the one that it compared.
+//! Incarnation numbers, with which a peer detects that a copy of a partition may have lost data since an exchange.
 
 use std::collections::BTreeMap;
 

@@ -1,16 +1,16 @@
-//! The hash trees of a shard's partitions: built in the background, and built again now and then to find rot.
+//! The Merkle trees of a shard's partitions, including their background builds and periodic scrubs.
 //!
-//! A tree is kept in step by writes, so it says what *should* be on the disk. Verifying builds a second one from what
-//! *is* there. Where the two differ, bytes changed without a write: the second takes the first one's place, the next
-//! exchange finds the leaf, and the damaged copy is restored (`repair`).
+//! Every write updates the live tree, so it describes what *should* be on disk. A scrub builds a second tree from what
+//! *is* on disk. If the two differ, data changed without a write. The second tree then replaces the first, the next
+//! exchange finds the differing leaf, and `repair` restores the corrupt item.
 //!
-//! ```text
-//!   clean stop    after the last commit, every ready tree is stored in its partition's column family
-//!   start         what is stored is taken; what is not there, or makes no sense, is built in the background
-//!   first write   the batch that changes a partition also deletes its stored tree
-//! ```
+//! Trees are persisted across clean restarts:
 //!
-//! Invariant: a stored tree is that of what is stored beside it, whenever the process or the machine ends.
+//! 1. At a clean shutdown, after the last commit, every ready tree is stored in its partition's column family.
+//! 2. At startup, stored trees are loaded. Missing or invalid trees are built in the background.
+//! 3. The first batch that changes a partition also deletes its stored tree.
+//!
+//! A stored tree therefore always matches the stored items, even after a crash or a power loss.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,56 +22,57 @@ use quorate_protocol::types::{Instant, PartitionId, WallTime};
 
 use crate::env::{Now, Throttle};
 
-/// Between two pages of 1,024 items of a tree that is missing: 100,000 items a second at most, and requests in between.
+/// Pause between pages of 1,024 items while building a missing tree. It limits the build to about 100,000 items per
+/// second and leaves time for requests.
 const BUILD_PAGE_INTERVAL: Duration = Duration::from_millis(10);
-/// Between two pages of verifying: 5,000 items a second at most.
+/// Pause between pages during a scrub. It limits the scrub to about 5,000 items per second.
 const SCRUB_PAGE_INTERVAL: Duration = Duration::from_millis(200);
-/// Between two verifications of a partition.
+/// Interval between two scrubs of a partition.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
-/// Trees stored in one batch, of up to 40 KiB each.
+/// Maximum number of Merkle trees persisted in one batch. Each takes up to 40 KiB.
 const TREES_PER_BATCH: usize = 64;
-/// After a page that could not be read.
+/// Delay before a tree build or scrub continues after a page could not be read.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Which of a partition's two trees.
+/// The purpose of a partition's Merkle tree: anti-entropy or scrubbing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TreeKind {
-    /// The one that exchanges go by.
+    /// The tree that anti-entropy exchanges use.
     Live,
-    /// The one that is built to be compared with it.
+    /// The tree that a scrub builds from disk to compare with the live tree.
     Scrub,
 }
 
-/// Trees, ready or on their way.
+/// The Merkle trees of a shard's partitions, with the queues of pending builds and scrubs.
 #[derive(Debug, Default)]
 pub(crate) struct MerkleTrees {
     live: BTreeMap<PartitionId, MerkleTree>,
     scrubbing: BTreeMap<PartitionId, MerkleTree>,
     build_queue: VecDeque<PartitionId>,
     scrub_queue: VecDeque<PartitionId>,
-    /// The page that is being read.
+    /// The tree for which a page of items is being read.
     reading: Option<(PartitionId, TreeKind)>,
-    /// The page that is being read belongs to a build that was given up.
+    /// Whether the page being read belongs to a canceled build.
     stale: bool,
     not_before: Option<Instant>,
-    /// When each kept tree was last built from what is on the disk.
+    /// The time at which each live tree was last built from disk.
     scrubbed_at: BTreeMap<PartitionId, WallTime>,
-    /// Partitions with a stored tree: the next write deletes it ..
+    /// The partitions that have a persisted tree, which their next write must delete.
     stored: BTreeSet<PartitionId>,
-    /// .. and those of them whose stored tree says all that the kept one does.
+    /// The partitions whose persisted tree and scrub time equal those in memory.
     stored_up_to_date: BTreeSet<PartitionId>,
 }
 
-/// What became of a page.
+/// The outcome of adding a page of items to a Merkle tree that is being built or scrubbed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TreePageResult {
-    /// Not the end of a tree.
+    /// The tree is not complete yet.
     InProgress,
-    /// The tree that was missing is there.
+    /// A missing tree has been built.
     Built,
-    /// What is on the disk is what it should be.
+    /// A scrub finished and found that the data on disk matches the live tree.
     Scrubbed,
-    /// Bytes of this partition changed without a write.
+    /// A scrub finished and found that this partition's data changed without a write.
     Mismatch(PartitionId),
 }
 
@@ -84,7 +85,7 @@ impl MerkleTrees {
         self.live.get(&partition).is_some_and(MerkleTree::is_ready)
     }
 
-    /// An item changed.
+    /// Updates the trees of `partition` after an item's hash changed from `before` to `after`.
     pub(crate) fn update(&mut self, partition: PartitionId, key: &Bytes, bits: u32, before: Option<u64>, after: u64) {
         for trees in [&mut self.live, &mut self.scrubbing] {
             if let Some(tree) = trees.get_mut(&partition) {
@@ -93,7 +94,7 @@ impl MerkleTrees {
         }
     }
 
-    /// Has a tree built, unless it is or will be.
+    /// Queues a build of the partition's Merkle tree, unless it is ready or already queued.
     pub(crate) fn schedule_build(&mut self, partition: PartitionId) {
         if !self.is_ready(partition) && !self.build_queue.contains(&partition) {
             self.live.entry(partition).or_default();
@@ -101,7 +102,7 @@ impl MerkleTrees {
         }
     }
 
-    /// Forgets the trees of a partition that this node has no more.
+    /// Discards the Merkle trees of a partition that this node has dropped.
     pub(crate) fn remove(&mut self, partition: PartitionId) {
         self.stale |= self.reading.is_some_and(|(reading, _)| reading == partition);
         for trees in [&mut self.live, &mut self.scrubbing] {
@@ -116,7 +117,7 @@ impl MerkleTrees {
         }
     }
 
-    /// Has a tree built again from nothing: something else than a write changed the partition.
+    /// Rebuilds the Merkle tree of a partition whose data changed other than by a write.
     pub(crate) fn rebuild(&mut self, partition: PartitionId) {
         self.scrubbing.remove(&partition);
         if let Some(tree) = self.live.get_mut(&partition) {
@@ -126,10 +127,10 @@ impl MerkleTrees {
         self.schedule_build(partition);
     }
 
-    /// Takes a tree that an earlier process stored. False when it is damaged, or not of what is stored: then there is
-    /// none.
+    /// Loads a Merkle tree that an earlier process persisted. Returns `false`, and loads nothing, if the tree is
+    /// corrupt or does not match the stored data.
     pub(super) fn load_stored(&mut self, record: &Bytes, partition: PartitionId, bits: u32, sequence: u64) -> bool {
-        // Whatever it is, the first write deletes it.
+        // The first write deletes the stored tree even if it is invalid.
         self.stored.insert(partition);
         let belongs = |stamp: &TreeMetadata| {
             stamp.partition == partition.as_u16()
@@ -145,7 +146,7 @@ impl MerkleTrees {
         true
     }
 
-    /// Deletes, in the same batch, the stored trees of the partitions that a batch changes.
+    /// Adds to `batch` the deletion of the persisted tree of each partition that the batch changes.
     pub(crate) fn invalidate_stored(&mut self, batch: &mut Batch) {
         if self.stored.is_empty() {
             return;
@@ -162,7 +163,7 @@ impl MerkleTrees {
         batch.mutations.extend(outdated.into_iter().map(delete));
     }
 
-    /// Some of the trees that are not on the disk as they are here; none when all are.
+    /// Returns a batch that persists up to `TREES_PER_BATCH` trees, or an empty batch if all ready trees are persisted.
     pub(crate) fn store_batch(&mut self, bits: u32, sequence: impl Fn(PartitionId) -> u64) -> Batch {
         let mut batch = Batch::default();
         for (partition, tree) in &self.live {
@@ -187,19 +188,19 @@ impl MerkleTrees {
         batch
     }
 
-    /// Has all trees compared with what is on the disk.
+    /// Queues a scrub of every local partition.
     pub(crate) fn scrub_all(&mut self) {
         self.scrub_queue = self.live.keys().copied().collect();
     }
 
-    /// Has one compared with what is on the disk. One that was given back meanwhile may still be there.
+    /// Queues a scrub of `partition`. Ignores a dropped partition, even though its data may still be on disk.
     pub(crate) fn schedule_scrub(&mut self, partition: PartitionId) {
         if self.live.contains_key(&partition) && !self.scrub_queue.contains(&partition) {
             self.scrub_queue.push_back(partition);
         }
     }
 
-    /// Has those compared that were not for a day.
+    /// Queues the partitions that have not been scrubbed for `SCRUB_INTERVAL`.
     fn schedule_due_scrubs(&mut self, wall_time: WallTime) {
         if !self.scrub_queue.is_empty() {
             return;
@@ -211,15 +212,16 @@ impl MerkleTrees {
         self.scrub_queue = self.scrubbed_at.iter().filter_map(due).collect();
     }
 
-    /// When the next page may be read.
+    /// Returns the time at which the next page of a tree build or scrub may be read.
     pub(crate) fn next_page_at(&self) -> Option<Instant> {
-        // Without work: the schedule is looked at every second, and that is often enough for a day.
+        // No timer is needed while idle. Anti-entropy polls every second, which suffices to start daily scrubs.
         let idle = self.build_queue.is_empty() && self.scrub_queue.is_empty();
         let waits = self.reading.is_none() && !idle;
         waits.then(|| self.not_before.unwrap_or(Instant::from_nanos(0)))
     }
 
-    /// Which page to read next: a partition, and after which key.
+    /// Starts the next page of a tree build or scrub, if one is due. Returns the partition and the key after which to
+    /// read.
     pub(crate) fn start_page<I: IntoIterator<Item = (Bytes, u64)>>(
         &mut self,
         now: Now,
@@ -244,7 +246,7 @@ impl MerkleTrees {
         Some((partition, after))
     }
 
-    /// Takes the page, or that it could not be read.
+    /// Adds a page of items to the tree being built or scrubbed. `page` is `None` if the read failed.
     pub(crate) fn finish_page(
         &mut self,
         now: Now,
@@ -264,7 +266,7 @@ impl MerkleTrees {
         let Some(page) = page else {
             tree.abort_page();
             self.not_before = Some(now.instant.after(RETRY_DELAY));
-            // Another partition's may be readable.
+            // Continue with another partition, which may be readable.
             queue.rotate_left(1);
             return TreePageResult::InProgress;
         };
@@ -293,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_read_of_a_partition_that_was_given_back() {
+    fn dropped_partition_is_not_scrubbed() {
         let (mut trees, partition) = (MerkleTrees::default(), PartitionId::new(7));
         let now = Now { instant: Instant::from_nanos(0), wall_time: WallTime::from_millis(0) };
         trees.schedule_build(partition);
@@ -302,7 +304,7 @@ mod tests {
         assert_eq!(trees.finish_page(now, Some(page), 4, &Throttle::default()), TreePageResult::Built);
 
         trees.remove(partition);
-        // An exchange that was under way ends only now, and wants to know whether the disk is to blame.
+        // An exchange that finishes after the drop may still request a scrub.
         trees.schedule_scrub(partition);
         assert_eq!(trees.next_page_at(), None);
     }

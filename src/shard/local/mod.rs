@@ -1,14 +1,16 @@
-//! What this node holds: its copies of items, their hash trees and indexes, and the hints that it keeps for others.
+//! A shard's stored data: its copies of items, their Merkle trees and indexes, and the hints for other nodes.
 //!
-//! ```text
-//!   look -> the copy, now, or later with the ticket      join -> what it is to become      store -> in this turn
-//! ```
+//! An update has three steps:
 //!
-//! Everything that meets a copy goes through here, so that the rules about copies are in one place: what is below the
-//! purge horizon is not stored, what is damaged stays as it is, a write has its room, and nobody is told of what is not
-//! safe yet.
+//! 1. `read_local` returns the local copy, immediately or later with a ticket.
+//! 2. `joined` merges it with another copy.
+//! 3. `store` adds the result to the current turn's batch.
 //!
-//! The [`ShardEvent`]s that machines have for each other wait here until the input ends.
+//! All access to local copies goes through this module, which enforces the rules for them in one place: nothing below
+//! the purge horizon is stored, a corrupt copy is left unchanged until it is repaired, writes need disk space, and
+//! replies wait until their data meets the configured durability.
+//!
+//! [`ShardEvent`]s are also queued here until the dispatcher processes them at the end of the input.
 
 mod corrupt;
 mod disk_space;
@@ -60,10 +62,11 @@ use self::hints::HINTS_FULL_RETRY_AFTER;
 use self::pending::LATCH_QUEUE_MAX;
 use crate::env::{InjectedBug, Now, Output, ShardEnv, Source, Ticket};
 
-/// Items of a page: a wide key's items share one leaf, and this bounds what is kept of it.
+/// Maximum number of items in a listing page. All items under one key share a Merkle leaf, so a leaf can be arbitrarily
+/// large.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
 
-/// A copy that was read late, and who waits for it.
+/// The result of an asynchronous disk read of an item, with the tickets of the operations that waited for it.
 #[derive(Debug)]
 pub(crate) struct CompletedRead {
     pub(crate) partition: PartitionId,
@@ -72,7 +75,7 @@ pub(crate) struct CompletedRead {
     copy: LocalCopy,
 }
 
-/// What this node holds, for one input: its time, and everything that lies below.
+/// A state machine's access to the current time, the shard's state and the storage while it handles one input.
 pub(crate) struct ShardContext<'a> {
     pub(crate) now: Now,
     pub(crate) env: &'a mut ShardEnv,
@@ -81,7 +84,8 @@ pub(crate) struct ShardContext<'a> {
 }
 
 impl ShardContext<'_> {
-    /// Looks at this node's copy of an item.
+    /// Reads this node's copy of an item, including uncommitted writes. If the read needs the disk, the result is
+    /// delivered later with `ticket`.
     pub(crate) fn read_local(
         &mut self,
         (partition, key, address): (PartitionId, &ItemKey, &Address),
@@ -116,7 +120,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// The head of this node's copy, if the storage has it in memory and it is enough for the asker (`headers`).
+    /// Returns the header of this node's copy of an item if it is cached and `is_sufficient` accepts it (see
+    /// `headers`).
     pub(crate) fn read_cached_header(
         &mut self,
         (partition, key): (PartitionId, &ItemKey),
@@ -160,7 +165,7 @@ impl ShardContext<'_> {
         copy
     }
 
-    /// Takes the result of a read that was `Pending`: of which item, who waits for it, and the copy.
+    /// Decodes the result of a disk read that returned `Pending`, and releases the item's latch.
     pub(crate) fn finish_read(
         &mut self,
         id: ReadId,
@@ -172,17 +177,17 @@ impl ShardContext<'_> {
         Some(CompletedRead { partition, key, tickets, copy })
     }
 
-    /// The copy for one of those who waited, as it is by now; none when it has to wait once more.
+    /// Returns the up-to-date copy for an operation that waited for `read`, or `None` if the operation must wait again.
     pub(crate) fn copy_for_waiter(&mut self, read: &CompletedRead, ticket: Ticket) -> Option<LocalCopy> {
-        // An earlier one asked for the item again, and it is being looked up again: what comes after stays behind it.
-        // Otherwise it would write now, and the later lookup, which may have seen the disk before, would undo that.
+        // An earlier waiter started another read of the item, so later waiters queue behind it. If one of them wrote
+        // now, that read could return the older disk state and undo the write.
         if let Some(queue) =
             self.local.items.latches.get_mut(&read.key).filter(|_| !self.env.has_bug(InjectedBug::PassLatch))
         {
             queue.push_back(ticket);
             return None;
         }
-        // An earlier one of the queue may have written the item, or removed it.
+        // An earlier waiter may have written or removed the item.
         Some(match self.local.items.written.get(&read.key) {
             Some(stored) => Ok(Some(stored.clone())),
             None if self.local.items.removed.contains(&read.key) => Ok(None),
@@ -192,7 +197,8 @@ impl ShardContext<'_> {
 
     /// Replaces the record `before` with `stored` in this turn, and updates the change log, the indexes and the tree.
     ///
-    /// What has expired or is below the purge horizon is removed first. An item that is then empty has no record.
+    /// Expired values and everything below the purge horizon are removed first. An item that is then empty has no
+    /// record.
     pub(crate) fn store(
         &mut self,
         partition: PartitionId,
@@ -240,7 +246,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Stores a hint in this turn.
+    /// Writes a hint in the current turn and updates the hint usage. `before` is the size of the record that it
+    /// replaces.
     fn store_hint(&mut self, key: &ItemKey, before: Option<usize>, stored: StoredItem) {
         let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
         let (before, after) = (before.map(HintUsage::of_record), HintUsage::of_record(stored.record.len()));
@@ -251,7 +258,7 @@ impl ShardContext<'_> {
         if let Some(target) = self.env.hint_target(target, partition) {
             self.local.hints.replace((target, partition), key, (before, after), self.now.instant);
         } else {
-            // Others own the partition since it was asked for: they get it.
+            // The target stopped owning the partition after the request arrived, so the hint must be redirected.
             if let Some(before) = before {
                 self.local.hints.orphans.remove(target, partition, before);
             }
@@ -263,13 +270,13 @@ impl ShardContext<'_> {
         self.local.items.record_write(key, stored);
     }
 
-    /// Takes a hint off the disk, with this turn.
+    /// Deletes a hint in the current turn and updates the hint usage.
     pub(crate) fn remove_hint(&mut self, key: &ItemKey, record_bytes: usize) {
         let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
         self.local.hints.count_removed(epoch);
         match self.env.hint_target(target, partition) {
             Some(peer) => {
-                // A page that is being read may still have it.
+                // An outstanding listing may still return the hint.
                 if let Some(target) = self.local.hints.targets.get_mut(&peer) {
                     target.changed.insert(key.clone());
                 }
@@ -285,10 +292,10 @@ impl ShardContext<'_> {
         }
     }
 
-    /// A hint's record is damaged: it is kept aside, and counts no more.
+    /// Moves a corrupt hint to quarantine and removes it from the hint usage.
     pub(crate) fn quarantine_hint(&mut self, key: &ItemKey, corrupt: &Bytes) {
         let Some(HintId { target, partition, .. }) = key.hint_id() else { return };
-        // What this turn has written is not what was read.
+        // This turn has already overwritten the corrupt record.
         if self.local.items.is_written(key) {
             return;
         }
@@ -298,7 +305,7 @@ impl ShardContext<'_> {
         let target =
             self.env.hint_target(target, partition).and_then(|target| self.local.hints.targets.get_mut(&target));
         if let Some(target) = target {
-            // What is on its way was read before it rotted; its delivery must not take it out of the account again.
+            // A copy in delivery was read before the corruption. Its acknowledgment must not subtract the usage again.
             target.in_flight.retain(|_, (sent, _)| sent != key);
             target.queue.retain(|(queued, _)| queued != key);
         }
@@ -333,7 +340,7 @@ impl ShardContext<'_> {
         })
     }
 
-    /// Joins what a read found into this node's copy, when the client has its answer already.
+    /// Merges an item from a read repair or a partition transfer into the local copy, if there is enough space.
     pub(crate) fn repair(
         &mut self,
         address: &Address,
@@ -342,7 +349,7 @@ impl ShardContext<'_> {
         theirs: StoredItem,
         copy: LocalCopy,
     ) {
-        // A copy that cannot be read is not repaired by a read: others may have more of it than this read saw.
+        // Do not replace an unreadable copy here, because other owners may have versions that `theirs` lacks.
         let Ok(ours) = copy else { return };
         if let Some(joined) = self.joined(address, ours.as_ref(), theirs)
             && self.check_hint_capacity(key, 0, joined.record.len()).is_ok()
@@ -360,21 +367,21 @@ impl ShardContext<'_> {
         issuer.or_insert_with(|| DotIssuer::new(self.env.rng.next_u64())).next_dot(stored.map(|stored| &stored.item))
     }
 
-    /// Whether this node's copy of an item is committed, and fsynced where that is asked for; otherwise the ticket
-    /// comes back when it is.
+    /// Returns whether the local copy of an item is committed and, with `sync` durability, fsynced. If not, `ticket` is
+    /// notified once it is.
     pub(crate) fn poll_stored(&mut self, key: &ItemKey, ticket: Ticket) -> bool {
         let written = self.local.items.is_written(key);
         self.local.durability.enqueue(key, written, Waiter::Ticket(ticket)).is_some()
     }
 
-    /// Whether what this node's copy of an item shows is fsynced, where that is asked for; otherwise the ticket comes
-    /// back when it is.
+    /// Returns whether the local copy of an item needs no further fsync under the configured durability. If it does,
+    /// `ticket` is notified after that fsync.
     pub(crate) fn poll_durable(&mut self, key: &ItemKey, ticket: Ticket) -> bool {
         let written = self.local.items.is_written(key) && self.local.durability.is_sync();
         self.local.durability.enqueue(key, written, Waiter::Ticket(ticket)).is_some()
     }
 
-    /// Answers as soon as what is said about the item is safe.
+    /// Sends a reply once the item at `key` is committed and, with `sync` durability, fsynced.
     pub(crate) fn reply_when_durable(&mut self, source: Source, key: &ItemKey, bytes: Bytes) {
         let written = self.local.items.is_written(key) && self.local.durability.is_sync();
         let waiter = Waiter::Frame(Output::Reply { source, bytes });
@@ -383,17 +390,17 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Answers once what is said about the item is fsynced, also when the durability asks for less.
+    /// Sends a reply once the item at `key` is fsynced, regardless of the configured durability.
     pub(crate) fn reply_when_fsynced(&mut self, source: Source, key: &ItemKey, bytes: Bytes) {
         match self.local.durability.is_sync() {
             true => self.reply_when_durable(source, key, bytes),
-            // Nobody knows which commit had the item: the next fsync covers all of them.
+            // This mode does not track which commit wrote the item, but the next fsync covers all commits.
             false => self.local.durability.fsync_waiters.push(Waiter::Frame(Output::Reply { source, bytes })),
         }
     }
 
-    /// Lets a completed exchange count as soon as all that it brought is safe: otherwise a power loss could take what
-    /// it brought from a node that is believed because of it.
+    /// Counts a completed exchange once the items that it received are durable. Otherwise a power loss could remove
+    /// them from a replica that is already considered verified.
     pub(crate) fn verify_when_durable(&mut self, pair: ExchangePair, incarnation: u64, peer_unverified: bool) {
         if self.env.has_bug(InjectedBug::CompareBeforeFsync) {
             return self.mark_compared(pair);
@@ -406,12 +413,13 @@ impl ShardContext<'_> {
             // The partner counts as verified only once the results of this exchange are durable.
             waiting.insert(pair.peer);
         }
-        // What moves does not go by an owner that may lack something itself: no holding has this name.
+        // An exchange with an unverified owner must not count toward a move. The default ID matches no configuration.
         let config_id = if peer_unverified { LayoutId::default() } else { self.env.config_id(pair.partition) };
         self.local.durability.turn_waiters.push(Waiter::Exchange(CompletedExchange { pair, config_id, incarnation }));
     }
 
-    /// Has a ticket back once everything committed so far is fsynced, whatever the durability.
+    /// Notifies `ticket` once the current turn and all earlier ones are fsynced, regardless of the configured
+    /// durability.
     pub(crate) fn notify_when_fsynced(&mut self, ticket: Ticket) {
         match self.local.durability.is_sync() {
             true => self.local.durability.turn_waiters.push(Waiter::Ticket(ticket)),
@@ -419,20 +427,20 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Of these items, the one that waits longest for its fsync.
+    /// Returns the key among `keys` whose write will be fsynced last, or `None` if none is waiting for an fsync.
     pub(crate) fn newest_unsynced(&self, keys: &[ItemKey]) -> Option<ItemKey> {
         let written = keys.iter().find(|key| self.local.items.is_written(key) && self.local.durability.is_sync());
         let committed = || keys.iter().max_by_key(|key| self.local.durability.unsynced_items.get(*key));
         written.or_else(|| committed().filter(|key| self.local.durability.unsynced_items.contains_key(*key))).cloned()
     }
 
-    /// Whether what this node's copy of an item shows is still to be fsynced, where that is asked for.
+    /// Returns whether the local copy of an item is still waiting for the fsync that `sync` durability requires.
     pub(crate) fn is_unsynced(&self, key: &[u8]) -> bool {
         self.local.durability.unsynced_items.contains_key(key)
             || self.local.durability.is_sync() && self.local.items.written.contains_key(key)
     }
 
-    /// Whether a new value, or a new hint, may be taken in.
+    /// Fails with `DiskFull` if there is too little disk space for new values or hints. `what` names them in the error.
     pub(crate) fn check_space_for_new(&self, what: &str) -> Result<(), Failure> {
         match self.local.disk_level {
             DiskLevel::Plenty => Ok(()),
@@ -440,7 +448,7 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Whether a record of `before` bytes may become one of `after` bytes.
+    /// Fails with `DiskFull` if there is too little disk space to grow a record from `before` to `after` bytes.
     pub(crate) fn check_space_for_merge(&self, before: usize, after: usize) -> Result<(), Failure> {
         match self.local.disk_level {
             DiskLevel::Plenty | DiskLevel::Reserve => Ok(()),
@@ -459,7 +467,8 @@ impl ShardContext<'_> {
         Failure::new(FailureCode::DiskFull, message)
     }
 
-    /// Whether a hint of this size may be taken in, in place of one of that size.
+    /// Checks that a hint may grow from `before` to `after` bytes. Fails if the node is leaving, the disk is nearly
+    /// full or the target's hint limit is reached. Keys that are not hints always pass.
     pub(crate) fn check_hint_capacity(&self, key: &ItemKey, before: usize, after: usize) -> Result<(), Failure> {
         let Some(HintId { target, .. }) = key.hint_id() else { return Ok(()) };
         if self.env.view.is_leaving() {
@@ -485,12 +494,12 @@ impl ShardContext<'_> {
         Err(Failure::overloaded(message, HINTS_FULL_RETRY_AFTER))
     }
 
-    /// Whether this node's copies of a partition may lack acknowledged writes (I4).
+    /// Returns whether this node's copy of `partition` may lack acknowledged writes; see I4 (unknown is not absent).
     pub(crate) fn is_unverified(&self, partition: PartitionId) -> bool {
         self.local.unverified.contains_key(&partition)
     }
 
-    /// Whether somebody waits for an exchange with this owner: because what is here is in doubt, or on the move.
+    /// Returns whether a verification or a partition move is waiting for an exchange of `pair`.
     pub(crate) fn awaits_exchange(&self, pair: ExchangePair) -> bool {
         self.is_unverified(pair.partition) || self.local.awaited_exchanges.contains(&pair)
     }
@@ -509,16 +518,16 @@ impl ShardContext<'_> {
         }
     }
 
-    /// All that an exchange brought is safe: what this replica has of the partition was compared with all that the
-    /// other owner has, as far as that can read it.
+    /// Records that an unverified partition has durably received everything that the peer of `pair` could read, and
+    /// marks it verified if that was the last required exchange.
     pub(crate) fn mark_compared(&mut self, pair: ExchangePair) {
         let Some(waiting) = self.local.unverified.get_mut(&pair.partition) else { return };
         waiting.remove(&pair.peer);
         self.local.verify_if_complete(self.env, pair.partition);
     }
 
-    /// Logs the versions of `theirs` that arrive after a newer one. This replica acknowledges them but may never store
-    /// them, and a retry has to find them all the same: I3 (retries are idempotent).
+    /// Adds to the change log the versions of `theirs` that arrive after a newer one. This replica acknowledges them
+    /// but may never store them, and a retry must still find them: I3 (retries are idempotent).
     pub(crate) fn log_late_writes(
         &mut self,
         (partition, key): (PartitionId, &ItemKey),

@@ -1,4 +1,4 @@
-//! The account of hints whose home does not own their partition, and what is to be told of them.
+//! Accounting and reporting of orphaned hints, which cannot be delivered to their target.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,50 +8,51 @@ use quorate_protocol::types::{NodeId, PartitionId};
 
 use super::hint_usage::HintUsage;
 
-/// Strays that are told one by one in a turn. The counters have them all.
+/// Maximum number of orphaned hints reported individually per turn. The counters include all of them.
 const REPORTS_MAX: usize = 16;
 
-/// A hint that did not go home.
+/// A report of a hint that could not be delivered to its target and was quarantined or redirected instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrphanHint {
-    /// For whom it was kept.
+    /// The node for which the hint was stored.
     pub target: NodeId,
-    /// Of which partition its item is.
+    /// The partition of the hint's item.
     pub partition: PartitionId,
     /// The hash of the item's key.
     pub hash: KeyHash,
-    /// What was wrong with it.
+    /// The reason that the hint could not be delivered.
     pub reason: OrphanReason,
 }
 
-/// Why a hint did not go home.
+/// The reason that a hint could not be delivered to its target node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OrphanReason {
-    /// Its record is damaged: it is kept aside.
+    /// The hint's record is corrupt and was quarantined.
     Corrupt,
-    /// Its home owns the partition no more, or is no member: owners get it.
+    /// The target no longer owns the partition or is not a member, so the hint was redirected to the current owners.
     TargetNotOwner,
 }
 
-/// The hints whose home does not own their partition.
+/// The accounting of stored hints whose target node does not own their partition.
 #[derive(Debug, Default)]
 pub(crate) struct OrphanHints {
     usage: BTreeMap<(NodeId, PartitionId), HintUsage>,
-    /// Written since the last search began.
+    /// The orphaned hints written since the last call to `clear_changes`.
     changed: BTreeSet<ItemKey>,
-    /// No strays for a while since then: what became of their hints meanwhile was not noted here.
+    /// The targets and partitions whose hints stopped being orphans since the last call to `clear_changes`. Writes to
+    /// those hints may be missing from `changed`.
     reclaimed: BTreeSet<(NodeId, PartitionId)>,
-    /// What is to be told.
+    /// The reports that `Shard::take_orphan_hints` has yet to return.
     pub(crate) reports: Vec<OrphanHint>,
 }
 
 impl OrphanHints {
-    /// Takes one into the account.
+    /// Adds `usage` to the orphaned hints of a target and partition.
     pub(super) fn add(&mut self, target: NodeId, partition: PartitionId, usage: HintUsage) {
         self.usage.entry((target, partition)).or_default().add(usage);
     }
 
-    /// Takes one out of it.
+    /// Subtracts `usage` from the orphaned hints of a target and partition.
     pub(super) fn remove(&mut self, target: NodeId, partition: PartitionId, usage: HintUsage) {
         if let Some(remaining) = self.usage.get_mut(&(target, partition)) {
             remaining.subtract(usage);
@@ -61,25 +62,25 @@ impl OrphanHints {
         }
     }
 
-    /// Takes out all that is kept for a home in a partition.
+    /// Removes and returns the usage of the orphaned hints for a target that owns `partition` again.
     pub(super) fn take(&mut self, target: NodeId, partition: PartitionId) -> Option<HintUsage> {
         let usage = self.usage.remove(&(target, partition))?;
         self.reclaimed.insert((target, partition));
         Some(usage)
     }
 
-    /// Notes that one is another than it was.
+    /// Records that an orphaned hint was written, so that earlier reads of it are outdated.
     pub(super) fn mark_changed(&mut self, key: &ItemKey) {
         self.changed.insert(key.clone());
     }
 
-    /// Whether what was read of one may not be all of it.
+    /// Returns whether an orphaned hint may have changed since it was read.
     pub(crate) fn has_changed(&self, key: &ItemKey) -> bool {
         self.changed.contains(key)
             || key.hint_id().is_some_and(|id| self.reclaimed.contains(&(id.target, id.partition)))
     }
 
-    /// Nothing that was read before now is of interest any more.
+    /// Clears the recorded changes. Call this only when no earlier read of an orphaned hint is still in use.
     pub(crate) fn clear_changes(&mut self) {
         self.changed.clear();
         self.reclaimed.clear();
@@ -108,7 +109,8 @@ impl OrphanHints {
         }
     }
 
-    /// The first home and partition from these on of which there are some; after the last come the first.
+    /// Returns the first target and partition with orphaned hints at or after the given ones, wrapping around at the
+    /// end.
     pub(crate) fn next_from(&self, target: NodeId, partition: PartitionId) -> Option<(NodeId, PartitionId)> {
         let ahead = self.usage.range((target, partition)..).next().or_else(|| self.usage.first_key_value());
         ahead.map(|(found, _)| *found)

@@ -1,4 +1,4 @@
-//! Items in the hands of a shard: what this turn wrote, and who waits for a read.
+//! In-memory item state: the uncommitted writes of the current turn, and the operations waiting for disk reads.
 
 use core::hash::{BuildHasherDefault, Hasher};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,18 +15,19 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::env::{RETRY_AFTER, Ticket};
 
-/// Operations that wait for one item's read; more are refused as overloaded.
+/// Maximum number of operations that can wait for the disk read of one item. Further ones are rejected as overloaded.
 pub(super) const LATCH_QUEUE_MAX: usize = 1_024;
 
-/// Items of a turn for which room is kept: to empty a table takes as long as it is large.
+/// Capacity that the map of uncommitted writes keeps between turns. Draining a hash map takes time proportional to its
+/// capacity.
 const WRITTEN_CAPACITY: usize = 100;
 
-/// An item and its record.
+/// A decoded item together with its encoded record.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredItem {
     pub(crate) item: Siblings,
     pub(crate) record: Bytes,
-    /// Where these are only the head, with empty values: of the whole record.
+    /// The hash and size of the full record, if `item` and `record` hold only the header and no values.
     full_digest: Option<RecordDigest>,
 }
 
@@ -35,66 +36,67 @@ impl StoredItem {
         Self { item, record, full_digest: None }
     }
 
-    /// A head that was in memory; none when that has rotted.
+    /// Creates a header-only item from a cached header. Returns `None` if the header is corrupt.
     pub(super) fn from_header(header: Bytes, digest: RecordDigest) -> Option<Self> {
         let (item, _) = ItemHeader::decode(&header).ok()?.into_parts();
         Some(Self { item, record: header, full_digest: Some(digest) })
     }
 
-    /// Whether its values are missing.
+    /// Returns whether this is only an item header, without values.
     pub(crate) const fn is_header_only(&self) -> bool {
         self.full_digest.is_some()
     }
 
-    /// Bytes of what is stored.
+    /// Returns the size of the full record on disk, in bytes.
     pub(crate) fn stored_bytes(&self) -> usize {
         self.full_digest.map_or(self.record.len(), |digest| digest.bytes)
     }
 
-    /// The hash of what is stored.
+    /// Returns the Merkle tree hash of the full record on disk.
     pub(super) fn stored_hash(&self, key: &ItemKey) -> u64 {
         self.full_digest.map_or_else(|| item_hash(key.as_bytes(), &self.record), |digest| digest.hash)
     }
 
-    /// Whether an item has a version whose value is missing here.
+    /// Returns whether `item` keeps a value for which `self` has only the header.
     pub(super) fn lacks_value_of(&self, item: &Siblings) -> bool {
         let is_kept = |ours: &Version| !ours.tombstone && item.version(ours.dot).is_some_and(|kept| !kept.tombstone);
         self.is_header_only() && self.item.versions().iter().any(is_kept)
     }
 }
 
-/// This node's copy of an item.
+/// The result of reading this node's copy of an item: present, absent or unreadable.
 pub(crate) type LocalCopy = Result<Option<StoredItem>, UnreadableCopy>;
 
-/// What became of a look at an item.
+/// The immediate result of starting a read of this node's copy of an item.
 #[derive(Debug)]
 pub(crate) enum LocalRead {
-    /// This node's copy is at hand.
+    /// The read completed without waiting for the disk.
     Ready(LocalCopy),
-    /// It is being read: it comes with the ticket.
+    /// The read is waiting for the disk. Its result will be delivered with the ticket.
     Pending,
-    /// Too many wait for this item; the ticket was not taken.
+    /// Too many operations are waiting for this item. The ticket was not queued.
     QueueFull,
 }
 
-/// The items that a shard holds in memory between a read and a commit.
+/// A shard's uncommitted item writes and outstanding disk reads.
 #[derive(Debug, Default)]
 pub(crate) struct PendingItems {
-    /// Written in this turn: reads of the turn see them. Every look asks here, and its memory serves the next turn.
+    /// The items written in this turn, which later reads in the turn must see. This is a hash map because every read
+    /// checks it and its allocation is reused across turns.
     #[expect(clippy::disallowed_types, reason = "the keys are collected into ordered sets")]
     pub(super) written: hashbrown::HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this turn: reads of the turn do not see them.
     pub(crate) removed: BTreeSet<ItemKey>,
-    /// Partitions whose state has something to log.
+    /// The partitions whose change log has entries to add to this turn's batch.
     pub(crate) dirty_partitions: BTreeSet<PartitionId>,
-    /// Operations behind a read that is under way, in order.
+    /// The operations waiting for each item's outstanding disk read, in arrival order.
     pub(super) latches: BTreeMap<ItemKey, VecDeque<Ticket>>,
-    /// Reads under way.
+    /// The outstanding disk reads.
     pub(crate) reads: BTreeMap<ReadId, (PartitionId, ItemKey, Address)>,
     last_read_id: u64,
 }
 
-/// Without a secret: a turn is too short for keys that collide to matter.
+/// An unkeyed hasher for the item keys written in one turn. A turn has too few keys for hash flooding to matter.
 #[derive(Debug, Default)]
 pub(super) struct KeyHasher(u64);
 
@@ -103,7 +105,7 @@ impl Hasher for KeyHasher {
         self.0 = xxh3_64_with_seed(bytes, self.0);
     }
 
-    /// The length before a key's bytes, which their hash has in it.
+    /// Ignores the length prefix, because the hash of the key's bytes already depends on their length.
     fn write_usize(&mut self, _: usize) {}
 
     fn finish(&self) -> u64 {
@@ -121,8 +123,8 @@ impl PendingItems {
         self.written.contains_key(key)
     }
 
-    /// Items of a partition that this turn writes, with the hashes of what is written, 0 for what it removes: a listing
-    /// may not see that yet.
+    /// Returns the keys and new hashes of the items in `partition` that this turn changes, with hash 0 for a removal. A
+    /// listing from the storage may not include these changes yet.
     pub(crate) fn uncommitted_items(&self, partition: PartitionId, view: &View) -> BTreeMap<Bytes, u64> {
         let bits = view.layout.partition_bits();
         let in_partition = |key: &&ItemKey| {
@@ -134,34 +136,34 @@ impl PendingItems {
         removed.chain(written).collect()
     }
 
-    /// Whether somebody waits for an item of a partition that is being read.
+    /// Returns whether any item of `partition` is being read from disk.
     pub(crate) fn has_pending_reads(&self, partition: PartitionId) -> bool {
         self.reads.values().any(|(read_partition, key, _)| *read_partition == partition && !key.is_hint())
     }
 
-    /// Whether operations wait for the item's read.
+    /// Returns whether operations are waiting for a disk read of the item.
     pub(crate) fn is_latched(&self, key: &ItemKey) -> bool {
         self.latches.contains_key(key)
     }
 
-    /// An item is in this turn's batch.
+    /// Records that this turn's batch writes the item or hint at `key`.
     pub(super) fn record_write(&mut self, key: &ItemKey, stored: StoredItem) {
         self.removed.remove(key);
         self.written.insert(key.clone(), stored);
     }
 
-    /// The end of a hint or an item is in this turn's batch.
+    /// Records that this turn's batch deletes the item or hint at `key`.
     pub(crate) fn record_removal(&mut self, key: &ItemKey) {
         self.written.remove(key);
         self.removed.insert(key.clone());
     }
 
-    /// Hints that this turn writes or removes: the storage does not know yet.
+    /// Returns the keys of the hints that this turn writes or removes, which the storage does not reflect yet.
     pub(crate) fn uncommitted_hints(&self) -> BTreeSet<ItemKey> {
         self.written.keys().chain(&self.removed).filter(|key| key.is_hint()).cloned().collect()
     }
 
-    /// The turn's writes are in the storage now. Which, in no order.
+    /// Clears the uncommitted state after a commit, and returns the written keys in arbitrary order.
     pub(crate) fn finish_commit(&mut self) -> Vec<ItemKey> {
         self.removed.clear();
         let written = self.written.drain().map(|(key, _)| key).collect();
@@ -170,12 +172,12 @@ impl PendingItems {
     }
 }
 
-/// A copy that cannot be waited for.
+/// Returns the read error for an item whose queue of waiting operations is full.
 pub(crate) fn latch_full_error() -> UnreadableCopy {
     UnreadableCopy::Unavailable(format!("{LATCH_QUEUE_MAX} requests wait for this item already"))
 }
 
-/// What those are told who cannot wait for an item.
+/// Returns the overload failure for a request whose item has a full queue of waiting operations.
 pub(crate) fn latch_full_failure() -> Failure {
     let text = format!("{LATCH_QUEUE_MAX} requests wait for this item already; ask again, slower");
     Failure::overloaded(text, RETRY_AFTER)

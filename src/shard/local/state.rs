@@ -1,4 +1,4 @@
-//! Everything that a shard holds between two inputs: in memory, and on its way to the disk.
+//! The in-memory state that a shard keeps about its stored data, including the writes that are not committed yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ use super::merkle::MerkleTrees;
 use super::pending::PendingItems;
 use crate::env::{InjectedBug, Now, ShardEnv};
 
-/// What a node holds in one shard.
+/// The shard state that concerns stored data: uncommitted writes, change logs, Merkle trees and hints.
 #[derive(Debug)]
 pub(crate) struct LocalState {
     /// The partitions that are stored here, with their change logs.
@@ -38,56 +38,57 @@ pub(crate) struct LocalState {
     pub(crate) incarnations: Incarnations,
     /// Partitions whose copies may lack acknowledged writes, and the owners that each has yet to be compared with.
     pub(crate) unverified: BTreeMap<PartitionId, BTreeSet<u16>>,
-    /// Those of them that this node owns by others' word: its disk had forgotten that, and what was acknowledged with
-    /// it. No word about the disk ends such a doubt, and no end of the process.
+    /// The unverified partitions whose ownership this node relearned from peers, because its disk had lost that record
+    /// and possibly acknowledged writes. They stay unverified after a successful epoch check or a restart.
     pub(crate) lost: BTreeSet<PartitionId>,
-    /// Those whose doubt is written down, and begins with its fsync: nothing may call them whole meanwhile.
+    /// The partitions that become `lost` once their marker is fsynced. They must not be marked complete in the
+    /// meantime.
     pub(crate) pending_lost: BTreeSet<PartitionId>,
     /// Pairs whose other owner was unverified during their latest awaited exchange.
     pub(super) unverified_partners: BTreeSet<ExchangePair>,
-    /// Pairs whose next exchange a move waits for.
+    /// The pairs whose next exchange a partition move is waiting for.
     pub(crate) awaited_exchanges: BTreeSet<ExchangePair>,
-    /// Partitions of which not everything is here yet, and up to which item key it is: they are copied in pages before
-    /// they are compared.
+    /// The last item key received for each partition with an unfinished transfer. Exchanges wait for the transfer to
+    /// end.
     pub(crate) transfer_cursors: BTreeMap<PartitionId, Bytes>,
     /// The pairs that have completed an exchange with both sides in the current purge epoch.
     pub(crate) repaired_in_epoch: BTreeSet<ExchangePair>,
     pub(crate) due_rows: DueRows,
     pub(crate) hints: Hints,
-    /// Copies that cannot be read, and what other owners have of them.
+    /// The corrupt items that are being repaired.
     pub(crate) corrupt: CorruptItems,
     pub(crate) durability: DurabilityQueue,
-    /// What this turn writes.
+    /// The writes of the current turn.
     pub(crate) batch: Batch,
-    /// What the parts of the shard have to tell each other.
+    /// The shard events that the dispatcher has yet to deliver.
     pub(crate) events: Vec<ShardEvent>,
     pub(crate) disk_level: DiskLevel,
     pub(crate) disk_space: DiskSpace,
 }
 
 impl LocalState {
-    /// Reads the log and tree of this shard's partitions, and counts the hints.
+    /// Loads the change logs and Merkle trees of this shard's partitions, and counts the stored hints.
     ///
     /// # Errors
-    /// A partition's own state cannot be read.
+    /// Fails if the stored state of a partition cannot be read.
     pub(crate) fn load(env: &mut ShardEnv, storage: &mut dyn Storage) -> Result<Self, ReadError> {
         let (mut partitions, mut trees) = (BTreeMap::new(), MerkleTrees::default());
         let (mut transfer_cursors, mut lost) = (BTreeMap::new(), BTreeSet::new());
         let mut due_rows = DueRows::default();
-        // What it owns, and what it is to own, or to give away before it goes.
+        // This includes partitions that the node is about to own or still has to hand over.
         for partition in env.partitions() {
             if storage.has_partition(partition) {
                 let (log, cursor) = load_partition(env, &mut trees, partition, storage)?;
                 let is_lost = env.config.unverified && log.last() == 0;
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
-                // A newcomer is filled before it counts among those who have everything.
+                // A new owner finishes its transfer before its promotion, so an unfinished one indicates data loss.
                 let is_current_owner = env.replica_config(partition).current().owners().contains(&env.view.me);
                 if is_current_owner && cursor.as_ref().is_some_and(|after| after != TRANSFER_COMPLETE) {
                     lost.insert(partition);
                 }
                 match cursor {
                     Some(after) if after == TRANSFER_COMPLETE || after == TRANSFER_UNVERIFIED => {}
-                    // It goes on where the last process was.
+                    // Resume the transfer of the previous process.
                     Some(after) => drop(transfer_cursors.insert(partition, after)),
                     None if is_lost || is_future_owner() => drop(transfer_cursors.insert(partition, Bytes::new())),
                     None => {}
@@ -125,10 +126,10 @@ impl LocalState {
         Ok(local)
     }
 
-    /// Takes in a partition for which there is a place now.
+    /// Adds a partition whose storage was just created, and schedules its transfer.
     ///
     /// # Errors
-    /// Its state cannot be read.
+    /// Fails if the stored state of the partition cannot be read.
     pub(crate) fn add_partition(
         &mut self,
         env: &mut ShardEnv,
@@ -144,7 +145,7 @@ impl LocalState {
         Ok(())
     }
 
-    /// Forgets a partition whose place is given back.
+    /// Discards the in-memory state of a partition whose storage is being deleted.
     pub(crate) fn drop_partition(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
         self.trees.remove(partition);
@@ -156,23 +157,25 @@ impl LocalState {
         self.items.dirty_partitions.remove(&partition);
     }
 
-    /// This node goes by another holding of a partition.
+    /// Updates hints, actors and pending verification after this node adopted a new replica configuration for
+    /// `partition`.
     pub(crate) fn handle_config_change(&mut self, now: Now, env: &ShardEnv, partition: PartitionId) {
         if !env.has_bug(InjectedBug::KeepHintsOfFormerOwners) {
             self.hints.reclassify(env, partition, now.instant);
         }
         self.awaited_exchanges.retain(|pair| pair.partition != partition);
-        // A later past must not cover what was minted under the earlier one and is seen by nobody yet (H13).
+        // H13 (moves rotate actors): later version vectors must not cover dots from the previous configuration that no
+        // other node has seen yet.
         if !env.has_bug(InjectedBug::KeepActorOnMove) {
             self.rotate_actors(partition);
         }
-        // Whoever is in doubt is compared with all that own it now.
+        // An unverified copy must be compared with all of the new owners.
         if let Some(waiting) = self.unverified.get_mut(&partition) {
             *waiting = env.remaining_owners(partition).collect();
         }
     }
 
-    /// Whatever this node mints for a partition from now on has another actor.
+    /// Discards the dot issuers of `partition`, so that its future dots use new actors.
     pub(crate) fn rotate_actors(&mut self, partition: PartitionId) {
         self.issuers.retain(|(issued_for, _), _| *issued_for != partition);
     }
@@ -188,7 +191,7 @@ impl LocalState {
             }
             hints.count_created(epoch);
             match env.hint_target(target, partition) {
-                // The age of what an earlier process accepted is counted from here on.
+                // The age of hints from an earlier process is measured from startup.
                 Some(target) => hints.add(target, partition, HintUsage::of_record(bytes), Instant::from_nanos(0)),
                 None => hints.orphans.add(target, partition, HintUsage::of_record(bytes)),
             }
@@ -203,13 +206,13 @@ impl LocalState {
         !self.unverified.is_empty() || env.config.unverified && env.partitions().any(is_owner_unknown)
     }
 
-    /// A partition's copies are not believed until they were compared with all other owners'.
+    /// Marks `partition` as unverified until it has completed an exchange with every other owner.
     pub(crate) fn mark_unverified(&mut self, env: &ShardEnv, partition: PartitionId) {
         self.unverified.entry(partition).or_default().extend(env.remaining_owners(partition));
     }
 
-    /// This node owns a partition, and did not know it. Where nobody can give it back only its operator ends that
-    /// doubt.
+    /// Marks as unverified a partition that this node owns although its disk had no record of that. If no other owner
+    /// remains, only `--accept-loss` clears the state.
     pub(crate) fn mark_lost(&mut self, env: &ShardEnv, partition: PartitionId) {
         self.pending_lost.remove(&partition);
         if env.config.accept_loss && env.remaining_owners(partition).next().is_none() {
@@ -222,12 +225,13 @@ impl LocalState {
         self.mark_unverified(env, partition);
     }
 
-    /// The disk is the one that the last process left: what that one believed is believed again.
+    /// Marks all partitions except the `lost` ones as verified, after the disk was confirmed to be as the last process
+    /// left it.
     pub(crate) fn mark_disk_verified(&mut self) {
         self.unverified.retain(|partition, _| self.lost.contains(partition));
     }
 
-    /// Whatever is in doubt no more is written down as whole.
+    /// Persists the completion marker of each `lost` partition that has since been verified.
     pub(crate) fn persist_verified(&mut self) {
         let Self { lost, pending_lost, unverified, batch, .. } = self;
         lost.retain(|partition| {
@@ -239,10 +243,10 @@ impl LocalState {
         });
     }
 
-    /// No partition's copies are believed until they were compared with all other owners'.
+    /// Marks every local partition as unverified until it has completed an exchange with every other owner.
     pub(crate) fn mark_all_unverified(&mut self, env: &ShardEnv) {
         self.unverified.clear();
-        // Where there is no other owner nobody can tell what is missing, and the doubt stays.
+        // A partition without other owners stays unverified, because no node can supply the missing writes.
         let partitions: Vec<PartitionId> = self.partitions.keys().copied().collect();
         for partition in partitions {
             self.mark_unverified(env, partition);
@@ -287,17 +291,17 @@ impl LocalState {
     }
 }
 
-/// Up to which item key a partition is here.
+/// Returns the mutation that persists a partition's transfer progress: the last key received, or a completion marker.
 pub(crate) fn transfer_cursor_mutation(partition: PartitionId, after: Bytes) -> Mutation {
     Mutation { partition, key: Bytes::from_static(&[KeyKind::TransferProgress as u8]), value: Some(after) }
 }
 
-/// A partition with each of its other owners.
+/// Returns one exchange pair for each other owner of `partition`.
 pub(crate) fn pairs_of(env: &ShardEnv, partition: PartitionId) -> impl Iterator<Item = ExchangePair> + use<> {
     env.other_owners(partition).into_iter().map(move |peer| ExchangePair { partition, peer })
 }
 
-/// Reads the log of a partition, and its tree if one was left. With it, up to which item key it was filled.
+/// Loads a partition's persisted Merkle tree, if any, and returns its change log and transfer progress.
 fn load_partition(
     env: &mut ShardEnv,
     trees: &mut MerkleTrees,

@@ -10,10 +10,11 @@ use crate::local::ShardContext;
 use crate::rebalance::Rebalancer;
 use crate::requests::RequestCoordinator;
 
-/// Polls the conditions of a report until they all hold, and then waits for an fsync.
+/// The state machine that confirms a purge epoch once the shard has repaired its partitions, drained older hints and
+/// requests, and fsynced the result.
 #[derive(Debug)]
 pub(crate) struct EpochConfirmation {
-    /// `None` once the shard's epoch is confirmed.
+    /// The condition that the confirmation is waiting for, or `None` once the shard's purge epoch is confirmed.
     pub(crate) blocker: Option<PurgeBlocker>,
     check_at: Option<Instant>,
 }
@@ -23,7 +24,7 @@ impl EpochConfirmation {
         Self { blocker: Some(PurgeBlocker::NotAdmitted), check_at: None }
     }
 
-    /// Starts over for the epoch that the shard has just entered.
+    /// Restarts the confirmation for the purge epoch that the shard has just entered.
     pub(crate) fn handle_new_epoch(&mut self, now: Instant) {
         *self = Self { blocker: Some(PurgeBlocker::Pending), check_at: Some(now) };
     }

@@ -17,16 +17,17 @@ use quorate_protocol::types::{Instant, PartitionId};
 use crate::env::{Ticket, TicketTable};
 use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, latch_full_error};
 
-/// Rows per tick. A turn has at most as many inputs, so the purger keeps up with a saturated shard.
+/// Maximum number of index rows processed per tick. A turn has at most as many inputs, so the purger keeps up with a
+/// saturated shard.
 const ROWS_PER_TICK: usize = 512;
-/// Disk reads in progress at once. The storage's read queue is shared with client requests.
+/// Maximum number of concurrent disk reads by the purger. The storage's read queue is shared with client requests.
 const READS_MAX: usize = 64;
 /// The number of passes per `ShardConfig::skew_max`, the time for which an expired value is kept anyway. Listing an
 /// index sorts the partition's memtable, so it should not happen often.
 const PASSES_PER_SKEW: u32 = 10;
 const PASS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// An index row.
+/// An entry of the expiry or purge index: an item key and the time at which part of the item can be removed.
 #[derive(Debug)]
 struct Row {
     index: DueIndex,
@@ -34,7 +35,7 @@ struct Row {
     key: ItemKey,
 }
 
-/// The progress in one index of one partition.
+/// The progress of a scan of one partition's expiry or purge index.
 #[derive(Debug)]
 struct IndexScan {
     partition: PartitionId,
@@ -47,7 +48,7 @@ struct IndexScan {
     rows: VecDeque<Row>,
 }
 
-/// Processes the due rows of a shard's indexes.
+/// The background state machine that removes a shard's expired values and purgeable tombstones.
 #[derive(Debug, Default)]
 pub(crate) struct Purger {
     /// The indexes that the current pass has yet to scan.
@@ -58,7 +59,7 @@ pub(crate) struct Purger {
 }
 
 impl Purger {
-    /// Starts a pass as soon as the current one has ended.
+    /// Schedules a purge pass to start as soon as the current one ends.
     pub(crate) fn handle_new_horizon(&mut self) {
         self.next_pass_at = Instant::default();
     }
@@ -126,7 +127,7 @@ impl Purger {
         self.scan.as_ref().is_some_and(|scan| scan.page == Some(id))
     }
 
-    /// Takes the due rows from a page of the index.
+    /// Queues the due rows from a page of the expiry or purge index.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<ItemPage, ReadError>) {
         let Some(scan) = &mut self.scan else { return };
         scan.page = None;

@@ -1,4 +1,5 @@
-//! What exchanges and trees stand on: sums told to peers, and lists of items read from the disk.
+//! The responding side of anti-entropy and partition transfers: serves Merkle tree hashes, key listings and pages of
+//! items.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,16 +17,16 @@ use quorate_protocol::wire::{
 use crate::env::{RETRY_AFTER, Source, decode_failure};
 use crate::local::{PAGE_ITEMS, ShardContext};
 
-/// Pages that peers wait for at once.
+/// Maximum number of concurrent item listings for peers.
 const LISTINGS_MAX: usize = 64;
 
-/// Bytes of records in a page of whole items, about: a shard joins them in a few milliseconds.
+/// Approximate size of the records in one transfer page, in bytes. A shard merges that much in a few milliseconds.
 const PAGE_RECORD_BYTES: usize = 256 * 1024;
-/// The pause after such a page is at most this, divided by those who wait: the last of 64 is served after 2.4 s, before
-/// it gives up.
+/// Maximum pause after a transfer page, to be divided by the number of queued requests. The last of 64 requests is then
+/// served within 2.4 s, before it times out.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// A peer that waits for a page of items.
+/// A peer's request for a page of keys or records that is waiting for the disk.
 #[derive(Debug)]
 struct PendingListing {
     source: Source,
@@ -35,30 +36,30 @@ struct PendingListing {
 
 #[derive(Debug)]
 enum ListingKind {
-    /// Their keys and hashes, unless this is the running hash of what is here.
+    /// Item keys and hashes. They are omitted if their running hash equals this one from the peer.
     Keys(u64),
-    /// Their records, which are labeled with the purge epoch in which they were requested.
+    /// Item records, labeled with the purge epoch in which they were requested.
     Records(PurgeEpoch),
 }
 
-/// Those whose exchanges this node answers.
+/// The state machine that responds to peers' anti-entropy and partition transfer requests.
 #[derive(Debug, Default)]
 pub(crate) struct AntiEntropyServer {
     listings: BTreeMap<ReadId, PendingListing>,
-    /// Pages of whole items that are not being read yet, and from when on the next one may be.
+    /// The transfer pages that are waiting for the rate limit. The next one may start at `not_before`.
     queued_pages: VecDeque<(ReadId, ItemRange)>,
     not_before: Instant,
-    /// The one whose size will say when that is, and when it was begun.
+    /// The rate-limited page being read, and its start time. Its size determines the next `not_before`.
     metered_page: Option<(ReadId, Instant)>,
 }
 
 impl AntiEntropyServer {
-    /// Whether a peer waits for this page.
+    /// Returns whether `id` identifies a listing that a peer is waiting for.
     pub(crate) fn awaits_page(&self, id: ReadId) -> bool {
         self.listings.contains_key(&id)
     }
 
-    /// Tells a peer the sums that it asks for.
+    /// Replies to a peer with the requested Merkle tree hashes.
     fn serve_compare(
         cx: &mut ShardContext<'_>,
         source: Source,
@@ -70,7 +71,7 @@ impl AntiEntropyServer {
             return Err(Failure::new(FailureCode::BadInput, message));
         }
         let unverified = cx.is_unverified(request.partition);
-        // What is coming in pages is not to be given item by item as well, at many times the price.
+        // Decline during a transfer, or the peer would also push the same items one by one at a much higher cost.
         let is_transferring = cx.local.transfer_cursors.contains_key(&request.partition);
         let is_busy = is_transferring
             || request.inner.is_empty() && cx.local.due_rows.is_purging(cx.now.instant, request.partition);
@@ -99,7 +100,7 @@ impl AntiEntropyServer {
         Err(Failure::overloaded(message, RETRY_AFTER))
     }
 
-    /// Begins to read items for a peer that has nothing of the partition.
+    /// Queues the read of a page of items for a peer's partition transfer.
     fn serve_page(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -121,12 +122,12 @@ impl AntiEntropyServer {
         Ok(())
     }
 
-    /// When the next page of whole items is due.
+    /// Returns the time at which the next queued transfer page may be read.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.queued_pages.front().filter(|_| self.metered_page.is_none()).map(|_| self.not_before)
     }
 
-    /// Has those read that are due.
+    /// Starts reading the queued transfer pages that the rate limit allows.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         while self.metered_page.is_none()
             && self.not_before <= cx.now.instant
@@ -137,7 +138,7 @@ impl AntiEntropyServer {
         }
     }
 
-    /// Begins to list a leaf for a peer.
+    /// Starts listing the keys of a Merkle leaf for a peer.
     fn serve_keys(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -156,7 +157,7 @@ impl AntiEntropyServer {
                 let message = "the stretch of items ends before it begins";
                 return Err(Failure::new(FailureCode::BadInput, message));
             }
-            // The first key after it.
+            // Convert the inclusive bound into an exclusive one.
             let until: Bytes = [request.until.as_ref(), &[0]].concat().into();
             range.until = Some(range.until.map_or_else(|| until.clone(), |end| end.min(until.clone())));
         }
@@ -169,7 +170,7 @@ impl AntiEntropyServer {
         Ok(())
     }
 
-    /// A leaf was listed for a peer.
+    /// Sends a page of keys or records to the peer that requested it.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
         let Some(PendingListing { source, correlation, kind }) = self.listings.remove(&id) else { return };
         let started_at = self.metered_page.take_if(|(metered_id, _)| *metered_id == id);
@@ -235,7 +236,8 @@ impl AntiEntropyServer {
     }
 }
 
-/// What a peer is told of a stretch of which it has this running hash.
+/// Builds the reply to a key listing: `Same` if the page matches the peer's running `hash`, otherwise the keys and
+/// hashes.
 fn keys_reply(page: ItemPage, hash: u64) -> KeysReply {
     if !page.more && running_hash(page.items.iter().map(|listed| (&listed.key, listed.hash))) == hash {
         return KeysReply { status: PageStatus::Same, items: Vec::new() };

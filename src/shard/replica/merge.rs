@@ -1,4 +1,4 @@
-//! What peers give: an item is verified, and joined into this node's copy or into a hint for an owner.
+//! Writes from peers: each item is verified and then merged into the local copy or into a hint.
 
 use quorate_protocol::replica::{HintId, ItemKey, decode_verified};
 use quorate_protocol::ring::{KeyHash, partition_of};
@@ -9,7 +9,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, K
 use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure, replaces_values};
 
-/// A peer's item.
+/// A peer's merge or hint request that is waiting for the local copy to be read from disk.
 #[derive(Debug)]
 struct IncomingMerge {
     source: Source,
@@ -18,7 +18,7 @@ struct IncomingMerge {
     incoming: StoredItem,
 }
 
-/// Items of peers that wait until this node's copy is read.
+/// The state machine that merges items from peers into local copies and hints.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaWriter {
     pending: TicketTable<IncomingMerge>,
@@ -39,7 +39,7 @@ impl ReplicaWriter {
             Destination::Handled => return Ok(()),
         };
         cx.env.counters.replica_merges += 1;
-        // Verified before it is stored (I5): a copy that is damaged where it comes from goes no further.
+        // I5 (checksums are end to end): verify before storing, so that the sender's corruption does not spread.
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to join is damaged: {error}")))?;
         let key = ItemKey::new(&address, hash);
@@ -66,7 +66,7 @@ impl ReplicaWriter {
         self.serve_hint(cx, (source, frame.header), request, partition, hash)
     }
 
-    /// Keeps a peer's write for an owner that the peer cannot reach.
+    /// Stores a peer's write as a hint for an owner that the peer cannot reach.
     fn serve_hint(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -89,7 +89,7 @@ impl ReplicaWriter {
         self.merge_into(cx, (source, header), (partition, &key, &address), StoredItem::new(item, record))
     }
 
-    /// Looks at this node's copy, or at a hint, and joins a peer's item into it.
+    /// Reads the local item or hint at `key` and merges a peer's item into it.
     fn merge_into(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -114,7 +114,8 @@ impl ReplicaWriter {
         Ok(())
     }
 
-    /// The copy that an item waited for was read. That may have taken longer than its sender waits.
+    /// Resumes a merge whose disk read has finished, unless its deadline, purge epoch or configuration is no longer
+    /// valid.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -128,15 +129,17 @@ impl ReplicaWriter {
         {
             return cx.env.reply_failure(source, header.correlation, &failure);
         }
-        // Others may own the partition by now, and may have been compared with this copy already: what is joined to it
-        // now must not count among those of before.
+        // Ownership may have changed during the read, and new owners may already have synced with this copy. The write
+        // must then not count toward a quorum under the old configuration.
         if !cx.env.reject_if_stale(source, &header, partition) {
             Self::merge(cx, (source, header), &address, partition, key, incoming, copy);
         }
     }
 
-    /// Joins a peer's item into this node's copy, or into a hint. A copy never refuses or truncates; hints have a
-    /// bound.
+    /// Merges a peer's item into the local copy or a hint, and acknowledges it once it is durable.
+    ///
+    /// Item limits never reject or truncate a merge. It fails only if the copy is unreadable, the disk is full or the
+    /// hint cannot be accepted.
     fn merge(
         cx: &mut ShardContext<'_>,
         (source, header): (Source, Header),

@@ -1,9 +1,9 @@
-//! Serving peers: copies read, items joined, hints kept, keys listed. And people, who may ask what this node itself
-//! holds.
+//! The replica side of the protocol: serves peers' reads, merges, hints, comparisons and scans, and operators'
+//! inspections.
 //!
-//! *Inspection* answers with the head of this node's own copy, or of the hints that it keeps for owners: no quorum, no
-//! other node, no values. It goes the way of every other look at an item, so that it sees what this turn wrote, waits
-//! for a read that is under way, and finds a damaged copy as every reader does.
+//! An *inspection* returns the header of this node's own copy of an item, or of its hints for the item. It involves no
+//! quorum or other node and returns no values. It uses the normal local read path, so it sees this turn's writes,
+//! queues behind an outstanding read and detects corruption.
 
 mod compare;
 mod merge;
@@ -25,12 +25,12 @@ use quorate_protocol::wire::{
 use crate::env::{Destination, InjectedBug, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{HintRead, HintReads, LocalCopy, LocalRead, ReadDetail, ShardContext, latch_full_failure};
 
-/// Who waits for this node's copy of an item, and what for.
+/// A read or inspect request that is waiting for the local copy of an item to be read from disk.
 #[derive(Debug)]
 enum PendingRead {
-    /// A peer that wants it.
+    /// A read or pre-read from a peer.
     Read { source: Source, header: Header, detail: ReadDetail },
-    /// A person who wants to know what there is of it.
+    /// An inspection by an operator.
     Inspect { source: Source, header: Header },
 }
 
@@ -42,19 +42,19 @@ impl PendingRead {
     }
 }
 
-/// Reads of hints on behalf of others at once.
+/// Maximum number of concurrent hint reads on behalf of peers and operators.
 const HINT_READS_MAX: usize = 1_024;
 
-/// Who wants to know what this node keeps of an item.
+/// The kind of sender that requested a read of this node's hints for an item.
 #[derive(Debug, Clone, Copy)]
 enum Requester {
-    /// A coordinator elsewhere.
+    /// A coordinator on another node.
     Peer,
-    /// A person who inspects it.
+    /// An operator who is inspecting the item.
     Operator,
 }
 
-/// All who are served.
+/// The state machine that serves reads of local copies and hints to peers and operators.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaReader {
     pending: TicketTable<PendingRead>,
@@ -62,7 +62,7 @@ pub(crate) struct ReplicaReader {
 }
 
 impl ReplicaReader {
-    /// What a peer is told of this node's copy. The values were verified when it was opened.
+    /// Converts the local copy into the result of a peer's read. Checksums were verified when the copy was decoded.
     fn read_result(cx: &mut ShardContext<'_>, copy: LocalCopy, detail: &ReadDetail) -> ReadResult {
         let stored = match copy {
             Ok(Some(stored)) => stored,
@@ -84,7 +84,7 @@ impl ReplicaReader {
             }
             ReadDetail::Versions(wanted) => {
                 let subset = stored.item.select(wanted);
-                // The whole item says all that there is to say: that a version is gone, too.
+                // If a requested version is missing, send the complete item, which shows that it was replaced.
                 let has_all = wanted.iter().all(|dot| subset.versions().iter().any(|version| version.dot == *dot));
                 match has_all && subset.versions().len() < stored.item.versions().len() {
                     true => ReadResult::Partial(subset.to_record()),
@@ -97,7 +97,7 @@ impl ReplicaReader {
         }
     }
 
-    /// Reads what this node keeps of an item that it does not own.
+    /// Serves a read of an item that this node does not own from the hints stored for it.
     fn serve_hinted_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -125,7 +125,7 @@ impl ReplicaReader {
         }
     }
 
-    /// One of the hints that are read together was read.
+    /// Handles one hint that was read from disk, and replies once all of the item's hints have been read.
     pub(crate) fn handle_hint_read(&mut self, cx: &mut ShardContext<'_>, id: u64, key: &ItemKey, copy: LocalCopy) {
         if let Some(hint_read) = self.hint_reads.handle_read(cx, id, key, copy) {
             Self::reply_with_hints(cx, &hint_read);
@@ -163,7 +163,7 @@ impl ReplicaReader {
         }
     }
 
-    /// Takes the question in. Not passed on to another node: it is about this one.
+    /// Handles an `Inspect` request. It concerns this node's own data, so it is never forwarded to another node.
     pub(crate) fn accept_inspect(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -194,7 +194,7 @@ impl ReplicaReader {
         }
     }
 
-    /// Answers with this node's own copy.
+    /// Replies to an inspection with the header of this node's copy.
     fn send_inspected_copy(
         cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),
@@ -215,7 +215,7 @@ impl ReplicaReader {
         cx.reply_when_durable(source, key, bytes);
     }
 
-    /// Answers with the hints that this node keeps of the item, joined.
+    /// Replies to an inspection with the merged hints that this node stores for the item.
     fn send_inspected_hints(
         cx: &mut ShardContext<'_>,
         source: Source,
@@ -252,7 +252,7 @@ impl ReplicaReader {
                 self.serve_read(cx, (source, header), &request.address, detail, (partition, hash));
                 Ok(())
             }
-            // Of an item that it does not own a node has hints at most.
+            // A node that does not own the item can only have hints for it.
             Destination::Remote(partition, frame) => {
                 let requester = (Requester::Peer, source, frame.header.correlation);
                 self.serve_hinted_read(cx, requester, &request.address, partition);
@@ -262,7 +262,7 @@ impl ReplicaReader {
         }
     }
 
-    /// Answers a peer that coordinates a write.
+    /// Handles the pre-read that a peer sends before it coordinates a write.
     pub(crate) fn accept_pre_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -277,7 +277,7 @@ impl ReplicaReader {
                 self.serve_read(cx, (source, header), &read.address, detail, (partition, hash));
                 Ok(())
             }
-            // Who asks has an older list of owners, and was refused; hints have no log.
+            // Senders with an outdated configuration were already rejected. Hints have no change log to search.
             Destination::Remote(partition, frame) => {
                 let requester = (Requester::Peer, source, frame.header.correlation);
                 self.serve_hinted_read(cx, requester, &read.address, partition);
@@ -309,7 +309,7 @@ impl ReplicaReader {
         }
     }
 
-    /// The copy that one of those who are served waited for was read. That may have taken longer than they wait.
+    /// Replies to a read or inspection whose disk read has finished, or fails it if its deadline has passed.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -332,7 +332,7 @@ impl ReplicaReader {
         }
     }
 
-    /// Answers a peer's read. A record goes out as it lies on the disk; its checksums were verified when it was opened.
+    /// Replies to a peer's read. The record is sent as stored, because its checksums were verified when it was decoded.
     fn send_copy(
         cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),
@@ -357,7 +357,7 @@ impl ReplicaReader {
     }
 }
 
-/// What a gather says to a person.
+/// Converts a completed hint read into the result of an inspection.
 fn inspect_hints<A>(hint_read: &HintRead<A>) -> InspectResult {
     if hint_read.unreadable {
         return InspectResult::Unreadable("a hint for it cannot be read".to_owned());

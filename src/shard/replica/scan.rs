@@ -1,15 +1,17 @@
-//! Scans: the item keys of a partition, page by page, as a quorum of its owners has them.
+//! Scans, which list the item keys of a partition page by page from a quorum of its owners.
 //!
-//! An acknowledged write is on W of N owners, so any N - W + 1 of them have one that holds it. An owner asks all
-//! others, under the name of its holding (H1), and answers when so many of each live crew have told (H2). The page ends
-//! where the first of their lists does that goes on:
+//! An acknowledged write is on W of N owners, so any N - W + 1 owners include one that has it. The coordinator queries
+//! all owners under its replica configuration (H1) and replies once that many in each replica set have responded (H2).
+//! The merged page ends at the smallest last key among the pages that have more keys:
 //!
 //! ```text
-//!   owner 0:  a   c   | more        the page:  a b c | more
+//!   owner 0:  a   c   | more        merged page:  a b c | more
 //!   owner 1:  a b   e | end
 //! ```
 //!
-//! *Caveat.* What only stand-ins hold is listed once it has come home.
+//! # Limitations
+//!
+//! An item that exists only in hints is not listed until they have been delivered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +27,12 @@ use crate::env::{
 };
 use crate::local::{ShardContext, ShardEvent};
 
-/// Keys of one page at most: about 64 KiB of ordinary keys, and a bounded piece of work for the read pool.
+/// Maximum number of keys in a scan page. That is about 64 KiB of typical keys, and bounds the work of the read pool.
 const SCAN_KEYS_MAX: usize = 1_024;
-/// Scans of one shard at once, its own and those that it reads for others.
+/// Maximum number of concurrent scans per shard, counting both coordinated scans and local reads.
 const SCANS_MAX: usize = 256;
 
-/// Scans under way.
+/// The state machine that coordinates and serves listings of a partition's keys.
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
     coordinated: BTreeMap<u64, CoordinatedScan>,
@@ -38,18 +40,18 @@ pub(crate) struct Scans {
     last_id: u64,
 }
 
-/// Who waits for what this node has.
+/// The recipient of a page of local keys: a scan that this shard coordinates, or a remote sender.
 #[derive(Debug)]
 enum ScanRequester {
     Local(u64),
     Remote { partition: PartitionId, source: Source, correlation: u64 },
 }
 
-/// A scan that this shard coordinates.
+/// A listing of a partition's keys for which this shard is collecting pages from a quorum of owners.
 #[derive(Debug)]
 struct CoordinatedScan {
     source: Source,
-    /// The request, to be begun again when the owners change.
+    /// The original request frame, kept to restart the scan if the owners change.
     frame: Frame,
     request: ScanRequest,
     owners: Owners,
@@ -60,7 +62,7 @@ struct CoordinatedScan {
 }
 
 impl Scans {
-    /// How many somebody waits for.
+    /// Returns the number of coordinated scans plus the number of local scan reads in progress.
     pub(crate) fn len(&self) -> usize {
         self.coordinated.len() + self.reads.len()
     }
@@ -85,7 +87,7 @@ impl Scans {
         Ok(())
     }
 
-    /// Lists what this node alone has.
+    /// Lists the keys in this node's own copy of a partition, without a quorum.
     fn serve(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -99,7 +101,8 @@ impl Scans {
             return Ok(());
         }
         let Some(header) = cx.env.route_partition(source, partition, frame)? else { return Ok(()) };
-        // Who asks counts this list (I4). A peer counts a joining owner in its own crew only; a client knows none.
+        // The sender relies on this list (I4). A peer counts a joining owner only toward its pending set, but a client
+        // cannot make that distinction.
         if cx.is_unverified(partition) || !from_peer && cx.env.is_catching_up(partition) {
             return Err(unverified_failure(partition));
         }
@@ -113,7 +116,8 @@ impl Scans {
         cx.storage.scan(id, partition, range);
     }
 
-    /// Asks all owners at once: a list is little beside reading its items, and a silent owner then costs no time.
+    /// Starts a quorum scan by querying all owners concurrently. Listing keys is cheap compared with reading the items,
+    /// and an unresponsive owner then causes no delay.
     fn coordinate(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -146,7 +150,7 @@ impl Scans {
         self.advance(cx.env, scan_id, scan);
     }
 
-    /// Takes a page that the storage was asked for.
+    /// Handles a page of keys that the storage has read for a scan.
     pub(crate) fn handle_page(&mut self, env: &mut ShardEnv, id: ReadId, page: Result<ScanPage, ReadError>) {
         let list = page.map(|page| ScanReply { more: page.more, keys: page.keys });
         match self.reads.remove(&id) {
@@ -164,10 +168,10 @@ impl Scans {
         }
     }
 
-    /// Another owner has told what it has, or could not.
+    /// Handles another owner's response to a scan. `frame` is `None` if the request failed.
     pub(crate) fn handle_response(&mut self, env: &mut ShardEnv, peer: PeerIndex, scan_id: u64, frame: Option<&Frame>) {
         let Some(scan) = self.coordinated.get(&scan_id) else { return };
-        // It knows other owners. When both know the same the scan begins again.
+        // After a configuration mismatch, the scan is restarted once both nodes have the same configuration.
         if frame.and_then(Frame::kind) != Some(Kind::ReplicaConfigReply) {
             let reply = frame.filter(|frame| frame.kind() == Some(Kind::ScanReply));
             let list = reply.and_then(|frame| ScanReply::decode_for(&scan.request, frame.body.clone()).ok());
@@ -200,7 +204,7 @@ impl Scans {
         }
     }
 
-    /// The owners of a partition are others, or one of them knows only now that they are.
+    /// Restarts the scans of `partition` after this node or a peer adopted a new replica configuration.
     pub(crate) fn restart(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let affected: Vec<_> = self.coordinated.extract_if(.., |_, scan| scan.request.partition == partition).collect();
         for (_, CoordinatedScan { source, frame, .. }) in affected {
@@ -211,12 +215,12 @@ impl Scans {
         }
     }
 
-    /// When the time of a scan is over next.
+    /// Returns the earliest deadline of any coordinated scan.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.coordinated.values().map(CoordinatedScan::deadline).min()
     }
 
-    /// Ends what is over.
+    /// Fails the scans whose deadline has passed.
     pub(crate) fn handle_tick(&mut self, env: &mut ShardEnv, now: Instant) {
         self.coordinated.extract_if(.., |_, scan| scan.deadline() <= now).for_each(|(_, scan)| scan.fail(env));
     }
@@ -243,8 +247,8 @@ impl CoordinatedScan {
     }
 }
 
-/// N - W + 1 by the W of the cluster: what a client wants for its own writes says nothing of those of others. And no
-/// fewer than a get asks.
+/// Returns the number of owners that a scan needs: N - W + 1, and at least R. It uses the cluster's default W, because
+/// the scanning client's own W does not apply to other clients' writes.
 fn scan_quorum(env: &ShardEnv) -> u8 {
     if env.has_bug(InjectedBug::ListByOneOwner) {
         return 1;
@@ -253,7 +257,7 @@ fn scan_quorum(env: &ShardEnv) -> u8 {
     view.read_quorum.max(view.layout.parameters().replicas.saturating_sub(view.write_quorum) + 1)
 }
 
-/// One page of several lists.
+/// Merges the owners' pages into one page of at most `limit` keys, ending where the first incomplete page ends.
 fn merge(pages: &[ScanReply], limit: usize) -> ScanReply {
     let complete_up_to = pages.iter().filter(|list| list.more).filter_map(|list| list.keys.last()).min();
     let all = pages.iter().flat_map(|list| &list.keys);

@@ -1,4 +1,5 @@
-//! Exchanges between shards: what was missed gets everywhere, who lost something counts again, rot is replaced.
+//! Tests of anti-entropy: missed writes reach every replica, unverified replicas are verified, and corrupt copies are
+//! repaired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +14,14 @@ use quorate_protocol::wire::{HEADER_BYTES, Kind, PutRequest};
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
 use crate::Shard;
 
-/// Three nodes that all own everything, with trees that agree.
+/// Returns a cluster of three nodes that each own every partition and have equal Merkle trees.
 pub(super) fn three_nodes(durability: Durability) -> TestCluster {
     let mut cluster = TestCluster::new(3, 3, durability);
     run_exchanges(&mut cluster);
     cluster
 }
 
-/// Lets exchanges begin and end, several times over.
+/// Runs the cluster for 40 s of virtual time, which is enough for several rounds of anti-entropy.
 pub(super) fn run_exchanges(cluster: &mut TestCluster) {
     for _ in 0..160 {
         cluster.advance(Duration::from_millis(250));
@@ -52,7 +53,7 @@ pub(super) fn assert_converged(cluster: &TestCluster, addresses: &[Address]) {
     }
 }
 
-/// Loses every merge to a node.
+/// Drops all further merge requests to `node`.
 pub(super) fn drop_merges_to(cluster: &mut TestCluster, node: usize) {
     cluster.drop_filter =
         Box::new(move |packet: &Packet| packet.to == node && packet.frame.kind() == Some(Kind::Merge));
@@ -63,7 +64,7 @@ pub(super) fn heal_network(cluster: &mut TestCluster) {
 }
 
 #[test]
-fn exchange_brings_what_each_side_missed_to_the_other() {
+fn exchange_repairs_missed_writes_in_both_directions() {
     let mut cluster = three_nodes(Durability::Os);
     let (a, b, both) = (address("a"), address("b"), address("both"));
     drop_merges_to(&mut cluster, 2);
@@ -83,7 +84,7 @@ fn exchange_brings_what_each_side_missed_to_the_other() {
 }
 
 #[test]
-fn equal_replicas_say_little_to_each_other() {
+fn exchange_between_equal_replicas_sends_one_small_request() {
     let mut cluster = three_nodes(Durability::Os);
     put(&mut cluster, 0, &address("a"), 1, "1");
     run_exchanges(&mut cluster);
@@ -98,7 +99,7 @@ fn equal_replicas_say_little_to_each_other() {
 }
 
 #[test]
-fn rule_4_a_lost_disk_counts_again_once_it_was_compared_with_all_other_owners() {
+fn i4_replaced_disk_is_unverified_until_synced_with_all_owners() {
     let mut cluster = three_nodes(Durability::Os);
     let keys: Vec<Address> = (0..20).map(|at| address(&format!("k{at}"))).collect();
     for (id, key) in (1..).zip(&keys) {
@@ -126,9 +127,10 @@ fn rule_4_a_lost_disk_counts_again_once_it_was_compared_with_all_other_owners() 
     assert_eq!(values(&cluster.get(0, &keys[0], 2).unwrap_get()), ["v"], "with n3, which counts");
 }
 
-/// A power loss takes what is not fsynced from a node that nobody doubts any more, if it counts too early.
+/// If a replica became verified before the fsync, a power loss could discard repaired items from a replica that already
+/// counts toward R.
 #[test]
-fn rule_4_what_an_exchange_brought_is_fsynced_before_it_counts() {
+fn i4_replica_is_unverified_until_repaired_items_are_fsynced() {
     let mut cluster = three_nodes(Durability::Sync);
     let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
@@ -145,7 +147,7 @@ fn rule_4_what_an_exchange_brought_is_fsynced_before_it_counts() {
     assert!(!shard(&cluster, 2).is_unverified());
 }
 
-/// Cuts a stored record in two. Hands back what is left of it.
+/// Truncates a node's stored item record to half its length and returns the truncated bytes.
 pub(super) fn corrupt_record(cluster: &mut TestCluster, at: usize, address: &Address) -> Bytes {
     let location = locate(cluster, address);
     let record = cluster.nodes[at].disk.items.get_mut(&location).unwrap();
@@ -154,7 +156,7 @@ pub(super) fn corrupt_record(cluster: &mut TestCluster, at: usize, address: &Add
 }
 
 #[test]
-fn rotten_copy_is_replaced_and_kept_aside_and_its_actor_ends() {
+fn corrupt_copy_is_repaired_and_quarantined_and_actor_rotates() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     let before = put(&mut cluster, 1, &k, 1, "v");
@@ -172,7 +174,7 @@ fn rotten_copy_is_replaced_and_kept_aside_and_its_actor_ends() {
 }
 
 #[test]
-fn rot_that_nobody_reads_is_found_by_verifying() {
+fn scrub_detects_corruption_in_unread_item() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 1, &k, 1, "v");
@@ -190,9 +192,10 @@ fn rot_that_nobody_reads_is_found_by_verifying() {
     assert_converged(&cluster, &[k]);
 }
 
-/// Two answers of three owners may both lack what only the third confirmed.
+/// Replies from two of three owners are not enough for a repair: both may lack a write that the third owner
+/// acknowledged.
 #[test]
-fn rule_5_a_rotten_copy_stays_while_an_owner_cannot_say_what_it_has() {
+fn i5_repair_waits_while_an_owner_is_down_or_unverified() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 1, &k, 1, "v");
@@ -202,7 +205,7 @@ fn rule_5_a_rotten_copy_stays_while_an_owner_cannot_say_what_it_has() {
     run_exchanges(&mut cluster);
     let location = locate(&cluster, &k);
     assert_eq!(cluster.nodes[1].disk.items.get(&location), Some(&corrupt), "n1 is away");
-    // It comes back and doubts its own copies: its answer adds data, and is no proof that there is nothing else.
+    // n1 restarts unverified. Its reply can add versions, but does not prove that no other versions exist.
     cluster.boot(0, true);
     cluster.get(1, &k, 2).unwrap_failure();
     assert_eq!(cluster.nodes[1].disk.items.get(&location), Some(&corrupt), "n1 may have lost what it had");
@@ -237,10 +240,11 @@ fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
     }
 }
 
-/// I3 and I7: the log outlives the record. A write that went with a damaged copy, and that nobody else has, is
-/// not known by its retry: the copies that would be confirmed do not have it.
+/// I3 (retries are idempotent) and I7 (acknowledgments are accurate): a change log entry outlives a corrupt item
+/// record. If that record was the only copy of a write, a retry must store the write again. Otherwise it would
+/// acknowledge copies that lack the write.
 #[test]
-fn rule_7_a_retry_of_a_write_that_went_with_a_damaged_copy_is_stored_anew() {
+fn i7_retry_stores_write_again_if_lost_to_corruption() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 0, &k, 1, "v");
@@ -263,7 +267,7 @@ fn rule_7_a_retry_of_a_write_that_went_with_a_damaged_copy_is_stored_anew() {
 
 /// One disk silently reverts an item to its state before the last write.
 #[test]
-fn write_that_one_disk_has_lost_is_not_taken_from_the_others() {
+fn write_lost_by_one_disk_survives_on_other_owners() {
     for verifies in [false, true] {
         let mut cluster = three_nodes(Durability::Os);
         let k = address("k");
@@ -304,7 +308,7 @@ fn last_copy_survives_when_two_owners_lack_the_record() {
 }
 
 #[test]
-fn lookup_that_fails_is_no_rot() {
+fn read_error_is_not_treated_as_corruption() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     put(&mut cluster, 1, &k, 1, "v");
@@ -318,12 +322,13 @@ fn lookup_that_fails_is_no_rot() {
     assert_converged(&cluster, &[k]);
 }
 
-/// Each step of an exchange may lead to the next at once: thousands of them must not be thousands of stack frames.
+/// Each step of an exchange can complete synchronously and start the next one. Thousands of steps must not use
+/// thousands of stack frames.
 #[test]
-fn exchange_of_many_damaged_items_ends() {
+fn exchange_with_many_corrupt_items_does_not_overflow_stack() {
     let mut cluster = three_nodes(Durability::Os);
     for at in 0..4_000 {
-        // All of them in one leaf.
+        // The items share a key, so they are all in one Merkle tree leaf.
         let sort = Bytes::from(format!("{at}"));
         let wide = Address::new(Bytes::from_static(b"t"), Bytes::from_static(b"wide"), sort).unwrap();
         let location = locate(&cluster, &wide);

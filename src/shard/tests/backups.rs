@@ -25,7 +25,7 @@ fn disk_fence_stops_a_backup_from_before_the_purge() {
 }
 
 #[test]
-fn two_old_backups_serve_nothing_while_the_current_owner_is_away() {
+fn two_old_backups_serve_nothing_while_the_current_owner_is_down() {
     let (mut cluster, k, _) = with_value();
     let backups = [1, 2].map(|at| (at, cluster.nodes[at].disk.clone()));
     delete(&mut cluster, 0, &k, 2);

@@ -1,7 +1,7 @@
-//! A cluster of shards with frames in a queue, ordered maps for disks, and a clock that the test turns.
+//! A test cluster of shards that uses a frame queue as the network, ordered maps as disks, and a virtual clock.
 //!
-//! Every node runs a [`PurgeTracker`], whose gossip is delivered at once. The trackers are ticked only by
-//! [`TestCluster::next_epoch`], so a test stays in one purge epoch unless it asks for more.
+//! Every node runs a [`PurgeTracker`], whose gossip is delivered immediately. The trackers are ticked only by
+//! [`TestCluster::next_epoch`], so a test stays in one purge epoch unless it advances the epoch explicitly.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,11 +40,11 @@ pub(super) struct TestNode {
     pub(super) shard: Option<Shard>,
     pub(super) disk: TestDisk,
     sequence: u64,
-    /// Fsyncs happen at once unless the test holds them.
+    /// Whether commits become durable only when the test calls [`TestCluster::fsync`], rather than immediately.
     pub(super) hold_fsync: bool,
 }
 
-/// A frame on its way between two nodes.
+/// A frame in transit between two test nodes.
 #[derive(Debug, Clone)]
 pub(super) struct Packet {
     pub(super) from: usize,
@@ -52,7 +52,7 @@ pub(super) struct Packet {
     pub(super) frame: Frame,
 }
 
-/// What a client was told.
+/// A decoded response to a client request.
 #[derive(Debug, Clone)]
 pub(super) enum Response {
     Get(GetReply),
@@ -70,11 +70,11 @@ pub(crate) struct TestCluster {
     pub(super) network: VecDeque<Packet>,
     pub(super) responses: BTreeMap<u64, Response>,
     pub(super) now: Now,
-    /// Frames that match are lost.
+    /// A predicate that selects the frames to drop instead of delivering them.
     pub(super) drop_filter: Box<dyn Fn(&Packet) -> bool>,
-    /// What clients give their requests.
+    /// The time budget of each client request, in milliseconds.
     pub(super) budget_ms: u32,
-    /// What processes are started with.
+    /// The `accept_loss` setting for nodes that start from now on.
     pub(super) accept_loss: bool,
     /// The bug that new purge trackers are started with.
     pub(super) purge_bug: Option<PurgeBug>,
@@ -84,9 +84,10 @@ pub(crate) struct TestCluster {
 }
 
 const CLIENT_ID_BASE: u64 = 1 << 32;
-/// Above what replicas send whole whatever they are asked.
+/// The value size limit of test shards. It exceeds the size up to which replicas always send a full item instead of its
+/// header.
 pub(super) const VALUE_BYTES_MAX: usize = 10_000;
-/// Room for a few hints for one node.
+/// The limit on hint bytes per hint target, which is enough for only a few hints.
 pub(super) const HINT_BYTES_MAX: u64 = 4_000;
 
 impl TestCluster {
@@ -127,7 +128,7 @@ impl TestCluster {
         cluster
     }
 
-    /// The owners of a partition, in the order in which they are asked to coordinate.
+    /// Returns the owners of a partition, in the order in which they are tried as coordinator.
     pub(super) fn owners(&self, partition: PartitionId) -> Vec<u16> {
         let view = &self.views[0];
         view.layout.owners(partition).filter_map(|node| view.peer_of(node)).map(PeerIndex::as_u16).collect()
@@ -167,7 +168,7 @@ impl TestCluster {
         self.sample_clocks(at);
         self.run_tracker(at);
         for peer in (0..self.nodes.len()).filter(|peer| *peer != at) {
-            // Of one that is off nobody tells a process that begins.
+            // A starting process gets no link event for a peer that is down.
             if self.nodes[peer].shard.is_some() {
                 self.set_peer_up(at, peer, true);
                 self.set_peer_up(peer, at, true);
@@ -175,7 +176,7 @@ impl TestCluster {
         }
     }
 
-    /// Tells a node that all other members' clocks show the cluster's wall time.
+    /// Gives a node clock samples in which all other members have the cluster's wall time.
     pub(super) fn sample_clocks(&mut self, at: usize) {
         let (mut clock_skew, now) = (ClockSkew::default(), self.now);
         for node in other_members(&self.views[at]) {
@@ -271,7 +272,7 @@ impl TestCluster {
         assert!(purged, "the horizon is stuck: {:?}", tracker.status(self.now.instant));
     }
 
-    /// Advances the clock in one step, and then runs the cluster until no timer is due and no frame is under way.
+    /// Advances the clock in one step, and then runs the cluster until no timer is due and no frame is in transit.
     pub(super) fn jump_time(&mut self, mut time: Duration) {
         for _ in 0..1_000 {
             self.advance(std::mem::take(&mut time));
@@ -284,7 +285,7 @@ impl TestCluster {
         panic!("a timer is always due");
     }
 
-    /// Ends a process that was told to end: its trees are committed last.
+    /// Shuts a node down gracefully, storing its Merkle trees as the last commits.
     pub(super) fn stop(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let shard = node.shard.as_mut().unwrap();
@@ -298,7 +299,7 @@ impl TestCluster {
         self.crash(at);
     }
 
-    /// All nodes that run break a rule from here on.
+    /// Sets or clears the injected bug on all running nodes.
     pub(super) fn inject_bug(&mut self, bug: Option<InjectedBug>) {
         for shard in self.nodes.iter_mut().filter_map(|node| node.shard.as_mut()) {
             shard.env.injected_bug = bug;
@@ -313,7 +314,7 @@ impl TestCluster {
         }
     }
 
-    /// Starts a node again on an old disk or an empty one, of which it knows that it is not the last.
+    /// Restarts a node on an old or empty disk. The node knows that its disk was replaced and starts unverified.
     pub(super) fn swap_disk(&mut self, at: usize, disk: TestDisk) {
         self.crash(at);
         self.nodes[at].disk = disk;
@@ -333,7 +334,7 @@ impl TestCluster {
         }
     }
 
-    /// Commits what a node wrote and carries out what it said.
+    /// Commits a node's pending writes, completes its page reads and executes its outputs, until it has no more work.
     pub(super) fn run_turn(&mut self, at: usize) {
         let now = self.now;
         loop {
@@ -428,7 +429,7 @@ impl TestCluster {
         self.network.push_back(Packet { from, to, frame: decode(bytes) });
     }
 
-    /// Hands over one frame.
+    /// Delivers one frame, unless the drop filter matches it or the recipient is down.
     pub(super) fn deliver(&mut self, packet: Packet) {
         let now = self.now;
         if (self.drop_filter)(&packet) {
@@ -446,7 +447,7 @@ impl TestCluster {
         self.run_turn(packet.to);
     }
 
-    /// Delivers until nothing is on its way.
+    /// Delivers frames until the network queue is empty.
     pub(super) fn deliver_all(&mut self) {
         while let Some(packet) = self.network.pop_front() {
             self.deliver(packet);
@@ -471,12 +472,12 @@ impl TestCluster {
         self.send_late_request(at, self.now.instant, kind, body)
     }
 
-    /// A request that was in the node's inbox for a while.
+    /// Sends a request as if it had been queued in the node's inbox since `arrived`.
     pub(super) fn send_late_request(&mut self, at: usize, arrived: Instant, kind: Kind, body: Vec<u8>) -> u64 {
         self.submit(at, arrived, kind, body, |header| header)
     }
 
-    /// A request whose header says something else than this program would.
+    /// Sends a request whose frame header is first modified by `edit_header`.
     pub(super) fn send_with_header(
         &mut self,
         at: usize,
@@ -508,7 +509,7 @@ impl TestCluster {
         id
     }
 
-    /// A read that was in the node's inbox for a while.
+    /// Sends a strict get as if it had been queued in the node's inbox since `arrived`.
     pub(super) fn send_late_get(&mut self, at: usize, arrived: Instant, address: &Address) -> u64 {
         let mut body = Vec::new();
         GetRequest { address: address.clone(), r: 2, strictness: Strictness::Strict }.encode(&mut body);
@@ -556,7 +557,7 @@ impl TestCluster {
         self.wait_response(id)
     }
 
-    /// What a client was told; when nothing yet, time passes until its budget is over.
+    /// Returns the response to request `id`, running the cluster for up to 600 ms of virtual time until it arrives.
     pub(super) fn wait_response(&mut self, id: u64) -> Response {
         for _ in 0..60 {
             if let Some(response) = self.responses.remove(&id) {
@@ -568,7 +569,7 @@ impl TestCluster {
         panic!("the request was never answered");
     }
 
-    /// A node's stored copy.
+    /// Returns a node's stored copy of an item, or an empty item if the node has none.
     pub(super) fn stored_item(&self, at: usize, address: &Address) -> Siblings {
         let layout = &self.views[at].layout;
         let hash = KeyHash::of(address, layout.parameters().hash_seed);

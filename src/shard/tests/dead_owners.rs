@@ -1,4 +1,4 @@
-//! Owners that are declared dead while other owners are unverified.
+//! Tests of owners that are declared dead while other owners are unverified.
 
 use bytes::Bytes;
 use quorate_protocol::ring::{Removal, RemovedBy};

@@ -1,4 +1,4 @@
-//! The disk of a node in these tests: an ordered map, and questions that are answered when the test says so.
+//! In-memory storage for test nodes, which lets a test control when reads complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,27 +14,27 @@ use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::has_no_live_value;
 use quorate_protocol::view::View;
 
-/// An ordered map per partition.
+/// An in-memory `Storage` implementation, backed by an ordered map.
 #[derive(Debug, Default, Clone)]
 pub(super) struct TestDisk {
     pub(super) items: BTreeMap<(PartitionId, Bytes), Bytes>,
-    /// Those that have a place here.
+    /// The partitions that exist on this disk.
     pub(super) partitions: BTreeSet<PartitionId>,
-    /// Answer lookups later, by these ids.
+    /// Whether item reads are queued in `pending_reads` instead of completing immediately.
     pub(super) slow: bool,
     pub(super) pending_reads: Vec<(ReadId, PartitionId, ItemKey)>,
-    /// Pages of hints to be answered.
+    /// Pending reads of hint pages.
     pub(super) hint_reads: Vec<(ReadId, HintRange)>,
-    /// And are not yet.
+    /// Whether reads of hint pages stay pending instead of completing at the end of the turn.
     pub(super) hold_hint_reads: bool,
-    /// Lists of items to be answered.
+    /// Pending `list_items` requests.
     pub(super) item_reads: Vec<(ReadId, ItemRange)>,
-    /// Ranges to be answered.
+    /// Pending range reads.
     pub(super) range_reads: Vec<(ReadId, KeyRange)>,
     pub(super) scans: Vec<(ReadId, ScanPage)>,
     /// Keys whose reads fail.
     pub(super) failing_keys: Vec<Bytes>,
-    /// How often it was told that what it holds is not what was written.
+    /// The number of calls to `invalidate_cache`.
     pub(super) cache_invalidations: u64,
     pub(super) caches_headers: bool,
     /// The state that the purge tracker has stored.
@@ -52,7 +52,7 @@ impl TestDisk {
         }
     }
 
-    /// That of a node on its cluster's first day: there is nothing on it, and it knows what it owns.
+    /// Returns the disk of a node in a newly created cluster, with the initial replica configurations and no items.
     pub(super) fn bootstrapped(view: &View) -> Self {
         let mut disk = Self { partitions: view.layout.owned_by(view.me).collect(), ..Self::default() };
         for partition in view.layout.partitions() {
@@ -74,7 +74,7 @@ impl TestDisk {
         Ok(self.items.get(&(partition, key.as_bytes().clone())).cloned())
     }
 
-    /// Keys and records of the hints that are stored.
+    /// Returns the keys and records of all stored hints.
     pub(super) fn hints(&self) -> Vec<(ItemKey, Bytes)> {
         let hint = |((_, key), record): (&(PartitionId, Bytes), &Bytes)| {
             Some((ItemKey::from_hint_bytes(key.clone())?, record.clone()))
@@ -105,7 +105,7 @@ impl TestDisk {
         ItemPage { items, records, more }
     }
 
-    /// As the store does it, and simpler.
+    /// Reads one page of a key range. This is a simplified version of the storage crate's range read.
     pub(super) fn range_page(&self, range: &KeyRange) -> RangePage {
         let fits = |key: &Bytes| *key >= range.from && *key < range.until;
         let rows = self.items.iter().filter(|((partition, key), _)| *partition == range.partition && fits(key));

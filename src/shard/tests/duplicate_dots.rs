@@ -1,5 +1,6 @@
-//! A write that two owners coordinated, because the first was silent, is replaced under both its dots or not at all.
-//! What a user would see otherwise: a value that was written over stands beside the new one, and a deleted one is back.
+//! Tests of duplicate dots. A write gets two dots when its coordinator is unresponsive and another owner coordinates
+//! the retry. Replacing either dot must replace both. Otherwise an overwritten value would reappear as a sibling, and a
+//! deleted value would be resurrected.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use super::cluster::{TestCluster, address, put_request, table_address, values};
 use super::hinted_handoff::run_handoff;
 use super::purge::{delete_request, isolate};
 
-/// n1 coordinates a write that gets no further, and n2 its retry: which of them n1 learns of is the caller's choice.
+/// Creates a write with two dots: n1 coordinates a first attempt that reaches no other node, and n2 coordinates the
+/// retry. `n1_receives` selects whether the retry is replicated to n1.
 fn write_duplicate_dots(k: &Address, n1_receives: bool) -> (TestCluster, PutReply) {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let put = put_request(k, 1, "old", &Bytes::new());
@@ -33,7 +35,7 @@ fn write_ids(item: &Siblings) -> Vec<u128> {
 }
 
 #[test]
-fn put_over_one_twin_replaces_the_other_that_its_coordinator_holds() {
+fn put_over_one_duplicate_dot_replaces_the_other_on_coordinator() {
     let k = address("k");
     let (mut cluster, old) = write_duplicate_dots(&k, true);
     heal_network(&mut cluster);
@@ -45,7 +47,7 @@ fn put_over_one_twin_replaces_the_other_that_its_coordinator_holds() {
 }
 
 #[test]
-fn twin_that_a_read_finds_late_is_neither_shown_nor_kept() {
+fn read_hides_and_removes_duplicate_of_replaced_dot() {
     let k = address("k");
     let (mut cluster, old) = write_duplicate_dots(&k, false);
     cluster.put(1, &put_request(&k, 2, "new", &old.token)).unwrap_put();
@@ -57,9 +59,10 @@ fn twin_that_a_read_finds_late_is_neither_shown_nor_kept() {
     }
 }
 
-/// n1 has never heard of the dot that was replaced, and passes its own on as a sibling. The others know better.
+/// n1 has never seen the replaced dot and replicates its own dot as a sibling. The other owners recognize it as a
+/// duplicate.
 #[test]
-fn twin_that_comes_late_by_a_merge_is_retired() {
+fn merge_discards_late_duplicate_of_replaced_dot() {
     let k = address("k");
     let (mut cluster, old) = write_duplicate_dots(&k, false);
     cluster.put(1, &put_request(&k, 2, "new", &old.token)).unwrap_put();
@@ -73,7 +76,7 @@ fn twin_that_comes_late_by_a_merge_is_retired() {
 }
 
 #[test]
-fn exchanges_do_not_bring_a_deleted_value_back_under_its_other_dot() {
+fn anti_entropy_does_not_resurrect_deleted_value_through_duplicate_dot() {
     let k = address("k");
     let (mut cluster, old) = write_duplicate_dots(&k, false);
     cluster.put(1, &delete_request(&k, 2, &old.token)).unwrap_put();
@@ -86,9 +89,9 @@ fn exchanges_do_not_bring_a_deleted_value_back_under_its_other_dot() {
     assert!(cluster.get(0, &k, 3).unwrap_get().versions.is_empty());
 }
 
-/// The receipt outlives the process.
+/// The write's receipt is stored in the item record, so it survives a restart.
 #[test]
-fn owner_that_was_started_again_still_knows_a_twin() {
+fn restarted_owner_still_recognizes_duplicate_dot() {
     let k = address("k");
     let (mut cluster, old) = write_duplicate_dots(&k, false);
     cluster.put(1, &put_request(&k, 2, "new", &old.token)).unwrap_put();
@@ -99,18 +102,19 @@ fn owner_that_was_started_again_still_knows_a_twin() {
     assert_eq!(write_ids(&cluster.stored_item(0, &k)), [2]);
 }
 
-/// The other way round: the twins are here, and what comes has replaced one of them.
+/// The replica stores both dots of a write, and the incoming copy has replaced only one of them.
 #[test]
-fn merge_that_replaces_one_of_two_twins_replaces_both() {
+fn merge_that_replaces_one_duplicate_dot_replaces_both() {
     let k = address("k");
     let (mut cluster, old) = write_duplicate_dots(&k, true);
     cluster.put(1, &put_request(&k, 2, "new", &old.token)).unwrap_put();
     assert_eq!(write_ids(&cluster.stored_item(0, &k)), [2]);
 }
 
-/// The context names a dot that the copy does not hold any more, once what was read elsewhere is joined to it.
+/// The put's context covers a dot that the coordinator's copy no longer holds after the copies fetched from other
+/// owners are merged into it.
 #[test]
-fn put_over_a_twin_that_was_replaced_elsewhere_drops_the_one_that_is_here() {
+fn put_drops_local_duplicate_of_dot_replaced_elsewhere() {
     let k = address("k");
     let (mut cluster, old) = write_duplicate_dots(&k, true);
     isolate(&mut cluster, 0);
@@ -122,9 +126,10 @@ fn put_over_a_twin_that_was_replaced_elsewhere_drops_the_one_that_is_here() {
     assert_eq!(write_ids(&cluster.stored_item(0, &k)), [3]);
 }
 
-/// There the past covers what lost by its stamp, and the winner must not follow its loser.
+/// In an LWW table, the version vector covers the duplicate dot with the lower timestamp. That must not cause the
+/// winning dot to be removed as well.
 #[test]
-fn last_writer_wins_table_keeps_the_twin_that_won() {
+fn lww_table_keeps_winning_duplicate_dot() {
     let k = table_address("latest", "k");
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let put = put_request(&k, 1, "v", &Bytes::new());
@@ -141,10 +146,10 @@ fn last_writer_wins_table_keeps_the_twin_that_won() {
     }
 }
 
-/// A table had other rules for a while, and a write that three owners coordinated in turn has a dot by each of them.
-/// Who replaces the two that its client has seen replaces the third (seed 5600000152).
+/// Three owners coordinated the same write in turn, one of them while the table temporarily had the LWW policy. A put
+/// that replaces the two dots that its client has seen must also replace the third (seed 5600000152).
 #[test]
-fn put_over_two_twins_replaces_the_one_that_was_written_as_a_last_write() {
+fn put_over_two_duplicate_dots_replaces_third_written_under_lww() {
     let first = ConflictPolicy::Siblings;
     let version = |actor: u64, write_id: u128, turned: bool| Version {
         dot: Dot::new(ActorId::new(actor), 1),

@@ -1,4 +1,4 @@
-//! The clocks that expiry relies on, and the rate at which expired values are dropped.
+//! Tests of the clocks that expiry relies on, and of the rate at which expired values are dropped.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn expiring_put(id: u64) -> PutRequest {
     PutRequest { expires_at: Expiry::relative(TTL).unwrap(), w: 1, ..put }
 }
 
-/// Gives the first node readings of other clocks that are this many milliseconds ahead of its own.
+/// Gives the first node one clock sample per peer, each ahead of its own clock by the given number of milliseconds.
 fn set_peer_clocks(cluster: &mut TestCluster, offsets_ms: &[i64]) {
     let (mut skew, now) = (ClockSkew::default(), cluster.now);
     for (node, offset) in (2..).zip(offsets_ms) {
@@ -45,7 +45,7 @@ fn node_with_a_wrong_clock_leaves_expiry_times_to_other_owners() {
 }
 
 #[test]
-fn node_that_its_only_reachable_peer_contradicts_does_not_judge_expiry() {
+fn node_whose_clock_differs_from_only_peer_does_not_evaluate_expiry() {
     let (mut cluster, put) = (TestCluster::new(3, 3, Durability::Os), expiring_put(1));
     cluster.crash(2);
     set_peer_clocks(&mut cluster, &[-HOUR_MS]);

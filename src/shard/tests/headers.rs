@@ -1,4 +1,5 @@
-//! Heads in place of large copies: what goes over the wire, what is fetched, and who may send one.
+//! Tests of item headers sent in place of large items: the bytes transferred, the fetching of missing values, and the
+//! conditions for sending a header.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,7 +14,7 @@ use super::anti_entropy::{locate, run_exchanges};
 use super::cluster::{Packet, Response, TestCluster, address, put_request, table_address, values};
 
 const LARGE: usize = 10_000;
-/// The result of a `ReadReply` that is a head, and of one that is a part.
+/// The first byte of a `ReadReply` that carries an item header. `RESULT_PARTIAL` marks a reply with selected versions.
 const RESULT_HEADER: u8 = 3;
 const RESULT_PARTIAL: u8 = 4;
 
@@ -25,7 +26,7 @@ fn put(cluster: &mut TestCluster, at: usize, address: &Address, id: u128, value:
     cluster.put(at, &put_request(address, id, value, &Bytes::new())).unwrap_put().token
 }
 
-/// Three nodes that own everything; each holds a large value of `k`.
+/// Returns a three-node cluster and an address at which every node stores a large value.
 fn three_nodes() -> (TestCluster, Address) {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
@@ -33,7 +34,7 @@ fn three_nodes() -> (TestCluster, Address) {
     (cluster, k)
 }
 
-/// Notes the result and the bytes of every answer to a read.
+/// Starts recording the result tag and body length of every `ReadReply`.
 fn record_read_replies(cluster: &mut TestCluster) -> Rc<RefCell<Vec<(u8, usize)>>> {
     let seen = Rc::new(RefCell::new(Vec::new()));
     let recorded = seen.clone();
@@ -46,7 +47,7 @@ fn record_read_replies(cluster: &mut TestCluster) -> Rc<RefCell<Vec<(u8, usize)>
     seen
 }
 
-/// Another large version, of which n1 hears nothing.
+/// Writes a value through n2 and drops its replication to n1.
 fn put_missing_n1(cluster: &mut TestCluster, address: &Address, id: u128, value: &str) {
     cluster.drop_filter = Box::new(|packet: &Packet| packet.to == 0 && packet.frame.kind() == Some(Kind::Merge));
     put(cluster, 1, address, id, value);
@@ -58,7 +59,7 @@ fn counters(cluster: &TestCluster, at: usize) -> &crate::Counters {
 }
 
 #[test]
-fn large_value_goes_over_the_wire_only_where_it_is_missing() {
+fn large_value_is_not_transferred_if_coordinator_has_it() {
     let (mut cluster, k) = three_nodes();
     let seen = record_read_replies(&mut cluster);
     assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), [large("a")]);
@@ -69,7 +70,7 @@ fn large_value_goes_over_the_wire_only_where_it_is_missing() {
 }
 
 #[test]
-fn value_of_256_bytes_is_sent_whole_and_one_byte_more_is_not() {
+fn header_replaces_value_only_above_256_bytes() {
     for (bytes, result) in [(256, 0), (257, RESULT_HEADER)] {
         let mut cluster = TestCluster::new(3, 3, Durability::Os);
         put(&mut cluster, 0, &address("k"), 1, &"x".repeat(bytes));
@@ -80,7 +81,7 @@ fn value_of_256_bytes_is_sent_whole_and_one_byte_more_is_not() {
 }
 
 #[test]
-fn version_that_only_a_peer_has_is_fetched_alone_and_both_are_stored_before_the_answer() {
+fn strict_read_fetches_only_missing_version_and_writes_back() {
     let (mut cluster, k) = three_nodes();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let seen = record_read_replies(&mut cluster);
@@ -92,12 +93,12 @@ fn version_that_only_a_peer_has_is_fetched_alone_and_both_are_stored_before_the_
     assert_eq!(cluster.stored_item(0, &k), cluster.stored_item(1, &k), "rule 9");
 }
 
-/// A sloppy read answers first; then every replica that was behind gets the merge, itself included.
+/// A sloppy read replies first. It then sends the merged item to every stale replica, including the coordinator's own.
 #[test]
-fn sloppy_read_with_heads_repairs_every_replica_that_was_behind() {
+fn sloppy_read_with_headers_repairs_every_stale_replica() {
     let (mut cluster, k) = three_nodes();
     cluster.drop_filter = Box::new(|packet: &Packet| packet.to != 1 && packet.frame.kind() == Some(Kind::Merge));
-    // On n2 alone, and the write fails.
+    // The write fails and is stored only on n2.
     let id = cluster.send_put(1, &put_request(&k, 2, &large("b"), &Bytes::new()));
     cluster.deliver_all();
     cluster.wait_response(id).unwrap_failure();
@@ -116,7 +117,7 @@ fn sloppy_read_with_heads_repairs_every_replica_that_was_behind() {
 }
 
 #[test]
-fn newer_version_of_a_last_writer_wins_table_is_fetched_and_the_older_one_is_not() {
+fn lww_read_fetches_newer_version_but_not_older() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = table_address("latest", "k");
     put(&mut cluster, 0, &k, 1, &large("a"));
@@ -124,7 +125,7 @@ fn newer_version_of_a_last_writer_wins_table_is_fetched_and_the_older_one_is_not
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), [large("b")]);
     assert_eq!(counters(&cluster, 0).values_fetched, 1);
-    // The other way round: what this node has is newer, and the head of the older one is enough.
+    // If the coordinator has the newer version, the header of the older one is enough.
     put_missing_n1(&mut cluster, &k, 3, &large("c"));
     let seen = record_read_replies(&mut cluster);
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), [large("c")]);
@@ -132,15 +133,15 @@ fn newer_version_of_a_last_writer_wins_table_is_fetched_and_the_older_one_is_not
     assert_eq!(counters(&cluster, 1).values_fetched, 0);
 }
 
-/// A replica that vouched for a damaged value by its head would have a read counted that nobody could repeat.
+/// If a replica sent the header of a corrupt value, the read quorum would count a copy that cannot be read.
 #[test]
-fn rule_4_a_replica_with_a_damaged_value_sends_no_head() {
+fn i4_replica_with_corrupt_value_sends_no_header() {
     let (mut cluster, k) = three_nodes();
     let key = cluster.item_key(&k);
     for ((_, at), record) in &mut cluster.nodes[1].disk.items {
         if *at == key {
             let mut corrupt = record.to_vec();
-            // The header is sound; the last byte of the value is not.
+            // Corrupt the last byte of the value and leave the header intact.
             *corrupt.last_mut().unwrap() ^= 1;
             *record = corrupt.into();
         }
@@ -151,7 +152,7 @@ fn rule_4_a_replica_with_a_damaged_value_sends_no_head() {
     assert_eq!(counters(&cluster, 1).header_replies, 0);
 }
 
-/// Delivers everything, with the last byte of values on their way from these nodes changed.
+/// Delivers all frames, corrupting the last byte of each large read reply sent by a node in `from`.
 fn deliver_all_corrupting(cluster: &mut TestCluster, from: &[usize]) {
     while let Some(mut packet) = cluster.network.pop_front() {
         if packet.frame.kind() == Some(Kind::ReadReply)
@@ -167,7 +168,7 @@ fn deliver_all_corrupting(cluster: &mut TestCluster, from: &[usize]) {
 }
 
 #[test]
-fn rule_5_a_value_damaged_on_its_way_is_neither_shown_nor_stored() {
+fn i5_value_corrupted_in_transit_is_neither_returned_nor_stored() {
     let (mut cluster, k) = three_nodes();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let before = cluster.stored_item(0, &k);
@@ -182,20 +183,20 @@ fn rule_5_a_value_damaged_on_its_way_is_neither_shown_nor_stored() {
     };
     assert!(failed.message.contains("1 of 2 answers"), "{}", failed.message);
     assert_eq!(cluster.stored_item(0, &k), before);
-    // Damaged on the way from one peer only: the other one has it too.
+    // If only one peer's reply is corrupt, the other peer supplies the value.
     let first = cluster.send_get(0, &k, 2);
     let peer = cluster.network.front().unwrap().to;
     deliver_all_corrupting(&mut cluster, &[peer]);
     assert_eq!(values(&cluster.wait_response(first).unwrap_get()), [large("a"), large("b")]);
 }
 
-/// Loses what these nodes send after their heads.
+/// Drops all further frames from `node` that carry a large value. Its item headers are still delivered.
 fn drop_values_from(cluster: &mut TestCluster, node: usize) {
     cluster.drop_filter = Box::new(move |packet: &Packet| packet.from == node && packet.frame.body.len() > LARGE);
 }
 
 #[test]
-fn value_that_does_not_come_is_asked_of_somebody_else() {
+fn lost_value_fetch_is_hedged_to_another_replica() {
     let (mut cluster, k) = three_nodes();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let id = cluster.send_get(0, &k, 2);
@@ -213,7 +214,7 @@ fn value_that_does_not_come_is_asked_of_somebody_else() {
 }
 
 #[test]
-fn head_whose_sender_goes_down_before_its_value_came_counts_no_more() {
+fn header_stops_counting_if_sender_fails_before_sending_value() {
     let (mut cluster, k) = three_nodes();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let id = cluster.send_get(0, &k, 2);
@@ -226,12 +227,12 @@ fn head_whose_sender_goes_down_before_its_value_came_counts_no_more() {
 }
 
 #[test]
-fn version_replaced_between_head_and_value_is_answered_with_what_took_its_place() {
+fn read_returns_replacement_of_version_overwritten_before_fetch() {
     let (mut cluster, k) = three_nodes();
     put_missing_n1(&mut cluster, &k, 2, &large("b"));
     let id = cluster.send_get(0, &k, 2);
     let peer = cluster.network.front().unwrap().to;
-    // Until the question for the value is on its way.
+    // Deliver frames until the request for the value is next.
     while cluster
         .network
         .front()
@@ -250,14 +251,15 @@ fn version_replaced_between_head_and_value_is_answered_with_what_took_its_place(
     assert!(others.windows(2).all(|pair| pair[0] == pair[1]));
 }
 
-/// The first question for an item has no list of versions.
+/// Returns whether a packet is the first read of an item, which lists no dots to fetch.
 fn is_initial_read(packet: &Packet) -> bool {
     quorate_protocol::wire::ReadRequest::decode(packet.frame.body.clone()).unwrap().dots.is_empty()
 }
 
-/// A node that lost its disk has nothing to put beside heads: it passes the read on to an owner that has.
+/// A node that lost its disk has no local values to match against item headers, so it forwards the read to another
+/// owner.
 #[test]
-fn node_in_doubt_of_its_copies_lets_another_owner_read_and_the_values_come_through() {
+fn unverified_node_forwards_read_of_large_value() {
     let (mut cluster, k) = three_nodes();
     cluster.swap_disk(0, super::cluster::TestDisk::default());
     let before = counters(&cluster, 0).forwarded_to_owner;
@@ -266,7 +268,7 @@ fn node_in_doubt_of_its_copies_lets_another_owner_read_and_the_values_come_throu
 }
 
 #[test]
-fn head_that_makes_no_sense_is_no_answer() {
+fn malformed_header_reply_does_not_count() {
     let (mut cluster, k) = three_nodes();
     for corruption in [
         vec![RESULT_HEADER, 0],
@@ -288,7 +290,8 @@ fn head_that_makes_no_sense_is_no_answer() {
     }
 }
 
-/// Three nodes that have a large value of `k`, with its head in memory. Lookups are never answered.
+/// Returns a three-node cluster, the address of a large value, and its context token. Every node has the item header
+/// cached, and disk reads stay pending.
 fn three_nodes_with_cached_headers() -> (TestCluster, Address, Bytes) {
     let (mut cluster, k) = three_nodes();
     let token = cluster.get(0, &k, 3).unwrap_get().token;
@@ -312,7 +315,7 @@ fn complete_all_disk_reads(cluster: &mut TestCluster) {
 }
 
 #[test]
-fn write_that_replaces_all_values_reads_none_and_leaves_the_trees_right() {
+fn write_replacing_all_values_updates_trees_without_disk_read() {
     let (mut cluster, k, token) = three_nodes_with_cached_headers();
     cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 2, &large("b"), &token) }).unwrap_put();
     assert_eq!(pending_lookups(&cluster), [0, 0, 0]);
@@ -327,7 +330,7 @@ fn write_that_replaces_all_values_reads_none_and_leaves_the_trees_right() {
 }
 
 #[test]
-fn rule_5_a_write_that_keeps_a_sibling_reads_its_value() {
+fn i5_write_that_keeps_a_sibling_reads_its_value() {
     let (mut cluster, k) = three_nodes();
     let token = cluster.get(0, &k, 3).unwrap_get().token;
     put(&mut cluster, 0, &k, 2, &large("b"));
@@ -341,7 +344,7 @@ fn rule_5_a_write_that_keeps_a_sibling_reads_its_value() {
 }
 
 #[test]
-fn rule_3_a_retry_reads_the_values_that_it_sends() {
+fn i3_retry_reads_values_before_replicating_them() {
     let (mut cluster, k, token) = three_nodes_with_cached_headers();
     let first = PutRequest { w: 3, ..put_request(&k, 2, &large("b"), &token) };
     let response = cluster.put(0, &first).unwrap_put();
@@ -352,7 +355,7 @@ fn rule_3_a_retry_reads_the_values_that_it_sends() {
 }
 
 #[test]
-fn one_answer_to_several_merges_counts_for_each() {
+fn batched_ack_counts_for_each_merge() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let asked = ["a", "b", "c"].map(|key| cluster.send_put(0, &put_request(&address(key), 1, "v", &Bytes::new())));
     let merges: Vec<Packet> = cluster.network.drain(..).filter(|packet| packet.to == 1).collect();
@@ -362,7 +365,7 @@ fn one_answer_to_several_merges_counts_for_each() {
     }
     let mut answers: Vec<Packet> = cluster.network.drain(..).collect();
     let reply = MergeReply::decode(answers[0].frame.body.clone()).unwrap();
-    // One of them twice, and one that nobody has asked.
+    // Acknowledge the second merge twice, and add an unknown correlation ID.
     let second = answers[1].frame.header.correlation;
     answers[0].frame.body = MergeReplies { reply, other_correlations: vec![second, u64::MAX, second] }.to_body();
     cluster.deliver(answers.swap_remove(0));

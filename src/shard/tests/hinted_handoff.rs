@@ -1,4 +1,4 @@
-//! Owners that cannot be reached: who stands in for them, what it keeps, and how that gets home.
+//! Tests of hinted handoff: the choice of fallbacks for unreachable owners, and the storage and delivery of hints.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use quorate_protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest};
 
 use super::cluster::{HINT_BYTES_MAX, Response, TestCluster, address, put_request, values};
 
-/// Five nodes, three copies, and where `k` belongs.
+/// A five-node test cluster with N = 3, an item address, and the owners and fallbacks of that item.
 pub(super) struct KeyFixture {
     pub(super) cluster: TestCluster,
     pub(super) k: Address,
@@ -46,7 +46,7 @@ pub(super) fn sloppy_get(cluster: &mut TestCluster, at: usize, address: &Address
     cluster.wait_response(id)
 }
 
-/// Lets deliveries begin and end.
+/// Runs the cluster for 20 s of virtual time, which is enough to deliver pending hints.
 pub(super) fn run_handoff(cluster: &mut TestCluster) {
     for _ in 0..40 {
         cluster.advance(Duration::from_millis(500));
@@ -59,7 +59,7 @@ pub(super) fn hint_count(cluster: &TestCluster) -> usize {
 }
 
 #[test]
-fn rule_7_a_hint_counts_for_a_sloppy_write_and_is_reported_as_one() {
+fn i7_hint_counts_toward_sloppy_write_and_is_reported_as_fallback() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.crash(owners[1]);
     cluster.crash(owners[2]);
@@ -74,7 +74,7 @@ fn rule_7_a_hint_counts_for_a_sloppy_write_and_is_reported_as_one() {
 }
 
 #[test]
-fn rule_7_a_strict_write_never_counts_a_hint_and_leaves_it_all_the_same() {
+fn i7_strict_write_stores_hints_but_does_not_count_them() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.crash(owners[1]);
     cluster.crash(owners[2]);
@@ -86,7 +86,7 @@ fn rule_7_a_strict_write_never_counts_a_hint_and_leaves_it_all_the_same() {
 }
 
 #[test]
-fn hint_goes_home_and_is_removed_only_when_its_home_has_fsynced_it() {
+fn delivered_hint_is_removed_only_after_target_fsyncs() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.crash(owners[2]);
     cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -106,7 +106,7 @@ fn hint_goes_home_and_is_removed_only_when_its_home_has_fsynced_it() {
 }
 
 #[test]
-fn hints_survive_a_restart_of_their_keeper() {
+fn hints_survive_fallback_restart() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.crash(owners[2]);
     cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -132,13 +132,13 @@ fn hints_for_one_item_collapse_into_one() {
 }
 
 #[test]
-fn hint_that_changed_on_its_way_stays_for_the_next_pass() {
+fn hint_updated_during_delivery_is_kept_for_next_pass() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.crash(owners[2]);
     cluster.put(owners[0], &sloppy_put(&k, 1, "first", &Bytes::new())).unwrap_put();
     cluster.boot(owners[2], false);
     cluster.deliver_all();
-    // The first hint is on its way when the second write reaches its keeper.
+    // The second write reaches the fallback while the delivery of the first is still unacknowledged.
     cluster.nodes[owners[2]].hold_fsync = true;
     cluster.advance(Duration::from_millis(300));
     cluster.deliver_all();
@@ -158,7 +158,7 @@ fn hint_that_changed_on_its_way_stays_for_the_next_pass() {
 }
 
 #[test]
-fn full_hint_store_refuses_and_the_write_does_not_count_it() {
+fn hint_rejected_by_full_fallback_does_not_count_toward_quorum() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.crash(owners[1]);
     cluster.crash(owners[2]);
@@ -183,7 +183,7 @@ fn full_hint_store_refuses_and_the_write_does_not_count_it() {
 }
 
 #[test]
-fn silent_owner_is_stood_in_for_within_the_request() {
+fn fallback_replaces_unresponsive_owner_before_request_deadline() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     let silent = [owners[1], owners[2]];
     cluster.drop_filter = Box::new(move |packet| silent.contains(&packet.to));
@@ -195,7 +195,7 @@ fn silent_owner_is_stood_in_for_within_the_request() {
 }
 
 #[test]
-fn owner_that_stays_silent_gets_its_copy_by_a_hint_after_the_client_was_told() {
+fn hint_for_unresponsive_owner_is_stored_after_client_reply() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let silent = owners[2];
     cluster.drop_filter = Box::new(move |packet| packet.to == silent);
@@ -211,10 +211,10 @@ fn owner_that_stays_silent_gets_its_copy_by_a_hint_after_the_client_was_told() {
     assert_eq!(cluster.stored_item(silent, &k), cluster.stored_item(owners[0], &k));
 }
 
-/// Behind a cut, before anybody has noticed it: the links are up, and nothing comes back. A client that reaches only
-/// nodes that own nothing of its item could not write.
+/// During a network partition that has not been detected yet, links appear to be up but no replies arrive. A client
+/// that can reach only non-owners must still be able to write.
 #[test]
-fn write_whose_owners_are_all_silent_is_stood_in_for_within_its_time() {
+fn sloppy_write_meets_deadline_when_all_owners_are_unresponsive() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.put(fallbacks[0], &sloppy_put(&k, 1, "before", &Bytes::new())).unwrap_put();
     let cut = owners.clone();
@@ -226,7 +226,7 @@ fn write_whose_owners_are_all_silent_is_stood_in_for_within_its_time() {
         assert_eq!((reply.stored.primaries(), reply.stored.fallbacks()), (0, 2), "put {id}");
         took.push(cluster.now.instant.since(began));
     }
-    // Whoever has been silent for so long is not waited for as long again, request by request.
+    // Later requests wait less for owners that are already known to be unresponsive.
     assert!(took[1..].iter().all(|later| *later < took[0]), "{took:?}");
     cluster.drop_filter = Box::new(|_| false);
     run_handoff(&mut cluster);
@@ -235,24 +235,24 @@ fn write_whose_owners_are_all_silent_is_stood_in_for_within_its_time() {
     assert_eq!(visible, ["before", "v", "v", "v", "v"]);
 }
 
-/// I2. `riak_kv` lost such writes: the second put of the fallback had a dot whose meaning its replicas did not
-/// know.
+/// I2 (fallbacks coordinate last). `riak_kv` lost writes in this scenario: the fallback's second put had a dot whose
+/// history the replicas did not know.
 #[test]
-fn rule_2_two_puts_of_a_fallback_with_a_delivered_hint_between_them() {
+fn i2_fallback_puts_before_and_after_handoff_both_survive() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     for at in &owners {
         cluster.crash(*at);
     }
     let first = cluster.put(fallbacks[0], &sloppy_put(&k, 1, "first", &Bytes::new())).unwrap_put();
     assert_eq!(first.stored.primaries(), 0);
-    // The first owner comes back and gets the hint; then it goes away again.
+    // The first owner restarts, receives the hint and crashes again.
     cluster.boot(owners[0], false);
     run_handoff(&mut cluster);
     assert_eq!(cluster.stored_item(owners[0], &k).versions().len(), 1);
     cluster.crash(owners[0]);
     let second = cluster.put(fallbacks[0], &sloppy_put(&k, 2, "second", &Bytes::new())).unwrap_put();
     assert_ne!(first.dot.actor(), second.dot.actor(), "the hint went, and the actor with it");
-    // Replicas that saw only the second write: a client reads there and writes over it.
+    // A client reads from replicas that may have seen only the second write, and overwrites the result.
     let kept: Vec<usize> = (0..5).filter(|at| !cluster.nodes[*at].disk.hints().is_empty()).collect();
     assert!(!kept.is_empty());
     cluster.boot(owners[1], false);
@@ -269,7 +269,7 @@ fn rule_2_two_puts_of_a_fallback_with_a_delivered_hint_between_them() {
 }
 
 #[test]
-fn rule_2_a_fallback_coordinates_only_when_no_owner_answers() {
+fn i2_fallback_coordinates_only_when_no_owner_replies() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let reply = cluster.put(fallbacks[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
     assert!(reply.stored.primaries() >= 2, "an owner coordinated it: {reply:?}");
@@ -291,7 +291,7 @@ fn fallback_does_not_coordinate_a_strict_write() {
 }
 
 #[test]
-fn sloppy_read_finds_what_stand_ins_keep_and_a_strict_one_says_who_is_missing() {
+fn sloppy_read_finds_hints_and_strict_read_reports_missing_owners() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     for at in &owners {
         cluster.crash(*at);
@@ -304,7 +304,7 @@ fn sloppy_read_finds_what_stand_ins_keep_and_a_strict_one_says_who_is_missing() 
 }
 
 #[test]
-fn rule_4_an_empty_answer_of_a_stand_in_is_not_absence() {
+fn i4_empty_fallback_reply_does_not_prove_absence() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.put(owners[0], &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     for at in &owners {
@@ -315,7 +315,7 @@ fn rule_4_an_empty_answer_of_a_stand_in_is_not_absence() {
 }
 
 #[test]
-fn sloppy_read_repairs_who_is_behind_after_it_answered() {
+fn sloppy_read_repairs_stale_replica_after_replying() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     let behind = owners[0];
     cluster.drop_filter = Box::new(move |packet| packet.to == behind && packet.frame.kind() == Some(Kind::Merge));
@@ -331,7 +331,7 @@ fn sloppy_read_repairs_who_is_behind_after_it_answered() {
 }
 
 #[test]
-fn hint_for_somebody_who_owns_nothing_of_it_is_refused() {
+fn hint_with_invalid_target_or_recipient_is_rejected() {
     use quorate_protocol::types::NodeId;
     use quorate_protocol::wire::{Frame, FrameDecoder, Header, HintRequest};
 

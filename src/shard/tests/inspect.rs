@@ -1,4 +1,4 @@
-//! Inspections: each node tells what it holds itself, as heads, and nothing changes.
+//! Tests of inspect requests, which return the header of a node's own copy of an item and change nothing.
 
 use bytes::Bytes;
 use quorate_protocol::replica::ItemKey;
@@ -23,7 +23,7 @@ fn decode_header(reply: &InspectReply) -> (ItemHeader, Vec<usize>) {
 }
 
 #[test]
-fn node_tells_its_own_copy_and_asks_nobody() {
+fn inspect_returns_local_copy_without_contacting_peers() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, &"x".repeat(LARGE), &Bytes::new())).unwrap_put();
@@ -40,7 +40,7 @@ fn node_tells_its_own_copy_and_asks_nobody() {
 }
 
 #[test]
-fn what_is_not_there_and_what_cannot_be_read_are_told_apart() {
+fn inspect_distinguishes_absent_unreadable_and_unverified() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
     let nothing = InspectReply { result: InspectResult::Absent, unverified: false, hinted: false };
@@ -59,7 +59,7 @@ fn what_is_not_there_and_what_cannot_be_read_are_told_apart() {
 }
 
 #[test]
-fn read_that_is_pending_is_waited_for_and_a_late_one_is_not_answered_as_if_it_were_not() {
+fn inspect_waits_for_disk_read_and_fails_after_deadline() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -74,9 +74,9 @@ fn read_that_is_pending_is_waited_for_and_a_late_one_is_not_answered_as_if_it_we
     assert!(cluster.responses.remove(&late).unwrap().unwrap_failure().message.contains("was not begun"));
 }
 
-/// With durability `sync` nothing is shown that a power loss could take back.
+/// With durability `sync`, an inspect reply must not show data that a power loss could still discard.
 #[test]
-fn what_is_not_fsynced_is_not_told() {
+fn inspect_waits_for_fsync() {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
     let k = address("k");
     cluster.nodes[0].hold_fsync = true;
@@ -88,7 +88,7 @@ fn what_is_not_fsynced_is_not_told() {
 }
 
 #[test]
-fn fallback_tells_the_hints_that_it_keeps() {
+fn inspect_on_fallback_returns_its_hints() {
     let mut cluster = TestCluster::new(4, 3, Durability::Os);
     let k = address("k");
     let layout = &cluster.views[0].layout;
@@ -112,7 +112,7 @@ fn fallback_tells_the_hints_that_it_keeps() {
 }
 
 #[test]
-fn only_people_may_inspect() {
+fn only_clients_and_admins_may_inspect() {
     use quorate_protocol::wire::SenderRole;
     assert!(Kind::Inspect.is_allowed_from(SenderRole::Client) && Kind::Inspect.is_allowed_from(SenderRole::Admin));
     assert!(

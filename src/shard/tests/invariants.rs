@@ -1,4 +1,5 @@
-//! One test per rule, named after what a user would lose.
+//! Tests of basic reads and writes and of the core invariants. A prefix such as `i3_` names the invariant in
+//! `src/docs/invariants.md` that a test checks.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ fn value_put_at_one_node_is_read_at_every_other() {
 }
 
 #[test]
-fn two_writers_with_one_context_leave_two_siblings_and_a_third_resolves_them() {
+fn concurrent_puts_create_siblings_that_a_later_put_resolves() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
@@ -56,7 +57,7 @@ fn two_writers_with_one_context_leave_two_siblings_and_a_third_resolves_them() {
 fn delete_without_context_deletes_what_a_quorum_shows() {
     let mut cluster = three_nodes();
     let k = address("k");
-    // n1 misses the write: its own copy alone would not do.
+    // n1 misses the write, so its local copy is not enough to find the versions to delete.
     cluster.drop_filter = Box::new(|packet| packet.to == 0 && packet.frame.kind() == Some(Kind::Merge));
     cluster.put(1, &put_request(&k, 1, "v", &no_context())).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
@@ -69,9 +70,9 @@ fn delete_without_context_deletes_what_a_quorum_shows() {
     }
 }
 
-/// I1: a node that lost its disk must not mint the dots it minted before, or its new writes are swallowed.
+/// I1 (dots are unique): if a node that lost its disk reused a dot, the other replicas would discard the new write.
 #[test]
-fn rule_1_a_lost_disk_does_not_repeat_dots() {
+fn i1_lost_disk_does_not_reuse_dots() {
     let mut cluster = three_nodes();
     let k = address("k");
     let first = cluster.put(0, &put_request(&k, 1, "before", &no_context())).unwrap_put();
@@ -81,9 +82,10 @@ fn rule_1_a_lost_disk_does_not_repeat_dots() {
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["after", "before"]);
 }
 
-/// I3: the answer was lost, the client asks again, here and elsewhere: one write.
+/// I3 (retries are idempotent): after a lost response, a retry at the same or another coordinator creates no second
+/// version.
 #[test]
-fn rule_3_a_retry_is_the_same_write() {
+fn i3_retry_at_any_owner_returns_original_dot() {
     let mut cluster = three_nodes();
     let k = address("k");
     let put = put_request(&k, 1, "v", &no_context());
@@ -96,9 +98,10 @@ fn rule_3_a_retry_is_the_same_write() {
     assert_eq!(cluster.stored_item(2, &k).versions().len(), 1);
 }
 
-/// I3: the write was replaced before its retry came; minting it again would bring the old value back.
+/// I3 (retries are idempotent): the write is replaced before its retry arrives. A new dot would resurrect the old
+/// value.
 #[test]
-fn rule_3_a_late_retry_does_not_bring_a_replaced_value_back() {
+fn i3_late_retry_does_not_resurrect_replaced_value() {
     let mut cluster = three_nodes();
     let k = address("k");
     let put = put_request(&k, 1, "old", &no_context());
@@ -114,9 +117,10 @@ fn rule_3_a_late_retry_does_not_bring_a_replaced_value_back() {
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["new"]);
 }
 
-/// I3: what was imported, deleted and imported again was "stored by an earlier run", and absent.
+/// Regression test for I3 (retries are idempotent): an item that was imported, deleted and imported again was reported
+/// as already stored, but was absent.
 #[test]
-fn rule_3_an_id_used_again_over_its_deleted_write_is_refused_and_not_called_stored() {
+fn i3_write_id_reused_after_delete_is_rejected() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
@@ -132,9 +136,10 @@ fn rule_3_an_id_used_again_over_its_deleted_write_is_refused_and_not_called_stor
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["v"]);
 }
 
-/// I3: the new value was never stored, and its client was told that it is.
+/// Regression test for I3 (retries are idempotent): a new value with a reused write ID was acknowledged but never
+/// stored.
 #[test]
-fn rule_3_an_id_used_for_another_value_is_refused_after_its_write_was_replaced_too() {
+fn i3_id_of_replaced_write_is_rejected_for_different_value() {
     let mut cluster = three_nodes();
     let k = address("k");
     let first = cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
@@ -150,10 +155,11 @@ fn rule_3_an_id_used_for_another_value_is_refused_after_its_write_was_replaced_t
     again(&mut cluster);
 }
 
-/// I3: n2 has never stored the first write, so it takes the id for a new one. The others know that write as
-/// replaced and took the new one for its twin: acknowledged, and gone.
+/// Regression test for I3 (retries are idempotent). n2 never stored the first write, so it treats the reused write ID
+/// as new. The other owners mistook the new write for a duplicate of the replaced one, so it was acknowledged and then
+/// lost.
 #[test]
-fn rule_3_an_id_used_again_where_its_first_write_is_unknown_loses_nothing() {
+fn i3_write_id_reused_at_unaware_coordinator_loses_nothing() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 1);
@@ -171,10 +177,10 @@ fn rule_3_an_id_used_again_where_its_first_write_is_unknown_loses_nothing() {
     }
 }
 
-/// I3: what the coordinator reads for a delete has the first attempt in it, and the value that came since. The
-/// retry must neither be refused nor delete that one.
+/// I3 (retries are idempotent): the pre-read of a retried delete finds both the first attempt and a newer value. The
+/// retry must succeed without deleting the newer value.
 #[test]
-fn rule_3_a_late_retry_of_a_delete_without_context_deletes_nothing_more() {
+fn i3_late_retry_of_delete_without_context_keeps_newer_value() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
@@ -188,10 +194,11 @@ fn rule_3_a_late_retry_of_a_delete_without_context_deletes_nothing_more() {
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["new"]);
 }
 
-/// I3: the answer to a delete is lost, somebody else writes, and the delete is asked for again. The token that it
-/// was answered with had seen that write, so its client's next one replaced what nobody had shown it.
+/// Regression test for I3 (retries are idempotent). The response to a delete is lost, another client writes, and the
+/// delete is retried. The retry's context token used to cover the other client's write, so the next put replaced a
+/// value that its client had never seen.
 #[test]
-fn rule_3_the_token_of_a_repeated_delete_has_not_seen_what_others_wrote_since() {
+fn i3_token_of_retried_delete_excludes_later_writes() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "old", &no_context()) }).unwrap_put();
@@ -204,10 +211,11 @@ fn rule_3_the_token_of_a_repeated_delete_has_not_seen_what_others_wrote_since() 
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["next", "of another client"]);
 }
 
-/// I3: a delete fails, its client reads the item again, and deletes what it sees now under the same id. It was told
-/// that this is done, for the first attempt is there; and the value stayed.
+/// Regression test for I3 (retries are idempotent). A delete fails, and the client reads the item again and deletes the
+/// new value with the same write ID. The coordinator used to find the first attempt and report success without deleting
+/// the new value.
 #[test]
-fn rule_3_a_delete_of_what_was_read_again_is_not_answered_with_its_failed_first_attempt() {
+fn i3_id_of_failed_delete_is_rejected_with_new_context() {
     for want in [WriteMode::Delete, WriteMode::DeleteCurrent] {
         let mut cluster = three_nodes();
         let k = address("k");
@@ -228,9 +236,10 @@ fn rule_3_a_delete_of_what_was_read_again_is_not_answered_with_its_failed_first_
     }
 }
 
-/// I3: a retry at a node that never saw the first attempt mints a second dot; a reader sees one value.
+/// I3 (retries are idempotent): a retry at a node that never saw the first attempt gets a second dot, but reads return
+/// one value.
 #[test]
-fn rule_3_two_dots_of_one_write_are_shown_once() {
+fn i3_write_with_duplicate_dots_is_returned_once() {
     let mut cluster = three_nodes();
     let k = address("k");
     let put = put_request(&k, 1, "v", &no_context());
@@ -246,7 +255,7 @@ fn rule_3_two_dots_of_one_write_are_shown_once() {
 }
 
 #[test]
-fn write_id_of_another_value_is_a_conflict() {
+fn write_id_reused_for_different_value_is_a_conflict() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
@@ -255,9 +264,10 @@ fn write_id_of_another_value_is_a_conflict() {
     assert!(failure.message.contains("mint a new one per write"), "{failure}");
 }
 
-/// I4: a copy that cannot be read is unknown: it does not count, is not joined to, and does not coordinate.
+/// I4 (unknown is not absent): a replica with an unreadable copy does not count toward a quorum, merge into that copy
+/// or coordinate a write.
 #[test]
-fn rule_4_unreadable_is_never_absent() {
+fn i4_unreadable_is_never_absent() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
@@ -282,16 +292,17 @@ fn rule_4_unreadable_is_never_absent() {
     assert!((0..3).all(|at| cluster.stored_item(at, &k).versions().iter().all(|version| version.value != "x")));
 }
 
-/// I4: a node that may have lost acknowledged writes must not make an absent answer count.
+/// I4 (unknown is not absent): an "absent" reply from a node that may have lost acknowledged writes must not count
+/// toward R.
 #[test]
-fn rule_4_an_unverified_node_does_not_count() {
+fn i4_unverified_node_does_not_count_toward_read_quorum() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
     cluster.swap_disk(0, TestDisk::default());
-    // n1 lost the write and n3 never had it: asked alone, they would say "absent".
+    // n1 lost the write and n3 never had it, so a quorum of these two would report the item as absent.
     for at in 0..3 {
         assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "asked at n{}", at + 1);
     }
@@ -300,9 +311,10 @@ fn rule_4_an_unverified_node_does_not_count() {
     assert_eq!(failure.code, FailureCode::QuorumNotMet, "one verified answer is not two");
 }
 
-/// I5: a value damaged on a disk is neither shown nor spread by the write-back of a read.
+/// I5 (checksums are end to end): a value that is corrupt on disk is neither returned nor spread by a read's
+/// write-back.
 #[test]
-fn rule_5_a_damaged_copy_repairs_nobody() {
+fn i5_corrupt_copy_is_neither_returned_nor_replicated() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "value", &no_context())).unwrap_put();
@@ -322,7 +334,7 @@ fn rule_5_a_damaged_copy_repairs_nobody() {
 }
 
 #[test]
-fn rule_5_a_request_damaged_on_its_way_is_refused() {
+fn i5_request_corrupted_in_transit_is_rejected() {
     let mut cluster = three_nodes();
     let k = address("k");
     let put = PutRequest { value: Bytes::from_static(b"w"), ..put_request(&k, 1, "v", &no_context()) };
@@ -331,9 +343,9 @@ fn rule_5_a_request_damaged_on_its_way_is_refused() {
     assert!(cluster.stored_item(0, &k).is_empty());
 }
 
-/// I6: a failed commit releases nothing, ever.
+/// I6 (fsync errors are fatal): the outputs of a turn whose commit failed are never released.
 #[test]
-fn rule_6_a_failed_commit_confirms_nothing() {
+fn i6_failed_commit_acknowledges_nothing() {
     let mut cluster = three_nodes();
     let k = address("k");
     let mut body = Vec::new();
@@ -352,9 +364,10 @@ fn rule_6_a_failed_commit_confirms_nothing() {
     assert!(!shard.has_turn());
 }
 
-/// I7: with `sync` nothing is confirmed, and nothing new is shown, before the fsync.
+/// I7 (acknowledgments are accurate): with durability `sync`, a write is neither acknowledged nor visible to reads
+/// before it is fsynced.
 #[test]
-fn rule_7_confirmations_wait_for_the_fsync() {
+fn i7_acks_wait_for_fsync() {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
     let k = address("k");
     for node in &mut cluster.nodes {
@@ -379,9 +392,10 @@ fn rule_7_confirmations_wait_for_the_fsync() {
     assert_eq!(values(&cluster.wait_response(read).unwrap_get()), ["v"]);
 }
 
-/// I7: a failed quorum says how many copies exist, and where.
+/// I7 (acknowledgments are accurate): a write that misses its quorum reports how many copies were stored, and on which
+/// nodes.
 #[test]
-fn rule_7_a_failed_write_says_what_exists() {
+fn i7_failed_write_reports_stored_copies() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.crash(2);
@@ -398,9 +412,9 @@ fn rule_7_a_failed_write_says_what_exists() {
     assert_eq!(failure.stored[0].node, cluster.views[0].me);
 }
 
-/// I9: once a read has shown a value, no later read of a quorum may miss it.
+/// I9 (strict reads are monotonic): once a strict read has returned a value, no later quorum read may miss it.
 #[test]
-fn rule_9_a_strict_read_is_monotonic() {
+fn i9_strict_read_is_monotonic() {
     let mut cluster = three_nodes();
     let k = address("k");
     // The write reaches n1 only and fails.
@@ -414,7 +428,7 @@ fn rule_9_a_strict_read_is_monotonic() {
 }
 
 #[test]
-fn rule_9_a_read_that_cannot_store_its_merge_is_not_answered() {
+fn i9_strict_read_fails_if_write_back_fails() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
@@ -441,11 +455,12 @@ fn context_ahead_of_the_coordinator_makes_it_fetch() {
     }
 }
 
-/// Found by the simulator, seed 17 of `sim: wire the command line`: Y's acknowledged write was dropped, and nobody had
-/// seen it. X's context names its own last write only; replaced where nobody has it, its entry in the vector
-/// covered Y's earlier dot of the same actor.
+/// Regression test for a lost write that the simulator found (seed 17 at commit `sim: wire the command line`). Client
+/// X's context contains only X's last write. When the coordinator could not find that write on any replica, it added
+/// the dot to the version vector anyway. The entry then covered client Y's earlier dot from the same actor, and Y's
+/// acknowledged write was dropped although no client had read it.
 #[test]
-fn own_write_that_is_found_nowhere_does_not_take_an_unseen_sibling_along() {
+fn context_with_unfetchable_dot_does_not_drop_unseen_sibling() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 2);
@@ -475,13 +490,13 @@ fn last_writer_wins_table_keeps_one_version() {
     }
 }
 
-/// Ahead of the clocks by a year, as one wrong clock has left it: nobody could write the item, nor delete it, before
-/// then.
+/// Regression test: after a wrong clock had timestamped an item a year ahead, no client could overwrite or delete the
+/// item until that time.
 #[test]
-fn last_writer_wins_item_of_the_far_future_stays_writable_and_deletable() {
+fn lww_item_with_future_timestamp_stays_writable_and_deletable() {
     let mut cluster = three_nodes();
     let k = table_address("latest", "k");
-    // None has heard of another's clock.
+    // Discard all clock samples, so that no node detects the wrong clock.
     cluster.nodes.iter_mut().for_each(|node| node.shard.as_mut().unwrap().set_clock_bounds(ClockBounds::NONE));
     let wall_time = cluster.now.wall_time;
     cluster.now.wall_time = WallTime::from_millis(wall_time.as_millis() + 365 * 24 * 3_600_000);
@@ -499,9 +514,9 @@ fn last_writer_wins_item_of_the_far_future_stays_writable_and_deletable() {
     }
 }
 
-/// The clock of n1 is a day ahead, and the others know better.
+/// The clock of n1 is a day ahead of the clocks of the other members.
 #[test]
-fn node_with_a_wrong_clock_leaves_last_writer_wins_writes_to_other_owners() {
+fn node_with_wrong_clock_forwards_lww_writes() {
     let mut cluster = three_nodes();
     let k = table_address("latest", "k");
     let right = cluster.now;
@@ -510,7 +525,7 @@ fn node_with_a_wrong_clock_leaves_last_writer_wins_writes_to_other_owners() {
         clock_skew.record_sample(NodeId::new(id), right.wall_time, right.instant, right.instant);
     }
     cluster.nodes[0].shard.as_mut().unwrap().set_clock_bounds(clock_skew.bounds());
-    // Only what n1 does is done by its clock.
+    // Set the shared wall clock ahead only while n1 handles the request.
     let request_first = |cluster: &mut TestCluster, put: &PutRequest| {
         cluster.now.wall_time = WallTime::from_millis(right.wall_time.as_millis() + 24 * 3_600_000);
         let request_id = cluster.send_put(0, put);
@@ -521,7 +536,7 @@ fn node_with_a_wrong_clock_leaves_last_writer_wins_writes_to_other_owners() {
     request_first(&mut cluster, &put_request(&k, 1, "v", &no_context())).unwrap_put();
     let stamp = cluster.stored_item(1, &k).hlc();
     assert!(stamp.ahead_of(right.wall_time) < Duration::from_secs(1), "another owner has stamped it: {stamp:?}");
-    // Siblings are ordered by nothing: there it coordinates as ever.
+    // Timestamps do not order siblings, so n1 still coordinates writes to a siblings table.
     let dot = request_first(&mut cluster, &put_request(&address("k"), 2, "v", &no_context())).unwrap_put().dot;
     assert_eq!(cluster.nodes[0].shard.as_ref().unwrap().counters().forwarded_to_owner, 1, "{dot} was not passed on");
     cluster.crash(1);

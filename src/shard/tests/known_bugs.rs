@@ -1,89 +1,89 @@
-//! Bugs that others met in the field: what their users lost, and the tests that say that ours would not.
+//! Bugs found in other systems, and the tests that check Quorate for the same failures.
 //!
-//! The rows `1` to `20` are of systems as a whole, `c1` to `c13` of how they keep track of causality. A test is looked
-//! for by its name in all of the program's tests (`tests/tidy.rs` compares), so a row cannot promise what is not there.
+//! Entries `1` to `20` are general failures, and `c1` to `c13` are failures of causality tracking. The cited tests can
+//! be anywhere in the workspace; `tests/tidy.rs` checks that they exist.
 //!
-//! - **1** Riak 2013: last-writer-wins dropped concurrent writes, whatever the quorum. Tests:
-//!   `writers_that_race_lose_nothing_unless_their_table_asked_for_last_writer_wins`.
-//! - **2** `riak_kv`#679, #1094, #1643: a counter reused after a loss; new writes taken for old. Tests:
-//!   `rule_1_a_lost_disk_does_not_repeat_dots`, `restored_backup_does_not_repeat_names`,
-//!   `rotten_copy_is_replaced_and_kept_aside_and_its_actor_ends`,
-//!   `replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name`.
-//! - **3** `riak_kv`#1094, a "doomstone": a late hint of a purged tombstone killed the new value. Tests:
+//! - **1** Riak 2013: LWW dropped concurrent writes at every quorum setting. Tests:
+//!   `concurrent_writes_all_survive_unless_table_is_lww`.
+//! - **2** `riak_kv`#679, #1094, #1643: a counter was reused after data loss, so new writes were discarded as obsolete.
+//!   Tests: `i1_lost_disk_does_not_reuse_dots`, `restored_backup_does_not_reuse_dots`,
+//!   `corrupt_copy_is_repaired_and_quarantined_and_actor_rotates`, `replica_that_regains_lost_item_uses_new_actor`.
+//! - **3** `riak_kv`#1094 ("doomstone"): a late hint with a purged tombstone deleted a newer value. Tests:
 //!   `leftover_tombstone_does_not_delete_a_value_written_after_the_purge`,
-//!   `frame_fence_rejects_a_deleted_value_that_arrives_after_the_purge`,
-//!   `drain_rule_waits_for_a_hint_with_the_deleted_value`.
-//! - **4** `riak_kv`#847: handoff not retried until a restart; the old hint then overwrote. Tests:
-//!   `hint_that_comes_home_late_overwrites_nothing_and_needs_no_restart`.
-//! - **5** `riak_core`#349: one partition opened twice. Tests:
-//!   `second_open_of_a_directory_is_refused_and_names_the_holder`,
-//!   `directory_stays_locked_while_partitions_are_created`.
-//! - **6** Cassandra 2013: skewed clocks lost writes; rows torn. Tests:
-//!   `wall_clock_decides_nothing_in_a_table_of_siblings`,
-//!   `write_after_a_read_wins_in_a_last_writer_wins_table_whatever_the_clocks_say`,
-//!   `last_writer_wins_item_of_the_far_future_stays_writable_and_deletable`, `failed_commit_is_final_for_every_shard`.
-//! - **7** Cassandra: a node down for longer than the grace brought deletes back. Tests:
-//!   `absent_member_blocks_purging_however_long_it_is_away`.
-//! - **8** Scylla (Jepsen 2020): split brain and losses after membership changes. Not yet: membership cannot change.
-//! - **9** Scylla #14991: old gossip made a removed node an owner again. Not yet: nobody can be removed; of strangers
-//!   see `gossip_about_and_from_unknown_nodes_is_counted_and_ignored`.
-//! - **10** Aerospike 3.99 (Jepsen 2018): pauses and skew lost updates; a "failed" write was there. Tests:
-//!   `coordinator_that_slept_confirms_nothing_and_drops_nothing`, `rule_7_a_failed_write_says_what_exists`,
-//!   `rule_3_a_retry_is_the_same_write`, `sleeper_blames_itself`.
-//! - **11** Redis Sentinel 2013: acknowledged writes lost when a leader was replaced. Does not apply: there is no
-//!   leader and no failover; any owner coordinates.
-//! - **12** NATS 2.12 (Jepsen 2025): acknowledged before fsync; one flipped bit made the others drop data. Tests:
-//!   `rule_7_confirmations_wait_for_the_fsync`, `every_acknowledged_write_survives_the_sudden_end_of_all_nodes`,
-//!   `rule_5_a_damaged_copy_repairs_nobody`, `rot_of_one_node_is_never_shown_and_is_rebuilt_around_at_its_next_start`.
-//! - **13** Garage before 0.10: no read-after-write through a change of layout. Not yet: the layout cannot change.
-//! - **14** `RethinkDB` 2.2 (Jepsen 2016): reconfiguration in a partition lost data. Not yet: the layout cannot
-//!   change.
-//! - **15** memberlist#311: after a mass restart the living stayed dead. Tests: `mass_restart_heals_at_once`,
-//!   `forgotten_generation_is_outbid`.
-//! - **16** foca#25: two members answered each other's accusations without end. Tests:
+//! `frame_fence_rejects_a_deleted_value_that_arrives_after_the_purge`,
+//! `drain_rule_waits_for_a_hint_with_the_deleted_value`.
+//! - **4** `riak_kv`#847: a handoff was not retried until a restart, and the old hint then overwrote a newer value.
+//!   Tests: `failed_handoff_is_retried_and_late_hint_overwrites_nothing`.
+//! - **5** `riak_core`#349: a partition was opened twice. Tests:
+//!   `second_open_of_a_directory_fails_and_names_the_holder`, `directory_stays_locked_while_partitions_are_created`.
+//! - **6** Cassandra 2013: clock skew lost writes, and rows were torn. Tests:
+//!   `wall_clock_does_not_order_writes_in_siblings_table`, `lww_write_after_read_wins_despite_clock_skew`,
+//!   `lww_item_with_future_timestamp_stays_writable_and_deletable`, `failed_commit_is_final_for_every_shard`.
+//! - **7** Cassandra: a node that was down for longer than the tombstone grace period resurrected deleted data. Tests:
+//!   `unreachable_member_blocks_purging_indefinitely`.
+//! - **8** Scylla (Jepsen 2020): membership changes caused split brain and lost writes. Tests:
+//!   `concurrent_layout_changes_converge`, `last_node_of_stale_replica_set_does_not_promote_itself`.
+//! - **9** Scylla #14991: stale gossip made a removed node an owner again. Tests: `i11_removal_is_permanent`,
+//!   `gossip_about_and_from_unknown_nodes_is_counted_and_ignored`.
+//! - **10** Aerospike 3.99 (Jepsen 2018): process pauses and clock skew lost updates, and a write reported as failed
+//!   was applied. Tests:
+//!   `paused_coordinator_neither_acknowledges_nor_drops_writes`, `i7_failed_write_reports_stored_copies`,
+//! `i3_retry_at_any_owner_returns_original_dot`, `paused_node_counts_a_stall_and_suspects_no_peer`.
+//! - **11** Redis Sentinel 2013: a leader failover lost acknowledged writes. Not applicable: Quorate has no leader and
+//!   no failover, because any owner can coordinate.
+//! - **12** NATS 2.12 (Jepsen 2025): writes were acknowledged before the fsync, and one flipped bit caused other
+//!   replicas to drop data. Tests: `i7_acks_wait_for_fsync`, `acknowledged_writes_survive_a_crash_of_all_nodes`,
+//!   `i5_corrupt_copy_is_neither_returned_nor_replicated`,
+//!   `corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart`.
+//! - **13** Garage before 0.10: read-after-write consistency did not hold during a layout change. Tests:
+//!   `replica_with_different_config_does_not_count_toward_quorum`,
+//! `strict_read_during_move_waits_for_write_back_to_pending_set`.
+//! - **14** `RethinkDB` 2.2 (Jepsen 2016): reconfiguration during a network partition lost data. Tests:
+//!   `conflicting_layouts_in_evenly_split_cluster_lose_nothing`.
+//! - **15** memberlist#311: live members stayed marked as dead after a mass restart. Tests:
+//!   `cluster_converges_quickly_after_a_mass_restart`, `node_with_a_lost_generation_supersedes_its_old_version`.
+//! - **16** foca#25: two members replied to each other's failure reports in an endless loop. Tests:
 //!   `mutual_accusations_end_and_traffic_stays_bounded`.
-//! - **17** chitchat#161, quickwit#6653: dead incarnations piled up until the digest burst. Tests:
-//!   `ten_thousand_boot_generations_leave_nothing_behind`.
-//! - **18** Turso #4899: a crash between log and database, and recovery threw the log away. Tests:
-//!   `torn_log_loses_only_its_tail`, `rebuild_that_was_cut_off_goes_on_at_the_next_open`.
-//! - **19** CORDS (FAST 2017), eight systems: one damaged block spread by repair. Tests:
-//!   `rule_5_a_damaged_copy_repairs_nobody`, `exchange_of_many_damaged_items_ends`,
-//!   `rule_5_a_rotten_copy_stays_while_an_owner_cannot_say_what_it_has`,
-//!   `damage_is_survived_wherever_in_the_file_it_is`.
-//! - **20** fsync (ATC 2020), five systems: a failed fsync was tried again and "succeeded". Tests:
-//!   `fsync_error_is_final`, `rule_6_a_failed_commit_confirms_nothing`.
-//! - **c1** `riak_kv`#679: a coordinator that lost its disk repeated its names. Tests:
-//!   `rule_1_a_lost_disk_does_not_repeat_dots`.
-//! - **c2** `riak_kv`#1094, #1040: the "doomstone" of row 3. Tests:
+//! - **17** chitchat#161, quickwit#6653: dead incarnations accumulated until the gossip digest exceeded its size limit.
+//!   Tests: `ten_thousand_restarts_do_not_grow_the_table`.
+//! - **18** Turso #4899: after a crash between writing the log and the database, recovery discarded the log. Tests:
+//!   `torn_log_loses_only_its_tail`, `interrupted_rebuild_resumes_at_the_next_open`.
+//! - **19** CORDS (FAST 2017), eight systems: repair spread one corrupt block to other replicas. Tests:
+//!   `i5_corrupt_copy_is_neither_returned_nor_replicated`,
+//!   `exchange_with_many_corrupt_items_does_not_overflow_stack`,
+//! `i5_repair_waits_while_an_owner_is_down_or_unverified`, `store_survives_corruption_in_any_part_of_a_table_file`.
+//! - **20** fsync failures (ATC 2020), five systems: a failed fsync was retried and falsely reported success. Tests:
+//!   `fsync_error_is_final`, `i6_failed_commit_acknowledges_nothing`.
+//! - **c1** `riak_kv`#679: a coordinator that lost its disk reused dots. Tests: `i1_lost_disk_does_not_reuse_dots`.
+//! - **c2** `riak_kv`#1094, #1040: the "doomstone" of entry 3. Tests:
 //!   `leftover_tombstone_does_not_delete_a_value_written_after_the_purge`.
-//! - **c3** `riak_kv`#1643: a replica that got a forgotten item back went on below its own counter. Tests:
-//!   `replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name`.
-//! - **c4** `riak_kv`#1865: two partitions that started in one tick shared an actor. Tests:
-//!   `nodes_that_start_at_the_same_moment_draw_different_actors`, `actor_lives_no_longer_than_its_process`,
+//! - **c3** `riak_kv`#1643: a replica that received a lost item again continued from a counter that it had already
+//!   used. Tests: `replica_that_regains_lost_item_uses_new_actor`.
+//! - **c4** `riak_kv`#1865: two partitions that started in the same tick shared an actor. Tests:
+//!   `nodes_started_simultaneously_use_different_actors`, `actor_is_not_reused_after_restart`,
 //!   `missing_record_gets_a_new_actor`.
-//! - **c5** `riak_kv`#1813: tombstones were named anew by each receiver and went round for ever. Tests:
-//!   `delete_keeps_its_name_on_every_way_and_comes_to_rest`.
-//! - **c6** `riak_kv`#1046, #838: a put that was passed on was coordinated again: a sibling of itself. Tests:
-//!   `write_that_is_passed_on_is_named_once`.
-//! - **c7** `riak_kv`#1754: a retry after a lost answer doubled the write, or lost it. Tests:
-//!   `rule_3_a_retry_is_the_same_write`, `rule_3_a_late_retry_does_not_bring_a_replaced_value_back`,
-//!   `rule_3_two_dots_of_one_write_are_shown_once`.
-//! - **c8** `riak_kv`#127: a partition that moved away and back went on with a stale counter. Not yet: the layout
-//!   cannot change; an actor ends with its process all the same.
-//! - **c9** `riak_kv`#1777, #1336, #311, #1850, #330: races of purging. Tests:
+//! - **c5** `riak_kv`#1813: each recipient gave a tombstone a new dot, so it was replicated forever. Tests:
+//!   `replicated_tombstone_keeps_its_dot_and_traffic_stops`.
+//! - **c6** `riak_kv`#1046, #838: a forwarded put was coordinated twice and became its own sibling. Tests:
+//!   `forwarded_write_gets_one_dot`.
+//! - **c7** `riak_kv`#1754: a retry after a lost response duplicated or lost the write. Tests:
+//!   `i3_retry_at_any_owner_returns_original_dot`, `i3_late_retry_does_not_resurrect_replaced_value`,
+//!   `i3_write_with_duplicate_dots_is_returned_once`.
+//! - **c8** `riak_kv`#127: a partition that moved to another node and back continued with a stale counter. See H13
+//!   (moves rotate actors). Related test: `fallback_write_after_move_does_not_cover_its_earlier_write`.
+//! - **c9** `riak_kv`#1777, #1336, #311, #1850, #330: race conditions in tombstone purging. Tests:
 //!   `write_that_races_with_the_purge_of_its_key_survives`, `lost_gossip_is_sent_again`,
-//!   `repair_rule_waits_for_an_owner_that_missed_the_delete`,
-//!   `delete_keeps_its_name_on_every_way_and_comes_to_rest`,
-//!   `deleted_item_is_purged_by_all_owners_even_after_a_restart`.
-//! - **c10** `riak_kv`#1684: replicas expired at different times, and repair brought it back. Tests:
+//! `repair_rule_waits_for_an_owner_that_missed_the_delete`, `replicated_tombstone_keeps_its_dot_and_traffic_stops`,
+//! `deleted_item_is_purged_by_all_owners_even_after_a_restart`.
+//! - **c10** `riak_kv`#1684: replicas expired a value at different times, and repair resurrected it. Tests:
 //!   `expired_value_becomes_a_tombstone_and_is_purged`, `expired_form_wins_the_join`.
-//! - **c11** Riak, Dynamo 4.4: pruned vectors made old siblings of their own descendants. Tests:
-//!   `vector_of_many_actors_is_kept_whole`,
+//! - **c11** Riak, Dynamo section 4.4: pruned version vectors turned replaced versions into siblings of their
+//!   successors. Tests: `vector_with_many_actors_is_not_truncated`,
 //!   `entries_below_the_horizon_are_pruned_by_all_owners`.
-//! - **c12** K2V: identity and counter went back together with a snapshot. Tests:
-//!   `restored_backup_does_not_repeat_names`.
-//! - **c13** Riak buckets with last-writer-wins: row 1 again. Tests:
-//!   `writers_that_race_lose_nothing_unless_their_table_asked_for_last_writer_wins`.
+//! - **c12** K2V: restoring a snapshot rolled a node's counter back while keeping its identity. Tests:
+//!   `restored_backup_does_not_reuse_dots`.
+//! - **c13** Riak buckets with LWW: the lost concurrent writes of entry 1. Tests:
+//!   `concurrent_writes_all_survive_unless_table_is_lww`.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -106,16 +106,16 @@ fn no_context() -> Bytes {
     Bytes::new()
 }
 
-/// Turns all wall clocks by so many minutes.
+/// Shifts the wall clocks of all nodes by `minutes`.
 pub(super) fn shift_clocks(cluster: &mut TestCluster, minutes: i64) {
     let millis = i64::try_from(cluster.now.wall_time.as_millis()).unwrap() + minutes * 60_000;
     cluster.now.wall_time = WallTime::from_millis(u64::try_from(millis).unwrap());
 }
 
-/// Riak 2013 (aphyr 285): 30 to 70 % of the acknowledged writes of racing clients were gone, though every write had
-/// asked for all replicas. Here that is a table's own choice.
+/// Riak 2013 (aphyr 285): 30 to 70% of the acknowledged writes of concurrent clients were lost, although every write
+/// required all replicas. In Quorate, only a table that opts into LWW discards concurrent writes.
 #[test]
-fn writers_that_race_lose_nothing_unless_their_table_asked_for_last_writer_wins() {
+fn concurrent_writes_all_survive_unless_table_is_lww() {
     let mut cluster = three_nodes();
     let (kept, latest) = (address("k"), table_address("latest", "k"));
     for round in 0..4 {
@@ -138,10 +138,10 @@ fn writers_that_race_lose_nothing_unless_their_table_asked_for_last_writer_wins(
     }
 }
 
-/// `riak_kv`#679 and #1094, and Garage's K2V after a metadata snapshot: the counter went back with the disk, the next
-/// write got a name that others had seen, and they dropped the acknowledged write as an old one.
+/// `riak_kv`#679 and #1094, and Garage's K2V after a metadata snapshot: restoring a disk rolled a counter back. The
+/// next write reused a dot that other replicas had seen, so they discarded the acknowledged write as obsolete.
 #[test]
-fn restored_backup_does_not_repeat_names() {
+fn restored_backup_does_not_reuse_dots() {
     for noticed in [true, false] {
         let mut cluster = three_nodes();
         let k = address("k");
@@ -158,10 +158,11 @@ fn restored_backup_does_not_repeat_names() {
     }
 }
 
-/// `riak_kv`#1643: a replica lost an item that it had once coordinated, got it back by somebody else's write, and
-/// counted on from below what all others had seen: its next acknowledged write was theirs to drop.
+/// `riak_kv`#1643: a replica lost an item that it had coordinated and received it again through another node's write.
+/// It then continued from a counter below the one that other replicas had seen, so they discarded its next acknowledged
+/// write.
 #[test]
-fn replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name() {
+fn replica_that_regains_lost_item_uses_new_actor() {
     let mut cluster = three_nodes();
     let k = address("k");
     let first = cluster.put(0, &put_request(&k, 1, "a", &no_context())).unwrap_put();
@@ -176,10 +177,10 @@ fn replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name() {
     }
 }
 
-/// `riak_kv`#847: a fallback that failed once to hand its data off did not try again until it was restarted; months
-/// later the old value came home and took the place of what had replaced it.
+/// `riak_kv`#847: after one failed handoff, a fallback did not retry until it was restarted. Months later, the old
+/// value was delivered and overwrote a newer one.
 #[test]
-fn hint_that_comes_home_late_overwrites_nothing_and_needs_no_restart() {
+fn failed_handoff_is_retried_and_late_hint_overwrites_nothing() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let (fallback, target) = (fallbacks[0], owners[2]);
     cluster.crash(target);
@@ -205,10 +206,10 @@ fn hint_that_comes_home_late_overwrites_nothing_and_needs_no_restart() {
     }
 }
 
-/// Cassandra 2013 (aphyr 294): whoever's clock was ahead won against later writes, and an acknowledged write with an
-/// older stamp vanished.
+/// Cassandra 2013 (aphyr 294): a write from a node with a fast clock won against later writes, so acknowledged writes
+/// with lower timestamps were lost.
 #[test]
-fn wall_clock_decides_nothing_in_a_table_of_siblings() {
+fn wall_clock_does_not_order_writes_in_siblings_table() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "ahead", &no_context())).unwrap_put();
@@ -220,10 +221,10 @@ fn wall_clock_decides_nothing_in_a_table_of_siblings() {
     assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), ["after", "behind"], "who had seen it replaces it");
 }
 
-/// The same where the table asked for one winner: a client that had read a value and wrote another lost, because its
-/// node's clock was behind.
+/// Cassandra 2013 (aphyr 294), applied to an LWW table: a client read a value and overwrote it, but the new value lost
+/// because its coordinator's clock was behind.
 #[test]
-fn write_after_a_read_wins_in_a_last_writer_wins_table_whatever_the_clocks_say() {
+fn lww_write_after_read_wins_despite_clock_skew() {
     let mut cluster = three_nodes();
     let k = table_address("latest", "k");
     cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
@@ -235,16 +236,16 @@ fn write_after_a_read_wins_in_a_last_writer_wins_table_whatever_the_clocks_say()
     }
 }
 
-/// Aerospike 3.99 (Jepsen 2018): a node that was paused for 27 s and went on threw away what others had written
-/// meanwhile; and a write that was said to have failed was there.
+/// Aerospike 3.99 (Jepsen 2018): a node that resumed after a 27 s pause discarded the writes that other nodes had
+/// accepted in the meantime. In addition, a write that was reported as failed had been applied.
 #[test]
-fn coordinator_that_slept_confirms_nothing_and_drops_nothing() {
+fn paused_coordinator_neither_acknowledges_nor_drops_writes() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
     let seen = cluster.get(0, &k, 3).unwrap_get().token;
     let slept = cluster.send_put(0, &put_request(&k, 2, "slept", &seen));
-    // What it sent is still in its socket when it falls asleep.
+    // The coordinator's frames are still in its socket buffer when it pauses.
     let unsent = std::mem::take(&mut cluster.network);
     assert!(!unsent.is_empty());
     cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
@@ -262,10 +263,10 @@ fn coordinator_that_slept_confirms_nothing_and_drops_nothing() {
     }
 }
 
-/// `riak_kv`#1865: actors were made of the node's name and the time, two partitions that started in one tick shared
-/// one, and their writes took each other's place without end.
+/// `riak_kv`#1865: actor IDs were derived from the node name and the time. Two partitions that started in the same tick
+/// shared an actor, and their writes replaced each other indefinitely.
 #[test]
-fn nodes_that_start_at_the_same_moment_draw_different_actors() {
+fn nodes_started_simultaneously_use_different_actors() {
     let mut cluster = three_nodes();
     let moment = cluster.now.instant;
     let mut actors = BTreeSet::new();
@@ -284,10 +285,10 @@ fn nodes_that_start_at_the_same_moment_draw_different_actors() {
     assert_eq!(cluster.now.instant, moment, "all of it in one tick");
 }
 
-/// `riak_kv`#1813: each cluster gave a replicated tombstone a name of its own, so it was news to the other, and both
-/// sent it back and forth for ever.
+/// `riak_kv`#1813: each cluster gave a replicated tombstone a new dot. The other cluster therefore treated it as a new
+/// write, and the two sent it back and forth forever.
 #[test]
-fn delete_keeps_its_name_on_every_way_and_comes_to_rest() {
+fn replicated_tombstone_keeps_its_dot_and_traffic_stops() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.put(owners[0], &put_request(&k, 1, "v", &no_context())).unwrap_put();
     let seen = cluster.get(owners[0], &k, 3).unwrap_get().token;
@@ -323,15 +324,15 @@ fn delete_keeps_its_name_on_every_way_and_comes_to_rest() {
     }
 }
 
-/// `riak_kv`#1046 and #838: the receiver of a put that was passed on coordinated it once more, and one write of one
-/// client stood beside itself as two siblings, which no client could tell apart.
+/// `riak_kv`#1046 and #838: the recipient of a forwarded put coordinated it a second time, so one write became two
+/// indistinguishable siblings.
 #[test]
-fn write_that_is_passed_on_is_named_once() {
+fn forwarded_write_gets_one_dot() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let request_id = cluster.send_put(fallbacks[0], &put_request(&k, 1, "v", &no_context()));
     let passed = cluster.network.front().cloned().unwrap();
     assert_eq!(passed.frame.kind(), Some(Kind::Put), "it is passed on to an owner");
-    // The network doubles it, and a node that has no part in it gets it as well.
+    // Duplicate the forwarded put, and also deliver it to a node that is not an owner.
     let mut misrouted = passed.clone();
     misrouted.to = fallbacks[1];
     cluster.network.push_back(passed);
@@ -345,10 +346,10 @@ fn write_that_is_passed_on_is_named_once() {
     assert_eq!(hint_count(&cluster), 0, "what was passed on is not passed on again, nor stood in for");
 }
 
-/// Riak drops vector entries beyond 50 or older than a day, Dynamo kept about ten: a context that lost an entry no
-/// longer covers what its client had read, and replaced values come back as siblings.
+/// Riak prunes version vector entries beyond 50 or older than a day, and Dynamo kept about ten. A context that has lost
+/// an entry no longer covers the versions that its client read, so replaced values reappear as siblings.
 #[test]
-fn vector_of_many_actors_is_kept_whole() {
+fn vector_with_many_actors_is_not_truncated() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v1", &no_context())).unwrap_put();

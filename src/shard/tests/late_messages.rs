@@ -1,5 +1,5 @@
-//! What is told late, of a time that is over: lookups, copies and confirmations. A user would have lost an acknowledged
-//! write, or seen a deleted value again.
+//! Tests of disk reads, replicated copies and acknowledgments that are stale when they arrive. Mishandling them would
+//! lose an acknowledged write or resurrect a deleted value.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -30,7 +30,7 @@ fn delete_request(address: &Address, id: u128) -> PutRequest {
     }
 }
 
-/// Answers the oldest lookup of a node with what its disk held at some time.
+/// Completes a node's oldest pending disk read with `stored`, which may be stale.
 fn complete_lookup(cluster: &mut TestCluster, at: usize, stored: Result<Option<Bytes>, ReadError>) {
     let now = cluster.now;
     let node = &mut cluster.nodes[at];
@@ -39,10 +39,10 @@ fn complete_lookup(cluster: &mut TestCluster, at: usize, stored: Result<Option<B
     cluster.run_turn(at);
 }
 
-/// Two writes wait for one lookup. The first needs another one, whose answer is of a time before the second write: the
-/// second was acknowledged, and gone from all three nodes after the next exchange.
+/// Regression test. Two writes wait for the same disk read. The first then needs another read, whose result predates
+/// the second write. The second write used to be acknowledged and then lost on all three nodes after the next exchange.
 #[test]
-fn lookup_that_is_late_does_not_overwrite_what_was_written_meanwhile() {
+fn stale_disk_read_does_not_overwrite_concurrent_write() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
@@ -70,7 +70,7 @@ fn lookup_that_is_late_does_not_overwrite_what_was_written_meanwhile() {
 
 /// A strict read has an old copy, so the tombstone must not be purged before the read gets its other reply.
 #[test]
-fn read_that_takes_long_does_not_show_what_was_deleted_before_it_began() {
+fn slow_read_does_not_return_value_deleted_before_it_started() {
     for broken in [None, Some(InjectedBug::ReportUndrained)] {
         let mut cluster = TestCluster::new(3, 3, Durability::Os);
         cluster.inject_bug(broken);
@@ -99,16 +99,16 @@ fn read_that_takes_long_does_not_show_what_was_deleted_before_it_began() {
     }
 }
 
-/// A node confirms a copy, and comes back without its disk before the write has its quorum. Its client was told of
-/// three copies, of which one was gone.
+/// Regression test. A node acknowledges a write and restarts with an empty disk before the write reaches its quorum.
+/// The response used to report three copies, although one of them was lost.
 #[test]
-fn copy_that_was_lost_before_its_write_had_a_quorum_is_not_counted() {
+fn copy_lost_before_write_reaches_quorum_is_not_counted() {
     for broken in [None, Some(InjectedBug::CountGoneCopies)] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
         cluster.inject_bug(broken);
         cluster.budget_ms = 10_000;
         let (lost, late, fallback) = (owners[1], owners[2], fallbacks[0]);
-        // No owner answers what is passed on to it, so a fallback stands in; and its write is late with one owner.
+        // No owner receives the forwarded put, so a fallback coordinates it. Its merge request to one owner is delayed.
         cluster.drop_filter = Box::new(move |packet| {
             let merge_to_lost = packet.frame.kind() == Some(Kind::Merge) && packet.to == lost;
             let asks = matches!(packet.frame.kind(), Some(Kind::Put | Kind::Merge));
@@ -134,15 +134,16 @@ fn copy_that_was_lost_before_its_write_had_a_quorum_is_not_counted() {
     }
 }
 
-/// A delete without a context that two owners coordinated, the second having read what the first had written: the read
-/// that met both threw the past away with them. A write that replaces what is seen would lose its value the same way.
+/// Regression test. Two owners coordinate the same delete without a context, and the second one's pre-read finds the
+/// first one's tombstone. A read that found both tombstones used to discard them along with the version vector. An
+/// overwrite without a context would have lost its value in the same way.
 #[test]
-fn delete_that_two_owners_coordinated_one_after_the_other_has_one_name() {
+fn delete_coordinated_by_two_owners_in_turn_gets_one_dot() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
     cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v", &no_context()) }).unwrap_put();
     let delete = delete_request(&k, 2);
-    // The first owner's tombstone reaches the third only, and the client hears nothing.
+    // The first owner's tombstone reaches only the third owner, and the acknowledgment is lost.
     cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.frame.kind() == Some(Kind::MergeReply));
     assert_eq!(cluster.put(0, &delete).unwrap_failure().code, FailureCode::QuorumNotMet);
     cluster.drop_filter = Box::new(|packet| packet.from == 0 || packet.to == 0);
@@ -159,10 +160,11 @@ fn delete_that_two_owners_coordinated_one_after_the_other_has_one_name() {
     assert!((0..3).all(|at| dots(at) == [retried.dot]), "one write, one name");
 }
 
-/// One owner lost its disk, and the disk of the only other one that has the write fails for some seconds: compared with
-/// that, the first counted again, and a read of it and of the third was told that there is nothing.
+/// Regression test. One owner has lost its disk, and the only other owner with the write gets read errors for a few
+/// seconds. An exchange between them used to verify the empty replica, so a quorum of that replica and the third owner
+/// reported the item as absent.
 #[test]
-fn replica_that_lost_its_disk_waits_for_what_another_cannot_read_for_a_moment() {
+fn empty_replica_stays_unverified_during_peers_transient_read_error() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
@@ -186,12 +188,14 @@ fn replica_that_lost_its_disk_waits_for_what_another_cannot_read_for_a_moment() 
     }
 }
 
-/// The first node of a client is busy, so the client asks the next one beside it, is told that its write is stored, and
-/// writes or deletes again. Then the busy one gets to the first request, which it does not know yet: stamped with the
-/// time of then, that write won over the later one for good, though all clocks agree. The same where the node was
-/// stopped, and nobody can tell how long the request has lain in its socket.
+/// Regression test. A client's first node is busy, so the client also sends its write to a second node, receives an
+/// acknowledgment, and then overwrites or deletes the item. The busy node later handles the original request without
+/// having seen the other attempt. It used to assign a fresh timestamp, so the old write permanently won over the newer
+/// one even with synchronized clocks.
+///
+/// The test also covers a paused node, which cannot know how long the request has been in its socket buffer.
 #[test]
-fn write_that_a_busy_node_finds_late_does_not_win_over_what_came_after_it() {
+fn delayed_duplicate_lww_write_does_not_beat_later_write() {
     for (deletes, stopped) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut cluster = TestCluster::new(3, 3, Durability::Os);
         let k = table_address("latest", "k");
@@ -226,10 +230,10 @@ fn write_that_a_busy_node_finds_late_does_not_win_over_what_came_after_it() {
     }
 }
 
-/// The same of a delete without a context, where the copies for the late node are lost: it deleted what was written
-/// after its client had been told that it is done.
+/// Regression test. A node that missed all replication handles a delayed duplicate of a delete without a context. It
+/// used to delete a value that was written after the delete had been acknowledged.
 #[test]
-fn delete_without_a_context_that_a_node_finds_late_does_not_delete_what_came_after_it() {
+fn delayed_duplicate_delete_without_context_keeps_later_write() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
     cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "old", &no_context()) }).unwrap_put();

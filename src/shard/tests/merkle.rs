@@ -1,4 +1,4 @@
-//! Hash trees between two processes: taken over after a clean stop, built again after any other.
+//! Tests of Merkle trees across restarts: they are loaded after a clean shutdown and rebuilt after a crash.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use quorate_protocol::types::{Address, Durability, PartitionId};
 use super::cluster::{TestCluster, address, put_request};
 use crate::Shard;
 
-/// Partitions of the test's cluster.
+/// The number of partitions in a test cluster.
 const PARTITIONS: u64 = 8;
 
 fn three_nodes() -> TestCluster {
@@ -51,14 +51,14 @@ fn partition(cluster: &TestCluster, address: &Address) -> PartitionId {
     partition_of(KeyHash::of(address, 3), cluster.views[0].layout.partition_bits())
 }
 
-/// Trees taken over, and trees built, by a node's present process.
+/// Returns the numbers of Merkle trees that a node has loaded and built since it last started.
 fn loaded_and_built(cluster: &TestCluster, at: usize) -> (u64, u64) {
     let counters = shard(cluster, at).counters();
     (counters.merkle_trees_loaded, counters.merkle_trees_built)
 }
 
 #[test]
-fn clean_stop_leaves_the_trees_to_the_next_process() {
+fn trees_are_loaded_after_clean_shutdown() {
     let mut cluster = three_nodes();
     let before = trees(&cluster, 1);
     assert!(before.iter().all(Option::is_some));
@@ -72,7 +72,7 @@ fn clean_stop_leaves_the_trees_to_the_next_process() {
 }
 
 #[test]
-fn crash_leaves_no_tree_of_a_partition_that_was_written_to() {
+fn tree_of_modified_partition_is_rebuilt_after_crash() {
     let mut cluster = three_nodes();
     cluster.stop(1);
     cluster.boot(1, false);
@@ -91,7 +91,7 @@ fn crash_leaves_no_tree_of_a_partition_that_was_written_to() {
 }
 
 #[test]
-fn crash_of_a_process_that_never_stopped_cleanly_has_all_trees_built() {
+fn all_trees_are_rebuilt_without_prior_clean_shutdown() {
     let mut cluster = three_nodes();
     cluster.crash(1);
     cluster.boot(1, false);
@@ -99,11 +99,11 @@ fn crash_of_a_process_that_never_stopped_cleanly_has_all_trees_built() {
     assert_eq!(loaded_and_built(&cluster, 1), (0, PARTITIONS));
 }
 
-/// Makes another record of a tree's.
+/// A function that returns a corrupt or mismatched variant of a stored Merkle tree record.
 type Corruption = Box<dyn Fn(&Bytes) -> Bytes>;
 
 #[test]
-fn tree_that_is_damaged_or_of_another_state_is_built_again() {
+fn corrupt_or_mismatched_stored_tree_is_rebuilt() {
     let cluster = three_nodes();
     let other = |change: fn(TreeMetadata) -> TreeMetadata| {
         move |record: &Bytes| {
@@ -137,16 +137,16 @@ fn tree_that_is_damaged_or_of_another_state_is_built_again() {
         run_background_work(&mut cluster);
         assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS - 1, 1), "{what}");
         assert_eq!(trees(&cluster, 1), before, "{what}");
-        // What was found wanting is not found again.
+        // The next clean shutdown replaces the invalid record.
         cluster.stop(1);
         cluster.boot(1, false);
         assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0), "{what}");
     }
 }
 
-/// A node that is restarted every hour is verified all the same.
+/// A node that restarts every hour must still be scrubbed once a day.
 #[test]
-fn tree_remembers_over_a_restart_when_it_was_last_compared_with_the_disk() {
+fn last_scrub_time_survives_restart() {
     let mut cluster = three_nodes();
     for _ in 0..25 {
         assert_eq!(shard(&cluster, 1).counters().merkle_trees_scrubbed, 0);

@@ -1,4 +1,5 @@
-//! Nodes that become owners: what they must have before they count, and what they must not bring along.
+//! Tests of nodes that become owners: they must have all data before they count toward quorums, and must not
+//! reintroduce deleted values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +18,10 @@ use super::purge::{delete, delete_request};
 use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
 use crate::{DiskLevel, DiskSpace, InjectedBug};
 
-/// What it had no room for was taken for damage, and after 15 s for compared.
+/// Regression test: an item that did not fit on the disk was treated as corrupt, and after 15 s the exchange counted as
+/// complete.
 #[test]
-fn node_whose_disk_is_full_does_not_take_a_partition_over() {
+fn node_with_full_disk_does_not_become_owner() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, &"v".repeat(5_000), &Bytes::new())).unwrap_put();
@@ -32,17 +34,18 @@ fn node_whose_disk_is_full_does_not_take_a_partition_over() {
     assert!(!cluster.stored_item(3, &k).is_empty());
 }
 
-/// How long it takes until nothing moves any more.
+/// Runs the rebalance to completion and returns its duration.
 fn time_to_rebalance(cluster: &mut TestCluster) -> Duration {
     let began = cluster.now.instant;
     finish_rebalance(cluster);
     cluster.now.instant.since(began)
 }
 
-/// Seed 9310086076. Two copies stay unreadable. Guest, newcomer and leaver each give them 15 s, and each
-/// found out that these were over only when its back-off was, which had grown as long meanwhile.
+/// Regression test for seed 9310086076. Two copies stay unreadable, and the learner, joining and leaving stages each
+/// wait 15 s for them. Each stage used to notice the end of that wait only after its retry backoff, which had grown
+/// equally long by then.
 #[test]
-fn damage_holds_up_each_stage_of_a_move_no_longer_than_a_disk_is_waited_for() {
+fn unreadable_copies_delay_each_move_stage_by_about_15_seconds() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     for at in 0..2 {
@@ -57,9 +60,10 @@ fn damage_holds_up_each_stage_of_a_move_no_longer_than_a_disk_is_waited_for() {
     assert!((3 * 15..3 * 18).contains(&took.as_secs()), "{took:?}");
 }
 
-/// Seed 9310022851. An exchange with an owner in doubt does not count, and the next was up to 30 s later.
+/// Regression test for seed 9310022851. An exchange with an unverified owner does not count, and the next exchange used
+/// to start up to 30 s later.
 #[test]
-fn move_goes_on_soon_after_the_doubt_of_an_owner_has_ended() {
+fn move_resumes_soon_after_owner_is_verified() {
     let mut cluster = three_owners_of(4);
     cluster.drop_filter = Box::new(|packet| (packet.from, packet.to) == (0, 1));
     cluster.crash(0);
@@ -75,7 +79,7 @@ fn move_goes_on_soon_after_the_doubt_of_an_owner_has_ended() {
 }
 
 #[test]
-fn pause_stops_the_copying_and_resume_goes_on_with_it() {
+fn pause_stops_partition_transfer_and_resume_continues_it() {
     let mut cluster = three_owners_of(4);
     let keys: Vec<_> = (0..40).map(|at| address(&format!("k{at}"))).collect();
     for (id, key) in (1..).zip(&keys) {
@@ -90,9 +94,10 @@ fn pause_stops_the_copying_and_resume_goes_on_with_it() {
     }
 }
 
-/// What it agreed on as a guest, before or after the fsync, was taken for the last exchange of one that leaves (H9).
+/// Regression test for H9 (old owners hand over first): an exchange that a node had completed as a learner, before or
+/// after the fsync, was counted as its final exchange as a leaving node.
 #[test]
-fn guest_that_is_wanted_no_more_is_compared_anew_before_it_drops_its_copy() {
+fn canceled_learner_runs_new_exchange_before_dropping_its_copy() {
     for hold_fsync in [false, true] {
         let (mut cluster, k) = (TestCluster::new(4, 3, Durability::Sync), address("k"));
         change_layout(&mut cluster, &[0, 1, 2]);
@@ -116,7 +121,7 @@ fn guest_that_is_wanted_no_more_is_compared_anew_before_it_drops_its_copy() {
     }
 }
 
-/// n4 copies what there is as a guest, and is compared with nobody.
+/// Makes n4 a learner and lets it finish the partition transfers, but drops its exchange requests.
 fn transfer_to_learner(cluster: &mut TestCluster) {
     cluster.drop_filter = Box::new(|packet| packet.from == 3 && packet.frame.kind() == Some(Kind::Compare));
     change_layout(cluster, &[0, 1, 3]);
@@ -146,7 +151,7 @@ fn move_holds_back_the_horizon_until_the_learner_has_the_delete() {
 }
 
 #[test]
-fn last_write_that_was_deleted_while_its_table_kept_siblings_does_not_beat_a_later_one() {
+fn lww_write_deleted_under_siblings_policy_does_not_beat_later_write() {
     let (mut cluster, k) = (three_owners_of(4), table_address("latest", "k"));
     let turn_table = |cluster: &mut TestCluster, conflicts| {
         let (view, settings) = (cluster.views[0].clone(), TableSettings { conflicts, ..TableSettings::default() });
@@ -171,7 +176,7 @@ fn last_write_that_was_deleted_while_its_table_kept_siblings_does_not_beat_a_lat
 }
 
 #[test]
-fn value_that_was_deleted_while_a_guest_copied_it_does_not_come_back_with_one_old_owner_away() {
+fn value_deleted_during_transfer_stays_deleted_with_old_owner_down() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
@@ -183,9 +188,9 @@ fn value_that_was_deleted_while_a_guest_copied_it_does_not_come_back_with_one_ol
     assert!((0..4).all(|at| cluster.stored_item(at, &k).is_deleted()), "{:?}", cluster.stored_item(3, &k));
 }
 
-/// The client of a write that was replaced long ago repeats it, to a node that was no owner then.
+/// A client retries a write that was replaced long ago, at a node that was not an owner at the time.
 #[test]
-fn late_retry_at_a_new_owner_is_known_also_in_a_lww_table_and_after_a_delete() {
+fn new_owner_recognizes_late_retry_of_replaced_or_deleted_write() {
     let latest = table_address("latest", "k");
     for (k, left) in
         [(address("k"), &["second"][..]), (latest.clone(), &["second"]), (address("k"), &[]), (latest, &[])]
@@ -204,9 +209,10 @@ fn late_retry_at_a_new_owner_is_known_also_in_a_lww_table_and_after_a_delete() {
     }
 }
 
-/// Each side has half of every crew. Were that enough, each would settle a crew of its own.
+/// Each side of the network partition has exactly half of every replica set (N = 2 and N = 4). If half were enough,
+/// each side would promote its own replica set.
 #[test]
-fn two_administrators_in_two_network_partitions_lose_nothing_with_two_and_with_four_copies() {
+fn conflicting_layouts_in_evenly_split_cluster_lose_nothing() {
     for replicas in [2_u8, 4] {
         let (nodes, k) = (2 * u16::from(replicas), address("k"));
         let mut cluster = TestCluster::new(nodes, replicas, Durability::Os);
@@ -240,9 +246,10 @@ fn two_administrators_in_two_network_partitions_lose_nothing_with_two_and_with_f
     }
 }
 
-/// H13. Its first write lies in a hint for the first owner of before, where the second one does not look.
+/// H13 (moves rotate actors). The fallback's first write is in a hint for the former first owner, which the second
+/// write does not read. With the same actor, the second dot would cover the first.
 #[test]
-fn second_write_of_a_stand_in_after_the_first_owner_changed_does_not_cover_its_first() {
+fn fallback_write_after_move_does_not_cover_its_earlier_write() {
     let mut cluster = three_owners_of(7);
     let k = address("k");
     let alone = |cluster: &mut TestCluster, id, value| {
@@ -270,9 +277,9 @@ fn second_write_of_a_stand_in_after_the_first_owner_changed_does_not_cover_its_f
     assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), ["first", "third"]);
 }
 
-/// What a strict read shows while two crews own the item must be there when only the new one does.
+/// A value that a strict read returns during a move must still exist after the pending replica set is promoted.
 #[test]
-fn read_shows_nothing_that_it_could_store_with_the_old_crew_only() {
+fn strict_read_during_move_waits_for_write_back_to_pending_set() {
     for broken in [None, Some(InjectedBug::StoreMergeOnOldCrewOnly)] {
         let mut cluster = three_owners_of(6);
         let k = address("k");
@@ -294,9 +301,10 @@ fn read_shows_nothing_that_it_could_store_with_the_old_crew_only() {
     }
 }
 
-/// It gave nothing of an item that it had no room to join. And the move that was to relieve it waited for room.
+/// Regression test: an owner did not send its versions of an item if it had no space to merge the peer's copy. The move
+/// that would have freed its disk then waited for free space.
 #[test]
-fn owner_whose_disk_is_full_gives_what_only_it_has() {
+fn owner_with_full_disk_still_sends_its_unique_versions() {
     let mut cluster = three_owners_of(4);
     let (k, large) = (address("k"), "y".repeat(5_000));
     cluster.drop_filter = Box::new(|packet| packet.from == 2 || packet.to == 2);
@@ -322,7 +330,7 @@ fn owner_whose_disk_is_full_gives_what_only_it_has() {
     }
 }
 
-/// The leaving node keeps the item that the full owner has no room for.
+/// The leaving node keeps an item until the owner with the full disk has space to store it.
 #[test]
 fn full_owner_delays_only_the_node_that_leaves() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
@@ -338,9 +346,10 @@ fn full_owner_delays_only_the_node_that_leaves() {
     assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(0, &k));
 }
 
-/// Its disk is from before the move. That it is to own the partition it hears from one who missed the end.
+/// The node's disk predates the move. The node first learns of its pending ownership from a peer that missed the
+/// promotion, and only later of the promotion itself.
 #[test]
-fn rule_4_an_owner_that_never_caught_up_is_in_doubt_also_when_it_hears_of_the_move_step_by_step() {
+fn i4_owner_promoted_without_catching_up_is_unverified() {
     let mut cluster = three_owners_of(4);
     let (k, backup) = (address("k"), cluster.nodes[3].disk.clone());
     let partition = locate(&cluster, &k).0;
@@ -366,9 +375,10 @@ fn rule_4_an_owner_that_never_caught_up_is_in_doubt_also_when_it_hears_of_the_mo
     assert!(!cluster.stored_item(3, &k).is_empty() && !shard(&cluster, 3).is_unverified());
 }
 
-/// It was taken out of the account by its delivery and by its adoption, and another hint was forgotten for it.
+/// Regression test: both the delivery and the redirection of a hint subtracted it from the hint count, so another hint
+/// was overlooked.
 #[test]
-fn hint_on_its_way_to_one_that_ceases_to_be_an_owner_is_counted_once() {
+fn in_flight_hint_for_former_owner_is_counted_once() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.crash(2);
@@ -395,9 +405,10 @@ fn hint_on_its_way_to_one_that_ceases_to_be_an_owner_is_counted_once() {
     assert_eq!((hint_count(&cluster), shard(&cluster, 3).hint_usage().0), (0, 0));
 }
 
-/// H7 (joining owners defer). A scan without a quorum shows one copy, and this one lacks a write that all owners had.
+/// H7 (joining owners defer). A scan without a quorum reads a single copy, and the joining owner's copy lacks a write
+/// that all current owners have.
 #[test]
-fn joining_owner_does_not_answer_clients_from_its_incomplete_copy() {
+fn joining_owner_does_not_serve_clients_from_incomplete_copy() {
     for bug in [None, Some(InjectedBug::JoinerJudges)] {
         let (mut cluster, k) = (three_owners_of(4), address("k"));
         cluster.inject_bug(bug);

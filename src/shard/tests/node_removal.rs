@@ -1,4 +1,5 @@
-//! Members that are gone: by themselves, or given up by an administrator, with what only they had.
+//! Tests of removed members: nodes that drained and left, and nodes that an administrator declared dead, possibly with
+//! data loss.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::node_join::delete_without_learner;
 use super::purge::{delete, delete_request};
 use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
 
-/// Everybody knows that these are gone.
+/// Marks `nodes` as removed in every node's view, without accepting data loss.
 fn remove_nodes(cluster: &mut TestCluster, nodes: &[u16], word: &RemovedBy) {
     mark_gone(cluster, nodes, &Removal { by: word.clone(), accept_loss: false });
 }
@@ -50,10 +51,10 @@ fn deleted_and_moved_without_n3() -> (TestCluster, Address) {
     (cluster, k)
 }
 
-/// A node that is away keeps deletes from being forgotten, until an administrator says that it never comes back. Then
-/// nobody asks it anything any more, and no later roster makes it a member again.
+/// I11 (removal is permanent). A node that is down blocks purging until an administrator removes it. After that, it is
+/// no longer a peer of any node, and no later roster makes it a member again.
 #[test]
-fn rule_11_gone_is_for_ever() {
+fn i11_removal_is_permanent() {
     let (mut cluster, k) = deleted_and_moved_without_n3();
     assert!(!cluster.try_purge() && !cluster.stored_item(0, &k).is_empty(), "its tombstone waits for who is away");
     remove_nodes(&mut cluster, &[2], &RemovedBy::Admin("ann".to_owned()));
@@ -67,10 +68,10 @@ fn rule_11_gone_is_for_ever() {
     assert!(view.others().all(|peer| view.node_of(peer) != Some(third)));
 }
 
-/// Two of three owners have burned down. Nothing moves before an administrator accepts what only they had as lost, and
-/// that may be said later than that they are gone.
+/// Two of three owners are permanently lost. No partition moves until an administrator accepts the possible data loss,
+/// which can be done after the removal.
 #[test]
-fn loss_that_is_accepted_later_lets_partitions_move() {
+fn accepting_loss_after_removal_lets_partitions_move() {
     let mut cluster = three_owners_of(5);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -87,10 +88,10 @@ fn loss_that_is_accepted_later_lets_partitions_move() {
     assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), ["v"]);
 }
 
-/// All owners of a partition have burned down, and nobody was left who could have given it to others: it took no writes
-/// any more, for ever.
+/// Regression test: when all owners of a partition were permanently lost, no node could hand it over, so it never
+/// accepted writes again.
 #[test]
-fn partition_begins_anew_when_all_of_its_owners_are_lost_and_that_is_accepted() {
+fn partition_is_recreated_after_accepted_loss_of_all_owners() {
     for nodes in [4, 6] {
         let mut cluster = three_owners_of(nodes);
         let k = address("k");
@@ -107,9 +108,10 @@ fn partition_begins_anew_when_all_of_its_owners_are_lost_and_that_is_accepted() 
     }
 }
 
-/// Who is cut off from the owners, and knows only of some that have left, does not begin anew beside them.
+/// A node that cannot reach the current owners and knows only removed ones must not create a second, empty instance of
+/// the partition.
 #[test]
-fn partition_is_not_begun_anew_before_all_members_have_told_who_owns_it() {
+fn partition_is_not_recreated_until_all_members_report_its_owners() {
     let mut cluster = three_owners_of(7);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -118,7 +120,7 @@ fn partition_is_not_begun_anew_before_all_members_have_told_who_owns_it() {
     finish_rebalance(&mut cluster);
     remove_nodes(&mut cluster, &[0, 1, 2], &RemovedBy::Itself);
     (0..3).for_each(|at| cluster.crash(at));
-    // Its questions are lost, whoever is up.
+    // Drop all replica configuration requests, even between running nodes.
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::ReplicaConfig));
     cluster.boot(6, false);
     change_layout(&mut cluster, &[6]);
@@ -130,9 +132,10 @@ fn partition_is_not_begun_anew_before_all_members_have_told_who_owns_it() {
     assert_eq!(values(&cluster.get(6, &k, 1).unwrap_get()), ["v"]);
 }
 
-/// Nobody had told it that others own the partition, and those whom it knows have left: it asked in vain for ever.
+/// Regression test: a node that had missed a move kept sending requests to the former owners, all of which had left the
+/// cluster.
 #[test]
-fn who_was_never_told_finds_the_owners_after_all_of_those_that_it_knows_have_left() {
+fn stale_node_finds_new_owners_after_all_known_owners_left() {
     let mut cluster = three_owners_of(7);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -146,14 +149,14 @@ fn who_was_never_told_finds_the_owners_after_all_of_those_that_it_knows_have_lef
     assert_eq!(values(&cluster.get(6, &k, 2).unwrap_get()), ["v"]);
 }
 
-/// A member keeps a hint for a node that was to become an owner, and burned down before it did. The owners go on
-/// without that node, and nobody tells the member: its hint would have waited for ever.
+/// A fallback has a hint for a joining owner that is permanently lost before its promotion. The owners drop that node
+/// without notifying the fallback, whose hint must not wait forever.
 #[test]
-fn hint_for_one_that_never_became_an_owner_goes_to_those_who_are() {
+fn hint_for_removed_joining_owner_is_redirected_to_owners() {
     let mut cluster = three_owners_of(6);
     let k = address("k");
     let partition = locate(&cluster, &k).0;
-    // Until the last moment of its move.
+    // Stall the move just before the promotion.
     cluster.drop_filter = joint_phase_exchanges(&cluster);
     change_layout(&mut cluster, &[0, 3, 4]);
     for _ in 0..100 {
@@ -175,9 +178,9 @@ fn hint_for_one_that_never_became_an_owner_goes_to_those_who_are() {
     assert!((0..3).all(|at| !cluster.stored_item(at, &k).is_empty()));
 }
 
-/// An owner whose disk may lack something waits to be compared with all others. One that is gone never comes.
+/// An unverified owner needs an exchange with every other owner, but an exchange with a removed owner can never happen.
 #[test]
-fn doubt_does_not_wait_for_who_is_gone() {
+fn verification_does_not_wait_for_removed_owner() {
     let mut cluster = three_owners_of(4);
     cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(2);
@@ -191,7 +194,7 @@ fn doubt_does_not_wait_for_who_is_gone() {
 }
 
 #[test]
-fn restored_owner_gets_a_delete_without_an_owner_that_is_gone() {
+fn restored_owner_receives_delete_despite_removed_owner() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
     cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
     let backup = cluster.nodes[1].disk.clone();
@@ -206,9 +209,10 @@ fn restored_owner_gets_a_delete_without_an_owner_that_is_gone() {
     assert!(cluster.stored_item(1, &k).is_deleted() && !shard(&cluster, 1).is_unverified());
 }
 
-/// Seed 5400000560: it stayed unreadable, and held up each stage of the move that replaces the owner.
+/// Regression test for seed 5400000560: the corrupt copy stayed unreadable and delayed every stage of the move that
+/// replaced the removed owner.
 #[test]
-fn rotten_copy_is_restored_without_an_owner_that_is_gone() {
+fn corrupt_copy_is_repaired_despite_removed_owner() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -221,8 +225,8 @@ fn rotten_copy_is_restored_without_an_owner_that_is_gone() {
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["v"]);
 }
 
-/// The first three owned everything. While the third was off the next three took over, the first two left, and an item
-/// was written.
+/// Returns a cluster in which n3 is down and has missed three events: all partitions moved from n1-n3 to n4-n6, n1 and
+/// n2 left, and an item was written.
 fn rebalanced_without_n3() -> TestCluster {
     let mut cluster = three_owners_of(6);
     cluster.crash(2);
@@ -231,13 +235,13 @@ fn rebalanced_without_n3() -> TestCluster {
     remove_nodes(&mut cluster, &[0, 1], &RemovedBy::Itself);
     (0..2).for_each(|at| cluster.crash(at));
     cluster.put(3, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
-    // Until nobody tries to tell it any more.
+    // Run until the other nodes stop trying to notify n3.
     run_handoff(&mut cluster);
     cluster
 }
 
 #[test]
-fn last_of_its_crew_does_not_take_itself_for_all_that_there_is() {
+fn last_node_of_stale_replica_set_does_not_promote_itself() {
     let mut cluster = rebalanced_without_n3();
     let (k, layout_node) = (address("k"), LayoutNode { node: NodeId::new(3), zone: String::new(), weight: 1 });
     let alone = cluster.views[3].layout.next(vec![layout_node], Vec::new(), "ann").unwrap();
@@ -253,9 +257,10 @@ fn last_of_its_crew_does_not_take_itself_for_all_that_there_is() {
     assert_eq!(values(&cluster.get(2, &k, 1).unwrap_get()), ["v"]);
 }
 
-/// All whom it would be compared with have left, and the others are at rest: nobody told it anything.
+/// Regression test: all exchange partners of the returning node had left and the new owners were idle, so it never
+/// learned of the move.
 #[test]
-fn owner_that_was_away_learns_that_it_is_none_when_its_fellows_have_left() {
+fn returning_owner_learns_of_move_after_its_partners_left() {
     let mut cluster = rebalanced_without_n3();
     cluster.boot(2, false);
     finish_rebalance(&mut cluster);
@@ -263,7 +268,7 @@ fn owner_that_was_away_learns_that_it_is_none_when_its_fellows_have_left() {
 }
 
 #[test]
-fn rule_4_an_old_disk_is_not_believed_because_the_owners_that_it_knows_have_left() {
+fn i4_old_disk_stays_unverified_when_its_known_owners_left() {
     let mut cluster = three_owners_of(5);
     let backup = cluster.nodes[2].disk.clone();
     change_layout(&mut cluster, &[2, 3, 4]);
@@ -278,9 +283,10 @@ fn rule_4_an_old_disk_is_not_believed_because_the_owners_that_it_knows_have_left
     assert!(!shard(&cluster, 2).is_unverified() && !cluster.stored_item(2, &address("k")).is_empty());
 }
 
-/// It waited for their pages, and was compared with nobody meanwhile.
+/// Regression test: the node waited forever for transfer pages from removed owners and ran no exchanges in the
+/// meantime.
 #[test]
-fn new_disk_is_not_filled_for_ever_by_owners_that_are_gone() {
+fn partition_transfer_from_removed_owners_is_abandoned() {
     let mut cluster = three_owners_of(5);
     (0..3).for_each(|at| cluster.crash(at));
     cluster.boot(0, true);
@@ -290,9 +296,10 @@ fn new_disk_is_not_filled_for_ever_by_owners_that_are_gone() {
     assert!(shard(&cluster, 0).local.transfer_cursors.is_empty());
 }
 
-/// `--accept-loss` ended the doubt of the disk, and not that of the partitions which it had forgotten.
+/// Regression test: `--accept-loss` cleared the unverified state of the disk, but not that of the partitions missing
+/// from it.
 #[test]
-fn only_owner_with_a_new_disk_counts_again_when_the_loss_is_accepted() {
+fn sole_owner_with_new_disk_is_verified_once_loss_is_accepted() {
     let mut cluster = TestCluster::new(2, 1, Durability::Os);
     cluster.nodes[0].disk = TestDisk::default();
     for (accept_loss, is_unverified) in [(false, true), (true, false), (false, false)] {
@@ -316,7 +323,7 @@ fn node_that_left_and_restarts_owns_nothing() {
 }
 
 #[test]
-fn node_just_added_does_not_say_that_it_is_gone() {
+fn new_node_without_partitions_does_not_report_having_left() {
     let mut cluster = three_owners_of(4);
     assert!(shard(&cluster, 3).local_partition_count() == 0 && !shard(&cluster, 3).has_left());
     let layout = &cluster.views[3].layout;
@@ -327,7 +334,7 @@ fn node_just_added_does_not_say_that_it_is_gone() {
 }
 
 #[test]
-fn deleted_value_on_an_owner_that_was_away_and_is_leaving_stays_deleted() {
+fn leaving_owner_that_missed_delete_does_not_resurrect_value() {
     let (mut cluster, k) = deleted_and_moved_without_n3();
     cluster.drop_filter = Box::new(|packet| packet.from == 2 && packet.frame.kind() == Some(Kind::Compare));
     cluster.boot(2, false);
@@ -342,7 +349,7 @@ fn deleted_value_on_an_owner_that_was_away_and_is_leaving_stays_deleted() {
     assert!((0..4).all(|at| cluster.stored_item(at, &k).is_empty()));
 }
 
-/// It waited for a majority of owners of whom most never come back.
+/// Regression test: the learner waited for a majority of the owners, although most of them had been removed.
 #[test]
 fn learner_gets_a_delete_from_the_last_owner() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));

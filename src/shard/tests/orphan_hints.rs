@@ -1,4 +1,4 @@
-//! Hints that cannot go home: what they hold is not lost, and what was deleted goes all the same.
+//! Tests of orphaned hints, which cannot be delivered to their target. They must neither lose writes nor block purging.
 
 use bytes::Bytes;
 use quorate_protocol::replica::{HintId, ItemKey, KeyKind};
@@ -12,7 +12,7 @@ use super::purge::{counters, delete_request};
 use super::rebalance::{apply_layout, change_layout, finish_rebalance, three_owners_of};
 use crate::OrphanReason;
 
-/// What a disk does to a record: all hints of a node have a flipped bit. How many there are.
+/// Flips one bit in every hint that a node stores and returns the number of hints.
 fn corrupt_hints(cluster: &mut TestCluster, at: usize) -> usize {
     let mut corrupt = 0;
     for ((_, key), record) in &mut cluster.nodes[at].disk.items {
@@ -26,7 +26,7 @@ fn corrupt_hints(cluster: &mut TestCluster, at: usize) -> usize {
     corrupt
 }
 
-/// Damaged hints that a node has kept aside.
+/// Returns the number of corrupt hints that a node has quarantined.
 fn quarantined_count(cluster: &TestCluster, at: usize) -> usize {
     let lost = KeyKind::QuarantinedHint as u8;
     cluster.nodes[at].disk.items.keys().filter(|(_, key)| key.first() == Some(&lost)).count()
@@ -42,9 +42,9 @@ fn delete(cluster: &mut TestCluster, at: usize, address: &Address, id: u128) {
     cluster.put(at, &delete_request(address, id, &seen)).unwrap_put();
 }
 
-/// The tombstones of its partition stayed on all disks for ever.
+/// Regression test: a corrupt hint kept the tombstones of its partition on all disks forever.
 #[test]
-fn rule_8_a_rotten_hint_is_kept_aside_and_tombstones_are_purged_without_it() {
+fn i8_corrupt_hint_is_quarantined_and_does_not_block_purging() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.crash(owners[2]);
     cluster.put(owners[0], &sloppy_put(&k, 1, "old", &Bytes::new())).unwrap_put();
@@ -66,22 +66,23 @@ fn rule_8_a_rotten_hint_is_kept_aside_and_tombstones_are_purged_without_it() {
     cluster.purge();
     assert!(is_gone(&cluster, &owners, &k));
     assert_eq!(shard(&cluster, fallback).hint_usage(), (0, 0));
-    // Its keeper starts again, and it is still not counted.
+    // The quarantined hint is not counted after a restart either.
     cluster.crash(fallback);
     cluster.boot(fallback, false);
     assert_eq!(shard(&cluster, fallback).hint_usage().0, 0);
 }
 
-/// I1: the names that were minted over a hint are gone with it, and must not be given to other writes.
+/// I1 (dots are unique): a corrupt hint loses the record of the dots that the fallback issued, and those dots must not
+/// be issued again.
 #[test]
-fn rule_1_a_stand_in_whose_hint_rotted_does_not_repeat_its_dots() {
+fn i1_fallback_with_corrupt_hint_does_not_reuse_dots() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     for at in &owners {
         cluster.crash(*at);
     }
     let first = cluster.put(fallbacks[0], &sloppy_put(&k, 1, "first", &Bytes::new())).unwrap_put();
     corrupt_hints(&mut cluster, fallbacks[0]);
-    // Whoever meets the damage is refused, or passed on; the next one finds an empty place.
+    // The request that detects the corruption is rejected or forwarded. A later attempt finds no hint.
     let second = (0..3).find_map(|_| match cluster.put(fallbacks[0], &sloppy_put(&k, 2, "second", &Bytes::new())) {
         super::cluster::Response::Put(reply) => Some(reply),
         _ => None,
@@ -98,10 +99,10 @@ fn rule_1_a_stand_in_whose_hint_rotted_does_not_repeat_its_dots() {
     );
 }
 
-/// Its home owned nothing there when it was looked for, and again when it was found: it was given to itself, and then
-/// removed (seed 4100001763).
+/// Regression test for seed 4100001763. The hint target was not an owner when the read of orphaned hints started, but
+/// was an owner again when it completed. The hint was redirected to its own target and then removed.
 #[test]
-fn hint_whose_home_owns_its_partition_again_is_kept() {
+fn hint_is_kept_if_target_becomes_owner_again() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let (away, fallback) = (owners[2], fallbacks[0]);
     cluster.crash(away);
@@ -113,7 +114,7 @@ fn hint_whose_home_owns_its_partition_again_is_kept() {
     cluster.boot(away, false);
     let first = cluster.views[0].layout.clone();
     let others: Vec<u16> = (0..5).filter(|at| usize::from(*at) != away).collect();
-    // The page of strays is asked for, and takes its time.
+    // Delay the read of the page of orphaned hints.
     cluster.nodes[fallback].disk.hold_hint_reads = true;
     change_layout(&mut cluster, &others);
     finish_rebalance(&mut cluster);
@@ -126,9 +127,10 @@ fn hint_whose_home_owns_its_partition_again_is_kept() {
     assert_eq!(hint_count(&cluster), 1, "it waits for its home");
 }
 
-/// While the page was on its way the home owned the partition for a while, and a second write was joined to the hint.
+/// While a page of orphaned hints is being read, the hint target temporarily owns the partition again, and a second
+/// write is merged into the hint.
 #[test]
-fn old_page_of_strays_does_not_remove_a_newer_hint() {
+fn stale_page_of_orphaned_hints_does_not_remove_newer_hint() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let (target, fallback, partition) = (owners[2], fallbacks[0], locate(&cluster, &k).0);
     let move_to = |cluster: &mut TestCluster, third: usize| {
@@ -169,10 +171,10 @@ fn old_page_of_strays_does_not_remove_a_newer_hint() {
     assert_eq!((hint_count(&cluster), shard(&cluster, fallback).hint_usage()), (0, (0, 0)));
 }
 
-/// A hint for a node that no roster knows, such as one of a directory that was copied: it blocked all purging of the
-/// cluster, and its write was lost.
+/// Regression test: a hint for a node that is in no roster, for example from a copied data directory, blocked purging
+/// in the entire cluster, and its write was lost.
 #[test]
-fn rule_8_a_hint_whose_home_is_no_member_goes_to_the_owners() {
+fn i8_hint_for_non_member_is_redirected_to_owners() {
     for with_owner in [false, true] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
         for at in &owners {
@@ -201,9 +203,9 @@ fn rule_8_a_hint_whose_home_is_no_member_goes_to_the_owners() {
     }
 }
 
-/// That the record of an upload is purged proves to the collector of objects that no manifest is on its way.
+/// Object GC treats the purge of an upload's record as proof that no manifest is still in transit.
 #[test]
-fn record_of_an_upload_is_not_purged_while_a_hint_waits_for_an_item_beside_it() {
+fn upload_record_is_not_purged_while_manifest_hint_is_pending() {
     let mut cluster = three_owners_of(4);
     let at = |sort: &'static str| Address::new("quorate.objects".into(), "bucket".into(), sort.into()).unwrap();
     let put = |cluster: &mut TestCluster, put: PutRequest| {

@@ -1,4 +1,5 @@
-//! Too much to do, too late, too little room: what is refused, what goes on, and that it recovers.
+//! Tests of overload, expired deadlines and low disk space: which requests are rejected, which still succeed, and how a
+//! node recovers.
 
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ fn delete_request(address: &Address, id: u128, token: &Bytes) -> PutRequest {
     PutRequest { mode: WriteMode::Delete, checksum, ..put }
 }
 
-/// Hands a client's request to a node in which it waited for so long already.
+/// Sends a client request with a time budget of `budget` milliseconds, as if it had already been queued for `waited`.
 fn send_queued_request(
     cluster: &mut TestCluster,
     at: usize,
@@ -67,7 +68,7 @@ fn ms(millis: u64) -> Duration {
 }
 
 #[test]
-fn request_past_its_deadline_is_answered_and_not_begun() {
+fn expired_request_fails_without_being_executed() {
     let mut cluster = three_nodes();
     cluster.advance(ms(5_000));
     let k = address("k");
@@ -82,14 +83,14 @@ fn request_past_its_deadline_is_answered_and_not_begun() {
     let id = send_queued_request(&mut cluster, 0, (Kind::Get, get_body(&k)), 500, ms(700));
     assert_eq!(cluster.responses.remove(&id).unwrap().unwrap_failure().code, FailureCode::TimedOut);
     assert_eq!(expired(&mut cluster, 0, "get"), 1);
-    // A millisecond earlier it is served, with what is left of its time.
+    // A request with one millisecond of its time budget left is executed.
     let id = send_queued_request(&mut cluster, 0, (Kind::Put, put), 500, ms(499));
     cluster.deliver_all();
     cluster.wait_response(id).unwrap_put();
 }
 
 #[test]
-fn what_is_passed_on_has_what_is_left_of_the_time() {
+fn forwarded_request_carries_remaining_time_budget() {
     let mut cluster = TestCluster::new(5, 3, Durability::Os);
     cluster.advance(ms(5_000));
     let k = address("k");
@@ -104,7 +105,7 @@ fn what_is_passed_on_has_what_is_left_of_the_time() {
     let packet = cluster.network.pop_front().unwrap();
     cluster.advance(ms(30));
     cluster.deliver(packet);
-    // Exchanges are under way, too, with a time of their own.
+    // Ignore anti-entropy frames, which have their own time budget.
     let merges = cluster.network.iter().map(|packet| packet.frame.header);
     let merges: Vec<u32> = merges.filter(|it| it.kind == Kind::Merge.as_u8()).map(|it| it.budget_ms).collect();
     assert_eq!(merges, [100, 100], "to the other owners; the way between is not known");
@@ -112,9 +113,10 @@ fn what_is_passed_on_has_what_is_left_of_the_time() {
     cluster.wait_response(id).unwrap_put();
 }
 
-/// Applied late it would have held up what is in time; the exchange brings it.
+/// Applying an expired merge would delay requests that can still meet their deadlines. Anti-entropy delivers the write
+/// instead.
 #[test]
-fn late_merge_is_dropped_counted_unknown_and_brought_by_an_exchange() {
+fn expired_merge_is_dropped_and_repaired_by_anti_entropy() {
     let mut cluster = three_nodes();
     let k = address("k");
     let id = cluster.send_put(0, &put_request(&k, 1, "v", &Bytes::new()));
@@ -123,7 +125,7 @@ fn late_merge_is_dropped_counted_unknown_and_brought_by_an_exchange() {
         if merge.to == 1 {
             cluster.deliver(merge);
         } else {
-            // It waits in the node for longer than its coordinator does.
+            // The merge stays in n3's queue past the coordinator's deadline.
             let node = &mut cluster.nodes[2];
             let source = Source { id: SourceId::new(0), arrived: cluster.now.instant };
             let later = crate::Now { instant: cluster.now.instant.after(ms(600)), ..cluster.now };
@@ -143,7 +145,7 @@ fn late_merge_is_dropped_counted_unknown_and_brought_by_an_exchange() {
 }
 
 #[test]
-fn peer_that_gave_up_is_sent_no_copy_when_the_disk_answers_at_last() {
+fn replica_sends_no_record_if_disk_read_misses_deadline() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -159,7 +161,7 @@ fn peer_that_gave_up_is_sent_no_copy_when_the_disk_answers_at_last() {
 }
 
 #[test]
-fn write_whose_own_disk_was_too_slow_is_not_minted_after_its_deadline() {
+fn write_is_not_applied_if_local_read_misses_deadline() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.nodes[0].disk.slow = true;
@@ -172,7 +174,7 @@ fn write_whose_own_disk_was_too_slow_is_not_minted_after_its_deadline() {
 }
 
 #[test]
-fn more_requests_than_a_shard_holds_are_told_when_to_ask_again_and_it_recovers() {
+fn shard_at_operation_limit_rejects_with_retry_after_and_recovers() {
     let mut cluster = three_nodes();
     cluster.nodes[0].disk.slow = true;
     let ids: Vec<u64> = (0..OPERATIONS_MAX)
@@ -196,7 +198,7 @@ fn more_requests_than_a_shard_holds_are_told_when_to_ask_again_and_it_recovers()
 }
 
 #[test]
-fn bytes_of_requests_are_bounded_at_their_beginning_and_while_copies_come() {
+fn in_flight_bytes_are_limited_at_admission_and_as_replies_arrive() {
     let mut cluster = three_nodes();
     let large = "x".repeat(900);
     for n in 0..3 {
@@ -227,7 +229,7 @@ fn bytes_of_requests_are_bounded_at_their_beginning_and_while_copies_come() {
     cluster.nodes[0].disk.pending_reads.clear();
     cluster.nodes[0].disk.slow = false;
     cluster.responses.clear();
-    // Two reads of three versions each: the copies of one may be held beside those of another up to twice the bound.
+    // Each read collects copies with three versions. Concurrent reads may together hold up to twice the limit.
     let reads: Vec<u64> = (0..4).map(|_| cluster.send_get(0, &address("k"), 3)).collect();
     cluster.deliver_all();
     let response: Vec<Response> = reads.into_iter().map(|id| cluster.wait_response(id)).collect();
@@ -243,13 +245,13 @@ fn bytes_of_requests_are_bounded_at_their_beginning_and_while_copies_come() {
     );
 }
 
-/// Node 0 has less room than its reserve, or than half of it.
+/// Sets a node's disk level, reporting 7 free bytes and a reserve of 100 bytes.
 fn set_disk_level(cluster: &mut TestCluster, at: usize, disk_level: DiskLevel) {
     shard(cluster, at).set_disk_level(disk_level, DiskSpace { free: 7, reserve: 100 });
 }
 
 #[test]
-fn nearly_full_disk_refuses_values_and_keeps_deletes_reads_and_replication() {
+fn nearly_full_disk_rejects_puts_but_accepts_deletes_and_replication() {
     let mut cluster = three_nodes();
     let (k, l) = (address("k"), address("l"));
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -273,7 +275,7 @@ fn nearly_full_disk_refuses_values_and_keeps_deletes_reads_and_replication() {
 }
 
 #[test]
-fn in_an_emergency_nothing_grows_and_what_was_refused_comes_later() {
+fn emergency_disk_level_rejects_growth_until_space_is_freed() {
     let mut cluster = three_nodes();
     let (k, l) = (address("k"), address("l"));
     cluster.put(1, &put_request(&k, 1, &"x".repeat(800), &Bytes::new())).unwrap_put();
@@ -303,7 +305,7 @@ fn in_an_emergency_nothing_grows_and_what_was_refused_comes_later() {
 }
 
 #[test]
-fn nearly_full_stand_in_refuses_the_hint_and_the_next_keeps_it() {
+fn nearly_full_fallback_rejects_hint_and_next_fallback_stores_it() {
     let mut cluster = TestCluster::new(5, 3, Durability::Os);
     let k = address("k");
     let layout = cluster.views[0].layout.clone();
@@ -322,7 +324,7 @@ fn nearly_full_stand_in_refuses_the_hint_and_the_next_keeps_it() {
 }
 
 #[test]
-fn request_that_a_full_node_refuses_is_passed_on_to_another_owner() {
+fn request_rejected_by_full_owner_is_forwarded_to_next_owner() {
     let mut cluster = TestCluster::new(5, 3, Durability::Os);
     let k = address("k");
     let layout = cluster.views[0].layout.clone();
@@ -334,7 +336,7 @@ fn request_that_a_full_node_refuses_is_passed_on_to_another_owner() {
     assert_eq!(values(&cluster.get(non_owner, &k, 2).unwrap_get()), ["v"]);
 }
 
-/// A second in which the clients of node 0 wait for slow disks.
+/// Runs the cluster for about a second, in which 100 puts at node 0 wait 200 ms for their fsync.
 fn run_slow_second(cluster: &mut TestCluster) {
     let mut id = u128::from(cluster.now.instant.as_nanos());
     cluster.nodes.iter_mut().for_each(|node| node.hold_fsync = true);
@@ -358,16 +360,16 @@ fn run_slow_second(cluster: &mut TestCluster) {
     });
 }
 
-/// Slow foreground narrows what repairs get, and they end all the same.
+/// High client latency reduces the share of background work, but repairs still complete.
 #[test]
-fn background_work_gives_way_to_a_suffering_foreground_and_still_ends() {
+fn background_work_is_throttled_under_high_latency_but_completes() {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
     for _ in 0..160 {
         cluster.advance(ms(250));
         cluster.deliver_all();
     }
     assert_eq!(shard(&mut cluster, 0).background_permille(), 1_000);
-    // Node 2 misses sixty writes, which an exchange has to bring.
+    // Node 2 misses sixty writes, which anti-entropy must repair.
     cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
     let missed: Vec<Address> = (0..60).map(|n| address(&format!("missed {n}"))).collect();
     for (n, address) in (0..).zip(&missed) {
@@ -392,9 +394,10 @@ fn background_work_gives_way_to_a_suffering_foreground_and_still_ends() {
     assert_eq!(shard(&mut cluster, 0).background_permille(), 1_000, "and has all of it afterwards");
 }
 
-/// Only who took a partition was paced, by its own clients, and a new node has none.
+/// Regression test: only the receiver of a partition transfer was throttled, based on its own client latency, but a new
+/// node has no clients.
 #[test]
-fn owner_that_has_clients_gives_its_pages_slower() {
+fn busy_owner_throttles_outgoing_transfer_pages() {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
     let large = address("large");
     cluster.put(0, &put_request(&large, 1, &"v".repeat(10_000), &Bytes::new())).unwrap_put();

@@ -1,4 +1,5 @@
-//! Writes without a context: what they replace, what stands beside them, and what their retries must leave alone.
+//! Tests of writes without a context: the versions that they replace, the versions that remain as siblings, and the
+//! later writes that their retries must not replace.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ fn write_without_a_context_replaces_what_a_quorum_shows() {
 }
 
 #[test]
-fn two_writes_without_a_context_that_race_leave_two_siblings() {
+fn concurrent_overwrites_create_siblings() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &overwrite_request(&k, 1, "old")).unwrap_put();
@@ -53,9 +54,9 @@ fn two_writes_without_a_context_that_race_leave_two_siblings() {
     assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), ["both"]);
 }
 
-/// Two clients make the same cart at once, each after a get that found nothing: neither loses what it put in.
+/// Two clients create the same cart concurrently, each after a get that found nothing. Both values must survive.
 #[test]
-fn write_with_the_context_of_a_get_that_found_nothing_stands_beside_what_came_meanwhile() {
+fn puts_with_context_of_absent_item_become_siblings() {
     let mut cluster = three_nodes();
     let k = address("cart");
     let found = cluster.get(0, &k, 2).unwrap_get();
@@ -66,10 +67,10 @@ fn write_with_the_context_of_a_get_that_found_nothing_stands_beside_what_came_me
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["bread", "milk"]);
 }
 
-/// The first attempt is confirmed and replaced. Its retry comes to an owner that never saw it, and that reads what
-/// replaced it: written over, an acknowledged value would be gone that nobody wanted to replace.
+/// The first attempt is acknowledged and then replaced. Its retry reaches an owner that never saw it and whose pre-read
+/// finds the newer value. Overwriting that value would lose an acknowledged write.
 #[test]
-fn late_retry_at_an_owner_that_never_saw_the_first_attempt_replaces_nothing_that_came_since() {
+fn late_retry_at_owner_that_missed_first_attempt_keeps_newer_value() {
     let mut cluster = three_nodes();
     let k = address("k");
     let first = overwrite_request(&k, 1, "first");
@@ -84,15 +85,15 @@ fn late_retry_at_an_owner_that_never_saw_the_first_attempt_replaces_nothing_that
     }
 }
 
-/// As above, but the second copy of the first attempt arrived after its successor: the owner that confirmed it had
-/// nothing to store, and must know it all the same.
+/// A write reaches its second owner after the write that replaced it. That owner acknowledges it without storing a
+/// version, and must still recognize a late retry.
 #[test]
-fn late_retry_is_known_by_an_owner_that_got_the_first_attempt_after_its_successor() {
+fn retry_is_recognized_by_owner_that_received_writes_out_of_order() {
     let mut cluster = three_nodes();
     let k = address("k");
     let first = overwrite_request(&k, 1, "first");
     let asked = cluster.send_repeat(0, &first);
-    // n1 has read and written; its copies for the others are under way.
+    // Run until n1 has finished its pre-read and sent its merge requests.
     while !cluster.network.iter().any(|packet| packet.frame.kind() == Some(Kind::Merge)) {
         let packet = cluster.network.pop_front().expect("the write goes on");
         cluster.deliver(packet);
@@ -104,16 +105,16 @@ fn late_retry_is_known_by_an_owner_that_got_the_first_attempt_after_its_successo
     }
     cluster.deliver_all();
     let response = cluster.wait_response(asked).unwrap_put();
-    // n1, which coordinated it, is not asked.
+    // Isolate n1, the original coordinator.
     cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
     assert_eq!(cluster.put(2, &first).unwrap_put().dot, response.dot);
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["since"]);
 }
 
-/// The first attempt reaches no other owner and is replaced; the second is confirmed by copies that have only what
-/// replaced it. They took a third one for a new write, over an acknowledged value that nobody wanted to replace.
+/// The first attempt reaches no other owner and is replaced. The second is acknowledged by owners that have only the
+/// replacement. Without receipts, they would treat a third attempt as a new write and overwrite an acknowledged value.
 #[test]
-fn late_retry_is_known_by_owners_that_confirmed_the_write_when_it_was_replaced_already() {
+fn retry_is_recognized_by_owners_that_acked_already_replaced_write() {
     for (broken, visible) in [(None, "since"), (Some(InjectedBug::OmitReceipts), "first")] {
         let mut cluster = three_nodes();
         cluster.inject_bug(broken);
@@ -131,9 +132,9 @@ fn late_retry_is_known_by_owners_that_confirmed_the_write_when_it_was_replaced_a
     }
 }
 
-/// Confirmed before it is fsynced, the write's id would go with the power of that owner.
+/// If an owner acknowledged the retry before the fsync, a power loss could make it forget the write ID.
 #[test]
-fn retry_of_a_replaced_write_is_confirmed_when_its_id_is_fsynced() {
+fn retry_of_replaced_write_is_acked_only_after_fsync() {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
     let k = address("k");
     let first = overwrite_request(&k, 1, "first");
@@ -153,10 +154,10 @@ fn retry_of_a_replaced_write_is_confirmed_when_its_id_is_fsynced() {
     assert!(cluster.wait_response(retry).unwrap_put().stored.copies.iter().all(|copy| copy.fsynced));
 }
 
-/// The second copy of a last write meets a later one there, loses, and is confirmed. Its retry then was a new write to
-/// that owner, and won over all that was acknowledged since.
+/// Regression test. An LWW write reaches its second owner, loses to a later write there, and is acknowledged. That
+/// owner used to treat the retry as a new write, which then won over all writes acknowledged since.
 #[test]
-fn late_retry_is_known_by_an_owner_at_which_its_first_attempt_lost_to_a_later_write() {
+fn retry_is_recognized_by_owner_where_lww_write_lost() {
     // Without a receipt, the change log of that owner still has the write.
     for broken in [None, Some(InjectedBug::OmitReceipts)] {
         let mut cluster = three_nodes();
@@ -180,11 +181,11 @@ fn late_retry_is_known_by_an_owner_at_which_its_first_attempt_lost_to_a_later_wr
     }
 }
 
-/// An owner waits for the answer to its question, so its client asks another one, is told that the write is stored, and
-/// writes again. Then the answer comes, which says that nobody knows the write: it became the last one a second time,
-/// and the acknowledged one after it was gone.
+/// Regression test. While one owner waits for a pre-read reply, the client retries at another owner, receives an
+/// acknowledgment and writes again. The delayed reply then reports no earlier attempt. The first owner used to apply
+/// the write a second time, replacing the newer acknowledged value.
 #[test]
-fn attempt_that_is_overtaken_by_another_one_does_not_win_over_what_came_after_that() {
+fn lww_attempt_with_stale_pre_read_does_not_beat_later_write() {
     for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConsultOnce), "first")] {
         let mut cluster = three_nodes();
         cluster.inject_bug(broken);
@@ -206,9 +207,10 @@ fn attempt_that_is_overtaken_by_another_one_does_not_win_over_what_came_after_th
     }
 }
 
-/// The same among siblings: the answer is a head, and with its value comes all that was written since.
+/// In a siblings table, a retry and a newer write overtake an attempt whose pre-read received only an item header. The
+/// delayed fetch of the value returns the newer write, which the attempt must not replace.
 #[test]
-fn attempt_that_is_overtaken_while_it_fetches_a_value_does_not_replace_what_came_after_that() {
+fn attempt_overtaken_during_value_fetch_does_not_replace_later_write() {
     for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConsultOnce), "first")] {
         let mut cluster = three_nodes();
         cluster.inject_bug(broken);
@@ -233,10 +235,10 @@ fn attempt_that_is_overtaken_while_it_fetches_a_value_does_not_replace_what_came
     }
 }
 
-/// With R + W = N an owner may write before it hears of the first attempt. What it hears then is no reason to say that
-/// the copies which it sends have that write.
+/// With R + W = N, a coordinator may write before it learns of the first attempt. It must not then report the first
+/// attempt's dot as stored on replicas that lack it.
 #[test]
-fn late_news_of_the_first_attempt_does_not_confirm_copies_that_lack_it() {
+fn late_pre_read_reply_does_not_misreport_stored_copies() {
     let mut cluster = three_nodes();
     for view in &mut cluster.views {
         Arc::make_mut(view).read_quorum = 1;
@@ -249,7 +251,7 @@ fn late_news_of_the_first_attempt_does_not_confirm_copies_that_lack_it() {
     cluster.put(0, &retried).unwrap_failure();
     cluster.drop_filter = Box::new(|_| false);
 
-    // n3 believes its own copy of nothing, asks one of the others, and after a while the second.
+    // n3 is unverified, so it sends a pre-read to one other owner and later hedges to the second.
     cluster.nodes[2].disk.slow = true;
     let asked = cluster.send_put(2, &retried);
     while cluster.network.len() < 2 {
@@ -269,9 +271,10 @@ fn late_news_of_the_first_attempt_does_not_confirm_copies_that_lack_it() {
     assert_stored_as_reported(&cluster, &k, &response);
 }
 
-/// The head of the first attempt comes, and its value does not: no copy that is sent has it.
+/// The coordinator receives the first attempt's header but not its value, so the copies that it replicates lack that
+/// attempt.
 #[test]
-fn first_attempt_whose_value_does_not_come_is_not_confirmed() {
+fn first_attempt_with_unfetchable_value_is_not_reported_as_stored() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &PutRequest { w: 3, ..overwrite_request(&k, 1, "old") }).unwrap_put();
@@ -292,10 +295,9 @@ fn assert_stored_as_reported(cluster: &TestCluster, address: &Address, response:
     }
 }
 
-/// While its own disk is slow and nobody else is asked, a write must wait for a time to come: the shard would turn on
-/// the spot for ever.
+/// A write that waits only for its local read must set its timer in the future. Otherwise the shard would spin forever.
 #[test]
-fn write_that_waits_for_its_own_disk_lets_time_pass() {
+fn write_waiting_for_local_read_does_not_busy_loop() {
     let mut cluster = three_nodes();
     for view in &mut cluster.views {
         Arc::make_mut(view).read_quorum = 1;
@@ -315,7 +317,7 @@ fn write_that_waits_for_its_own_disk_lets_time_pass() {
 }
 
 #[test]
-fn write_without_a_read_quorum_replaces_what_it_can_read_and_stands_beside_the_rest() {
+fn sloppy_overwrite_without_read_quorum_replaces_only_readable_versions() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     let sloppy = |id, value| PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, id, value) };
     cluster.put(owners[0], &PutRequest { w: 3, ..overwrite_request(&k, 1, "seen") }).unwrap_put();
@@ -336,9 +338,10 @@ fn write_without_a_read_quorum_replaces_what_it_can_read_and_stands_beside_the_r
     assert_eq!(values(&cluster.get(one, &k, 3).unwrap_get()), ["alone", "unseen"]);
 }
 
-/// Owners that are cut off without a word: the write waits for them for a while, and not until its time is over.
+/// When owners stop responding although their links are up, a sloppy write waits for them for only part of its time
+/// budget.
 #[test]
-fn sloppy_write_does_not_wait_for_silent_owners_until_its_time_is_over() {
+fn sloppy_overwrite_stops_waiting_for_unresponsive_owners_before_deadline() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.budget_ms = 400;
     let (one, other) = (owners[1], owners[2]);
@@ -350,10 +353,10 @@ fn sloppy_write_does_not_wait_for_silent_owners_until_its_time_is_over() {
     assert_eq!(counters.overwrites_without_read_quorum, 1);
 }
 
-/// Owners that were slow already before they fell silent: the write waited for one after the other, each time for half
-/// of what was left, until there was no time for a stand-in.
+/// Regression test. If owners had been slow before they stopped responding, a write waited half of its remaining time
+/// for each in turn, which left no time for a fallback.
 #[test]
-fn sloppy_write_leaves_time_for_stand_ins_of_owners_that_were_slow_before() {
+fn sloppy_overwrite_leaves_time_for_fallbacks_of_slow_owners() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.budget_ms = 1_000;
     for id in 1..=3 {
@@ -368,9 +371,9 @@ fn sloppy_write_leaves_time_for_stand_ins_of_owners_that_were_slow_before() {
     assert_eq!(cluster.put(owners[0], &put).unwrap_put().stored.fallbacks(), 1);
 }
 
-/// What is replaced is not moved to be replaced: the others send heads of a large item.
+/// A pre-read does not need the value that is being replaced, so replicas send only the header of a large item.
 #[test]
-fn large_value_is_replaced_without_being_sent_around() {
+fn large_value_is_replaced_without_being_transferred() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &PutRequest { w: 3, ..overwrite_request(&k, 1, &"x".repeat(9_000)) }).unwrap_put();

@@ -10,7 +10,7 @@ use super::anti_entropy::three_nodes;
 use super::cluster::{address, put_request};
 
 #[test]
-fn preserved_time_is_replicated_and_does_not_affect_the_stamp() {
+fn preserved_time_is_replicated_and_does_not_affect_the_timestamp() {
     let mut cluster = three_nodes(Durability::Os);
     let (k, now, time) = (address("k"), cluster.now.wall_time, Some(Hlc::from_bits(77)));
     let expires_at = Expiry::from_millis(now.as_millis() + 60_000).unwrap();

@@ -22,7 +22,7 @@ pub(super) fn delete_request(address: &Address, id: u128, token: &Bytes) -> PutR
     PutRequest { mode: WriteMode::Delete, checksum, ..put_request(address, id, "", token) }
 }
 
-/// Deletes what a read shows.
+/// Reads an item and deletes it with the context of that read.
 pub(super) fn delete(cluster: &mut TestCluster, at: usize, address: &Address, id: u128) -> PutReply {
     let token = cluster.get(at, address, 2).unwrap_get().token;
     cluster.put(at, &delete_request(address, id, &token)).unwrap_put()
@@ -36,25 +36,25 @@ pub(super) fn counters(cluster: &TestCluster, at: usize) -> &Counters {
     shard(cluster, at).counters()
 }
 
-/// The first frame of a kind on its way to a node.
+/// Returns a copy of the first queued frame of `kind` that is addressed to node `to`.
 pub(super) fn find_packet(cluster: &TestCluster, kind: Kind, to: usize) -> Packet {
     let fits = |packet: &&Packet| packet.to == to && packet.frame.kind() == Some(kind);
     cluster.network.iter().find(fits).expect("such a frame is on its way").clone()
 }
 
-/// The owners of an item, in preference order.
+/// Returns the owners of an item, in preference order.
 pub(super) fn ranked_owners(cluster: &TestCluster, address: &Address) -> Vec<usize> {
     let partition = locate(cluster, address).0;
     cluster.owners(partition).into_iter().map(usize::from).collect()
 }
 
-/// Another item of the same partition.
+/// Returns the address of another item in the same partition as `of`.
 fn key_in_same_partition(cluster: &TestCluster, of: &Address) -> Address {
     let beside = |other: &Address| locate(cluster, other).0 == locate(cluster, of).0;
     (0..1_000).map(|at| address(&format!("beside-{at}"))).find(beside).expect("there are few partitions")
 }
 
-/// Lets time pass until a frame of a kind is on its way to a node.
+/// Runs the cluster until a frame of `kind` is queued for node `to`, and returns a copy of that frame.
 pub(super) fn run_until_packet(cluster: &mut TestCluster, kind: Kind, to: usize) -> Packet {
     for _ in 0..2_000 {
         let is_in_flight = |packet: &Packet| packet.to == to && packet.frame.kind() == Some(kind);
@@ -88,7 +88,7 @@ pub(super) fn isolate(cluster: &mut TestCluster, node: usize) {
     cluster.drop_filter = Box::new(move |packet| packet.to == node || packet.from == node);
 }
 
-/// Tells a node that all its peers are up, or down.
+/// Notifies a node that all its peer links are up, or that all are down.
 fn set_links(cluster: &mut TestCluster, at: usize, up: bool) {
     (0..cluster.nodes.len()).filter(|peer| *peer != at).for_each(|peer| cluster.set_peer_up(at, peer, up));
 }
@@ -269,7 +269,7 @@ fn hints_for_a_hot_key_do_not_stop_the_epochs() {
 
 /// An owner may have the deleted value, and any other member may have it in a hint.
 #[test]
-fn absent_member_blocks_purging_however_long_it_is_away() {
+fn unreachable_member_blocks_purging_indefinitely() {
     for is_owner in [true, false] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
         let absent = if is_owner { owners[2] } else { fallbacks[0] };
@@ -334,7 +334,7 @@ fn unreadable_tombstone_does_not_block_repair_and_is_purged_later() {
     assert_converged(&cluster, &[k]);
 }
 
-/// One owner has not purged the tombstone yet, a copy of it is under way, and the clocks have been set back.
+/// One owner has not purged the tombstone yet, a copy of it is in transit, and the clocks have been set back.
 #[test]
 fn leftover_tombstone_does_not_delete_a_value_written_after_the_purge() {
     for (table, with_context) in [("t", false), ("t", true), ("latest", false), ("latest", true)] {
@@ -370,7 +370,7 @@ fn write_that_races_with_the_purge_of_its_key_survives() {
 }
 
 #[test]
-fn silently_lost_record_is_restored_and_not_taken_for_a_delete() {
+fn silently_lost_record_is_restored_and_not_treated_as_deleted() {
     for (nodes, scrubs) in [(2, false), (2, true), (3, false), (3, true)] {
         let (mut cluster, k) = (TestCluster::new(nodes.into(), nodes, Durability::Os), address("k"));
         put(&mut cluster, 0, &k, 1, "v");
@@ -460,7 +460,7 @@ fn corruption_of_another_item_does_not_let_a_late_frame_undo_a_delete() {
     }
 }
 
-/// The repaired record has the actor's first write and lacks its second, which is still on its way to another owner.
+/// The repaired record has the actor's first write and lacks its second, which is still in transit to another owner.
 #[test]
 fn write_after_a_repair_does_not_cover_a_sibling_that_the_corrupt_record_had() {
     for bug in [None, Some(InjectedBug::KeepActorOfLostRecord)] {

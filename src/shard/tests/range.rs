@@ -1,4 +1,4 @@
-//! Ranges: what a page shows, where it ends, and what it leaves to be read by itself.
+//! Tests of range reads: page contents, page boundaries, and items that the client must read with a separate get.
 
 use std::time::Duration;
 
@@ -46,7 +46,8 @@ fn page(cluster: &mut TestCluster, node: usize, range: &RangeRequest) -> RangeRe
     }
 }
 
-/// Sort keys of all pages, as a client goes through them: what is to be asked for is read by itself.
+/// Pages through a range like a client and returns the sort keys of all live items. Items that a page leaves unresolved
+/// are read with a get.
 fn all_sort_keys(cluster: &mut TestCluster, node: usize, range: &RangeRequest) -> Vec<String> {
     let (mut range, mut found) = (range.clone(), Vec::new());
     loop {
@@ -72,7 +73,7 @@ fn range_from(sort: &str) -> RangeRequest {
 }
 
 #[test]
-fn range_shows_the_items_between_its_bounds_in_order_and_none_twice() {
+fn range_returns_items_within_bounds_once_and_in_order() {
     let mut cluster = three_nodes();
     for (id, sort) in (1..).zip(["", "a", "b", "b\0", "bb", "c", "\u{ff}"]) {
         put(&mut cluster, usize::try_from(id).unwrap() % 3, sort, id);
@@ -97,9 +98,9 @@ fn range_shows_the_items_between_its_bounds_in_order_and_none_twice() {
     );
 }
 
-/// Counting what was deleted toward the limit would hide what lies behind it.
+/// Counting tombstones toward the limit would hide the live items that follow them.
 #[test]
-fn range_behind_5000_tombstones_shows_the_live_ones() {
+fn range_returns_live_items_after_5000_tombstones() {
     let mut cluster = three_nodes();
     for number in 0..5_000_u128 {
         delete(&mut cluster, 0, &format!("{number:05}"), number + 1);
@@ -111,10 +112,10 @@ fn range_behind_5000_tombstones_shows_the_live_ones() {
     assert_eq!(all_sort_keys(&mut cluster, 1, &RangeRequest { limit: 1, ..range_from("") }), ["a", "b"]);
 }
 
-/// An owner that missed a write must not hide it, and one that missed a delete must not show the value: both are read
-/// by themselves.
+/// An owner that missed a write must not hide the item, and an owner that missed a delete must not return the old
+/// value. The client reads both items with a separate get.
 #[test]
-fn items_that_owners_differ_in_are_asked_for() {
+fn items_that_differ_between_owners_need_separate_get() {
     let mut cluster = three_nodes();
     for (id, sort) in [(1, "a"), (2, "gone"), (3, "z")] {
         put(&mut cluster, 0, sort, id);
@@ -144,9 +145,10 @@ fn delete_seen(cluster: &mut TestCluster, sort: &str) {
     cluster.put(0, &delete).unwrap_put();
 }
 
-/// One owner is silent: another is asked. All are: the client is told who, and may try the same cursor again.
+/// If one peer is unresponsive, the coordinator queries another. If all are, the error names them, and the client can
+/// retry with the same cursor.
 #[test]
-fn range_without_a_quorum_fails_and_names_the_silent() {
+fn range_without_quorum_fails_and_names_unresponsive_owners() {
     let mut cluster = three_nodes();
     put(&mut cluster, 0, "a", 1);
     cluster.drop_filter = Box::new(|packet| packet.to == 1);
@@ -163,7 +165,7 @@ fn range_without_a_quorum_fails_and_names_the_silent() {
 }
 
 #[test]
-fn range_that_cannot_be_is_refused() {
+fn invalid_range_is_rejected() {
     let mut cluster = three_nodes();
     let wrong = [
         (RangeRequest { limit: 0, ..range_from("") }, "1 to 1000"),
@@ -178,10 +180,10 @@ fn range_that_cannot_be_is_refused() {
     }
 }
 
-/// Another node has passed the range on to an owner that has lost its disk. It may not pass it on again; and what it
-/// lacks would be gone from the range, if it agreed with one that never had it.
+/// A range is forwarded to an owner that has lost its disk and cannot forward it again. If that owner formed a quorum
+/// with one that never had an item, the item would be missing from the result.
 #[test]
-fn range_that_comes_to_an_owner_in_doubt_shows_what_that_one_lacks() {
+fn range_at_unverified_owner_includes_items_it_lacks() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let (lost, never) = (owners[0], owners[1]);
     cluster.drop_filter = Box::new(move |packet| packet.to == never);

@@ -1,4 +1,4 @@
-//! Partitions that move from owner to owner: nothing is lost on the way, nothing comes back, and nobody waits for ever.
+//! Tests of partition moves: no write is lost, no deleted value is resurrected, and every move completes.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, slo
 use super::purge::delete_request;
 use crate::env::InjectedBug;
 
-/// Every member hears that these nodes are to own everything.
+/// Applies a new layout on every member that assigns all partitions to `nodes`.
 pub(super) fn change_layout(cluster: &mut TestCluster, nodes: &[u16]) {
     let layout_node = |at: &u16| LayoutNode { node: NodeId::new(u128::from(*at) + 1), zone: String::new(), weight: 1 };
     let newest = cluster.views.iter().map(|view| &view.layout).max_by_key(|layout| layout.id()).unwrap();
@@ -34,7 +34,7 @@ pub(super) fn apply_layout(cluster: &mut TestCluster, at: usize, layout: &Layout
     }
 }
 
-/// Lets partitions move until nothing does any more.
+/// Runs the cluster until no running node has a move in progress. Panics after 300 s of virtual time.
 pub(super) fn finish_rebalance(cluster: &mut TestCluster) {
     for _ in 0..1_200 {
         cluster.advance(Duration::from_millis(250));
@@ -47,7 +47,7 @@ pub(super) fn finish_rebalance(cluster: &mut TestCluster) {
     panic!("it never ends: {moves:#?}");
 }
 
-/// Nodes of which the first three own everything.
+/// Returns a cluster of `nodes` nodes in which the first three own every partition.
 pub(super) fn three_owners_of(nodes: u16) -> TestCluster {
     let mut cluster = TestCluster::new(nodes, 3, Durability::Os);
     change_layout(&mut cluster, &[0, 1, 2]);
@@ -63,7 +63,7 @@ pub(super) fn owners(cluster: &TestCluster, at: usize, partition: PartitionId) -
 }
 
 #[test]
-fn partition_moves_with_all_that_it_has_and_leaves_nothing_behind() {
+fn move_transfers_all_items_and_drops_old_copy() {
     let mut cluster = three_owners_of(4);
     let keys: Vec<_> = (0..40).map(|at| address(&format!("k{at}"))).collect();
     for (id, key) in (1..).zip(&keys) {
@@ -81,9 +81,10 @@ fn partition_moves_with_all_that_it_has_and_leaves_nothing_behind() {
     assert!(shard(&cluster, 3).counters().transfer_received_items >= 40, "they came in pages");
 }
 
-/// Membership is an administrator's word: a node that does not answer keeps what it owns, however long.
+/// I10 (failures do not move data): only an administrator changes ownership, so an unreachable node keeps its
+/// partitions indefinitely.
 #[test]
-fn rule_10_unreachability_moves_nothing() {
+fn i10_unreachable_node_keeps_its_partitions() {
     let mut cluster = three_owners_of(4);
     let before: Vec<_> = (0..8).map(|at| shard(&cluster, 0).replica_config(PartitionId::new(at)).clone()).collect();
     cluster.crash(2);
@@ -98,7 +99,7 @@ fn rule_10_unreachability_moves_nothing() {
 }
 
 #[test]
-fn one_absent_owner_does_not_stop_the_others() {
+fn move_completes_with_one_owner_unreachable() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -107,17 +108,17 @@ fn one_absent_owner_does_not_stop_the_others() {
     finish_rebalance(&mut cluster);
     assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 3]);
     assert_eq!(cluster.stored_item(3, &k), cluster.stored_item(0, &k));
-    // It comes back to a cluster that has moved on: it learns that, and gives back what it held.
+    // After its restart, n3 learns of the move and drops its partitions.
     cluster.boot(2, false);
     finish_rebalance(&mut cluster);
     assert!(cluster.nodes[2].disk.partitions.is_empty());
     assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), ["v"]);
 }
 
-/// A node is added while a member is off, and stays so: nobody had ever reached that one, so nobody went on without it,
-/// and it never vouched for the new disk.
+/// Regression test. A node is added while a member stays down. Processes that had never connected to that member did
+/// not proceed without it, and the member never replied to the new node's epoch check.
 #[test]
-fn node_is_added_while_a_member_is_off() {
+fn node_is_added_while_a_member_is_down() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -133,10 +134,11 @@ fn node_is_added_while_a_member_is_off() {
     assert!(cluster.stored_item(3, &k) == cluster.stored_item(0, &k) && !shard(&cluster, 3).is_unverified());
 }
 
-/// The one that is off stays an owner beside the new one, whose disk is in doubt until both have met. Were the
-/// partition opened to the new one, strict reads would have one answer of two for as long as the other is away.
+/// The new layout contains a node that is down and a new node, which stays unverified until the two have connected. If
+/// that replica set became pending, strict reads would get only one of two required replies from it until the first
+/// node returned.
 #[test]
-fn partition_is_not_opened_to_a_newcomer_that_would_not_count_in_it() {
+fn move_waits_if_pending_set_would_lack_read_quorum() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -163,9 +165,9 @@ fn two_joining_owners_do_not_wait_for_each_other() {
     assert!([3, 4].iter().all(|at| cluster.stored_item(*at, &k) == cluster.stored_item(0, &k)));
 }
 
-/// Two administrators who do not know of each other: the greater layout is what all end with.
+/// Two administrators change the layout concurrently. All nodes converge on the layout with the greater ID.
 #[test]
-fn two_changes_at_once_end_as_one() {
+fn concurrent_layout_changes_converge() {
     let mut cluster = three_owners_of(5);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -196,7 +198,7 @@ fn two_changes_at_once_end_as_one() {
 }
 
 #[test]
-fn a_write_begun_before_the_move_ends_after_it_with_one_dot() {
+fn write_that_spans_a_move_gets_one_dot() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.budget_ms = 60_000;
@@ -214,10 +216,10 @@ fn a_write_begun_before_the_move_ends_after_it_with_one_dot() {
     }
 }
 
-/// It could not be reached while the others settled without it. What only it had is nobody's promise, but no reason to
-/// throw it away.
+/// The move completes while an old owner is down. A write that only this owner has is not guaranteed to survive, but it
+/// should not be discarded either.
 #[test]
-fn owner_that_was_away_gives_what_only_it_has_before_it_leaves() {
+fn returning_owner_hands_over_unique_writes_before_leaving() {
     for broken in [None, Some(InjectedBug::DropBeforeLastExchange)] {
         let mut cluster = three_owners_of(4);
         let k = address("k");
@@ -240,9 +242,10 @@ fn owner_that_was_away_gives_what_only_it_has_before_it_leaves() {
     }
 }
 
-/// Nobody who has the item is left, and none of them would take it back: neither may whoever came after them.
+/// All owners have purged the item and would reject a late copy of it. A node that becomes an owner afterward must
+/// reject it too.
 #[test]
-fn a_new_owner_refuses_what_was_purged_before_it_came() {
+fn new_owner_rejects_value_purged_before_it_joined() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     let first = cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
@@ -271,7 +274,7 @@ pub(super) fn joint_phase_exchanges(cluster: &TestCluster) -> Box<dyn Fn(&Packet
 }
 
 #[test]
-fn a_hint_for_a_former_owner_finds_the_present_ones() {
+fn hint_for_former_owner_is_redirected_to_current_owners() {
     let KeyFixture { mut cluster, k, owners: before, .. } = five_nodes();
     let lost = before[2];
     cluster.crash(lost);
@@ -288,9 +291,9 @@ fn a_hint_for_a_former_owner_finds_the_present_ones() {
     }
 }
 
-/// A disk that was lost has forgotten what its node owns, too.
+/// A node that loses its disk also loses its replica configurations.
 #[test]
-fn owner_that_lost_its_disk_is_told_what_it_owns_and_is_not_believed_before_it_has_it() {
+fn owner_with_lost_disk_relearns_ownership_and_is_unverified_until_synced() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -315,11 +318,11 @@ fn owner_that_lost_its_disk_is_told_what_it_owns_and_is_not_believed_before_it_h
     assert!(shard(&cluster, 1).moves().iter().all(|of| of.role != ReplicaRole::Learner));
 }
 
-/// The others told a node with a new disk that it owns a partition only when its disk was believed already. Then the
-/// process was started again, its disk was found to be the one that it had left, and it was believed: without a write
-/// that one other owner alone still had (seed 5100010160).
+/// Regression test for seed 5100010160. A node with a new disk learned that it owned a partition only after the disk
+/// had been verified. After a restart, the disk passed the epoch check and the partition counted toward R, although it
+/// lacked a write that only one other owner still had.
 #[test]
-fn rule_4_a_partition_that_was_forgotten_is_in_doubt_over_restarts_until_it_is_compared() {
+fn i4_lost_partition_stays_unverified_across_restarts_until_synced() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -345,9 +348,10 @@ fn rule_4_a_partition_that_was_forgotten_is_in_doubt_over_restarts_until_it_is_c
     assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(0, &k));
 }
 
-/// Its filling ended, with nobody to ask yet, and wrote "whole" over the doubt that was waiting for its fsync.
+/// Regression test: a partition transfer that had no source yet ended and marked the partition as complete, overwriting
+/// an unverified mark that was waiting for its fsync.
 #[test]
-fn rule_4_a_doubt_that_is_being_written_down_outlasts_the_end_of_the_filling() {
+fn i4_end_of_transfer_keeps_pending_unverified_mark() {
     let mut cluster = three_owners_of(4);
     cluster.crash(1);
     (cluster.nodes[1].disk, cluster.nodes[1].hold_fsync) = (TestDisk::default(), true);
@@ -360,9 +364,10 @@ fn rule_4_a_doubt_that_is_being_written_down_outlasts_the_end_of_the_filling() {
     assert!(shard(&cluster, 1).local.unverified.contains_key(&partition));
 }
 
-/// Whoever goes by other owners applies nothing, and is not counted: its copy may be compared with nobody any more.
+/// H1 (configurations must match). A replica whose configuration differs from the request's applies nothing and does
+/// not count toward the quorum, because its copy may never take part in another exchange.
 #[test]
-fn an_answer_under_another_name_does_not_count() {
+fn replica_with_different_config_does_not_count_toward_quorum() {
     for broken in [None, Some(InjectedBug::AnswerUnderAnyName)] {
         let mut cluster = three_owners_of(4);
         let k = address("k");
@@ -370,7 +375,7 @@ fn an_answer_under_another_name_does_not_count() {
         cluster.crash(0);
         change_layout(&mut cluster, &[1, 2, 3]);
         finish_rebalance(&mut cluster);
-        // It comes back, and is told of nothing.
+        // n1 restarts with its old view and receives no replica configurations.
         cluster.views[0] = old;
         cluster.drop_filter =
             Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::ReplicaConfig | Kind::ReplicaConfigReply)));
@@ -394,7 +399,7 @@ fn an_answer_under_another_name_does_not_count() {
 
 /// Two of three owners silently lose a value during a move.
 #[test]
-fn value_that_one_settled_owner_alone_has_does_not_hold_up_a_move() {
+fn value_on_only_one_current_owner_does_not_block_move() {
     let mut cluster = three_owners_of(5);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -416,17 +421,17 @@ fn value_that_one_settled_owner_alone_has_does_not_hold_up_a_move() {
     assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), ["v"]);
 }
 
-/// A node that has kept a hint for an owner becomes one itself. What it keeps may be older than the delete, and is on
-/// its way: it must not be the one that forgets the delete.
+/// A fallback becomes an owner while it still has a hint for another owner. The undelivered hint may be older than a
+/// delete, so the node must not purge the tombstone.
 #[test]
-fn rule_8_an_owner_that_keeps_a_hint_itself_does_not_purge() {
+fn i8_owner_with_undelivered_hint_does_not_purge() {
     for broken in [None, Some(InjectedBug::ReportUndrained)] {
         let KeyFixture { mut cluster, k, owners: before, fallbacks } = five_nodes();
         let (away, fallback) = (before[2], fallbacks[0]);
         cluster.crash(away);
         cluster.put(before[0], &PutRequest { w: 3, ..sloppy_put(&k, 1, "old", &Bytes::new()) }).unwrap_put();
         assert_eq!(cluster.nodes[fallback].disk.hints().len(), 1);
-        // Its hint does not get home for now.
+        // Block the delivery of the hint.
         let (from, to) = (fallback, away);
         cluster.drop_filter =
             Box::new(move |packet| packet.frame.kind() == Some(Kind::Merge) && (packet.from, packet.to) == (from, to));
@@ -448,7 +453,8 @@ fn rule_8_an_owner_that_keeps_a_hint_itself_does_not_purge() {
     }
 }
 
-/// Who begins with one node has three copies when there are three, and none is lost on the way back (H14).
+/// H14 (quorums fit the replica set): a single-node cluster has three copies once it has three nodes, and loses no item
+/// when it shrinks again.
 #[test]
 fn cluster_grows_from_one_node_to_three_and_back() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
@@ -470,9 +476,9 @@ fn cluster_grows_from_one_node_to_three_and_back() {
     }
 }
 
-/// A node that is filled is started again in the middle: it goes on where it was.
+/// A node that restarts while receiving a partition transfer resumes from its stored cursor.
 #[test]
-fn filling_goes_on_where_the_last_process_was() {
+fn partition_transfer_resumes_after_restart() {
     let mut cluster = three_owners_of(4);
     let item = |sort: usize| {
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
@@ -484,7 +490,7 @@ fn filling_goes_on_where_the_last_process_was() {
     }
     let pages = Rc::new(RefCell::new(Vec::new()));
     let asked = pages.clone();
-    // After the second page nobody answers.
+    // Drop all frames after the second page.
     cluster.drop_filter = Box::new(move |packet| {
         let mut asked = asked.borrow_mut();
         if packet.frame.kind() == Some(Kind::Page) && packet.from == 3 {
@@ -514,7 +520,7 @@ fn filling_goes_on_where_the_last_process_was() {
     let first = pages.borrow().iter().find(|page| page.partition == partition).unwrap().after.clone();
     assert_eq!(first, after);
     assert!((0..120).all(|sort| cluster.stored_item(3, &item(sort)) == cluster.stored_item(0, &item(sort))));
-    // All of it is here: one more start asks for nothing.
+    // The transfer is complete, so another restart requests no pages.
     cluster.crash(3);
     pages.borrow_mut().clear();
     cluster.boot(3, false);

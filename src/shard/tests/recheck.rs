@@ -55,7 +55,7 @@ fn unverified_replica_repeats_the_exchange_with_a_partner_that_has_changed() {
         cluster.inject_bug(bug);
         run_exchanges(&mut cluster);
 
-        // Node 0 answers the recheck, but no new exchange with it can complete.
+        // Node 0 replies to the recheck, but no new exchange with it can complete.
         cluster.drop_filter = Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::Merge | Kind::Keys)));
         restart(&mut cluster, 0);
         cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_failure();

@@ -1,4 +1,4 @@
-//! Limits, roles of nodes, slow disks and peers, and frames that make no sense.
+//! Tests of request limits, forwarding, slow disks, slow peers and invalid frames.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn no_context() -> Bytes {
 }
 
 #[test]
-fn sixty_fifth_version_is_refused_with_the_way_out() {
+fn sixty_fifth_sibling_is_rejected_with_remedy() {
     let mut cluster = three_nodes();
     let k = address("k");
     for n in 0..VERSIONS_MAX {
@@ -36,7 +36,7 @@ fn sixty_fifth_version_is_refused_with_the_way_out() {
 }
 
 #[test]
-fn value_over_the_limit_is_refused_with_the_limit() {
+fn oversized_value_is_rejected_and_error_names_limit() {
     let mut cluster = three_nodes();
     let failure = cluster.put(0, &put_request(&address("k"), 1, &"x".repeat(10_001), &no_context())).unwrap_failure();
     assert_eq!(failure.code, FailureCode::TooLarge);
@@ -44,7 +44,7 @@ fn value_over_the_limit_is_refused_with_the_limit() {
 }
 
 #[test]
-fn quorums_out_of_range_are_refused() {
+fn out_of_range_quorums_are_rejected() {
     let mut cluster = three_nodes();
     let k = address("k");
     let failure = cluster.put(0, &PutRequest { w: 4, ..put_request(&k, 1, "v", &no_context()) }).unwrap_failure();
@@ -55,7 +55,7 @@ fn quorums_out_of_range_are_refused() {
 }
 
 #[test]
-fn forged_and_foreign_contexts_are_refused() {
+fn forged_and_foreign_contexts_are_rejected() {
     let mut cluster = three_nodes();
     let (k, l) = (address("k"), address("l"));
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
@@ -72,7 +72,7 @@ fn forged_and_foreign_contexts_are_refused() {
 }
 
 #[test]
-fn any_node_takes_any_request() {
+fn any_node_accepts_requests_for_any_key() {
     let mut cluster = TestCluster::new(5, 3, Durability::Os);
     for n in 0..40_u16 {
         let k = address(&n.to_string());
@@ -86,7 +86,7 @@ fn any_node_takes_any_request() {
 }
 
 #[test]
-fn relay_asks_the_next_owner_when_one_goes_down() {
+fn forwarder_tries_next_owner_when_first_goes_down() {
     let mut cluster = TestCluster::new(4, 3, Durability::Os);
     for n in 0..20_u16 {
         let k = address(&n.to_string());
@@ -104,7 +104,7 @@ fn relay_asks_the_next_owner_when_one_goes_down() {
 }
 
 #[test]
-fn operations_on_an_item_that_is_being_read_go_on_in_order() {
+fn operations_waiting_on_one_disk_read_resume_in_order() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
@@ -126,12 +126,12 @@ fn operations_on_an_item_that_is_being_read_go_on_in_order() {
 }
 
 #[test]
-fn silent_peer_is_hedged_and_then_avoided() {
+fn unresponsive_peer_is_hedged_and_then_avoided() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
     cluster.get(0, &k, 2).unwrap_get();
-    // The peer that n1 asks first falls silent without going down.
+    // The peer that n1 queries first stops responding while its link stays up.
     let id = cluster.send_get(0, &k, 2);
     let silent = cluster.network.front().unwrap().to;
     cluster.drop_filter = Box::new(move |packet: &Packet| packet.to == silent);
@@ -152,7 +152,7 @@ fn silent_peer_is_hedged_and_then_avoided() {
 }
 
 #[test]
-fn frame_for_another_layout_is_stale_and_applied_nowhere() {
+fn frame_with_mismatched_config_is_not_applied() {
     let mut cluster = three_nodes();
     let k = address("k");
     let record = {
@@ -170,7 +170,7 @@ fn frame_for_another_layout_is_stale_and_applied_nowhere() {
 }
 
 #[test]
-fn late_duplicated_and_unasked_answers_are_ignored() {
+fn late_duplicate_and_unsolicited_replies_are_ignored() {
     let mut cluster = three_nodes();
     let k = address("k");
     let id = cluster.send_put(0, &put_request(&k, 1, "v", &no_context()));
@@ -191,7 +191,7 @@ fn late_duplicated_and_unasked_answers_are_ignored() {
 }
 
 #[test]
-fn stopping_shard_refuses_clients_and_still_serves_peers() {
+fn stopping_shard_rejects_clients_and_still_serves_peers() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.nodes[0].shard.as_mut().unwrap().start_shutdown();
@@ -202,9 +202,10 @@ fn stopping_shard_refuses_clients_and_still_serves_peers() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// I12: whatever an authenticated peer sends, of whatever kind, the shard stays up and its items stay.
+    /// I12 (input cannot crash a node): arbitrary frames from an authenticated peer neither crash a shard nor destroy
+    /// its items.
     #[test]
-    fn rule_12_no_frame_of_a_peer_stops_a_shard(
+    fn i12_arbitrary_peer_frames_do_not_crash_shard(
         frames in prop::collection::vec(
             (any::<u8>(), any::<u64>(), prop::collection::vec(any::<u8>(), 0..200), any::<bool>()),
             1..40,
@@ -224,8 +225,8 @@ proptest! {
         prop_assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), ["v"]);
     }
 
-    /// Random requests, losses, crashes and restarts: every request is answered once, and what was acknowledged is
-    /// present or was replaced by a write that had seen it.
+    /// Under random requests, frame loss and restarts, every request gets exactly one response. Every acknowledged
+    /// write stays readable until it is replaced by a write whose context covers it.
     #[test]
     fn acknowledged_writes_survive_losses_and_restarts(
         steps in prop::collection::vec((0_u8..10, 0_usize..3, 0_u8..3, any::<bool>()), 1..120),
@@ -266,7 +267,8 @@ proptest! {
                     (0..3).for_each(|node| cluster.complete_disk_reads(node));
                     cluster.deliver_all();
                     let replaced: Vec<String> = if flag { visible[key].iter().cloned().collect() } else { Vec::new() };
-                    // Stored somewhere at least, so what its client had seen may be replaced from here on.
+                    // Even a failed put may be stored on some replica, so the values in its context may now be
+                    // replaced.
                     acknowledged[key].retain(|write| !replaced.contains(write));
                     if let super::cluster::Response::Put(_) = cluster.wait_response(id) {
                         acknowledged[key].insert(n.to_string());

@@ -1,4 +1,4 @@
-//! Scans list every acknowledged item, whoever is asked and whoever owns it just now, or say that they cannot.
+//! Tests of scans. Through any node, and also during a move, a scan either lists every acknowledged item or fails.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, ScanRequest};
 use super::cluster::{Response, TestCluster, address, put_request};
 use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
 
-/// All items, as a client goes through them, in pages of two.
+/// Lists all items through `node` like a client, in pages of two.
 fn list(cluster: &mut TestCluster, node: usize) -> Result<Vec<Address>, Failure> {
     let (mut listing, mut found) = (Listing::new(&cluster.views[0].layout, None), Vec::new());
     loop {
@@ -29,7 +29,8 @@ fn list(cluster: &mut TestCluster, node: usize) -> Result<Vec<Address>, Failure>
     }
 }
 
-/// Forty items in the order of a scan, each of which one of the first three nodes has missed.
+/// Writes forty items, each of which is missed by one of the first three nodes, and returns their addresses in scan
+/// order.
 fn write_with_gaps(cluster: &mut TestCluster) -> Vec<Address> {
     let mut items: Vec<_> = (0..40).map(|at| address(&format!("k{at}"))).collect();
     for (at, item) in items.iter().enumerate() {
@@ -42,7 +43,7 @@ fn write_with_gaps(cluster: &mut TestCluster) -> Vec<Address> {
 }
 
 #[test]
-fn what_one_owner_lacks_is_listed_once_and_in_order() {
+fn items_missing_on_one_owner_are_listed_once_and_in_order() {
     let mut cluster = three_owners_of(4);
     let items = write_with_gaps(&mut cluster);
     for node in 0..4 {
@@ -50,9 +51,10 @@ fn what_one_owner_lacks_is_listed_once_and_in_order() {
     }
 }
 
-/// By the owners of the layout an export would fail for as long as the move takes, or list what one of them has.
+/// If a scan used the layout's owners instead of the current ones, an export would fail during the entire move or list
+/// only one owner's items.
 #[test]
-fn partition_on_the_move_is_listed_by_those_who_own_it_now() {
+fn scan_during_move_uses_current_owners() {
     for wanted in [&[3, 4, 5][..], &[0]] {
         let mut cluster = three_owners_of(6);
         let items = write_with_gaps(&mut cluster);
@@ -66,9 +68,10 @@ fn partition_on_the_move_is_listed_by_those_who_own_it_now() {
     }
 }
 
-/// Two of three lists are counted as having every acknowledged item among them: one that may lack some would hide them.
+/// A scan relies on any two of three owners together having every acknowledged item. Counting an unverified owner could
+/// hide items.
 #[test]
-fn too_few_owners_that_count_are_an_error_and_not_a_short_list() {
+fn scan_fails_without_quorum_of_verified_owners() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     cluster.nodes[2].shard.as_mut().unwrap().set_unverified(true);
     cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.from == 1);

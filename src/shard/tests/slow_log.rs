@@ -1,4 +1,4 @@
-//! Accounts of slow requests: where their time went, and that there are not too many.
+//! Tests of the slow-request log: the timing breakdown of its entries and its rate limit.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn take_entries(cluster: &mut TestCluster) -> Vec<SlowRequest> {
     cluster.nodes[0].shard.as_mut().unwrap().take_slow_requests()
 }
 
-/// The one account there is.
+/// Drains node 0's slow-request log and returns its only entry.
 fn take_single_entry(cluster: &mut TestCluster) -> SlowRequest {
     let mut found = take_entries(cluster);
     assert_eq!(found.len(), 1, "{found:?}");
@@ -38,7 +38,7 @@ fn peer_timing(at: u16, sent: Option<u64>, replied: Option<u64>) -> PeerTiming {
     PeerTiming { peer: PeerIndex::new(at), sent: sent.map(ms), replied: replied.map(ms) }
 }
 
-/// The peers of an account by their place in the layout.
+/// Returns the peer timings of a slow-request entry, sorted by peer index.
 fn sorted_peers(entry: &SlowRequest) -> Vec<PeerTiming> {
     let mut peers = entry.peers.clone();
     peers.sort_by_key(|peer| peer.peer);
@@ -46,7 +46,7 @@ fn sorted_peers(entry: &SlowRequest) -> Vec<PeerTiming> {
 }
 
 #[test]
-fn slow_put_tells_its_own_copy_each_replica_and_the_fsync_apart() {
+fn slow_put_logs_local_read_fsync_and_replica_times() {
     let mut cluster = three_nodes(Durability::Sync);
     cluster.nodes[0].hold_fsync = true;
     cluster.nodes[0].disk.slow = true;
@@ -77,7 +77,7 @@ fn slow_put_tells_its_own_copy_each_replica_and_the_fsync_apart() {
 }
 
 #[test]
-fn slow_get_tells_who_did_not_answer() {
+fn slow_get_logs_replica_that_did_not_reply() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
@@ -94,7 +94,7 @@ fn slow_get_tells_who_did_not_answer() {
 }
 
 #[test]
-fn owner_that_is_down_is_not_asked_and_that_is_told() {
+fn owner_that_is_down_is_logged_as_not_queried() {
     let mut cluster = three_nodes(Durability::Os);
     cluster.crash(2);
     cluster.nodes[0].disk.slow = true;
@@ -109,7 +109,7 @@ fn owner_that_is_down_is_not_asked_and_that_is_told() {
 }
 
 #[test]
-fn request_that_was_passed_on_tells_to_whom_and_one_that_came_too_late_how_long_it_waited() {
+fn forwarded_request_logs_peer_and_expired_request_logs_queue_time() {
     let mut cluster = TestCluster::new(4, 3, Durability::Os);
     let layout = cluster.views[0].layout.clone();
     let is_foreign = |key: &String| {
@@ -141,7 +141,7 @@ fn request_that_was_passed_on_tells_to_whom_and_one_that_came_too_late_how_long_
 }
 
 #[test]
-fn accounts_are_bounded_and_those_left_out_are_counted() {
+fn slow_log_is_rate_limited_and_counts_suppressed_entries() {
     let mut cluster = three_nodes(Durability::Os);
     cluster.nodes[0].disk.slow = true;
     let slow = |cluster: &mut TestCluster, count: usize| {

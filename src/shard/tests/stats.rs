@@ -1,4 +1,4 @@
-//! What operators are told: times by the clock that was handed in, and every end of a request counted once.
+//! Tests of request stats: latencies are measured with the caller's clock, and each request's outcome is counted once.
 
 #![expect(clippy::disallowed_types, reason = "histograms report their sums as fractions")]
 
@@ -18,14 +18,14 @@ fn request_stats(cluster: &TestCluster) -> &RequestStats {
     cluster.nodes[0].shard.as_ref().unwrap().request_stats()
 }
 
-/// How many values are not above a bound, as shown to people.
+/// Returns the cumulative count of the histogram bucket whose upper bound, in exported units, is `bound`.
 fn count_up_to<S: Scale>(histogram: &Histogram<S>, bound: f64) -> u64 {
     let found = histogram.cumulative().find(|(at, _)| (at - bound).abs() < 1e-9);
     found.unwrap_or_else(|| panic!("{bound} is no bound of the scale")).1
 }
 
 #[test]
-fn put_is_measured_from_the_request_to_its_answer_and_by_replica() {
+fn put_records_latency_and_round_trip_per_replica() {
     let mut cluster = three_nodes();
     let id = cluster.send_put(0, &put_request(&address("k"), 1, "v", &Bytes::new()));
     cluster.advance(Duration::from_millis(5));
@@ -41,7 +41,7 @@ fn put_is_measured_from_the_request_to_its_answer_and_by_replica() {
 }
 
 #[test]
-fn get_is_measured_and_its_versions_counted() {
+fn get_records_latency_and_version_count() {
     let mut cluster = three_nodes();
     let k = address("k");
     for (id, value) in [(1, "a"), (2, "b")] {
@@ -61,7 +61,7 @@ fn get_is_measured_and_its_versions_counted() {
 }
 
 #[test]
-fn failed_request_is_counted_by_its_code_and_has_no_time() {
+fn failed_request_is_counted_by_code_without_latency() {
     let mut cluster = three_nodes();
     cluster.drop_filter = Box::new(|_| true);
     let put = cluster.send_put(0, &put_request(&address("k"), 1, "v", &Bytes::new()));

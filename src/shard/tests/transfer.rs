@@ -1,4 +1,5 @@
-//! A new disk is filled in pages, whatever comes in between: item by item it would take hours.
+//! Tests that a new disk is restored by partition transfer even if pages are delayed or lost. Repairing it item by item
+//! would take hours.
 
 use std::time::Duration;
 
@@ -9,15 +10,15 @@ use quorate_protocol::wire::Kind;
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request};
 use crate::Shard;
 
-/// Of one key: nine pages.
+/// The number of test items. They share one key and fill nine transfer pages.
 const ITEMS: u64 = 240;
 
 fn shard(cluster: &TestCluster, at: usize) -> &Shard {
     cluster.nodes[at].shard.as_ref().unwrap()
 }
 
-/// Node 2 comes back with nothing. Pages with items take as many tenths of a second as `delay` says by their number.
-/// How many items came in pages, and how many were given one by one.
+/// Restarts node 2 with an empty disk and delays the nth non-empty transfer page by `delay(n)` tenths of a second.
+/// Returns the numbers of items restored by partition transfer and by anti-entropy.
 fn restore(delay: impl Fn(u32) -> u32) -> (u64, u64) {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     for sort in 0..ITEMS {
@@ -44,22 +45,22 @@ fn restore(delay: impl Fn(u32) -> u32) -> (u64, u64) {
 }
 
 #[test]
-fn owners_do_not_give_item_by_item_what_is_coming_in_pages() {
+fn anti_entropy_sends_no_items_during_partition_transfer() {
     assert_eq!(restore(|_| 10), (ITEMS, 0));
 }
 
 #[test]
-fn page_that_comes_after_it_was_asked_for_again_is_not_the_end() {
+fn page_arriving_after_its_retry_does_not_end_transfer() {
     assert_eq!(restore(|page| if page == 2 { 35 } else { 10 }).0, ITEMS);
 }
 
 #[test]
-fn pages_that_are_lost_now_and_then_do_not_add_up() {
+fn occasional_page_losses_do_not_abort_transfer() {
     assert_eq!(restore(|page| if page % 2 == 0 { 1_000 } else { 1 }).0, ITEMS);
 }
 
 #[test]
-fn partitions_whose_owners_are_away_hold_up_no_others() {
+fn transfer_from_unreachable_owner_does_not_block_other_partitions() {
     let mut cluster = TestCluster::new(3, 2, Durability::Os);
     let items: Vec<Address> = (0..200).map(|key| address(&format!("k{key}"))).collect();
     for (id, item) in (1..).zip(&items) {

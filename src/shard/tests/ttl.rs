@@ -1,4 +1,4 @@
-//! Values that are over some time: what readers see, and what becomes of them.
+//! Tests of values with a TTL: their visibility to reads, their conversion to tombstones, and their purge.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::{DiskLevel, DiskSpace};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A value that is over after a time.
+/// Returns a put request with W = 3 for a value that expires after `ttl`.
 fn put_with_ttl(cluster: &TestCluster, address: &Address, id: u128, value: &str, ttl: Duration) -> PutRequest {
     let expires_at = Expiry::after(ttl, cluster.now.wall_time).unwrap();
     PutRequest { expires_at, w: 3, ..put_request(address, id, value, &Bytes::new()) }
@@ -27,7 +27,7 @@ fn read_values(cluster: &mut TestCluster, at: usize, address: &Address) -> Vec<S
     values(&cluster.get(at, address, 2).unwrap_get())
 }
 
-/// How often owners have made tombstones of what was over.
+/// Returns the number of expired values that the running nodes have converted to tombstones.
 fn expired_count(cluster: &TestCluster) -> u64 {
     (0..cluster.nodes.len())
         .filter(|at| cluster.nodes[*at].shard.is_some())
@@ -35,10 +35,10 @@ fn expired_count(cluster: &TestCluster) -> u64 {
         .sum()
 }
 
-/// A read of something that was there hands out what its client has seen, so that a write with it replaces that and
-/// nothing that came meanwhile.
+/// A read of an expired value still returns a context, so that the next write replaces the expired value but no
+/// concurrent write.
 #[test]
-fn value_is_shown_until_its_end_and_its_context_after_it() {
+fn read_after_expiry_returns_context_but_no_value() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("session");
     let put = put_with_ttl(&cluster, &k, 1, "alice", MINUTE);
@@ -75,7 +75,7 @@ fn expired_value_becomes_a_tombstone_and_is_purged() {
 }
 
 #[test]
-fn siblings_end_one_by_one_and_others_stay() {
+fn siblings_expire_independently() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     for (id, value, ttl) in [(1, "short", MINUTE), (2, "long", 20 * MINUTE)] {
@@ -96,7 +96,7 @@ fn siblings_end_one_by_one_and_others_stay() {
 }
 
 #[test]
-fn value_written_without_an_end_has_none_whatever_the_one_before_had() {
+fn put_without_ttl_does_not_inherit_previous_expiry() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     let put = put_with_ttl(&cluster, &k, 1, "short", MINUTE);
@@ -106,9 +106,10 @@ fn value_written_without_an_end_has_none_whatever_the_one_before_had() {
     assert_eq!((expired_count(&cluster), read_values(&mut cluster, 1, &k)), (0, vec!["stays".to_owned()]));
 }
 
-/// The door of a node counts a ttl from its own clock, so a retry comes with a later end.
+/// A node converts a TTL to an expiry time with its own clock, so a retry has a later expiry time than the first
+/// attempt.
 #[test]
-fn retry_does_not_prolong_the_first_attempt() {
+fn retry_does_not_extend_expiry() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     let first = put_with_ttl(&cluster, &k, 1, "v", MINUTE);
@@ -120,7 +121,7 @@ fn retry_does_not_prolong_the_first_attempt() {
 }
 
 #[test]
-fn value_that_comes_after_its_item_expired_and_was_purged_is_refused() {
+fn late_frames_for_expired_and_purged_item_are_rejected() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     let old = cluster.send_put(0, &put_request(&k, 1, "without end", &Bytes::new()));
@@ -136,7 +137,7 @@ fn value_that_comes_after_its_item_expired_and_was_purged_is_refused() {
     cluster.purge();
     let location = locate(&cluster, &k);
     assert!((0..3).all(|at| !cluster.nodes[at].disk.items.contains_key(&location)));
-    // What it had replaced does not come back in its place, nor does it itself.
+    // Neither the expired value nor the value that it replaced may reappear.
     for packet in [late, later] {
         cluster.deliver(packet);
         cluster.deliver_all();
@@ -144,10 +145,10 @@ fn value_that_comes_after_its_item_expired_and_was_purged_is_refused() {
     }
 }
 
-/// An owner that has missed the last write of an item expires what it has. By its time of today its tombstone would
-/// have been the last write.
+/// An owner that missed the latest write to an LWW item expires its older value. If the tombstone had the current time
+/// as its timestamp, it would win over the newer write.
 #[test]
-fn end_of_a_value_is_no_later_than_what_replaced_it_where_the_last_write_wins() {
+fn expiry_of_stale_lww_value_does_not_delete_newer_write() {
     let mut cluster = three_nodes(Durability::Os);
     let k = table_address("latest", "k");
     let put = put_with_ttl(&cluster, &k, 1, "short", MINUTE);
@@ -159,7 +160,7 @@ fn end_of_a_value_is_no_later_than_what_replaced_it_where_the_last_write_wins() 
     cluster
         .put(other, &PutRequest { mode: WriteMode::Replace, ..put_request(&k, 2, "stays", &Bytes::new()) })
         .unwrap_put();
-    // It hears nothing, and does not ask either.
+    // Isolate the stale owner in both directions.
     cluster.drop_filter = Box::new(move |packet: &Packet| packet.to == behind || packet.from == behind);
     cluster.jump_time(MINUTE + HLC_AHEAD_MAX + Duration::from_secs(1));
     assert_eq!(counters(&cluster, behind).values_expired, 1);
@@ -221,7 +222,7 @@ fn horizon_in_the_future_purges_tombstones_but_no_live_value() {
 
 /// The expiry index is on disk.
 #[test]
-fn what_ends_is_found_again_after_a_start() {
+fn values_expire_after_restart() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     let put = put_with_ttl(&cluster, &k, 1, "v", 60 * MINUTE);
@@ -237,7 +238,7 @@ fn what_ends_is_found_again_after_a_start() {
 }
 
 #[test]
-fn end_that_nobody_can_mean_is_refused() {
+fn expiry_in_past_or_beyond_limit_is_rejected() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     let at = |millis: u64| PutRequest {

@@ -10,7 +10,8 @@ use super::cluster::{Packet, TestCluster, address, put_request, values};
 use super::purge::{assert_values, counters, delete_request, find_packet, lose_record, restart};
 use crate::InjectedBug;
 
-/// An item written by so many processes, one after the other, and the frame of the first write to node 2.
+/// Overwrites an item `processes` times, restarting the coordinator before each write so that it uses a new actor.
+/// Returns the first write's merge request to node 2.
 fn written_by(cluster: &mut TestCluster, k: &Address, processes: usize) -> Packet {
     let mut first = None;
     for id in 0..processes {
@@ -55,10 +56,10 @@ fn entries_below_the_horizon_are_pruned_by_all_owners() {
     assert_converged(&cluster, &[k]);
 }
 
-/// An entry goes up to a write that was replaced, and an earlier sibling of its actor may stand beside it. That one
-/// stays when the entry goes, and goes when it is replaced itself.
+/// A version vector entry for a replaced write can also cover an earlier sibling from the same actor. That sibling must
+/// survive the pruning of the entry and must still be replaceable.
 #[test]
-fn rule_13_a_sibling_below_a_pruned_entry_stays_until_it_is_replaced() {
+fn i13_sibling_below_pruned_entry_stays_until_replaced() {
     let mut cluster = three_nodes(Durability::Sync);
     let k = address("k");
     let request_id = cluster.send_put(0, &put_request(&k, 1_001, "spared", &Bytes::new()));
@@ -66,7 +67,7 @@ fn rule_13_a_sibling_below_a_pruned_entry_stays_until_it_is_replaced() {
     cluster.deliver_all();
     let spared = cluster.wait_response(request_id).unwrap_put().dot;
     let mut token = Bytes::new();
-    // Each replaces the one before, which is all that its client has seen.
+    // Each write's context contains only the previous write.
     for id in 0..VECTOR_ENTRIES_KEPT + 4 {
         if id > 0 {
             cluster.crash(id % 2);
@@ -104,7 +105,7 @@ fn rule_13_a_sibling_below_a_pruned_entry_stays_until_it_is_replaced() {
 }
 
 #[test]
-fn rule_13_a_context_from_before_the_pruning_still_replaces_what_it_saw() {
+fn i13_context_from_before_pruning_still_replaces_its_versions() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     written_by(&mut cluster, &k, VECTOR_ENTRIES_KEPT + 4);
@@ -120,7 +121,7 @@ fn rule_13_a_context_from_before_the_pruning_still_replaces_what_it_saw() {
 }
 
 #[test]
-fn rule_13_nothing_is_pruned_while_an_owner_is_away() {
+fn i13_nothing_is_pruned_while_an_owner_is_down() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     written_by(&mut cluster, &k, VECTOR_ENTRIES_KEPT + 4);
@@ -153,7 +154,7 @@ fn vector_of_a_busy_key_stays_bounded_across_restarts() {
     assert_values(&mut cluster, &k, &["v"]);
 }
 
-/// The entries that cover the old values need the delete's timestamp, or they would be pruned at once.
+/// The entries that cover the old values need the delete's timestamp, or they would be pruned immediately.
 #[test]
 fn delete_of_old_values_survives_pruning_on_a_coordinator_that_lacks_them() {
     for bug in [None, Some(InjectedBug::KeepContextStamps)] {

@@ -1,12 +1,12 @@
-//! The failure detector's figures beside those of the crate foca, in one simulated world under the same seeds.
+//! Compares Quorate's failure detector with the `foca` crate, on the same simulated network and seeds.
 //!
 //! ```text
 //!   cargo bench -p quorate-sim --bench detector                   a few minutes on one core
-//!   cargo bench -p quorate-sim --bench detector -- --seeds 9      more seeds of the world with overloaded members
+//!   cargo bench -p quorate-sim --bench detector -- --seeds 9      more seeds for the 100-node scenarios
 //! ```
 //!
-//! Virtual time: the figures do not depend on the machine, only on the seeds. The scenarios are those of
-//! `quorate sim --detector`, without the 5,000 nodes: foca looks through all members for every piece of news.
+//! Time is virtual, so the results depend on the seeds and not on the machine. The scenarios are those of the
+//! simulator's `--detector` mode, except the one with 5,000 nodes: foca scans all members for every update.
 
 #![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
 
@@ -20,10 +20,10 @@ use self::foca::FocaDetector;
 
 #[derive(Debug, Parser)]
 struct Options {
-    /// Seeds of the worlds of 100 nodes, from 1.
+    /// Number of seeds, starting at 1, for the 100-node scenarios.
     #[arg(long, default_value_t = 3)]
     seeds: u64,
-    /// What cargo passes to every bench.
+    /// Ignored. Cargo passes this flag to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
 }

@@ -1,7 +1,7 @@
 //! Passes the requests and replies of the simulated clients to the black-box checker, `quorate_history`.
 //!
-//! Only [`is_within_tolerance`] and [`item_policy`] look at the cluster. Context tokens are treated as opaque. In a
-//! finding, a value is named by the operation that wrote it, and times are virtual microseconds.
+//! Only [`is_within_tolerance`] and [`item_policy`] inspect the cluster. Context tokens are treated as opaque. In a
+//! violation message, a value is identified by the operation that wrote it, and times are virtual microseconds.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Checkers 3 and 8: once everything is mended, all owners become equal, and then it is quiet.
+//! Checkers 3 (convergence) and 8 (termination): after all faults are healed, replicas converge and the cluster goes
+//! idle.
 //!
 //! All owners must have the same record of every item, and Merkle trees that match their disks. No hint may be left, no
 //! node may be unverified, and everything that was due when the faults ended must have been purged.
@@ -16,22 +17,23 @@ use crate::event::MS;
 use crate::node::{owners_of, shard_of};
 use crate::report::SimStats;
 
-/// Within so long of calm all owners are equal: a few rounds of the longest back-off, and the throttled search for
-/// rot.
+/// The time within which replicas must converge after all faults are healed. It allows for a few rounds of the longest
+/// backoff and for the throttled scrub.
 pub(crate) const CONVERGENCE_NS_MAX: u64 = 90_000 * MS;
-/// Bytes between nodes for each request and each copy, on average: an item with five values of the bulk lane. Generous,
-/// for what it must find is a loop between two nodes, and that passes any bound.
+/// The limit on average inter-node traffic per request and replica: the size of an item with five bulk-sized values. It
+/// can be generous, because it only has to detect message loops, which exceed any limit.
 const BYTES_PER_REQUEST_MAX: u64 = 400_000;
-/// Comparisons of one pair of owners in a quiet second at most: they are due every ten seconds, from either side.
+/// The maximum number of anti-entropy exchanges that one owner starts with another in an idle second. Each side starts
+/// one every ten seconds.
 const COMPARISONS_MAX: u64 = 1;
-/// Frames of one comparison of what is equal: a question and an answer.
+/// The number of frames in an anti-entropy exchange between identical replicas: a request and a reply.
 const FRAMES_PER_COMPARISON: u64 = 2;
-/// Bytes of one: headers, a root, and an incarnation.
+/// The size of an anti-entropy exchange between identical replicas: frame headers, a Merkle root and an incarnation.
 const BYTES_PER_COMPARISON: u64 = 120;
-/// What else may be sent in a quiet second: the last of something that went on until then.
+/// The number of extra frames tolerated in an idle second, for earlier work that is just finishing.
 const FRAMES_SLACK: u64 = 20;
 
-/// Checker 3: what is not equal yet, in words.
+/// Returns a description of the first unmet convergence condition, or `None` if the cluster has converged.
 pub(crate) fn find_divergence(sim: &SimCluster) -> Option<String> {
     pending_rebalance(sim)
         .or_else(|| outdated_node(sim))
@@ -43,11 +45,13 @@ pub(crate) fn find_divergence(sim: &SimCluster) -> Option<String> {
         .or_else(|| differing_tree(sim))
 }
 
-/// Every partition is owned as the newest layout wants it, all owners know that, and nobody else has any of it.
-/// Whoever was to leave has left.
+/// Describes unfinished rebalancing, or returns `None` if there is none.
+///
+/// Rebalancing is finished when all members have the same metadata, all leaving nodes have left, each partition is
+/// stored on exactly its owners in the newest layout, and their replica configurations match that layout.
 pub(crate) fn pending_rebalance(sim: &SimCluster) -> Option<String> {
     let layout = sim.layout();
-    // Who has not heard that a member has left asks it in vain, and says so to everybody.
+    // A node that has not learned of a removal keeps probing the removed member and gossips about the failures.
     let mut members = sim.nodes.iter().filter(|node| !node.removed);
     if members.next().is_some_and(|first| members.any(|node| node.metadata.digests() != first.metadata.digests())) {
         return Some("somebody has not heard of the last change yet".to_owned());
@@ -99,14 +103,15 @@ fn unpurged_item(sim: &SimCluster) -> Option<String> {
     })
 }
 
-/// Checker 3: once everything is mended, all owners become equal.
+/// Reports a violation if the replicas have not converged after all faults were healed (checker 3).
 pub(crate) fn check_convergence(sim: &mut SimCluster) {
     let Some(description) = find_divergence(sim) else { return };
     let message = format!("{} s after everything was mended {description}", CONVERGENCE_NS_MAX / 1_000_000_000);
     sim.report_violation(Checker::Convergence, message);
 }
 
-/// Returns a node that is still asking who has taken over a partition from removed owners.
+/// Describes a node with an unfinished move, such as one still looking for the successors of a partition's removed
+/// owners.
 fn outdated_node(sim: &SimCluster) -> Option<String> {
     sim.nodes.iter().zip(1..).find_map(|(node, number)| {
         let status = node.shards.iter().find_map(|it| it.shard.as_ref()?.moves().pop())?;
@@ -114,14 +119,14 @@ fn outdated_node(sim: &SimCluster) -> Option<String> {
     })
 }
 
-/// Every hint gets home.
+/// Describes a member that still stores hints, or returns `None` if all hints have been delivered.
 fn undelivered_hints(sim: &SimCluster) -> Option<String> {
     let undelivered = |node_idx: usize| sim.nodes[node_idx].disk.stored_hints().count();
     let node_idx = (0..sim.nodes.len()).find(|node_idx| !sim.nodes[*node_idx].removed && undelivered(*node_idx) > 0)?;
     Some(format!("n{} still keeps {} hints", node_idx + 1, undelivered(node_idx)))
 }
 
-/// All owners of an item hold the same.
+/// Describes an item whose record differs between its owners or is corrupt on one of them, if there is such an item.
 fn differing_item(sim: &SimCluster) -> Option<String> {
     let copy = |item: &ItemHistory, owner: u16| {
         let record = sim.nodes[usize::from(owner)].disk.stored(item.partition, item.key.as_bytes());
@@ -145,13 +150,13 @@ fn differing_item(sim: &SimCluster) -> Option<String> {
     Some(format!("{:?} in {} differs between its owners: {}", item.address, item.partition, copies.join("; ")))
 }
 
-/// Whoever may have lost something has been compared with all others by now.
+/// Describes a member that may have lost data and that anti-entropy has not verified yet, if there is one.
 fn unverified_node(sim: &SimCluster) -> Option<String> {
     let node_idx = sim.nodes.iter().position(|node| node.is_unverified() && !node.removed)?;
     Some(format!("n{} still does not count toward R", node_idx + 1))
 }
 
-/// The trees of all owners are equal, and what a rescan would make them.
+/// Describes a replica whose Merkle tree differs from a tree rebuilt from its disk, if there is one.
 fn differing_tree(sim: &SimCluster) -> Option<String> {
     for (node, node_idx) in sim.nodes.iter().zip(1..).filter(|(node, _)| !node.removed) {
         for partition in node.view.layout.owned_by(node.view.me) {
@@ -176,7 +181,8 @@ pub(crate) fn has_true_tree(sim: &SimCluster, node_idx: usize, partition: Partit
     shard_of(node, partition).and_then(|shard| shard.tree(partition)) == Some(&tree)
 }
 
-/// Checker 8: when nobody asks and all are equal, nothing is under way, and owners say little more than that.
+/// Checks that an idle, converged cluster has no requests in flight and sends little apart from periodic anti-entropy
+/// (checker 8). Also checks the run's average traffic per request. `before` holds the stats from one second earlier.
 pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
     let (frames, bytes) = (sim.stats.frames - before.frames, sim.stats.bytes - before.bytes);
     let busy = sim.nodes.iter().zip(1..).find_map(|(node, node_idx)| {
@@ -186,7 +192,7 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
     });
     let n = u64::from(sim.options.n);
     let comparisons = u64::from(sim.options.partitions) * n * (n - 1) * COMPARISONS_MAX;
-    // And members hear who owns a partition when one of them has reason to ask.
+    // In runs with rebalancing, members may also query each other for replica configurations.
     let config_updates =
         u64::from(sim.options.partitions) * u64::from(sim.options.nodes) * u64::from(sim.options.has_rebalancing());
     let frames_max = FRAMES_SLACK + (comparisons + config_updates) * FRAMES_PER_COMPARISON;
@@ -208,7 +214,7 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
     sim.report_violation(Checker::Termination, message);
 }
 
-/// Checker 3: what is over is a tombstone before long, if some owner can tell.
+/// Describes a value with a TTL that an owner has not yet turned into a tombstone, if there is one.
 fn unexpired_value(sim: &SimCluster) -> Option<String> {
     sim.oracle.items.iter().find_map(|item| {
         item.owners.iter().find_map(|owner| {

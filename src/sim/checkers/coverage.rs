@@ -1,20 +1,20 @@
-//! Which promises are checked, and what each waits for.
+//! The list of checkers, with the scope of each and any feature that it is waiting for.
 //!
-//! A checker whose capability does not exist yet is off. `src/sim/tests/main.rs` compares this table with the code:
-//! whoever adds the capability sees the test fail and is told which checker to turn on.
+//! A checker is disabled while the feature that it tests does not exist. A test in `src/sim/tests/main.rs` compares
+//! this table with the source tree. It fails when the feature is added, and names the checker to enable.
 
 use super::violation::Checker;
 
-/// A promise and whether it is checked.
+/// The status of one checker: whether it is enabled and what it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckerCoverage {
-    /// The promise.
+    /// The checker that this entry describes.
     pub checker: Checker,
-    /// It is checked.
+    /// Whether the simulator runs the checker.
     pub enabled: bool,
-    /// The source file that is missing, or empty, for as long as the capability does not exist.
+    /// For a disabled checker, the source file that is missing or empty until the required feature is implemented.
     pub blocked_on: Option<&'static str>,
-    /// What is there, and what is not.
+    /// A short description of the checker's coverage and limitations.
     pub scope: &'static str,
 }
 
@@ -22,7 +22,7 @@ const fn enabled(checker: Checker, scope: &'static str) -> CheckerCoverage {
     CheckerCoverage { checker, enabled: true, blocked_on: None, scope }
 }
 
-/// Every promise, in order.
+/// The status of every checker, ordered by checker number.
 pub const CHECKER_COVERAGE: [CheckerCoverage; 12] = [
     enabled(Checker::AckedWrites, "by strict reads during the load and after it, and by looking into the stores"),
     enabled(Checker::Siblings, "of every committed state and every answer"),
@@ -44,7 +44,7 @@ pub const CHECKER_COVERAGE: [CheckerCoverage; 12] = [
     enabled(Checker::BlackBox, "of every get and range, while the run is within the documented fault tolerance"),
 ];
 
-/// Whether a source file holds code: anything but comments and blank lines.
+/// Returns whether `source` contains anything other than line comments and blank lines.
 #[must_use]
 pub fn contains_code(source: &str) -> bool {
     source.lines().map(str::trim).any(|line| !line.is_empty() && !line.starts_with("//"))

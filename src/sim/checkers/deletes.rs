@@ -5,7 +5,8 @@
 //! covered by `Fault::Replay`, which delivers them after the purge. Conversely, a replica may forget a write only after
 //! the horizon has passed it.
 //!
-//! Damaged nodes are checked like all others. Only a process that the frame fence shuts out is not.
+//! Degraded nodes are checked like all others. The only exception is a process whose frames are rejected because its
+//! purge epoch is too old.
 
 use bytes::Bytes;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};

@@ -1,4 +1,4 @@
-//! Checkers that look into disks, and ask no node: what is said to be there, or to be known, is.
+//! Checks that read the simulated disks directly, to verify that nodes store what they acknowledged or reported.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use crate::node::{SimNode, shard_of};
 use crate::options::Fault;
 use crate::workload::sessions::OperationKind;
 
-/// After so long a shard has had its turn with the news that a peer's process has ended, however slow it is.
+/// The time after which even the slowest shard has processed the notification that a peer's process has exited.
 const EXIT_NOTICED_NS: u64 = NOTICE_NS_MAX + 100 * MS;
 
-/// Checker 7: N distinct owners, and all nodes have one layout.
+/// Checks that all nodes have the same layout and that every partition has N distinct owners (checker 7).
 pub(crate) fn check_owners(sim: &mut SimCluster) {
     let first = &sim.nodes[0].view.layout;
     let differs = sim.nodes.iter().any(|node| node.view.layout != *first);
@@ -37,11 +37,12 @@ pub(crate) fn check_owners(sim: &mut SimCluster) {
     }
 }
 
-/// A node writes down who owns a partition: perhaps that a crew has settled without owners that were away.
+/// Marks a partition as unsafe if a promotion leaves enough owners on an old replica configuration to form a quorum.
 ///
-/// H5 leaves fewer than half of a crew behind, who make no majority. But R or W may be as few: those answer alone,
-/// under the old name, and nothing that they know could tell them not to. What such requests promise ends there
-/// (`deploy/README.md`, seed 9310036233). That no write is lost is checked all the same.
+/// H5 (new owners sync with a quorum) leaves fewer than half of a replica set behind, so those owners cannot form a
+/// majority. But if R or W is that small, they can serve requests under the old configuration ID, and cannot know that
+/// it is outdated. Reads of the partition may then miss writes (`src/docs/rebalancing.md`, seed 9310036233). The check
+/// for lost writes still applies.
 pub(crate) fn record_unsafe_partition(
     sim: &mut SimCluster,
     node_idx: u16,
@@ -65,8 +66,8 @@ pub(crate) fn record_unsafe_partition(
     }
 }
 
-/// Checkers 1 and 10, without asking the nodes: what was acknowledged is known to the owners together, and each
-/// owner that was named and lost nothing still has it.
+/// Checks on the disks that every acknowledged write is known to at least one owner (checker 1), and to each owner that
+/// acknowledged it and has not lost data since (checker 10).
 pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
     for (at, item) in sim.oracle.items.iter().enumerate() {
         let mut joined = VersionVector::new();
@@ -95,7 +96,7 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
     }
     for (write_id, item, dot, copies) in sim.oracle.acknowledged() {
         for (node_idx, fsynced) in copies {
-            // What a stand-in kept went home.
+            // A fallback has handed off its hint by now.
             if !item.owners.contains(node_idx) {
                 continue;
             }
@@ -118,8 +119,8 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
     }
 }
 
-/// Checker 9: what a node counts of its hints is what lies on its disk: purging goes by that. And it keeps no more
-/// bytes of them for one node than it was told to.
+/// Checks that each node's hint count, on which purging relies, matches its disk, and that the hints for each target
+/// stay within the configured size limit (checker 9).
 pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
     for (node, node_idx) in sim.nodes.iter().zip(1..) {
         let sizes = node.disk.stored_hints().map(|(_, record)| record.len() as u64);
@@ -132,9 +133,9 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
             return;
         }
         let limit = sim.options.hint_bytes_max * node.shards.len() as u64;
-        // What was kept for nodes that own a partition no more is kept for those who do, and never refused.
+        // Hints for former owners are redirected to the new owners, regardless of the limit.
         let limit = if sim.options.has_rebalancing() { limit * u64::from(sim.options.nodes) } else { limit };
-        // Mostly all of them together are within it, and no key has to be taken apart.
+        // The total is usually within the per-target limit, which avoids parsing the keys.
         if bytes <= limit {
             continue;
         }
@@ -152,11 +153,11 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
     }
 }
 
-/// Checker 10: a node that counts again because it was compared has on its platter all that it once called fsynced. A
-/// power loss in this moment would not be held against it.
+/// Checks that a node that has just been verified durably stores every write that it once reported as fsynced (checker
+/// 10). This is required because a power loss at this point would not make the node unverified again.
 pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
     let node = &sim.nodes[usize::from(node_idx)];
-    // Whoever is compared gives what it can read of a partition that it owns.
+    // An exchange partner supplies only the items that it can read, and only for partitions that it owns.
     if sim.options.has_rebalancing() || sim.options.nemesis.kinds.contains(&Fault::ReadErrors) || node.cloned {
         return;
     }
@@ -177,10 +178,12 @@ pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
     sim.report_violation(Checker::Durability, message);
 }
 
-/// Checker 10: a coordinator names no copy that went with a disk so long ago that it must have noticed
-/// the end of that process (I7). When the answer arrives nothing is asked of damaged nodes any more.
+/// Checks that a put reply lists no copy that was lost so long ago that the coordinator must have noticed the replica's
+/// exit: checker 10, I7 (acknowledgments are accurate).
+///
+/// This runs when the reply is sent. The check that runs when the client receives it skips degraded nodes.
 pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operation: u64, response: &Frame) {
-    // Who has given a partition away has no copy either.
+    // With rebalancing, a node may also lack its copy because it has handed over the partition.
     if response.kind() != Some(Kind::PutReply) || sim.options.has_rebalancing() {
         return;
     }
@@ -188,7 +191,7 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
     let Some(OperationKind::Put { item, write_id, .. }) = op_kind else { return };
     let (item, coordinator) = (&sim.oracle.items[*item], &sim.nodes[usize::from(node_idx)]);
     let Ok(PutReply { dot, stored, .. }) = PutReply::decode(response.body.clone()) else { return };
-    // Where another node was asked too, this one may pass on what that has said long before.
+    // If another node also received the request, this node may be relaying a much older reply from it.
     let is_coordinator = sim.oracle.writes.get(write_id).is_some_and(|write| write.coordinators == [node_idx]);
     if !is_coordinator || item.is_forgotten(dot) {
         return;

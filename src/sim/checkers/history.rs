@@ -1,4 +1,4 @@
-//! The history of an item: its writes, what each had seen, and whether a state can follow from them.
+//! The history of one item: its writes, their causal contexts, and checks that a state is consistent with them.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +10,27 @@ use quorate_protocol::version::{
     CausalContext, ConflictPolicy, Dot, RequestFingerprint, Siblings, Version, VersionVector,
 };
 
-/// What the nodes' clocks say.
+/// The range of wall-clock times across all nodes, used to check expiry under clock skew.
 ///
-/// A client names a value's end by the right time. A node shows it until its own clock is there, so within the time by
-/// which clocks may be off it may be shown or not. Before that it must be, and after that it must not; and nobody makes
-/// a tombstone of it while some clock still shows it.
+/// A client computes an expiry time from the true time, but a node returns the value until its own clock reaches that
+/// time. Reads must return the value while no clock has reached the expiry, and must not once all clocks have. In
+/// between, either result is valid. No node may turn the value into a tombstone while it is live by any clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ClockRange {
-    /// None says less.
+    /// A lower bound on every node's wall clock.
     pub(crate) earliest: WallTime,
-    /// None says more.
+    /// An upper bound on every node's wall clock.
     pub(crate) latest: WallTime,
-    /// By what a node knows of how far they are apart, none says less: it knows of no drift.
+    /// The lower bound on all wall clocks that a node can derive from the known skew, which excludes drift.
     pub(crate) known_earliest: WallTime,
 }
 
-/// What a dot's client, or its coordinator, is known to have seen.
+/// The versions that a write's client or coordinator had seen, and that the write therefore replaces.
 #[derive(Debug)]
 pub(crate) struct WriteContext {
     pub(crate) context: CausalContext,
-    /// Held beside the dot when it was first seen, so not replaced by it, whatever the vector's entries cover.
+    /// The siblings in the record in which the write was first observed. The write did not replace them, even if
+    /// `context` covers them.
     pub(crate) concurrent: Vec<Dot>,
 }
 
@@ -40,20 +41,21 @@ impl WriteContext {
 }
 
 #[derive(Debug)]
-/// A dot, and what is known of its write.
+/// A version that the oracle has seen in a commit, with its causal relations to other versions.
 pub(crate) struct ObservedVersion {
     pub(crate) dot: Dot,
     pub(crate) write_id: WriteId,
     pub(crate) hlc: Hlc,
     pub(crate) precedence: (Hlc, Dot),
     pub(crate) tombstone: bool,
-    /// It was written where the last write wins.
+    /// Whether the version was written under the last-writer-wins policy.
     pub(crate) is_lww: bool,
     pub(crate) expires_at: Expiry,
     pub(crate) fingerprint: RequestFingerprint,
     pub(crate) checksum: u64,
     pub(crate) context: WriteContext,
-    /// Dots that replace this one. One whose past has another of them is left out: it proves nothing more.
+    /// The indices of the versions that replace this one. A version whose context covers one already listed is omitted
+    /// as redundant.
     pub(crate) replaced_by: Vec<usize>,
     /// Whether the purge horizon allows a replica to keep no trace of this version.
     forgotten: bool,
@@ -63,20 +65,20 @@ pub(crate) struct ObservedVersion {
     extinct_at: Option<u64>,
 }
 
-/// An item and all that happened to it.
+/// The oracle's record of one item: its placement, all of its versions, and the writes that reads must reflect.
 #[derive(Debug)]
 pub(crate) struct ItemHistory {
     pub(crate) address: Address,
     pub(crate) key: ItemKey,
     pub(crate) partition: PartitionId,
     pub(crate) owners: Vec<u16>,
-    /// What its table did with concurrent versions at first.
+    /// The conflict policy of the item's table when the cluster was created.
     pub(crate) initial_policy: ConflictPolicy,
-    /// The table may do something else by now.
+    /// Whether the table's conflict policy can change during the run.
     pub(crate) policy_changes: bool,
     pub(crate) versions: Vec<ObservedVersion>,
     pub(crate) index_by_dot: BTreeMap<Dot, usize>,
-    /// What a strict read that begins now must know.
+    /// The writes that a strict read starting now must reflect.
     pub(crate) required: VersionVector,
     /// The writes that were acknowledged, including sloppy ones.
     pub(crate) acked: VersionVector,
@@ -86,9 +88,9 @@ pub(crate) struct ItemHistory {
     pub(crate) oldest_stamp: Hlc,
     /// For each version that has so far been stored only in hints, the purge epoch in which it was written.
     pub(crate) hinted_only: BTreeMap<Dot, PurgeEpoch>,
-    /// Sessions that write it, when all of them read first.
+    /// The number of sessions that write the item, if all of them use read-modify-write. It bounds the sibling count.
     pub(crate) rmw_sessions: Option<usize>,
-    /// Attempts of writes whose outcome no client knows.
+    /// The number of write attempts whose outcome no client knows. Each can add a sibling.
     pub(crate) indeterminate: usize,
 }
 
@@ -101,8 +103,8 @@ impl ItemHistory {
             if !context.covers(dots[at].dot) || dots[at].dot == version.dot {
                 continue;
             }
-            // A last write does not take its client's own last one into its past, where its coordinator does not know
-            // it.
+            // An LWW write does not add its client's previous dot to the version vector if the coordinator does not
+            // know that dot.
             let covers = |dot: Dot| match is_lww {
                 true => context.context.vector.covers(dot),
                 false => context.covers(dot),
@@ -112,7 +114,7 @@ impl ItemHistory {
                 self.versions[at].replaced_by.push(index);
             }
         }
-        // A request that two owners coordinated, because the first was silent: either dot may be seen alone.
+        // Two owners coordinated this write because the first did not reply. A read may see either dot alone.
         self.indeterminate += usize::from(self.versions.iter().any(|observed| observed.write_id == version.write_id));
         self.index_by_dot.insert(version.dot, index);
         self.versions.push(ObservedVersion {
@@ -133,8 +135,8 @@ impl ItemHistory {
         });
     }
 
-    /// A value that every read must show which begins when so much is known: nobody has replaced it, and it is no
-    /// second name of a write that somebody may have replaced.
+    /// Returns a dot in `required` whose value every read must return, if there is one. The value must be live, not
+    /// replaced, and without a duplicate dot under which it could have been replaced.
     pub(crate) fn required_dot(&self, required: &VersionVector, clock_range: ClockRange) -> Option<Dot> {
         let has_one_dot = |of: &ObservedVersion| {
             self.versions.iter().filter(|observed| observed.write_id == of.write_id).count() == 1
@@ -180,17 +182,19 @@ impl ItemHistory {
         has_changed
     }
 
-    /// Whether a write replaces all that its coordinator sees, whatever its client has seen.
+    /// Returns whether the item's table is last-writer-wins for the entire run. A write then replaces every version
+    /// that its coordinator sees, regardless of the client's context.
     pub(crate) fn is_always_lww(&self) -> bool {
         self.initial_policy == ConflictPolicy::LastWriterWins && !self.policy_changes
     }
 
-    /// What a stored copy knows; where there is none, nothing. Of a damaged one nobody can tell.
+    /// Returns the version vector of a stored record: an empty vector if there is no record, or `None` if it is
+    /// corrupt.
     pub(crate) fn vector_of(&self, record: Option<&Bytes>) -> Option<VersionVector> {
         record.map_or(Some(VersionVector::new()), |record| Some(decode_verified(&self.address, record).ok()?.context()))
     }
 
-    /// How many writes the item has seen.
+    /// Returns the number of versions of the item observed so far.
     pub(crate) fn write_count(&self) -> usize {
         self.versions.len()
     }
@@ -199,7 +203,8 @@ impl ItemHistory {
         self.index_by_dot.get(&dot).and_then(|index| self.versions.get(*index))
     }
 
-    /// A write that replaces what a quorum shows has seen what was known before it was sent.
+    /// Checks that a strict overwrite replaced every write in `required`, the writes that were visible before it was
+    /// sent.
     pub(crate) fn check_overwrite(
         &self,
         version: &Version,
@@ -217,9 +222,10 @@ impl ItemHistory {
         }
     }
 
-    /// A late retry must not replace what came since its first attempt was confirmed. What another write has replaced,
-    /// under any of its dots, is in the past of the copy without the retry's doing; and that other write came
-    /// since as well, and is asked for. It may replace the first `raced` writes of the item.
+    /// Checks that a late retry does not replace writes that followed its acknowledged first attempt, `first`.
+    ///
+    /// A write that another write has replaced, under any of its dots, is skipped: the retry did not remove it, and the
+    /// replacing write is checked instead. The retry may replace the item's first `raced` writes.
     pub(crate) fn check_late_retry(
         &self,
         version: &Version,
@@ -243,7 +249,8 @@ impl ItemHistory {
         }
     }
 
-    /// No false concurrency.
+    /// Checks for false concurrency: no version in `stored_dots` may have replaced another, and at most one may be
+    /// last-writer-wins.
     pub(crate) fn check_concurrency(&self, stored_dots: &[Dot]) -> Result<(), String> {
         let observed: Vec<&ObservedVersion> = stored_dots.iter().filter_map(|dot| self.version(*dot)).collect();
         let lww_versions = observed.iter().filter(|observed| observed.is_lww).count();
@@ -251,8 +258,8 @@ impl ItemHistory {
             return Err(format!("{:?} with {lww_versions} versions of which the last wins", self.address));
         }
         for by in &observed {
-            // A last write does not say that it replaces what its client wrote before, where its coordinator finds that
-            // nowhere. It is shown in its place.
+            // If the coordinator of an LWW write cannot find the client's previous write, it does not record that write
+            // as replaced. Reads still return the newer one.
             let is_unknown_own_dot = |of: &ObservedVersion| by.is_lww && by.context.context.own == Some(of.dot);
             let replaced =
                 |of: &&&ObservedVersion| of.dot != by.dot && by.context.covers(of.dot) && !is_unknown_own_dot(of);
@@ -267,7 +274,7 @@ impl ItemHistory {
         Ok(())
     }
 
-    /// No false dominance.
+    /// Checks for false dominance: every dot that `vector` covers must be in `stored_dots`, replaced or purged.
     pub(crate) fn check_dominance(&self, vector: &VersionVector, stored_dots: &[Dot]) -> Result<(), String> {
         // The winner may have been purged since, or replaced by a sibling after a change of the table's policy.
         let was_there = |dot: Dot| {
@@ -286,7 +293,7 @@ impl ItemHistory {
                 let ended = is_replaced(of) || lost_to_lww(of);
                 of.write_id == observed.write_id && of.fingerprint == observed.fingerprint && ended
             };
-            // Where nothing but last writes ever was, the stamps alone decide.
+            // In a table that has always been LWW, timestamps alone decide.
             let allows_duplicates = !observed.is_lww || self.policy_changes;
             let replaced =
                 is_replaced(observed) || allows_duplicates && self.versions.iter().any(is_replaced_duplicate);

@@ -1,28 +1,36 @@
-//! The oracle: who wrote what knowing what, and whether a state or an answer can follow from it.
+//! The oracle: records every write with its causal context, and validates stored records and replies against them.
 //!
-//! It watches from outside. Clients tell it what they send and what they are told; every committed record is shown to
-//! it, which is how it learns the dot of a write that nobody was told about. Per item it keeps the graph of writes:
+//! The oracle observes the nodes from outside. Clients report their requests and replies to it. It also sees every
+//! committed record, which is how it learns the dots of unacknowledged writes. It keeps a graph of writes per item:
 //!
 //! ```text
 //!   w1 {}        -> dot a:1
 //!   w2 {a:1}     -> dot b:1     b:1 replaces a:1
-//!   w3 {a:1}     -> dot a:2     a:2 replaces a:1, beside b:1
+//!   w3 {a:1}     -> dot a:2     a:2 replaces a:1 and is a sibling of b:1
 //! ```
 //!
-//! A state, or the context of an answer, names a past. Every dot in that past is either held, or replaced by a dot in
-//! that past (no false dominance); of two held dots neither replaced the other (no false concurrency); every dot has
-//! one write and one value (I1), and every value was written by somebody (no phantom). The work per state is linear
-//! in the item's history, which the workload bounds by moving on to new keys.
+//! Every record and every reply has a version vector, and must meet these conditions:
 //!
-//! A write that two owners coordinated has two dots, and replaced under one it is replaced under both. A dot whose twin
-//! was replaced may be gone, wherever somebody knew that it was one; and a coordinator that held both, and whose write
-//! replaced one of them, must not keep the other. Elsewhere the oracle does not ask for it: whether an owner that met
-//! the two one after the other still knew what they are, its log says, and that is not to be seen from outside.
+//! - No false dominance: every covered dot is either present or replaced by another covered dot.
+//! - No false concurrency: no version that is present has replaced another that is present.
+//! - I1 (dots are unique): every dot belongs to one write and one value.
+//! - No phantoms: every value was written by a client.
 //!
-//! *Caveats.* A write or a delete without a context replaces what its coordinator read; the oracle takes that from the
-//! record in which it is first seen. Where quorums always answer it knows what that must have been at least. In a
-//! last-writer-wins table a dot may also give way to one with a later stamp, and where a table changes, to one that was
-//! replaced since: the copy that dropped it may never have met what came after.
+//! A check takes time linear in the item's history, which the workload bounds by switching to new keys.
+//!
+//! A write that two owners coordinated has duplicate dots, and replacing either replaces both. Any node may therefore
+//! drop a dot whose duplicate was replaced. The oracle requires this only of a coordinator that held both dots when its
+//! write replaced one. Whether an owner that received them at different times recognizes them as duplicates depends on
+//! its change log, which the oracle cannot see.
+//!
+//! # Limitations
+//!
+//! A write or delete without a context replaces what its coordinator read. The oracle infers that from the record in
+//! which the write first appears. It has an independent lower bound only in runs in which quorums always reply.
+//!
+//! In a last-writer-wins table, a dot may also lose to one with a later timestamp. If the table's policy changes, it
+//! may lose to a dot that has since been replaced, because the replica that dropped it may never have received the
+//! replacement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,16 +45,16 @@ use super::history::{ClockRange, ItemHistory, ObservedVersion, WriteContext, is_
 use super::violation::{Checker, Violation};
 use crate::node::owners_of;
 
-/// What a write had seen.
+/// The origin of a write's causal context, which determines the versions that the write replaces.
 #[derive(Debug, Clone)]
 pub(crate) enum ContextSource {
-    /// The context that its client sent.
+    /// The context that the client sent with the write.
     Client(CausalContext),
-    /// What its coordinator read.
+    /// The versions that the coordinator found in its pre-read.
     Coordinator,
 }
 
-/// What a client sent under a write id.
+/// The content of a write request, as the client sent it.
 #[derive(Debug)]
 pub(crate) struct SentWrite {
     pub(crate) tombstone: bool,
@@ -55,68 +63,70 @@ pub(crate) struct SentWrite {
     pub(crate) context_fingerprint: u16,
     pub(crate) expires_at: Expiry,
     pub(crate) context: ContextSource,
-    /// What its coordinator, which reads a strict quorum, must have seen: all that was known when it was sent.
+    /// For a strict overwrite, the writes that were visible when it was sent. The coordinator's pre-read must find them
+    /// all.
     pub(crate) must_replace: Option<VersionVector>,
 }
 
-/// A write id and what became of it.
+/// The requests, coordinators and acknowledgments recorded for one write ID.
 #[derive(Debug)]
 pub(crate) struct WriteHistory {
     pub(crate) item: usize,
-    /// One thing, unless its client used the id again.
+    /// The requests sent with this write ID. There is more than one only if the client reused the ID.
     pub(crate) sent: Vec<SentWrite>,
-    /// Nodes that were asked to coordinate it, by a client or by a peer. Nobody else may give it a name (I3).
+    /// The nodes that received the write as coordinators, from a client or a peer. No other node may issue a dot for
+    /// it: I3 (retries are idempotent).
     pub(crate) coordinators: Vec<u16>,
-    /// The dots that a client was told, and the copies that it was told of: node, fsynced.
+    /// The acknowledgments that the client received, each with its dot and its copies as `(node, fsynced)`.
     pub(crate) acked: Vec<(Dot, Vec<(u16, bool)>)>,
-    /// When it was told last: how many of `asked` there were, and how many writes of its item.
+    /// The length of `coordinators` and the item's write count at the time of the latest acknowledgment.
     pub(crate) acked_after: (usize, usize),
 }
 
-/// Everything that clients and disks showed.
+/// The history of all client writes and disk commits in a run, against which records and replies are checked.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
     pub(crate) items: Vec<ItemHistory>,
     by_address: BTreeMap<Address, usize>,
     by_key: BTreeMap<Bytes, usize>,
     pub(crate) writes: BTreeMap<WriteId, WriteHistory>,
-    /// Most versions ever held by one item.
+    /// The largest number of versions seen in any one record.
     pub(crate) versions_max: usize,
-    /// Dots that the newest commit showed for the first time.
+    /// The dots that first appeared in the latest commit.
     pub(crate) newest: Vec<Dot>,
-    /// R owners always answer, and together remember each write that so many owners confirmed.
+    /// The number of owner acknowledgments after which a pre-read is sure to recognize a write. `None` unless R owners
+    /// always reply and remember their writes.
     remembered_quorum: Option<usize>,
-    /// Who owns what changes.
+    /// Whether partition ownership can change during the run.
     rebalancing: bool,
-    /// What tables do with concurrent versions changes.
+    /// Whether the conflict policies of tables can change during the run.
     policy_changes: bool,
-    /// Partitions in which a read may miss a write: their loss was accepted, or they moved without enough owners to
-    /// answer a request.
+    /// The partitions in which a read may miss a write, because an administrator accepted their loss or a move left a
+    /// quorum of owners on the old replica configuration.
     pub(crate) unsafe_partitions: BTreeSet<PartitionId>,
-    /// What the nodes' clocks say.
+    /// The current range of the nodes' wall clocks.
     pub(crate) clock_range: ClockRange,
 }
 
-/// What a node keeps of an item.
+/// The form in which a node stores an item: as an owner's copy or as a hint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyKind {
     /// An owner's copy.
     Owner,
-    /// Something for an owner.
+    /// A hint that a fallback stores for an owner.
     Hint {
-        /// The node has heard who owns the partition.
+        /// Whether the node that stores the hint knows the partition's owners.
         knows_config: bool,
     },
 }
 
 impl Oracle {
-    /// One that knows nothing yet, but that R owners always answer, and together remember each write that so many
-    /// confirmed; if they do.
+    /// Creates an oracle with an empty history. The arguments are described on the fields of the same names.
     pub(crate) fn new(remembered_quorum: Option<usize>, rebalancing: bool, policy_changes: bool) -> Self {
         Self { remembered_quorum, rebalancing, policy_changes, ..Self::default() }
     }
 
-    /// The item at an address, taken in when it is new.
+    /// Returns the index of the item at `address`, and starts tracking the item if it is new.
     pub(crate) fn get_or_insert_item(
         &mut self,
         address: &Address,
@@ -152,12 +162,13 @@ impl Oracle {
         at
     }
 
-    /// The place of the item with a storage key.
+    /// Returns the index of the item with the given storage key.
     pub(crate) fn index_of(&self, key: &Bytes) -> Option<usize> {
         self.by_key.get(key).copied()
     }
 
-    /// A node committed a record: every state that any replica ever holds passes here.
+    /// Validates a record that a node has committed and records its new versions. Called for every state of every
+    /// replica.
     pub(crate) fn check_commit(
         &mut self,
         (node_idx, copy_kind): (u16, CopyKind),
@@ -171,7 +182,7 @@ impl Oracle {
             return Err(Violation::new(Checker::Siblings, message));
         };
         let item = &self.items[at];
-        // A hint lies where no copy is: with somebody who is no owner.
+        // Only owners store copies, and only other nodes store hints.
         let owns = item.owners.contains(&node_idx);
         let is_elsewhere = match copy_kind {
             CopyKind::Owner => !owns,
@@ -209,8 +220,10 @@ impl Oracle {
             .map_err(|message| siblings_violation(&format!("{node} stored {message}")))
     }
 
-    /// A copy became another one. What a coordinator held of a write under two dots, and its client replaced under one
-    /// of them, is replaced: that needs no memory but the copy, when nothing else was joined to it.
+    /// Checks that a coordinator that held two dots of one write removed both when a client replaced either.
+    ///
+    /// Applies only if nothing else was merged between `before` and `after`. The coordinator can then recognize the
+    /// duplicate from its own copy alone.
     pub(crate) fn check_duplicates_replaced(
         &self,
         at: usize,
@@ -240,8 +253,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks the reply to a read. It must know the writes in `required`, and show nothing that was extinct at
-    /// `started_at`.
+    /// Checks the reply to a read. The reply must reflect the writes in `required`, and contain no version that had to
+    /// be gone from all nodes before `started_at`.
     pub(crate) fn check_read(
         &mut self,
         at: usize,
@@ -338,7 +351,7 @@ impl Oracle {
         reader: &str,
     ) -> Result<(), Violation> {
         let mut stored_dots: Vec<Dot> = versions.iter().map(|version| version.dot).collect();
-        // Tombstones, what is over, and second dots of a write that is shown, are there without being shown.
+        // Tombstones, expired values and duplicate dots of a returned write are stored but not returned.
         let is_duplicate = |observed: &ObservedVersion| {
             versions
                 .iter()
@@ -354,9 +367,9 @@ impl Oracle {
         item.check_concurrency(&stored_dots)
             .map_err(|message| siblings_violation(&format!("{reader} was shown {message}")))?;
         stored_dots.extend(hidden_dots);
-        // Where the last write wins by now, the siblings of before are there, and only the latest of them is shown.
+        // After a table changes to LWW, its earlier siblings remain stored, but only the latest is returned.
         let latest = versions.iter().map(|version| (version.hlc, version.dot)).max().filter(|_| item.policy_changes);
-        // Of a write with two names it is shown under the first, and hidden by what is later than that.
+        // A write with duplicate dots is ordered by the earlier dot, so any version later than that dot hides it.
         let is_earlier = |of: &ObservedVersion| latest > Some((of.hlc, of.dot));
         let has_earlier_dot = |of: &ObservedVersion| {
             item.versions.iter().any(|duplicate| {
@@ -369,19 +382,20 @@ impl Oracle {
             .map_err(|message| siblings_violation(&format!("{reader} was shown {message}")))
     }
 
-    /// Every acknowledged write: its id, its item, the name and the copies that its client was told.
+    /// Returns every acknowledged write as its write ID, its item, and the dot and copies reported to the client.
     pub(crate) fn acknowledged(&self) -> impl Iterator<Item = (WriteId, &ItemHistory, Dot, &Vec<(u16, bool)>)> {
         self.writes.iter().flat_map(|(write_id, write)| {
             write.acked.iter().map(|(dot, copies)| (*write_id, &self.items[write.item], *dot, copies))
         })
     }
 
-    /// What a client sent that became this version.
+    /// Returns the client request that produced `version`.
     fn sent_write(&self, version: &Version) -> Option<&SentWrite> {
         self.writes.get(&version.write_id)?.find_sent(version)
     }
 
-    /// A client sends a write that replaces what a strict quorum shows: at least what a read that begins now must know.
+    /// Records that a client is sending a strict overwrite, which must replace every write that a strict read would now
+    /// have to reflect.
     pub(crate) fn record_overwrite(&mut self, at: usize, write_id: WriteId) {
         let required = self.items[at].required.clone();
         if let Some(sent) = self.writes.get_mut(&write_id).and_then(|write| write.sent.last_mut()) {
@@ -389,7 +403,7 @@ impl Oracle {
         }
     }
 
-    /// A client is told that its write got this name: it must be that of what it wrote.
+    /// Checks that the dot in an acknowledgment identifies the value that the client wrote.
     pub(crate) fn check_acked_dot(&self, at: usize, dot: Dot, checksum: u64) -> Result<(), Violation> {
         match self.items[at].version(dot) {
             Some(observed) if observed.checksum != checksum => {
@@ -404,7 +418,7 @@ impl Oracle {
         }
     }
 
-    /// A node is asked to coordinate a write.
+    /// Records that `node` has received a request to coordinate a write.
     pub(crate) fn record_coordinator(&mut self, write_id: WriteId, node: u16) {
         if let Some(write) = self.writes.get_mut(&write_id)
             && !write.coordinators.contains(&node)
@@ -413,8 +427,8 @@ impl Oracle {
         }
     }
 
-    /// The acknowledged write that a set of copies does not know. One is promised to survive the loss of any W - 1 of
-    /// the disks that acknowledged it.
+    /// Returns an acknowledged write of item `at` that should have survived but that `vector` does not cover. A write
+    /// must survive the loss of any W - 1 of the disks that acknowledged it.
     pub(crate) fn find_lost_write(
         &self,
         at: usize,
@@ -427,7 +441,7 @@ impl Oracle {
             let Some(item) = self.items.get(at) else { return false };
             let owners = &item.owners;
             let used_fallback = copies.iter().any(|(node, _)| !owners.contains(node));
-            // What a stand-in kept went to its owner: the copy is lost with the disk that has it by then.
+            // A fallback hands its hint off to an owner, so that copy can also be lost with the owner's disk.
             let elsewhere =
                 owners.iter().filter(|owner| used_fallback && !copies.iter().any(|(node, _)| node == *owner));
             let lost = copies.iter().map(|(node, _)| node).chain(elsewhere).filter(|node| lost_data(**node)).count();
@@ -439,7 +453,7 @@ impl Oracle {
         })
     }
 
-    /// Takes a version in, or compares it with what it was when it was first seen.
+    /// Validates and records a new version, or checks that a known version has not changed since it was first observed.
     fn observe_version(
         &mut self,
         node_idx: u16,
@@ -498,8 +512,8 @@ impl Oracle {
                 let owners = copies.iter().filter(|(node, _)| item.owners.contains(node)).count();
                 *dot != version.dot && owners >= w
             };
-            // An attempt that was under way before the client was told is no late one: it races with all that was
-            // written until then, and may be the last.
+            // An attempt that was in flight before the acknowledgment is not a late retry. It races with all writes up
+            // to that point and may win.
             let (coordinator_count, write_count) = write.acked_after;
             let raced = if write.coordinators.iter().take(coordinator_count).any(|node| *node == node_idx) {
                 write_count
@@ -525,9 +539,10 @@ impl Oracle {
 }
 
 impl WriteHistory {
-    /// Of an id that was used again, two requests may look alike: a delete without a context, and one of what its
-    /// coordinator reads. A node may have been asked either, and what the second had seen is told by the stored state,
-    /// which is true of the first as well.
+    /// Returns the request with this write ID that matches `version`.
+    ///
+    /// If the ID was reused, a delete with an empty context is indistinguishable from a delete with a pre-read. The
+    /// latter is preferred, because its context is inferred from the stored record, which is correct for both.
     fn find_sent(&self, version: &Version) -> Option<&SentWrite> {
         let of = |sent: &&SentWrite| {
             let (of, is) = (

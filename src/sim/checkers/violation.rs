@@ -1,42 +1,43 @@
-//! What a checker found, in words a person can act on.
+//! The checkers' identifiers and the violations that they report.
 
 use std::fmt;
 
-/// A promise that is watched from outside.
+/// A guarantee that the simulator checks by observing clients, disks and the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Checker {
-    /// 1: no acknowledged write is lost.
+    /// Checker 1: no acknowledged write is lost.
     AckedWrites,
-    /// 2: exactly the concurrent versions are there, each with one value.
+    /// Checker 2: an item keeps exactly its concurrent versions, and each dot identifies one value.
     Siblings,
-    /// 3: all owners hold the same in the end.
+    /// Checker 3: all owners of an item eventually store identical copies.
     Convergence,
-    /// 4: what was deleted stays deleted.
+    /// Checker 4: deleted and expired values never reappear.
     Deletes,
-    /// 5: a strict read sees what was acknowledged, and what an earlier read showed.
+    /// Checker 5: a strict read reflects acknowledged writes and the results of earlier strict reads.
     Sessions,
-    /// 6: an item has no more siblings than concurrent writers.
+    /// Checker 6: an item has no more siblings than concurrent writers.
     SiblingCount,
-    /// 7: a partition has N distinct owners, and nobody else holds anything of it.
+    /// Checker 7: a partition has N distinct owners, and no other node stores a replica of it.
     Owners,
-    /// 8: every request ends once and in time; nothing is sent when nobody asks.
+    /// Checker 8: every request completes exactly once and on time, and an idle cluster sends almost no traffic.
     Termination,
-    /// 9: no panic, and no named bound exceeded.
+    /// Checker 9: no node panics or exceeds a declared limit.
     Bounds,
-    /// 10: what is said to be stored, or fsynced, is.
+    /// Checker 10: every copy that is reported as stored or fsynced really is stored or fsynced.
     Durability,
-    /// 11: who is well is not held unreachable for long, all members agree, and gossip stays within its bounds.
+    /// Checker 11: healthy members are not considered unreachable for long, all members agree on member states, and
+    /// gossip traffic stays within its limits.
     Detector,
-    /// 12: as clients see it, no acknowledged strict write is lost or undone.
+    /// Checker 12: as observed by clients, no acknowledged strict write is lost or undone.
     BlackBox,
 }
 
-/// A broken promise.
+/// A checker's report that a simulation run violated a guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Which promise.
+    /// The checker that detected the violation.
     pub checker: Checker,
-    /// What happened, to which item, when.
+    /// A description of the violation, with the items, nodes and times involved.
     pub message: String,
 }
 
@@ -47,13 +48,13 @@ impl Violation {
 }
 
 impl Checker {
-    /// Its number in the list of promises.
+    /// Returns the checker's number as shown in reports, starting at 1.
     #[must_use]
     pub const fn number(self) -> u8 {
         self as u8 + 1
     }
 
-    /// What users were promised.
+    /// Returns a one-line statement of the guarantee that this checker tests.
     #[must_use]
     pub const fn guarantee(self) -> &'static str {
         match self {

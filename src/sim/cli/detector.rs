@@ -1,4 +1,4 @@
-//! `quorate sim --detector`: the figures of the failure detector, measured.
+//! `quorate sim --detector`: measures the failure detector against its targets.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,10 @@ use quorate_sim::detector::{DetectorScenario, SwimDetector};
 
 use crate::output;
 
-/// How long the simulation of thousands may take.
+/// The real-time limit for the scenario with thousands of nodes.
 const LARGE_CLUSTER_TIME_LIMIT: Duration = Duration::from_secs(600);
 
-/// Measures every figure under one seed, prints each when it is known, and says how long that took.
+/// Runs every failure detector scenario with `seed`, and prints its results and duration. Fails if a target is missed.
 pub(crate) fn run(seed: u64) -> anyhow::Result<()> {
     let mut missed = 0;
     for scenario in DetectorScenario::ALL {

@@ -23,60 +23,62 @@ use swarm::{SwarmPlan, SwarmSummary};
 /// The commit that this binary was built from. A seed replays only on the commit that ran it.
 const COMMIT: &str = env!("QUORATE_COMMIT");
 
-/// Runs clusters in a simulated world that breaks them, and checks what users were promised.
+/// Simulates clusters under injected faults and checks Quorate's guarantees.
 ///
-/// Each seed decides everything: how many nodes and shards, N, R and W, what clients do, and which faults strike how
-/// hard (cuts, resets, crashes, power losses, lost, cloned, rotten and full disks, wrong clocks; all kinds are in
-/// src/sim/options.rs). The rules are the program's own; network, disks, processes and clocks are models. A seed and a
-/// commit replay a run exactly, on any machine. A run that breaks a promise prints the seed, the commit, all that was
-/// drawn, what happened last and which promise was broken, and the exit code is 1.
+/// The seed determines the numbers of nodes and shards, N, R and W, the client workload, and the kinds and rates of
+/// faults. These include network partitions, connection resets, crashes, power loss, clock skew, and lost, cloned,
+/// corrupt or full disks. The nodes run the server's replication code; the network, disks, processes and clocks are
+/// models.
+///
+/// A seed and a commit reproduce a run exactly on any machine. If a run violates a guarantee, the simulator prints the
+/// seed, the commit, the options, the recent events and the violation, and exits with code 1.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-sim", version)]
 #[expect(clippy::struct_excessive_bools, reason = "switches of a command line")]
 struct SimArgs {
-    /// One seed: everything that it draws is printed.
+    /// Run one seed and print the options derived from it.
     #[arg(long, value_name = "N", required_unless_present_any = ["seeds", "soak", "detector"])]
     seed: Option<u64>,
-    /// A range of seeds, the last one excluded, such as 0..200. The first failure ends it.
+    /// Run a range of seeds, such as 0..200 (end excluded), and stop at the first failure.
     #[arg(long, value_name = "A..B", value_parser = parse_range, conflicts_with = "seed")]
     seeds: Option<(u64, u64)>,
-    /// Fresh seeds until Ctrl-C, or until --minutes are over. A failure is printed at once, and it goes on.
+    /// Run fresh seeds until Ctrl-C or the --minutes limit. Failures are printed immediately and do not stop the run.
     #[arg(long, conflicts_with_all = ["seed", "seeds"])]
     soak: bool,
-    /// Measure the failure detector instead: false accusations, how fast deaths and updates spread, traffic, and 5,000
-    /// nodes on one core. Takes minutes; --seed is 1 unless given. Exit code 1 when a figure is missed.
+    /// Measure the failure detector instead: false positives, detection and dissemination times, traffic, and 5,000
+    /// nodes on one core. Takes minutes; --seed defaults to 1. Exits with code 1 if a target is missed.
     #[arg(
         long,
         conflicts_with_all = ["seeds", "soak", "nodes", "operations", "minutes", "threads"],
         conflicts_with_all = ["calm", "faults", "mutation"]
     )]
     detector: bool,
-    /// Nodes of every cluster, instead of what each seed draws.
+    /// Number of nodes in each cluster [default: derived from the seed].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=50))]
     nodes: Option<u16>,
-    /// Client operations of every run, instead of what each seed draws.
+    /// Number of client operations in each run [default: derived from the seed].
     #[arg(long, value_name = "N")]
     operations: Option<u64>,
-    /// Begin no further seed after so many minutes.
+    /// Stop starting new seeds after this many minutes.
     #[arg(long, value_name = "M")]
     minutes: Option<u64>,
-    /// Seeds that run at once [default: one for each core].
+    /// Number of seeds to run in parallel [default: one per core].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     threads: Option<u16>,
-    /// Without faults: for measuring the simulator.
+    /// Disable faults, to measure the simulator's performance.
     #[arg(long)]
     calm: bool,
-    /// These kinds of faults only, such as change,partition: to find out what a failure needs. All are in
+    /// Inject only these kinds of faults, such as crash,partition, to narrow down a failure. The names are listed in
     /// src/sim/options.rs.
     #[arg(long, value_name = "KINDS", conflicts_with = "calm")]
     faults: Option<FaultSet>,
-    /// Break a rule on purpose, to see what a failure looks like; the names are in src/sim/mutation.rs.
+    /// Inject a deliberate bug that the checkers should detect. The names are listed in src/sim/bugs.rs.
     #[arg(long = "break", value_name = "RULE", value_parser = parse_bug)]
     mutation: Option<SimBug>,
-    /// Run the harsh world that --break makes for a rule, and keep the rule: nothing may be found.
+    /// Run the scenario of --inject-bug without the bug. This control run must pass.
     #[arg(long, requires = "mutation")]
     control: bool,
-    /// Of a seed that fails print all that happened, with every frame and every write: megabytes, for grep.
+    /// If the seed fails, print its full log with every frame and write. The output can be many megabytes.
     #[arg(long, conflicts_with_all = ["seeds", "soak", "detector"])]
     trace: bool,
 }
@@ -137,7 +139,7 @@ fn run_one(seed: u64, overrides: &Overrides) -> anyhow::Result<()> {
     }
 }
 
-/// A seed that nobody has run: the milliseconds since 1970, which go up faster than seeds are run.
+/// Returns an unused seed: the Unix time in milliseconds, which increases faster than seeds are run.
 fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or_default()

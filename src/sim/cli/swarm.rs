@@ -1,7 +1,7 @@
-//! Many seeds, on several threads, until they are over, the time is, or somebody says stop.
+//! Runs many seeds in parallel until the range ends, the time limit expires or a signal arrives.
 //!
-//! A seed is small (tens of milliseconds), so being told to stop means: begin no further one, and wait for those under
-//! way. Whoever says it a second time is not kept waiting.
+//! A seed takes tens of milliseconds, so the first signal lets the running seeds finish. A second signal exits
+//! immediately.
 
 use std::io::{self, IsTerminal as _};
 use std::ops::Range;
@@ -17,29 +17,29 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{COMMIT, output};
 
-/// Between two lines of progress that no terminal shows.
+/// The interval between progress lines when standard error is not a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// Between two looks at the clock while no seed ends.
+/// The interval at which the time limit is checked while no seed finishes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Failing seeds that the end names again.
+/// The maximum number of failed seeds that the summary lists.
 const FAILED_SEEDS_SHOWN_MAX: usize = 20;
-/// What a shell says of a program that was interrupted.
+/// The conventional exit code of a program that was interrupted by SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
 
-/// What is to be run.
+/// The seeds to simulate, with the thread count, time limit and option overrides.
 pub(crate) struct SwarmPlan {
     pub(crate) seeds: Range<u64>,
-    /// How many there are; none for a soak, which has no end and goes on after a failure.
+    /// The number of seeds, or `None` for a soak run, which is unbounded and continues after failures.
     pub(crate) length: Option<u64>,
     pub(crate) threads: usize,
     pub(crate) limit: Option<Duration>,
     pub(crate) overrides: Overrides,
 }
 
-/// What came of it.
+/// The aggregated results of simulating many seeds.
 pub(crate) struct SwarmSummary {
     pub(crate) seeds: u64,
-    /// Seeds that broke a promise.
+    /// The seeds for which a checker reported a violation.
     pub(crate) failed: Vec<u64>,
     stats: SimStats,
     start_time: Instant,
@@ -58,7 +58,7 @@ impl SwarmSummary {
         }
     }
 
-    /// So far, in a line.
+    /// Returns a one-line progress summary.
     fn progress(&self, newest: u64) -> String {
         let seconds = self.start_time.elapsed().as_secs_f64().max(0.001);
         let (seeds, events) = (self.seeds as f64 / seconds, self.stats.events as f64 / seconds);
@@ -125,7 +125,7 @@ impl fmt::Display for SwarmSummary {
     }
 }
 
-/// Runs the seeds. A failure is printed when it is found; a range ends with it.
+/// Runs the seeds of `plan` and prints each failure as it occurs. A bounded range stops at the first failure.
 pub(crate) fn run(plan: &SwarmPlan) -> anyhow::Result<SwarmSummary> {
     let stop = Arc::new(AtomicBool::new(false));
     install_signal_handlers(&stop)?;
@@ -157,7 +157,7 @@ fn run_worker(plan: &SwarmPlan, stop: &AtomicBool, next: &AtomicU64, report_tx: 
     }
 }
 
-/// Takes in what the threads have done, until all of them are gone.
+/// Collects run reports and shows progress until all worker threads have exited.
 fn collect_reports(
     plan: &SwarmPlan,
     stop: &AtomicBool,
@@ -194,7 +194,7 @@ fn collect_reports(
     }
 }
 
-/// Hears Ctrl-C, and what a supervisor sends.
+/// Sets `stop` on the first SIGINT or SIGTERM, and exits the process if a signal arrives when `stop` is already set.
 fn install_signal_handlers(stop: &Arc<AtomicBool>) -> anyhow::Result<()> {
     let stop = Arc::clone(stop);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();

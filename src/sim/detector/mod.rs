@@ -1,19 +1,19 @@
-//! A world of failure detectors only: thousands of them, datagrams, and what goes wrong with nodes and ways.
+//! A lightweight simulation of failure detectors alone, with thousands of nodes and node and network faults.
 //!
-//! The shards' world has tens of nodes and all of their data; whether a detector slanders a healthy member shows with
-//! hundreds, and whether it is cheap with thousands. The same world runs any [`Detector`], so that ours can stand
-//! beside another under the same seed and the same faults.
+//! The main simulator runs tens of nodes with all their data. False positives only appear with hundreds of nodes, and
+//! scaling costs with thousands. This simulation runs any [`Detector`], so implementations can be compared under the
+//! same seed and faults.
 //!
 //! ```text
-//!   scenario --kill, restart, cut, overload--> world --datagrams, late or lost--> detector ..
-//!                                               |  <--sends, verdicts, fetches-----'
-//!                                             tally: who slandered whom, when a death was known, bytes
+//!   scenario --kill, restart, cut, overload--> network --datagrams, late or lost--> detectors
+//!                                                |  <--sends, verdicts, fetches-------'
+//!                                              stats: false positives, detection times, bytes
 //! ```
 //!
-//! An overloaded node sleeps for seconds, is awake for moments, and takes milliseconds over every datagram, as the
-//! machines of Lifeguard's experiments do; its inbox drops what it has no place for. The timers of those with an even
-//! number sleep too, as those of a machine without CPU do; of the others only the inbox does, which is harder: such a
-//! node has no late tick to tell it that the fault is its own.
+//! As in the experiments of the Lifeguard paper, an overloaded node stalls for seconds, runs briefly, and takes
+//! milliseconds per datagram. Its inbox drops datagrams when full. On even-numbered nodes the timers stall too, as
+//! under CPU starvation. On odd-numbered nodes only the inbox stalls. That case is harder, because no late tick reveals
+//! to the node that the problem is local.
 
 mod network;
 mod swim;
@@ -30,57 +30,57 @@ use bytes::Bytes;
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::Instant;
 
-/// What a detector wants, or came to believe. Members are numbered from 0.
+/// An I/O request or a member state change emitted by a failure detector. Members are numbered from 0.
 #[derive(Debug, Clone)]
 pub enum DetectorOutput {
-    /// Send a datagram.
+    /// A request to send a datagram to another member.
     Send {
-        /// The member that the datagram is for.
+        /// The destination member.
         to: u32,
-        /// The datagram as it is sent.
+        /// The encoded datagram.
         bytes: Bytes,
     },
-    /// A member's standing is another than it was.
+    /// A change in the detector's verdict on a member.
     Changed {
-        /// The member whose standing changed.
+        /// The member whose state changed.
         node: u32,
-        /// What it is now.
+        /// The member's new state.
         state: MemberState,
     },
-    /// Fetch a member's table over a stream.
+    /// A request to fetch another member's membership table over a stream.
     Fetch {
-        /// The member whose table is fetched.
+        /// The member from which to fetch the membership table.
         from: u32,
     },
 }
 
-/// A failure detector in the world.
+/// A failure detector implementation that can run in a simulated [`DetectorNetwork`].
 pub trait Detector: Sized {
-    /// What it is called in tables.
+    /// The implementation's name in benchmark output.
     const NAME: &'static str;
-    /// What all detectors of one world share: the members, the figures.
+    /// The data that all detectors in one simulation share, such as the member list and the configuration.
     type Shared;
-    /// What detectors in a world of so many members share.
+    /// Creates the data that the detectors share in a cluster of `members` nodes.
     fn shared(members: u32) -> Self::Shared;
-    /// A member that just started, with all of its links down.
+    /// Creates the detector of a member that has just started, with all of its links down.
     fn start(shared: &Self::Shared, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self;
-    /// A datagram from a member.
+    /// Handles a datagram received from member `from`.
     fn handle_datagram(&mut self, now: Instant, from: u32, bytes: &Bytes);
-    /// Does what is due.
+    /// Runs the timers that are due at `now`.
     fn handle_tick(&mut self, now: Instant);
-    /// When something is due next.
+    /// Returns the time at which the next timer is due.
     fn next_deadline(&self) -> Instant;
-    /// What it wants and believes since the last time, in order.
+    /// Returns the outputs produced since the previous call, in order.
     fn drain(&mut self) -> Vec<DetectorOutput>;
-    /// The link to a member came up or broke.
+    /// Handles a link to another member going up or down.
     fn handle_link(&mut self, _now: Instant, _node: u32, _up: bool) {}
-    /// The whole table, for a member that fetches it.
+    /// Returns the full encoded membership table, for a member that fetches it.
     fn table(&self) -> Bytes {
         Bytes::new()
     }
-    /// A member's whole table.
+    /// Merges the full membership table fetched from another member.
     fn handle_table(&mut self, _now: Instant, _from: u32, _table: &Bytes) {}
-    /// The newest boot generation heard of a member.
+    /// Returns the latest known boot generation of a member, if the detector tracks it.
     fn generation(&self, _node: u32) -> Option<u64> {
         None
     }

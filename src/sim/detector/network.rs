@@ -1,4 +1,4 @@
-//! The world: detectors, the ways between them, and what is counted.
+//! The simulated network that connects failure detectors, injects faults and collects stats.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -12,32 +12,33 @@ use super::{Detector, DetectorOutput};
 use crate::event_queue::EventQueue;
 use crate::rng::SimRng;
 
-/// Datagrams that wait at an overloaded node: a 64 KiB socket buffer of 256-byte charges and more. Later ones are lost.
+/// The maximum number of datagrams queued at an overloaded node. It models a socket buffer: further datagrams are
+/// dropped.
 const INBOX_MAX: usize = 1_024;
-/// How long links take to come up after a start: a handshake at a busy time.
+/// The time that links take to come up after a restart. It models a handshake under load.
 const HANDSHAKE_NS: u64 = 200_000_000;
 
-/// What a world is made of.
+/// The cluster size, network quality and overload parameters of a failure detector simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DetectorSettings {
-    /// Members, numbered from 0.
+    /// The number of members. They are numbered from 0.
     pub nodes: u32,
-    /// The first so many are overloaded.
+    /// The number of overloaded members. They are the ones with the lowest numbers.
     pub overloaded: u32,
-    /// Datagrams lost, in a million.
+    /// The datagram loss rate, in parts per million.
     pub loss: u32,
-    /// Shortest and longest way of all but one datagram in a hundred, which takes up to fifty times as long.
+    /// The minimum and maximum one-way latency. One datagram in a hundred takes up to 50 times as long.
     pub latency: (Duration, Duration),
-    /// How long an overloaded node sleeps, at least and at most.
+    /// The minimum and maximum duration of an overloaded node's stall.
     pub asleep: (Duration, Duration),
-    /// How long it is awake in between.
+    /// The minimum and maximum time that an overloaded node runs between stalls.
     pub awake: (Duration, Duration),
-    /// How long it takes over a datagram, at most.
+    /// The maximum time that an overloaded node takes to process one datagram.
     pub handling_time: Duration,
 }
 
 impl DetectorSettings {
-    /// A local network with one datagram in a hundred lost.
+    /// Returns the settings for a LAN with 1% datagram loss and no overloaded members.
     #[must_use]
     pub const fn new(nodes: u32) -> Self {
         Self {
@@ -52,28 +53,29 @@ impl DetectorSettings {
     }
 }
 
-/// What was counted.
+/// Traffic and false-positive counters of a failure detector simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DetectorStats {
-    /// Events handled.
+    /// The number of simulation events processed.
     pub events: u64,
-    /// Datagrams sent.
+    /// The number of datagrams sent, including lost ones.
     pub datagrams: u64,
-    /// Bytes of the datagrams sent.
+    /// The total size of the datagrams sent, in bytes.
     pub bytes: u64,
-    /// Largest datagram.
+    /// The size of the largest datagram, in bytes.
     pub bytes_max: u64,
-    /// Tables fetched.
+    /// The number of membership tables fetched.
     pub fetches: u64,
-    /// Bytes of the tables fetched.
+    /// The total size of the fetched membership tables, in bytes.
     pub fetched_bytes: u64,
-    /// Times that a healthy node came to hold a healthy, running one unreachable.
+    /// The number of times that a healthy node declared a healthy, running node unreachable.
     pub false_positives: u64,
-    /// The same, where an overloaded node held it.
+    /// The number of times that an overloaded node declared a healthy, running node unreachable.
     pub false_positives_by_overloaded: u64,
-    /// Times that a healthy node came to suspect a healthy, running one. A detector need not say so.
+    /// The number of times that a healthy node suspected a healthy, running node. Not every detector reports
+    /// suspicions.
     pub suspicions: u64,
-    /// Times that a healthy node held an overloaded one unreachable, which is not wrong.
+    /// The number of times that a healthy node declared an overloaded node unreachable. This is not a false positive.
     pub overloaded_unreachable: u64,
 }
 
@@ -88,19 +90,19 @@ enum DetectorEvent {
 
 struct DetectorNode<D> {
     detector: Option<D>,
-    /// Raised by every start and stop.
+    /// A counter incremented on every start and stop, so that events for an earlier process are ignored.
     incarnation: u32,
     generation: u64,
-    /// The tick that counts; others are late thoughts.
+    /// The time of the currently scheduled tick. Tick events for other times are stale and are ignored.
     next_tick: u64,
-    /// Whether its links are up. A datagram to or from one without links goes nowhere.
+    /// Whether the node's links are up. Datagrams to or from the node are dropped while they are down.
     linked: bool,
-    /// An overloaded node does nothing before.
+    /// The time until which an overloaded node is stalled or busy with a datagram.
     busy_until: u64,
     inbox: VecDeque<(u32, Bytes)>,
 }
 
-/// Detectors in virtual time.
+/// A simulated cluster of failure detectors that exchange datagrams in virtual time.
 pub struct DetectorNetwork<D: Detector> {
     settings: DetectorSettings,
     shared: D::Shared,
@@ -110,20 +112,20 @@ pub struct DetectorNetwork<D: Detector> {
     load_rng: SimRng,
     seed_rng: SimRng,
     nodes: Vec<DetectorNode<D>>,
-    /// Members cut off from all others.
+    /// The members that a network partition separates from the rest of the cluster.
     cut: BTreeSet<u32>,
     tracker: Option<PropagationTracker>,
     stats: DetectorStats,
 }
 
-/// What is being waited for, and who has come to know it.
+/// A record of which members have learned of one member's failure or restart, and when.
 struct PropagationTracker {
     subject: u32,
-    /// A generation to hear of; none to wait for the verdict.
+    /// The boot generation whose spread is measured, or `None` to measure the detection of a failure.
     generation: Option<u64>,
     since: u64,
     informed: Vec<bool>,
-    /// When each that knows came to know, rising.
+    /// The times at which members learned of the event, in ascending order.
     times: Vec<u64>,
 }
 
@@ -134,7 +136,11 @@ impl<D: Detector> fmt::Debug for DetectorNetwork<D> {
 }
 
 impl<D: Detector> DetectorNetwork<D> {
-    /// Everybody starts at once, all links up.
+    /// Creates a cluster in which all members start simultaneously, with all links up.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `settings.overloaded` is less than `settings.nodes`.
     #[must_use]
     pub fn new(seed: u64, settings: DetectorSettings) -> Self {
         assert!(settings.overloaded < settings.nodes, "somebody has to be well");
@@ -165,7 +171,7 @@ impl<D: Detector> DetectorNetwork<D> {
             network.start(node);
             let sim_node = network.node_mut(node);
             sim_node.linked = true;
-            // One detector after the other, each while it is in the processor's cache.
+            // Bring up all links of one detector before the next, for CPU cache locality.
             if let Some(detector) = &mut sim_node.detector {
                 for other in (0..nodes).filter(|other| *other != node) {
                     detector.handle_link(Instant::from_nanos(0), other, true);
@@ -182,25 +188,25 @@ impl<D: Detector> DetectorNetwork<D> {
         network
     }
 
-    /// Counts so far.
+    /// Returns the counters accumulated since the simulation started.
     #[must_use]
     pub fn stats(&self) -> DetectorStats {
         self.stats
     }
 
-    /// The detector of a running member.
+    /// Returns a member's detector, or `None` if the member is not running.
     #[must_use]
     pub fn detector(&self, node: u32) -> Option<&D> {
         self.node(node).detector.as_ref()
     }
 
-    /// Virtual time since the beginning.
+    /// Returns the virtual time since the simulation started.
     #[must_use]
     pub fn now(&self) -> Duration {
         Duration::from_nanos(self.now)
     }
 
-    /// Ends a member without a word. Its links stay up: nobody tells a network that a machine has died.
+    /// Stops a member without notifying its peers. Its links stay up, as they do when a machine dies.
     pub fn kill(&mut self, node: u32) {
         let sim_node = self.node_mut(node);
         sim_node.detector = None;
@@ -209,7 +215,7 @@ impl<D: Detector> DetectorNetwork<D> {
         sim_node.inbox.clear();
     }
 
-    /// Starts a member anew, in the next boot generation. Links to it break, and are up again a little later.
+    /// Restarts a member with the next boot generation. Its links go down and come back after a handshake delay.
     pub fn restart(&mut self, node: u32) {
         self.kill(node);
         self.start(node);
@@ -226,7 +232,7 @@ impl<D: Detector> DetectorNetwork<D> {
         self.events.push(self.now + HANDSHAKE_NS, DetectorEvent::LinksUp { node, incarnation });
     }
 
-    /// Cuts a member off from all that are not cut off, or puts it back. Links notice nothing.
+    /// Moves a member to the isolated side of a network partition, or back if `cut` is false. Links stay up.
     pub fn cut(&mut self, node: u32, cut: bool) {
         if cut {
             self.cut.insert(node)
@@ -235,18 +241,19 @@ impl<D: Detector> DetectorNetwork<D> {
         };
     }
 
-    /// Waits from now on until all others hold this member unreachable.
+    /// Starts measuring how long the other members take to declare `subject` unreachable.
     pub fn track_death(&mut self, subject: u32) {
         self.track(subject, None);
     }
 
-    /// Waits from now on until all others have heard of this member's present boot generation.
+    /// Starts measuring how long the other members take to learn the current boot generation of `subject`.
     pub fn track_generation(&mut self, subject: u32) {
         let generation = self.node(subject).generation;
         self.track(subject, Some(generation));
     }
 
-    /// How long it took until this share, in a hundred, of the running others knew what is watched.
+    /// Returns the time until `percent` percent of the other running members learned of the tracked failure or restart,
+    /// or `None` if too few have so far.
     #[must_use]
     pub fn propagation_time(&self, percent: usize) -> Option<Duration> {
         let tracker = self.tracker.as_ref()?;
@@ -256,7 +263,7 @@ impl<D: Detector> DetectorNetwork<D> {
         tracker.times.get(needed - 1).map(|at| Duration::from_nanos(at - tracker.since))
     }
 
-    /// Lets time pass.
+    /// Runs the simulation for the given amount of virtual time.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + nanos(time);
         while let Some((at, event)) = self.events.pop() {
@@ -280,7 +287,7 @@ impl<D: Detector> DetectorNetwork<D> {
                 if sim_node.next_tick != at {
                     return;
                 }
-                // Of every second one only the inbox sleeps: its timers run on time and find no answers.
+                // On odd-numbered nodes only the inbox stalls: their timers fire on time and find no replies.
                 if sim_node.busy_until > at && node % 2 == 0 {
                     sim_node.next_tick = sim_node.busy_until;
                     let at = sim_node.busy_until;
@@ -333,7 +340,7 @@ impl<D: Detector> DetectorNetwork<D> {
         }
     }
 
-    /// An overloaded node takes one datagram from its inbox, when it is free.
+    /// Processes one datagram from an overloaded node's inbox, or reschedules if the node is still busy.
     fn process_inbox(&mut self, node: u32) {
         let now = self.now;
         let handling = self.load_rng.between(0, nanos(self.settings.handling_time));
@@ -355,7 +362,7 @@ impl<D: Detector> DetectorNetwork<D> {
         self.drain_outputs(node);
     }
 
-    /// Carries out what a detector wants, counts what it believes, and arms its next tick.
+    /// Executes a detector's I/O requests, records its state changes and schedules its next tick.
     fn drain_outputs(&mut self, node: u32) {
         let outputs = self.node_mut(node).detector.as_mut().map(Detector::drain).unwrap_or_default();
         for output in outputs {
@@ -403,7 +410,7 @@ impl<D: Detector> DetectorNetwork<D> {
         let Some(bytes) = self.node(from).detector.as_ref().map(Detector::table) else { return };
         self.stats.fetches += 1;
         self.stats.fetched_bytes += bytes.len() as u64;
-        // There and back, and whatever the one that is asked or the one that asks still sleeps.
+        // A fetch takes one round trip, after any stall on either side has ended.
         let free = self.node(from).busy_until.max(self.node(node).busy_until).max(self.now);
         let at = free + self.delay() + self.delay();
         let incarnation = self.node(node).incarnation;
@@ -412,7 +419,7 @@ impl<D: Detector> DetectorNetwork<D> {
 
     fn record_state_change(&mut self, observer: u32, subject: u32, state: MemberState) {
         let overloaded = self.settings.overloaded;
-        // A member that just started is unreachable for as long as its links take.
+        // A restarted member really is unreachable until its links are up.
         let is_responsive = self.node(subject).detector.is_some() && self.node(subject).linked;
         let is_false_positive =
             subject >= overloaded && is_responsive && !self.cut.contains(&subject) && !self.cut.contains(&observer);
@@ -442,7 +449,7 @@ impl<D: Detector> DetectorNetwork<D> {
         self.tracker = Some(PropagationTracker { subject, generation, since: self.now, informed, times: Vec::new() });
     }
 
-    /// Whether a node has heard of the generation that is watched.
+    /// Records the current time if `node` has just learned the tracked boot generation.
     fn poll_generation(&mut self, node: u32) {
         let Some(tracker) = &mut self.tracker else { return };
         let Some(generation) = tracker.generation else { return };
@@ -467,7 +474,7 @@ impl<D: Detector> DetectorNetwork<D> {
         sim_node.detector = Some(detector);
     }
 
-    /// All links of a member come up, at both ends.
+    /// Brings up the links between `node` and all other running members, at both ends.
     fn link_to_all(&mut self, node: u32) {
         let now = self.instant();
         self.node_mut(node).linked = true;

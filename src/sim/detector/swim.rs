@@ -1,4 +1,4 @@
-//! The project's own detector, as the world's.
+//! The [`Detector`] adapter for Quorate's SWIM implementation.
 
 use bytes::Bytes;
 use quorate_protocol::membership::{GossipCounters, GossipOutput, MemberIds, Membership, MembershipConfig, SyncTopic};
@@ -6,12 +6,12 @@ use quorate_protocol::types::{BootGeneration, Instant, NodeId};
 
 use super::{Detector, DetectorOutput};
 
-/// [`Membership`] with members numbered from 0.
+/// Quorate's SWIM failure detector, [`Membership`], adapted to the simulator's member numbers.
 #[derive(Debug)]
 pub struct SwimDetector(Membership);
 
 impl SwimDetector {
-    /// Counts so far.
+    /// Returns the gossip counters accumulated since this detector started.
     #[must_use]
     pub fn counters(&self) -> GossipCounters {
         self.0.counters()

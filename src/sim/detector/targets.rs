@@ -1,51 +1,52 @@
-//! The figures that a detector has to reach, each with the scenario that measures it.
+//! Performance targets for a failure detector, and the scenarios that measure them.
 
 use std::time::Duration;
 
 use super::{Detector, DetectorNetwork, DetectorSettings};
 
-/// What is measured, at its full size.
+/// A full-size benchmark scenario for a failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DetectorScenario {
-    /// Overloaded members take nobody down: 100 nodes, 4 of them overloaded, ten minutes.
+    /// A test that overloaded members do not get healthy ones declared unreachable: 100 nodes, 4 of them overloaded,
+    /// for ten minutes.
     FalsePositives,
-    /// A death is known to all, a member's news reaches the others, and what a member sends does not grow with the
-    /// cluster: 1,000 nodes, and for the last also smaller clusters.
+    /// A test of failure detection time and update propagation time with 1,000 nodes. It also compares the traffic per
+    /// node with that of smaller clusters.
     Dissemination,
-    /// Thousands on one core: 5,000 nodes, five minutes.
+    /// A scalability test: 5,000 nodes for five virtual minutes, simulated on one core.
     LargeCluster,
 }
 
-/// What a scenario found.
+/// The result of measuring a failure detector against one performance target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetResult {
-    /// What was asked.
+    /// A description of the performance target.
     pub target: String,
-    /// What was measured.
+    /// A description of the measured values.
     pub measured: String,
-    /// Whether the goal was reached. How long a run took is for the caller to judge.
+    /// Whether the target was met. Any limit on real running time must be checked by the caller.
     pub met: bool,
-    /// Times that a healthy member came to hold a healthy one unreachable.
+    /// The number of times that a healthy member declared a healthy member unreachable.
     pub false_positives: u64,
-    /// How long it took until others knew, where that is what was measured; what nobody came to know is not in it.
+    /// The measured detection or propagation times, if any. Events that never reached enough members are omitted.
     pub times: Vec<Duration>,
 }
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Until a cluster that began at once has told all of its first news.
+/// The time allowed for the initial burst of gossip to subside after all members start simultaneously.
 const WARMUP: Duration = Duration::from_secs(60);
 
-/// Longest time until all members of a cluster know of a death.
+/// The target time for all members to detect a failed member.
 const DEATH_LIMIT: Duration = Duration::from_secs(20);
-/// Longest time until 99 % of the members know of an update.
+/// The target time for a member update to reach 99% of the members.
 const UPDATE_LIMIT: Duration = Duration::from_secs(2);
 
 impl DetectorScenario {
-    /// All of them.
+    /// All failure detector scenarios.
     pub const ALL: [Self; 3] = [Self::FalsePositives, Self::Dissemination, Self::LargeCluster];
 
-    /// Measures.
+    /// Runs the scenario with detector `D` and returns one result per target.
     #[must_use]
     pub fn measure<D: Detector>(self, seed: u64) -> Vec<TargetResult> {
         match self {
@@ -56,7 +57,7 @@ impl DetectorScenario {
     }
 }
 
-/// How often healthy members hold healthy ones unreachable, because some are overloaded.
+/// Measures how often healthy members declare healthy members unreachable while some others are overloaded.
 #[must_use]
 pub fn measure_false_positives<D: Detector>(seed: u64, nodes: u32, overloaded: u32, time: Duration) -> TargetResult {
     let mut network = DetectorNetwork::<D>::new(seed, DetectorSettings { overloaded, ..DetectorSettings::new(nodes) });
@@ -77,7 +78,7 @@ pub fn measure_false_positives<D: Detector>(seed: u64, nodes: u32, overloaded: u
     }
 }
 
-/// How long a cluster takes to know of so many deaths, one after the other.
+/// Kills `deaths` members, one at a time, and measures how long the cluster takes to detect each failure.
 #[must_use]
 pub fn measure_detection<D: Detector>(seed: u64, nodes: u32, deaths: u32) -> TargetResult {
     let mut network = DetectorNetwork::<D>::new(seed, DetectorSettings::new(nodes));
@@ -134,7 +135,7 @@ fn run_updates<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32, update
     }
 }
 
-/// Datagram bytes, and fetched bytes, that a member sends in a second of calm.
+/// Measures the steady-state traffic per member in bytes per second, as `(datagrams, fetched tables)`.
 fn traffic_rates<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32) -> (u64, u64) {
     let before = network.stats();
     network.run(WARMUP);
@@ -143,7 +144,7 @@ fn traffic_rates<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32) -> (
     (share(after.bytes - before.bytes), share(after.fetched_bytes - before.fetched_bytes))
 }
 
-/// Traffic of clusters from small to large, then updates and deaths in the large one.
+/// Measures the gossip traffic at each cluster size, then update propagation and failure detection with `large` nodes.
 #[must_use]
 pub fn measure_dissemination<D: Detector>(seed: u64, smaller: &[u32], large: u32) -> Vec<TargetResult> {
     let mut sizes = smaller.to_vec();
@@ -176,7 +177,7 @@ pub fn measure_dissemination<D: Detector>(seed: u64, smaller: &[u32], large: u32
     vec![run_updates(&mut network, large, 3), run_deaths(&mut network, large, 3), traffic]
 }
 
-/// Whether thousands can be simulated, and whether the detector works in such a cluster.
+/// Simulates a cluster of thousands of nodes and checks that all of them detect a failure, without false positives.
 #[must_use]
 pub fn measure_large_cluster<D: Detector>(seed: u64, nodes: u32, time: Duration) -> TargetResult {
     let mut network = DetectorNetwork::<D>::new(seed, DetectorSettings::new(nodes));

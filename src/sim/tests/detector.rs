@@ -1,5 +1,6 @@
-//! The figures of the failure detector, at their full size but for the 5,000 nodes (`quorate sim --detector`), and the
-//! crate foca in the same world beside it.
+//! Tests the failure detector against its targets, and compares it with the `foca` crate in the same simulation.
+//!
+//! All scenarios run at full size, except the one with 5,000 nodes, which `quorate sim --detector` runs.
 
 use std::time::Duration;
 
@@ -20,27 +21,27 @@ fn assert_targets_met(results: &[TargetResult]) {
 }
 
 #[test]
-fn overloaded_members_make_no_healthy_one_unreachable() {
+fn overloaded_members_do_not_mark_healthy_members_unreachable() {
     for seed in 1..=3 {
         assert_targets_met(&DetectorScenario::FalsePositives.measure::<SwimDetector>(seed));
     }
 }
 
 #[test]
-fn thousand_members_learn_of_deaths_and_updates_in_time_at_flat_cost() {
+fn thousand_members_meet_detection_dissemination_and_traffic_targets() {
     assert_targets_met(&DetectorScenario::Dissemination.measure::<SwimDetector>(1));
 }
 
 #[test]
-fn clusters_of_hundreds_are_simulated_to_the_same_end() {
+fn simulation_of_300_members_is_deterministic_and_meets_its_target() {
     let result = measure_large_cluster::<SwimDetector>(7, 300, 120 * SECOND);
     assert_targets_met(std::slice::from_ref(&result));
     assert_eq!(measure_large_cluster::<SwimDetector>(7, 300, 120 * SECOND), result, "the world is not deterministic");
 }
 
-/// That foca slanders in it also proves that the world is hard enough to find a detector that does.
+/// The false positives of foca also prove that the scenario is harsh enough to provoke some.
 #[test]
-fn fewer_healthy_members_are_slandered_than_with_foca() {
+fn detector_has_fewer_false_positives_than_foca() {
     let count =
         |measure: fn(u64) -> TargetResult| (1..=3).map(|seed| measure(seed).false_positives).collect::<Vec<_>>();
     let ours = count(|seed| measure_false_positives::<SwimDetector>(seed, 100, 4, 300 * SECOND));
@@ -49,9 +50,9 @@ fn fewer_healthy_members_are_slandered_than_with_foca() {
     assert!(ours.iter().zip(&theirs).all(|(ours, theirs)| ours < theirs), "ours {ours:?}, foca {theirs:?}");
 }
 
-/// Medians of all deaths: a single one depends on who is probed when.
+/// Compares medians, because the detection time of a single failure depends on the probe order.
 #[test]
-fn deaths_are_known_no_later_than_with_foca() {
+fn failures_are_detected_no_later_than_with_foca() {
     let median = |measure: fn(u64) -> TargetResult| {
         let mut times: Vec<_> = (1..=3).flat_map(|seed| measure(seed).times).collect();
         assert_eq!(times.len(), 30, "a death was never known to all");

@@ -1,8 +1,8 @@
-//! The crate foca in the world of detectors: the baseline that ours has to be better than.
+//! An adapter that runs the `foca` crate in the detector simulation, as the baseline for Quorate's failure detector.
 //!
-//! Its LAN figures are memberlist's, as ours are. It has no roster, so everybody is told of all others at the start, as
-//! one that knows a roster would. It has no link of its own either: when the first one of a node is up, it announces
-//! itself there, as its documentation asks of a node that joins.
+//! Both use memberlist's LAN settings. foca has no roster, so each instance is given all other members at startup. It
+//! has no concept of links either: a node announces itself on its first link that comes up, as foca's documentation
+//! requires of a joining node.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroUsize};
@@ -19,7 +19,8 @@ use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
 
-/// A node's name, as long as ours are. A life ends with the process, or with a verdict, which foca takes as final.
+/// A foca identity whose ID is as long as a `NodeId`. It changes when the process restarts or is declared down, which
+/// foca treats as final.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct FocaId {
     id: [u8; 16],
@@ -55,7 +56,7 @@ impl Identity for FocaId {
     }
 }
 
-/// foca, with its timers kept in order.
+/// A foca instance with its timer queue.
 pub(crate) struct FocaDetector {
     foca: Foca<FocaId, PostcardCodec, Xoshiro256PlusPlus, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<FocaId>,
@@ -68,7 +69,7 @@ pub(crate) struct FocaDetector {
 
 impl FocaDetector {
     fn drain_runtime(&mut self, now: Instant, result: Result<(), Error>) {
-        // A message of a name that is no longer valid is this protocol's daily life; one that cannot be read is not.
+        // Messages for an outdated identity are normal in foca. Encoding and decoding errors are not.
         if let Err(error) = result {
             assert!(!matches!(error, Error::Encode(_) | Error::Decode(_) | Error::MalformedPacket), "{error}");
         }

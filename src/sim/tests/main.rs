@@ -1,7 +1,7 @@
-//! The simulated world, as a test: seeds that must find nothing, and broken rules that must be found.
+//! Simulator tests: seeds that must pass, and injected bugs that must be detected.
 //!
-//! A seed that fails prints itself; `quorate-sim --seed N` replays it with everything that it drew. A seed that found a
-//! defect goes to `REGRESSION_SEEDS` below, and its defect becomes a named test beside the rule.
+//! A failure prints its seed, and `quorate-sim --seed N` replays it. When a seed finds a bug, add the seed to
+//! `REGRESSION_SEEDS` and write a unit test next to the fixed code.
 
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the harness uses threads, clocks and files")]
 #![expect(clippy::print_stdout, reason = "which seeds were run, and how fast, for the log of the run")]
@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The commit under test. A seed replays only on the commit that ran it.
 const COMMIT: &str = env!("QUORATE_COMMIT");
 
-/// Seeds that found a defect once, with what they found.
+/// Seeds that once found a bug, each with a description of that bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (17, "an own write that no replica had took an unseen sibling along"),
     (102, "the checker of sibling counts did not know that stale reads make siblings"),
@@ -67,16 +67,16 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (9_862_008_412, "the simulated disk brought a hash tree back that it had thrown away before it was fsynced"),
 ];
 
-/// Seeds of long histories, of five nodes, that found something once.
+/// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
 const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
     &[(34, 30_000, "the checker took what an old disk keeps of a stripped past for a false sibling")];
 /// The fixed seeds of the quick tier.
 const FIXED_SEEDS: std::ops::Range<u64> = 0..200;
 /// The fixed seeds of the system tier.
 const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
-/// Fresh seeds of every run: a defect of one seed in two thousand must not live for weeks.
+/// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
-/// What the first 200 seeds draw, as one number: draws are integers, so it is the same on every machine.
+/// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
 const OPTIONS_HASH: u64 = 0x3bb2_f666_6c7c_c042;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
@@ -87,12 +87,12 @@ fn assert_passes(seed: u64) -> RunReport {
     report
 }
 
-/// Does something with each job on as many threads as there are processors, and hands the results back in order. Each
-/// simulated world has one thread, whatever runs beside it.
+/// Applies `work` to each job on one thread per core, and returns the results in order. Each simulation remains
+/// single-threaded.
 fn parallel_map<Job: Sync, Done: Send>(jobs: &[Job], work: impl Fn(&Job) -> Done + Sync) -> Vec<Done> {
     let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let worker = || {
-        // Tests of real processes run beside these and mostly wait: when they do not, the processors are theirs.
+        // Process tests may run concurrently. They mostly wait, but need priority when they do use the CPU.
         rustix::process::nice(19).expect("any thread may give way");
         while let Some((at, job)) = Some(next.fetch_add(1, Ordering::Relaxed)).and_then(|at| Some((at, jobs.get(at)?)))
         {
@@ -107,8 +107,7 @@ fn parallel_map<Job: Sync, Done: Send>(jobs: &[Job], work: impl Fn(&Job) -> Done
     done.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Runs seeds that must find nothing, and says which they were: nextest shows it for these tests when they pass, too
-/// (`.config/nextest.toml`).
+/// Asserts that all seeds pass, and prints their range. `.config/nextest.toml` shows that output even on success.
 fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
     println!("{description} seeds {}..{} on commit {COMMIT}", seeds.start, seeds.end);
     let start_time = Instant::now();
@@ -128,25 +127,24 @@ fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
 }
 
 #[test]
-fn fixed_seeds_find_nothing() {
+fn fixed_seeds_find_no_violation() {
     assert_all_pass("fixed", FIXED_SEEDS);
 }
 
 #[test]
-fn more_fixed_seeds_find_nothing() {
+fn more_fixed_seeds_find_no_violation() {
     assert_all_pass("fixed", MORE_FIXED_SEEDS);
 }
 
-/// Each change of the rules or of their world draws seeds that nobody has run. Drawn from the time, a finding would be
-/// gone with the next run, and taken for a flake; this one stays for everybody until it is mended. `make soak` runs
-/// others.
+/// Derives the seeds from the source code, so that every change runs new seeds and a failure stays reproducible. With
+/// time-based seeds, a failure would vanish on the next run and be dismissed as flaky. `make soak` runs other seeds.
 #[test]
-fn fresh_seeds_find_nothing() {
+fn fresh_seeds_find_no_violation() {
     let first = (source_hash() >> 24) * 1_000;
     assert_all_pass("fresh", first..first + FRESH_SEED_COUNT);
 }
 
-/// A fingerprint of all that a simulated run depends on in this repository.
+/// Returns a hash of the sources of the protocol, shard and simulator crates.
 fn source_hash() -> u64 {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let (mut pending, mut files) = (vec![root.join("protocol"), root.join("shard"), root.join("sim")], Vec::new());
@@ -163,11 +161,11 @@ fn source_hash() -> u64 {
     xxh3_64(&files.iter().flat_map(|file| fs::read(file).expect("a source")).collect::<Vec<u8>>())
 }
 
-/// What a change meets at its worst, and in a mixture of everything too seldom: two administrators on two sides of a
-/// cut, nodes that die in each stage of joining, disks put back in the middle, the power of all gone while crews are
-/// joint, and nodes that leave or are given up though they live.
+/// Covers the worst cases of a layout change, which are too rare in a mix of all faults: administrators on both sides
+/// of a network partition, crashes in each stage of joining, backups restored during a move, a cluster-wide power loss
+/// under a joint quorum, and live nodes that leave or are declared dead.
 #[test]
-fn changes_beside_one_kind_of_fault_find_nothing() {
+fn layout_changes_with_one_fault_kind_cause_no_violation() {
     for other in [Fault::Partition, Fault::Crash, Fault::RestoreBackup, Fault::PowerLossOfAll, Fault::LoseDisk] {
         let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::Change, other])), ..Overrides::default() };
         let seeds: Vec<u64> = (0..60).collect();
@@ -182,7 +180,7 @@ fn changes_beside_one_kind_of_fault_find_nothing() {
 }
 
 #[test]
-fn seeds_that_found_something_find_nothing_now() {
+fn regression_seeds_find_no_violation() {
     for (seed, description) in REGRESSION_SEEDS {
         println!("seed {seed}: {description}");
         assert_passes(*seed);
@@ -208,9 +206,9 @@ fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
     }
 }
 
-/// What an entry that was stripped long ago can do shows late.
+/// The effects of a pruned version vector entry can appear long after the pruning.
 #[test]
-fn long_histories_that_found_something_find_nothing_now() {
+fn long_regression_seeds_find_no_violation() {
     for (seed, operations, description) in LONG_REGRESSION_SEEDS {
         println!("seed {seed} with {operations} operations: {description}");
         let overrides = Overrides { nodes: Some(5), operations: Some(*operations), ..Overrides::default() };
@@ -220,7 +218,7 @@ fn long_histories_that_found_something_find_nothing_now() {
 }
 
 #[test]
-fn same_seed_twice_gives_the_same_hash_of_all_events() {
+fn same_seed_produces_the_same_event_hash() {
     for seed in DETERMINISM_SEEDS {
         let (first, second) = (assert_passes(seed), assert_passes(seed));
         assert_eq!(first.hash, second.hash, "seed {seed} is not deterministic");
@@ -233,12 +231,13 @@ fn same_seed_twice_gives_the_same_hash_of_all_events() {
     );
 }
 
-/// That runs do not differ between machines has three parts: no floating point, clock or order of a hash table
-/// (`.clippy.toml` forbids them), equal hashes of two runs (above), and equal draws, pinned here. The hash of whole
-/// runs is printed with the seeds, for comparing two machines at one commit; it is not pinned, for every change of the
-/// rules changes it, and a number that is renewed with every commit is renewed unread.
+/// Reproducibility across machines rests on three checks. `.clippy.toml` forbids floating point, clocks and hash table
+/// order; the previous test compares two runs; and this test pins the generated options.
+///
+/// The hash of entire runs is printed with the seeds, for comparing two machines at one commit. It is not pinned,
+/// because every protocol change alters it, so it would be updated without review.
 #[test]
-fn seeds_draw_the_same_on_every_machine() {
+fn generated_options_match_the_pinned_hash() {
     let format_options = |seed| format!("{:?}\n", SimOptions::generate(seed, &Overrides::default()));
     let options_hash = xxh3_64((0..200).map(format_options).collect::<String>().as_bytes());
     assert_eq!(
@@ -250,7 +249,7 @@ fn seeds_draw_the_same_on_every_machine() {
 }
 
 #[test]
-fn swarm_reaches_what_it_is_for() {
+fn first_100_seeds_cover_each_feature() {
     let reports: Vec<RunReport> = (0..100).map(assert_passes).collect();
     let reached = |description: &str, count: usize| assert!(count > 5, "only {count} of 100 seeds have {description}");
     let count = |holds: &dyn Fn(&RunReport) -> bool| reports.iter().filter(|report| holds(report)).count();
@@ -275,9 +274,9 @@ fn swarm_reaches_what_it_is_for() {
     reached("data that may be lost", count(&|report| report.options.data_loss_owners_max() > 0));
 }
 
-/// Few seeds draw objects, for these runs are long: here are twenty.
+/// Few seeds have object clients, because those runs are long. This test runs the first 20 that do.
 #[test]
-fn collector_takes_what_no_object_names_and_nothing_else() {
+fn object_gc_deletes_only_unreferenced_chunks() {
     let has_objects = |seed: &u64| SimOptions::generate(*seed, &Overrides::default()).load.object_clients > 0;
     let collected: Vec<u64> =
         (0..).filter(has_objects).take(20).map(|seed| assert_passes(seed).stats.gc_chunks).collect();
@@ -355,7 +354,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes], 0, 200),
     (SimBug::Purge(PurgeBug::SkipAdmission), &[Checker::Deletes], 5, 200),
     (SimBug::Purge(PurgeBug::IgnoreDisturbances), &[Checker::Deletes], 1, 200),
-    // Partitions on the move, by the rules of `protocol::ring::ownership` and `shard::rebalance`.
+    // Rebalancing bugs, in `protocol::ring::ownership` and `shard::rebalance`.
     (SimBug::Shard(InjectedBug::AnswerUnderAnyName), &[Checker::Convergence], 0, 60),
     (SimBug::Shard(InjectedBug::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 52, 1_500),
     (SimBug::Shard(InjectedBug::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 85, 800),
@@ -371,23 +370,23 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 1258, 4_000),
 ];
 
-/// Rules that were broken for thousands of seeds without a checker finding it, and what shows them instead. One that is
-/// found belongs into `INJECTED_BUGS` with its bound.
+/// Injected bugs that no checker detected in thousands of seeds, each with the unit test that covers it and the reason.
+/// If a seed does detect one, move it to `INJECTED_BUGS`.
 const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
         SimBug::VouchForAnything,
-        "`older_disk_is_known_however_often_it_was_started_without_reaching_anybody`: a lost disk is doubted for what \
+        "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is doubted for what \
          it has forgotten, a copied one for where it lies, and nobody puts a volume's snapshot back here",
     ),
     (
         SimBug::Shard(InjectedBug::ConsultOnce),
-        "`attempt_that_is_overtaken_by_another_one_does_not_win_over_what_came_after_that`: \
+        "`lww_attempt_with_stale_pre_read_does_not_beat_later_write`: \
          the later write nearly always brings the receipt along",
     ),
 ];
 
 #[test]
-fn every_mutation_has_a_bound() {
+fn every_injected_bug_is_pinned_or_listed_as_undetected() {
     for bug in SimBug::all() {
         let has_bound = INJECTED_BUGS.iter().any(|(listed, ..)| *listed == bug);
         assert!(has_bound || UNDETECTED_BUGS.iter().any(|(listed, _)| *listed == bug), "{bug} is not in INJECTED_BUGS");
@@ -395,12 +394,12 @@ fn every_mutation_has_a_bound() {
 }
 
 #[test]
-fn every_broken_rule_is_found() {
+fn every_pinned_bug_is_detected_by_its_checker() {
     let missed = parallel_map(INJECTED_BUGS, |(bug, checkers, pinned, seeds)| {
         let overrides = Overrides { bug: Some(*bug), ..Overrides::default() };
         let violation = |seed| run(seed, &overrides).violation.map(|violation| (seed, violation));
-        // A broken rule may break another promise first; what counts is that its own checker sees it too.
-        // A write that a read misses is reported by the black-box checker first.
+        // A bug may violate another guarantee first, so search until one of its expected checkers reports it. A write
+        // that a read misses is reported by the black-box checker first.
         let is_expected = |checker| {
             checkers.contains(&checker) || checker == Checker::BlackBox && checkers.contains(&Checker::AckedWrites)
         };
@@ -408,7 +407,7 @@ fn every_broken_rule_is_found() {
         match violations.find(|(_, violation)| is_expected(violation.checker)) {
             Some((seed, violation)) => {
                 println!("{bug}: seed {seed}: {violation}\n");
-                // A world that fails by itself finds every rule broken, and proves nothing of any.
+                // The scenario must pass without the bug, or the violation proves nothing.
                 let control = run(seed, &Overrides { control: true, ..overrides });
                 control.violation.is_some().then(|| control.format_failure(COMMIT))
             }
@@ -419,9 +418,9 @@ fn every_broken_rule_is_found() {
     assert!(missed.is_empty(), "{}", missed.join("\n"));
 }
 
-/// A checker that is off waits for code that does not exist. When it does, the checker is due.
+/// A checker may be disabled only while the feature that it checks is not implemented.
 #[test]
-fn checkers_are_on_for_every_capability_that_exists() {
+fn checkers_are_enabled_for_all_implemented_features() {
     for (at, coverage) in (1..).zip(CHECKER_COVERAGE) {
         assert_eq!(coverage.checker.number(), at, "the table is in the order of the promises");
         assert_eq!(coverage.enabled, coverage.blocked_on.is_none(), "{:?}: off only while waiting", coverage.checker);
@@ -437,10 +436,10 @@ fn checkers_are_on_for_every_capability_that_exists() {
     }
 }
 
-/// The table at the head of `src/sim/scale.rs`.
+/// Prints the table in the module comment of `src/sim/scale.rs`.
 #[test]
 #[ignore = "minutes, for the table in src/sim/scale.rs"]
-fn large_clusters_grow_at_the_same_cost_for_each_node() {
+fn large_clusters_grow_at_constant_cost_per_node() {
     println!("nodes       copies  charter  holdings  frames/s  gossip/s    time  CPU of a node");
     for (from, to) in [(10, 11), (100, 101), (100, 200)] {
         let start_time = Instant::now();

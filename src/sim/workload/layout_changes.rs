@@ -1,12 +1,13 @@
-//! Changes of the layout: administrators want other nodes to own the partitions, at any node, at any time.
+//! Simulated administrators, who submit layout changes at any node and at any time.
 //!
-//! Whoever hears of a layout greater than its own goes by that from then on. Members hear of it late, each at its own
-//! time, so that two administrators who do not know of each other make two layouts from one. Once all is mended
-//! everybody has the greatest.
+//! A node adopts any layout that is greater than its own. Each member receives a change after a random delay, so two
+//! administrators can derive conflicting layouts from the same parent. After all faults are healed, every node has the
+//! greatest layout.
 //!
-//! Settings of tables are spread in the same way, and change under the writes of those who do not know of it.
+//! Table settings propagate in the same way, so they change while nodes with the old settings are still writing.
 //!
-//! In some worlds members are told to leave, and do, or burn down and are given up (H11): they never come back.
+//! In some runs, members are decommissioned, or destroyed and removed as dead: H11 (removal needs a drain or consent).
+//! They never return.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,19 +27,19 @@ use crate::options::SimOptions;
 use crate::rng::SimRng;
 use crate::{damage, gossip, links, process};
 
-/// A member hears of a change within so long.
+/// The maximum delay before a member receives a change of the cluster metadata.
 pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
 
-/// Those who change the cluster, and what they have done so far.
+/// The state of the simulated administrators, who change layouts, members and table settings.
 #[derive(Debug)]
 pub(crate) struct AdminWorkload {
     layout_rng: SimRng,
     table_rng: SimRng,
-    /// Administrators who pause, resume and undo; none in half of the worlds.
+    /// The RNG for pausing, resuming and reverting rebalances. `None` disables these actions in half of the runs.
     pause_rng: Option<SimRng>,
-    /// Who part with members; none in half of the worlds.
+    /// The RNG for removing members. `None` disables removals in half of the runs.
     removal_rng: Option<SimRng>,
-    /// Members that were told to leave, or given up.
+    /// The members that have been decommissioned or removed as dead.
     removed: BTreeSet<u16>,
     /// The layout before the last change.
     previous_layout: Option<Layout>,
@@ -60,7 +61,8 @@ impl AdminWorkload {
         }
     }
 
-    /// What an administrator at a node wants next, as far as that node knows.
+    /// Applies a random administrative change to a node's cluster metadata and returns the result, or `None` if the
+    /// change is not possible.
     fn next_metadata(&mut self, sim: &mut SimCluster, node_idx: u16) -> Option<ClusterMetadata> {
         let (metadata, author) = (sim.nodes[usize::from(node_idx)].metadata.clone(), format!("n{}", node_idx + 1));
         let layout = metadata.layout();
@@ -85,7 +87,7 @@ impl AdminWorkload {
                 others.push(member.id);
             }
         }
-        // With fewer there would be fewer copies.
+        // Fewer than N nodes would lower the replication factor.
         if layout_nodes.len() < usize::from(sim.options.n) {
             return None;
         }
@@ -101,9 +103,10 @@ impl AdminWorkload {
         metadata.next(registry, layout.next(layout_nodes, leaving, &author).ok()?).ok()
     }
 
-    /// Whom of these an administrator wants to leave, if anybody; or it has burned down, and is given up.
+    /// Randomly picks at most one of `nodes` to remove. The returned flag is true if the node is declared dead, and
+    /// false if it is to be decommissioned.
     fn pick_node_to_remove(&mut self, sim: &mut SimCluster, nodes: &[NodeId]) -> Option<(NodeId, bool)> {
-        // Enough of them stay, whatever others decide who do not know of it.
+        // At least N nodes must remain, even with concurrent removals by other administrators.
         let enough_remain = self.removed.len() + usize::from(sim.options.n) < usize::from(sim.options.nodes);
         let rng = self.removal_rng.as_mut().filter(|_| enough_remain && !nodes.is_empty())?;
         let (removes, node, dies) = (rng.chance(400_000), nodes[rng.index(nodes.len())], rng.chance(300_000));
@@ -115,7 +118,7 @@ impl AdminWorkload {
         self.removed.insert(node_idx);
         if is_dead {
             sim.declared_dead = Some(node_idx);
-            // Or it lives, and cannot be reached by whoever gives it up.
+            // In the other half of the cases, the node keeps running but the administrator cannot reach it.
             if self.removal_rng.as_mut().is_some_and(|rng| rng.chance(500_000)) {
                 remove_node(sim, node_idx, "it has burned down");
             }
@@ -123,7 +126,7 @@ impl AdminWorkload {
         Some((node, is_dead))
     }
 
-    /// A node that is to leave, and has nothing left, says that it is gone, and ends.
+    /// Stops a leaving node and broadcasts its removal, if it has finished draining.
     pub(crate) fn finish_decommission(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let node = &sim.nodes[usize::from(node_idx)];
         let has_left = |sim_shard: &SimShard| sim_shard.shard.as_ref().is_some_and(Shard::has_left);
@@ -138,7 +141,7 @@ impl AdminWorkload {
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
-    /// An administrator at a node changes who owns what, or stops or undoes a change.
+    /// Submits a random layout change at a node, or pauses, resumes or reverts a rebalance.
     pub(crate) fn change_layout(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let Some(metadata) = self.next_metadata(sim, node_idx) else { return };
         self.previous_layout = Some(sim.nodes[usize::from(node_idx)].metadata.layout().clone());
@@ -159,7 +162,7 @@ impl AdminWorkload {
         self.commit_layout(sim, node_idx, &metadata, MemberRegistry::default(), remaining);
     }
 
-    /// Commits a layout of exactly these nodes, on the first of them.
+    /// Commits a layout that consists of exactly `owners`, at the first of those nodes.
     pub(crate) fn assign_to(&mut self, sim: &mut SimCluster, owners: &[u16]) {
         let metadata = sim.nodes[usize::from(owners[0])].metadata.clone();
         let mut nodes = self.remaining_nodes(sim);
@@ -167,7 +170,7 @@ impl AdminWorkload {
         self.commit_layout(sim, owners[0], &metadata, MemberRegistry::default(), nodes);
     }
 
-    /// Destroys up to N nodes at once, and removes them with `--dead --accept-loss`.
+    /// Destroys up to N nodes simultaneously, and removes them with `--dead --accept-loss`.
     ///
     /// Earlier writes may be lost. The cluster must still converge, keep causality and not undo a purged delete.
     pub(crate) fn accept_loss(&mut self, sim: &mut SimCluster, node_idx: u16) {
@@ -191,7 +194,7 @@ impl AdminWorkload {
         self.commit_layout(sim, node_idx, &metadata, registry, self.remaining_nodes(sim));
     }
 
-    /// Returns the nodes that no administrator has removed or told to leave.
+    /// Returns the nodes that no administrator has removed or decommissioned.
     fn remaining_nodes(&self, sim: &SimCluster) -> Vec<LayoutNode> {
         let remaining = (0..sim.options.nodes).filter(|node_idx| !self.removed.contains(node_idx));
         remaining.map(|node_idx| LayoutNode { node: node_id(node_idx), zone: String::new(), weight: 1 }).collect()
@@ -214,8 +217,8 @@ impl AdminWorkload {
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
-    /// An administrator at a node has a table do something else with concurrent versions, as far as that node knows; or
-    /// drops it, and it keeps siblings.
+    /// Switches a table's conflict policy, based on the view of the given node. Sometimes drops the table's settings
+    /// instead, which resets it to keeping siblings.
     pub(crate) fn change_table(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let name = self.table_rng.pick(&[TABLES[0], TABLES[LWW_TABLE]]);
         let node = &sim.nodes[usize::from(node_idx)];
@@ -230,10 +233,10 @@ impl AdminWorkload {
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
-    /// A member knows something new, and the others hear of it, each at its own time.
+    /// Applies new cluster metadata at one node, and delivers it to each other node after a random delay.
     pub(crate) fn broadcast_metadata(&mut self, sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
         receive_metadata(sim, node_idx, metadata);
-        // Nobody talks to who was given up.
+        // Members do not contact a node that was declared dead.
         for other in (0..sim.options.nodes).filter(|other| *other != node_idx && sim.declared_dead != Some(*other)) {
             let after = self.layout_rng.between(0, PROPAGATION_MS_MAX) * MS;
             sim.events
@@ -246,13 +249,13 @@ fn accepted_removal() -> Removal {
     Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true }
 }
 
-/// A node's process ends, and never starts again.
+/// Stops a node's process permanently.
 fn remove_node(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     process::stop(sim, node_idx, reason);
     sim.nodes[usize::from(node_idx)].removed = true;
 }
 
-/// A member hears what another one knows of the cluster.
+/// Merges cluster metadata into a node's own and passes the new view to its shards.
 pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
     let Some(node) = sim.nodes.get_mut(usize::from(node_idx)) else { return };
     let next = node.metadata.clone().join(ClusterMetadata::clone(metadata));
@@ -276,7 +279,8 @@ pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &A
     sim.push_input_all(node_idx, || ShardInput::View(view.clone()));
 }
 
-/// Everybody hears of all that anybody knows. A layout that names somebody who is gone is planned anew.
+/// Gives every node the merged metadata of all nodes. Replaces a layout that contains a removed node, and resumes a
+/// paused one.
 pub(crate) fn converge_metadata(sim: &mut SimCluster) {
     if let Some(node_idx) = sim.declared_dead {
         remove_node(sim, node_idx, "its operator hears that it was given up");

@@ -1,13 +1,15 @@
-//! Objects in the simulated world: the program's own code for them, and its collector, over the simulated cluster.
+//! The object workload, which runs the production object store and object GC against the simulated cluster.
 //!
-//! Keepers put, read and delete objects; sweepers collect the chunks that nobody names any more. Both are futures over
-//! a [`SimItemStore`], which takes their requests to the world and brings the answers. Some keepers walk away in the
-//! middle, as a writer that dies does. So there are manifests that nobody acknowledged, on an owner that was cut off or
-//! as a hint with a stand-in, and they surface when chunks have long been collected.
+//! Object clients put, read and delete objects, and GC sessions delete unreferenced chunks. Both are futures over a
+//! [`SimItemStore`], which passes their requests to the simulation. Some tasks are abandoned midway, as if the client
+//! had crashed. That leaves unacknowledged manifests on isolated owners or in hints, and these can appear long after
+//! chunks were collected.
 //!
-//! Whatever surfaces: an object that is shown has its chunks, and they are those of one put.
+//! The workload checks that every visible object has all of its chunks, and that they come from a single put.
 //!
-//! *Caveats.* Nodes take no values here that are as large as a chunk, so an object has one.
+//! # Limitations
+//!
+//! Simulated nodes do not accept values as large as a full chunk, so every object has a single small chunk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -33,8 +35,10 @@ use crate::event::SimEvent;
 use crate::mutation::SimBug;
 use crate::rng::SimRng;
 
-/// A run is short, so a writer is soon taken for gone. But nothing that it sent is on its way for longer than
-/// `readers_ms` and `in_flight_ms`: budgets, clogged links and processes that stand still are added up in them.
+/// Object GC grace periods scaled to a short run, so that an idle writer is soon presumed dead.
+///
+/// No request stays in flight for longer than `readers_ms` or `in_flight_ms`: both cover the sum of time budgets,
+/// clogged links and process pauses.
 const GC_GRACE_PERIODS: GcGracePeriods = GcGracePeriods {
     readers_ms: 15_000,
     idle_writer_ms: 1_000,
@@ -44,25 +48,26 @@ const GC_GRACE_PERIODS: GcGracePeriods = GcGracePeriods {
     recheck_ms_min: 500,
     recheck_ms_max: 5_000,
 };
-/// Until then there are keepers: long enough for what they leave to be collected, nanoseconds.
+/// The duration of the object workload, in nanoseconds. It is long enough for abandoned uploads to be collected.
 const OBJECT_LOAD_NS: u64 = 60_000_000_000;
-/// Objects are numbered up to here. Half of all that is done has to do with the first few, which are replaced again and
-/// again; the others are mostly left as they are, and show what surfaces.
+/// The number of distinct object names. Half of all actions target a few hot names, which are replaced constantly. The
+/// others rarely change, so a manifest that appears late stays visible.
 const OBJECT_NAMES: u64 = 60;
 const HOT_OBJECT_NAMES: u64 = 5;
-/// More than a manifest takes in.
+/// The size of every simulated object. It is too large to be stored inline in a manifest.
 const OBJECT_BYTES: usize = 5_000;
-/// Longest pause between two errands, microseconds.
+/// The maximum pause between two tasks of an object session, in microseconds.
 const PAUSE_US_MAX: u64 = 300_000;
-/// How often an object is tried to be read at the end. That its items can be read is another checker's.
+/// The maximum number of attempts to read an object in the final audit. Running out of attempts is not a violation,
+/// because another checker tests that items are readable.
 const AUDIT_ATTEMPTS_MAX: usize = 5;
 
-/// A request did not succeed: no answer, or a failure.
+/// The error for a simulated request that failed or timed out.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("not answered in this world")]
 pub(crate) struct RequestFailed;
 
-/// What a cluster answers.
+/// The simulated cluster's response to a get, put or range request from the object store.
 #[derive(Debug)]
 pub(crate) enum ItemResponse {
     Get(GetReply),
@@ -78,15 +83,15 @@ enum ItemRequest {
     Range(RangeRequest),
 }
 
-/// The items of the simulated cluster, as a future sees them.
+/// An [`ItemStore`] that queues its requests for the simulated cluster, so that async code can run in the simulator.
 #[derive(Debug, Clone)]
 struct SimItemStore(Arc<Mutex<RequestQueue>>);
 
 #[derive(Debug)]
 struct RequestQueue {
-    /// Requests that nobody has sent yet.
+    /// The requests that have not been sent yet, with their IDs.
     waiting: VecDeque<(u64, ItemRequest)>,
-    /// The one that is under way.
+    /// The ID of the request that is awaiting its response.
     in_flight: Option<u64>,
     responses: BTreeMap<u64, ItemResponse>,
     wakers: BTreeMap<u64, Waker>,
@@ -94,7 +99,7 @@ struct RequestQueue {
     wall_time: WallTime,
     rng: SimRng,
     replicas: u8,
-    /// The collector goes by what a majority shows.
+    /// Whether to inject the bug in which object GC relies on a majority read.
     gc_by_majority: bool,
 }
 
@@ -137,7 +142,7 @@ impl ItemStore for SimItemStore {
 
     async fn get(&self, mut request: GetRequest) -> Result<GetReply, RequestFailed> {
         let gc_by_majority = self.queue().gc_by_majority;
-        // One copy of a chunk is enough for a reader; but what a majority shows the oracle can judge.
+        // One copy of a chunk is enough for a reader, but the oracle can only validate majority reads.
         let majority = self.replicas() / 2 + 1;
         request.r = if gc_by_majority { majority } else { request.r.max(majority) };
         let address = request.address.clone();
@@ -182,14 +187,14 @@ impl ItemStore for SimItemStore {
     }
 }
 
-/// What somebody does now: how many chunks went with it, or which promise was not kept.
+/// A running object operation. It yields the number of chunks collected, or a violation message.
 type ObjectTask = Pin<Box<dyn Future<Output = Result<u64, String>> + Send>>;
 
-/// Somebody's work with objects.
+/// The state of one simulated object client or garbage collector.
 struct ObjectSession {
     store: SimItemStore,
     task: Option<ObjectTask>,
-    /// Requests after which a keeper walks away.
+    /// The number of requests after which the task is abandoned, to simulate a client crash.
     requests_left: u64,
 }
 
@@ -199,7 +204,7 @@ impl fmt::Debug for ObjectSession {
     }
 }
 
-/// What a keeper does.
+/// An operation that a simulated client performs on an object.
 #[derive(Debug, Clone, Copy)]
 enum ObjectAction {
     Put,
@@ -208,11 +213,11 @@ enum ObjectAction {
     Read,
 }
 
-/// Everybody who has to do with objects.
+/// The simulated object clients and garbage collectors of a run.
 #[derive(Debug)]
 pub(crate) struct ObjectWorkload {
     rng: SimRng,
-    /// Where each of them is, by session.
+    /// The state of each object client and garbage collector, by session index.
     sessions: BTreeMap<usize, ObjectSession>,
 }
 
@@ -221,7 +226,8 @@ impl ObjectWorkload {
         Self { rng: SimRng::new(seed, "errands with objects"), sessions: BTreeMap::new() }
     }
 
-    /// A keeper or a sweeper goes on, up to its next request.
+    /// Runs an object session until its task finishes or issues a request, and sends that request. Starts a new task if
+    /// there is none.
     pub(crate) fn poll_session(&mut self, sim: &mut SimCluster, session_idx: usize) {
         if sim.workload.sessions[session_idx].busy || !matches!(sim.phase, RunPhase::Load | RunPhase::Check) {
             return;
@@ -266,7 +272,7 @@ impl ObjectWorkload {
         requests::start_operation(sim, session_idx, op_kind, node);
     }
 
-    /// A session has an answer. Only those that have to do with objects wait for it.
+    /// Passes a response to a session's object task. Does nothing if the session does not use objects.
     pub(crate) fn deliver_response(&self, session: usize, response: impl FnOnce() -> ItemResponse) {
         if let Some(session_state) = self.sessions.get(&session) {
             session_state.store.complete(response());
@@ -305,7 +311,7 @@ impl ObjectWorkload {
         Box::pin(run_action(objects, self.rng.below(names), action, self.rng.next_u64()))
     }
 
-    /// When all is over, every object is read once more, by somebody new.
+    /// Starts the final audit, in which a new session reads every object.
     pub(crate) fn start_audit(&mut self, sim: &mut SimCluster) {
         self.sessions.clear();
         if sim.options.load.object_clients == 0 {
@@ -319,13 +325,13 @@ impl ObjectWorkload {
         sim.events.push(sim.now + 1, SimEvent::SessionStep { session: session_idx });
     }
 
-    /// Whether that is under way.
+    /// Returns whether the final audit of all objects is still running.
     pub(crate) fn is_auditing(&self) -> bool {
         self.sessions.values().any(|session_state| session_state.task.is_some())
     }
 }
 
-/// Whether keepers still come.
+/// Returns whether object sessions may still start new tasks.
 pub(crate) fn is_object_load_active(sim: &SimCluster) -> bool {
     sim.options.load.object_clients > 0 && sim.now < OBJECT_LOAD_NS
 }
@@ -355,7 +361,8 @@ fn object_name(name: u64) -> ObjectName {
     ObjectName::new(&name.to_string()).expect("a good name")
 }
 
-/// What no writer, sweeper or reader may ever meet; all else may be, where things break.
+/// Returns a violation message if `error` indicates missing chunks or an invalid record. Other errors are expected
+/// under faults.
 fn check_error(name: impl fmt::Display, error: &ObjectError<RequestFailed>) -> Result<(), String> {
     match error {
         ObjectError::Incomplete { .. } | ObjectError::Record(_) => {
@@ -399,7 +406,7 @@ async fn put_multipart(
     content_id: u64,
 ) -> Result<(), ObjectError<RequestFailed>> {
     let upload = objects.create_upload((bucket, name), ObjectLabels::default(), "").await?;
-    // The first attempt is left out, and goes with the object.
+    // The first upload of the part is not selected. Its chunks are collected together with the object.
     for attempt in [content_id ^ 1, content_id] {
         objects.put_part((bucket, name, upload), 1, content(attempt), || Ok(attempt.to_string())).await?;
     }
@@ -407,12 +414,12 @@ async fn put_multipart(
     objects.complete((bucket, name, upload), &chosen, |_| Ok(content_id.to_string())).await.map(drop)
 }
 
-/// The bytes of an object: its ETag says which.
+/// Returns the object content for `content_id`. The ID also serves as the ETag, so readers can verify the content.
 fn content(content_id: u64) -> impl futures_util::Stream<Item = io::Result<Bytes>> + Send + Unpin {
     stream::iter([Ok(Bytes::from(content_id.to_be_bytes().repeat(OBJECT_BYTES / 8)))])
 }
 
-/// Reads an object. Inside: whether its bytes are those that it was put with.
+/// Reads an object. The inner result is a violation message if the content does not match the ETag.
 async fn read(
     objects: &ObjectStore<SimItemStore>,
     name: u64,

@@ -1,8 +1,8 @@
-//! Clients that read ranges or list partitions, and what a page must show.
+//! Checks of the pages that range reads and partition scans return.
 //!
-//! A settled item of a page is judged as a read of it alone would be. One that the page leaves out is missed when a
-//! value of it was known before the range was asked for and nobody has replaced it since, whoever may know of that:
-//! then no moment of the range was without it.
+//! Each item that a page returns with its versions is checked like a single read. Omitting an item is a violation if
+//! one of its values was visible before the request and no write, acknowledged or not, has replaced it since. The value
+//! then existed for the entire duration of the request.
 
 use quorate_protocol::version::{ConflictPolicy, VersionVector};
 use quorate_protocol::wire::{RangeReply, ScanReply};
@@ -15,7 +15,7 @@ use crate::checkers::violation::Checker;
 use crate::cloned_node;
 use crate::cluster::SimCluster;
 
-/// A client hears what is in its range.
+/// Checks the order, items and completeness of a range page, then schedules the session's next step.
 pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: RangeReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Range { first, reverse, expected, .. } = operation.kind else { return };
@@ -58,7 +58,7 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectW
     requests::schedule_next_step(sim, operation.session);
 }
 
-/// A client hears which items a partition has.
+/// Checks the order and completeness of a scan page, then requests the next page if there is one.
 pub(crate) fn handle_scan_reply(sim: &mut SimCluster, id: u64, reply: &ScanReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Scan { partition, after, expected } = operation.kind else { return };

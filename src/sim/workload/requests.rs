@@ -1,4 +1,4 @@
-//! What clients ask: a session chooses its next request and sends it, and the oracle hears of it.
+//! Chooses and sends the requests of simulated clients, and reports them to the oracle.
 
 use bytes::Bytes;
 use quorate_protocol::purge::QUIET_EPOCHS;
@@ -19,16 +19,16 @@ use crate::input::{Requester, ShardInput, SimShardId};
 use crate::mutation::SimBug;
 use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 
-/// How much longer than its budget a client waits.
+/// The time that a client keeps waiting for a response after the request's time budget has run out.
 const TIMEOUT_SLACK_NS: u64 = 200 * MS;
-/// How long after its end a write may be sent once more, milliseconds.
+/// The maximum delay between the completion of a write and its late retry, in milliseconds.
 const LATE_RETRY_MS_MAX: u64 = 5_000;
 /// Clients do not retry for longer than `purge_after`. An attempt may take two more epochs to execute.
 const RETRY_EPOCHS_MAX: u32 = QUIET_EPOCHS - 2;
-/// The attempt of which nobody waits for the answer.
+/// The attempt number that marks a late retry, whose response the client ignores.
 const LATE_ATTEMPT: u32 = u32::MAX;
 
-/// A session does its next thing.
+/// Starts a session's next operation or batch, unless the session is busy or the load has ended.
 pub(crate) fn step_session(sim: &mut SimCluster, session_idx: usize) {
     if sim.workload.sessions[session_idx].busy {
         return;
@@ -51,8 +51,10 @@ pub(crate) fn step_session(sim: &mut SimCluster, session_idx: usize) {
     }
 }
 
-/// More requests beside the first, of any items, the same ones too. A node that takes a batch over HTTP coordinates all
-/// of them; the Rust client sends each to a node of its own choice.
+/// Adds random reads and writes to the batch that a session has just started. They may address the same item.
+///
+/// Half of the batches use a single coordinator, like an HTTP batch. The others choose a node per request, like the
+/// Rust client.
 fn fill_batch(sim: &mut SimCluster, session_idx: usize, coordinator: u16) {
     let same_coordinator = sim.workload.rng.chance(500_000);
     let more = sim.workload.rng.below(sim.options.load.batch_max);
@@ -114,7 +116,7 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
     let (table, key_idx) = sim.workload.choose_key(session_kind, &sim.options.load);
     let name = sim.workload.key_name(table, key_idx);
     let bytes = |message: &str| Bytes::copy_from_slice(message.as_bytes());
-    // Where ranges are read, the items of the first table share two keys.
+    // In runs with range reads, the items of the first table share two keys and differ by sort key.
     let (key, sort) = match sim.options.load.range_readers > 0 && table == 0 {
         true => (format!("shelf-{}", key_idx % 2), name),
         false => (name, String::new()),
@@ -123,7 +125,7 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
     let policy = if table == LWW_TABLE { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
     let layout = &sim.nodes[0].view.layout;
     let item = sim.oracle.get_or_insert_item(&address, layout, policy);
-    // A stale read makes a sibling of a later write: no bound without R + W > N.
+    // A write based on a stale read creates a sibling, so the sibling count is bounded only if R + W > N.
     let bounded = sim.options.reads_see_writes() && sim.options.load.sloppy == 0;
     if table == RMW_TABLE && bounded && sim.stats.clones == 0 {
         sim.oracle.items[item].rmw_sessions = Some(sim.workload.rmw_sessions());
@@ -150,7 +152,7 @@ fn new_put(sim: &mut SimCluster, session_idx: usize, item: usize, want: WriteMod
     new_write(sim, item, want, write_id, token, value, expires_at)
 }
 
-/// A write, which the oracle is told of.
+/// Creates a write operation and registers it with the oracle.
 pub(crate) fn new_write(
     sim: &mut SimCluster,
     item: usize,
@@ -182,7 +184,8 @@ pub(crate) fn new_write(
     OperationKind::Put { item, want, write_id, token, value, checksum: sum, expires_at }
 }
 
-/// A write's name: a new one, as it should be, or that of the session's last write of the item.
+/// Returns a new write ID or, to simulate a faulty client, the ID of the session's previous write if that had the same
+/// item.
 fn choose_write_id(sim: &mut SimCluster, session_idx: usize, item: usize) -> WriteId {
     let last = sim.workload.sessions[session_idx].last_write.filter(|(of, _)| *of == item);
     let reused = last.filter(|_| sim.workload.rng.chance(sim.options.load.reused_ids));
@@ -270,7 +273,7 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     sim.events.push(sim.now + latency + timeout, SimEvent::Timeout { operation: id, attempt });
 }
 
-/// What a client sends.
+/// Encodes one attempt of an operation and returns the frame kind and body.
 fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, strictness: Strictness) -> (Kind, Vec<u8>) {
     let mut body = Vec::new();
     let kind = match op_kind {
@@ -283,7 +286,7 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
             let address = sim.oracle.items[*item].address.clone();
             let (mut write_id, mut sum) = (*write_id, *sum);
             if attempt > 1 && sim.options.bug == Some(SimBug::NewIdOnRetry) {
-                // Any id that no client drew.
+                // Derive an ID that no client has generated.
                 write_id = WriteId::new(write_id.as_u128() ^ u128::from(attempt));
                 sum = checksum(&address, write_id, want.is_delete(), value);
             }
@@ -318,7 +321,8 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
     (kind, body)
 }
 
-/// A client that has its answer, or has given up, sends its write once more: a queue that was stuck, perhaps.
+/// Schedules a write to be sent again after it has completed or been abandoned, as a stalled job queue might do.
+/// Applies only to writes with a caller-supplied ID.
 pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
     if !operation.has_supplied_id {
         return;
@@ -331,14 +335,14 @@ pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
     sim.events.push(sim.now + after, SimEvent::Request { node, operation: id, attempt: LATE_ATTEMPT, bytes });
 }
 
-/// A client's request arrives at a node.
+/// Delivers a client request to one of a node's shards, unless the request is too old or the node is down.
 pub(crate) fn deliver_request(sim: &mut SimCluster, node: u16, operation: u64, attempt: u32, bytes: &Bytes) {
     let age = sim.purge.epoch.as_u32() - sim.workload.start_epochs[&operation].as_u32();
     if age >= RETRY_EPOCHS_MAX || attempt == LATE_ATTEMPT && sim.phase != RunPhase::Load {
         return;
     }
     if !sim.nodes.get(usize::from(node)).is_some_and(|node| node.running) {
-        // Refused at once: the client hears of it after a round trip.
+        // The connection is refused, so the client sees the failure after one round trip.
         sim.events.push(sim.now + MS, SimEvent::Timeout { operation, attempt });
         return;
     }
@@ -368,7 +372,7 @@ fn shard_for(sim: &SimCluster, operation: u64, shards: usize) -> usize {
     }
 }
 
-/// A session pauses before its next operation, once all of its batch is answered.
+/// Schedules a session's next operation after a random think time, once its entire batch has completed.
 pub(crate) fn schedule_next_step(sim: &mut SimCluster, session_idx: usize) {
     if sim.workload.operations.values().any(|operation| operation.session == session_idx) {
         return;
@@ -382,7 +386,7 @@ pub(crate) fn schedule_next_step(sim: &mut SimCluster, session_idx: usize) {
     sim.events.push(sim.now + pause, SimEvent::SessionStep { session: session_idx });
 }
 
-/// An auditor reads the next item through the next node.
+/// Starts the next queued read of the final audit, which reads every item through several nodes.
 fn next_audit(sim: &mut SimCluster, session_idx: usize) {
     let Some((item, node, attempts)) = sim.workload.audits.pop_front() else { return };
     sim.workload.sessions[session_idx].next_write = Some((item, WriteMode::Put));
@@ -390,7 +394,7 @@ fn next_audit(sim: &mut SimCluster, session_idx: usize) {
     start_operation(sim, session_idx, OperationKind::Get { item, r: 0 }, node);
 }
 
-/// The end of a session's next value: most have none.
+/// Returns a random expiry for a new value. Most values never expire.
 fn random_expiry(sim: &mut SimCluster) -> Expiry {
     let load = &sim.options.load;
     if load.expiring == 0 || !sim.ttl_rng.chance(load.expiring) {
@@ -400,7 +404,7 @@ fn random_expiry(sim: &mut SimCluster) -> Expiry {
     Expiry::from_millis(end).expect("a moment of this century")
 }
 
-/// A range of a key that somebody writes.
+/// Creates a range read with a random direction and limit, over a key that the workload writes.
 fn random_range(sim: &mut SimCluster) -> OperationKind {
     let item = choose_item(sim, SessionKind::RangeReader);
     let (reverse, limit) = (sim.workload.rng.chance(300_000), sim.workload.rng.pick(&[1, 3, 100]));
@@ -408,7 +412,8 @@ fn random_range(sim: &mut SimCluster) -> OperationKind {
     new_range(sim, first, Bytes::new(), reverse, limit)
 }
 
-/// A page of the items of one key, up to a sort key when there is one.
+/// Creates a range read for one page of a key's items, from `first` to the exclusive sort key `until`. An empty `until`
+/// means no upper bound.
 pub(crate) fn new_range(sim: &SimCluster, first: Address, until: Bytes, reverse: bool, limit: u16) -> OperationKind {
     let in_range = |other: &Address| {
         let within = other.sort() >= first.sort() && (until.is_empty() || *other.sort() < until);
@@ -418,19 +423,20 @@ pub(crate) fn new_range(sim: &SimCluster, first: Address, until: Bytes, reverse:
     OperationKind::Range { first, until, reverse, limit, expected }
 }
 
-/// A page of the item keys of a partition.
+/// Creates a scan for the page of a partition's item keys that follows `after`.
 pub(crate) fn new_scan(sim: &SimCluster, partition: PartitionId, after: Bytes) -> OperationKind {
     let expected = expected_items(sim, |item| item.partition == partition && *item.key.as_bytes() > after);
     OperationKind::Scan { partition, after, expected }
 }
 
-/// What is known now of the items that a page is about.
+/// Returns the items that match `in_page`, each with the writes that a read starting now must reflect.
 fn expected_items(sim: &SimCluster, in_page: impl Fn(&ItemHistory) -> bool) -> Vec<ExpectedItem> {
     let items = sim.oracle.items.iter().enumerate().filter(|(_, history)| in_page(history));
     items.map(|(item, history)| ExpectedItem { item, required: history.required.clone() }).collect()
 }
 
-/// Where a client's request for a node arrives: at either process, when there are two.
+/// Returns the process that receives a request for `node`. If the node has been cloned, this can be either of its two
+/// processes.
 fn choose_process(sim: &mut SimCluster, node: u16) -> u16 {
     match sim.cloned_node {
         Some(of) if of == node && sim.workload.rng.chance(400_000) => sim.clone_index(),
@@ -438,7 +444,7 @@ fn choose_process(sim: &mut SimCluster, node: u16) -> u16 {
     }
 }
 
-/// Another item of the same key.
+/// Returns the address with the same table and key as `of`, and the sort key `sort`.
 pub(crate) fn with_sort_key(of: &Address, sort: Bytes) -> Address {
     Address::new(of.table().as_bytes().clone(), of.key().clone(), sort).expect("a short sort key")
 }

@@ -1,4 +1,5 @@
-//! What clients hear, or wait for in vain: the oracle judges each answer, and a write that failed is sent again.
+//! Handles the responses and timeouts of simulated clients: checks each response against the oracle and retries failed
+//! writes.
 
 use bytes::Bytes;
 use quorate_protocol::types::{Hlc, Strictness};
@@ -17,10 +18,10 @@ use crate::cluster::SimCluster;
 use crate::event::MS;
 use crate::network::parse_frame;
 
-/// How often the final read of an item through one node is tried.
+/// The maximum number of attempts to read an item through one node in the final audit.
 const AUDIT_ATTEMPTS_MAX: u32 = 5;
 
-/// A client hears an answer.
+/// Checks and handles a response that has reached a client. Responses to earlier attempts are ignored.
 pub(crate) fn handle_response(
     sim: &mut SimCluster,
     object_workload: &ObjectWorkload,
@@ -116,7 +117,7 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     }
     let is_uncloned = |node| index_of(node).is_some_and(|at| !sim.nodes[usize::from(at)].cloned);
     let primaries = reply.stored.copies.iter().filter(|copy| copy.primary && is_uncloned(copy.node)).count();
-    // While a partition moves there are more owners than one crew has: W of them are no quorum of each.
+    // A moving partition has several replica sets, so W owners in total need not be a quorum in each set.
     let is_quorum =
         primaries >= sim.write_quorum() && (reply.stored.fallbacks() == 0 || !sim.options.has_rebalancing());
     if sim.options.reads_see_writes() && is_quorum {
@@ -129,7 +130,8 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     requests::schedule_next_step(sim, operation.session);
 }
 
-/// W is honest: whoever is named has it, and on its platter if that is said (I7).
+/// Checks that a put reply lists at least W copies, that each exists, and that each copy reported as fsynced is
+/// durable: I7 (acknowledgments are accurate).
 fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutReply) {
     let history = &sim.oracle.items[item];
     let write_quorum = sim.write_quorum();
@@ -141,7 +143,7 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
     for copy in &reply.stored.copies {
         let peer = sim.nodes[0].view.peer_of(copy.node);
         let Some(node) = peer.and_then(|peer| sim.nodes.get(peer.as_index())) else { continue };
-        // An owner of before has given away what it had.
+        // A former owner may already have handed over its copy.
         let has_left = sim.options.has_rebalancing() && copy.primary && !node.is_current_owner(history.partition);
         if node.is_damaged() || history.is_forgotten(reply.dot) || has_left {
             continue;
@@ -153,13 +155,15 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
         };
         let owners = sim.owners_known_to(PeerIndex::as_u16(peer.unwrap_or(PeerIndex::new(0))), history);
         let mut owners = owners.into_iter().map(|owner| &sim.nodes[usize::from(owner)]);
-        // Nobody tells a stand-in of a move. An owner that it knows may have taken the hint, given it to the next ones
-        // and dropped its copy (H9), all while the answer was on its way (seed 9310069381).
+        // Fallbacks are not notified of moves. While the reply was in flight, an owner known to the fallback may have
+        // received the hint, passed it to the new owners and dropped its copy: H9 (old owners hand over first), seed
+        // 9310069381.
         let has_moved =
             sim.options.has_rebalancing() && owners.clone().any(|owner| !owner.disk.has_partition(history.partition));
         let found = match copy.primary {
             true => has_dot(node, history.key.as_bytes()),
-            // A hint, or what became of it; or the copy of an owner that stood in for one of another crew.
+            // Accept a hint, a delivered hint, or the copy of an owner that acted as a fallback for another replica
+            // set.
             false => {
                 has_dot(node, history.key.as_bytes())
                     || node.disk.hint_keys(history.partition, &history.key).any(|key| has_dot(node, key))
@@ -202,7 +206,7 @@ fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u6
     }
 }
 
-/// A client waited long enough for an attempt.
+/// Retries or abandons an operation whose current attempt has timed out.
 pub(crate) fn handle_timeout(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, attempt: u32) {
     if sim.workload.operations.get(&id).is_some_and(|operation| operation.attempt == attempt) {
         sim.stats.timeouts += 1;
@@ -234,7 +238,7 @@ fn abandon_operation(sim: &mut SimCluster, object_workload: &ObjectWorkload, id:
         sim.oracle.items[item].indeterminate += operation.attempt as usize;
     }
     object_workload.deliver_response(session, || ItemResponse::Failed);
-    // What it wanted to write rested on a read that it does not have.
+    // Cancel any planned write, because the read that it depends on has failed.
     sim.workload.sessions[session].next_write = None;
     requests::schedule_next_step(sim, session);
 }

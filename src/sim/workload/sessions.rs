@@ -1,8 +1,8 @@
-//! The crowd: client sessions, what they ask for next, and what they make of the answers.
+//! The simulated client sessions, their operations, and the choice of keys and values.
 //!
-//! A session does one thing, or one batch, after the other. A write keeps its id through its retries, which go to other
-//! nodes; one that no answer confirmed is *indeterminate*: it may surface, and nothing may be concluded from it. Late
-//! answers to an earlier attempt are ignored, as a client that gave up ignores them.
+//! A session runs one operation or batch at a time. A write keeps its ID across retries, which go to random nodes. An
+//! unacknowledged write is *indeterminate*: it may or may not take effect. Like a real client that has timed out, a
+//! session ignores late responses to earlier attempts.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,48 +17,48 @@ use crate::checkers::history::ClockRange;
 use crate::options::LoadOptions;
 use crate::rng::SimRng;
 
-/// What a session does all day.
+/// The access pattern of a simulated client session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionKind {
-    /// Reads.
+    /// A session that reads single items.
     Reader,
-    /// Writes without context: over what a quorum shows, or beside it.
+    /// A session that writes without a context, either overwriting the current versions or adding a sibling.
     BlindWriter,
-    /// Writes with the context of its own last write.
+    /// A session that writes with the context returned by its own previous write of the item.
     ChainWriter,
-    /// Reads, then writes with what it read.
+    /// A session that reads an item, then writes it with the context of that read.
     ReadModifyWriter,
-    /// Deletes, with the context of a read or with what its coordinator sees.
+    /// A session that deletes items, using either the context of a read or the coordinator's pre-read.
     Deleter,
-    /// Lists keys.
+    /// A session that lists the item keys of partitions.
     Scanner,
-    /// Reads the items of one key.
+    /// A session that reads ranges of the items under one key.
     RangeReader,
-    /// Puts, reads and deletes objects.
+    /// A session that puts, reads and deletes objects.
     ObjectClient,
-    /// Collects what objects have left.
+    /// A session that runs object garbage collection.
     ObjectGc,
-    /// Reads every item through several nodes when all is over.
+    /// A session that reads every item through several nodes at the end of the run.
     Auditor,
 }
 
-/// A session.
+/// The state of one simulated client.
 #[derive(Debug)]
 pub(crate) struct WorkloadSession {
     pub(crate) kind: SessionKind,
-    /// Where it asks first.
+    /// The node that receives most of the session's first attempts. Auditors store their attempt count here instead.
     pub(crate) preferred_node: u16,
-    /// What it knows of items.
+    /// The latest context token that the session received for each item, by item index.
     pub(crate) tokens: BTreeMap<usize, Bytes>,
-    /// It writes this next, with what it just read.
+    /// The item and mode of the write to send once the current read has returned a context.
     pub(crate) next_write: Option<(usize, WriteMode)>,
-    /// The item and the id of its last write.
+    /// The item and write ID of the session's latest write.
     pub(crate) last_write: Option<(usize, WriteId)>,
     pub(crate) busy: bool,
 }
 
 impl SessionKind {
-    /// Whether it has to do with objects.
+    /// Returns whether sessions of this kind use the object store.
     pub(crate) const fn uses_objects(self) -> bool {
         matches!(self, Self::ObjectClient | Self::ObjectGc)
     }
@@ -70,14 +70,14 @@ impl WorkloadSession {
     }
 }
 
-/// What a range must know of an item.
+/// An item within the bounds of a range read or scan, with the writes that the result must reflect.
 #[derive(Debug, Clone)]
 pub(crate) struct ExpectedItem {
     pub(crate) item: usize,
     pub(crate) required: VersionVector,
 }
 
-/// What is asked.
+/// The type and arguments of a simulated client request.
 #[derive(Debug, Clone)]
 pub(crate) enum OperationKind {
     Get {
@@ -107,7 +107,7 @@ pub(crate) enum OperationKind {
     },
 }
 
-/// A request of a session, through all its attempts.
+/// A simulated client request in progress, tracked across all of its attempts.
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) session: usize,
@@ -115,19 +115,19 @@ pub(crate) struct Operation {
     pub(crate) attempt: u32,
     pub(crate) node: u16,
     pub(crate) budget_ms: u32,
-    /// Whether stand-ins may help.
+    /// Whether fallbacks may count toward the request's quorum.
     pub(crate) strictness: Strictness,
-    /// What a read that begins when this began must know.
+    /// The writes that the reply to a strict get must reflect, captured when the operation started.
     pub(crate) required: VersionVector,
     /// The time of the first attempt.
     pub(crate) started_at: u64,
     /// Whether the caller supplied the write ID, and will send it again later. Every attempt is then a repeat.
     pub(crate) has_supplied_id: bool,
-    /// What the nodes' clocks said by then.
+    /// The range of the nodes' wall clocks when the operation started.
     pub(crate) clock_range: ClockRange,
 }
 
-/// All sessions.
+/// The simulated client sessions of a run and their operations in flight.
 #[derive(Debug)]
 pub(crate) struct Workload {
     pub(crate) sessions: Vec<WorkloadSession>,
@@ -135,30 +135,32 @@ pub(crate) struct Workload {
     pub(crate) started: u64,
     /// The purge epoch in which each operation began.
     pub(crate) start_epochs: BTreeMap<u64, PurgeEpoch>,
-    /// Those among them that have to do with objects.
+    /// The number of operations started by object sessions. They are included in `started`.
     pub(crate) started_for_objects: u64,
-    /// Items and nodes still to be read at the end, and how often each was tried.
+    /// The remaining reads of the final audit, as `(item, node, failed attempts)`.
     pub(crate) audits: VecDeque<(usize, u16, u32)>,
-    /// How often each key was given up for a new one.
+    /// The number of times that each `(table, key)` has been rotated to a new key name.
     generations: BTreeMap<(u8, u64), u64>,
     pub(crate) rng: SimRng,
 }
 
-/// The tables: siblings for everybody, siblings written only after reading, last writer wins.
+/// The workload's tables: one with siblings for all writers, one with siblings for read-modify-write only, and one with
+/// last-writer-wins.
 pub(crate) const TABLES: [&str; 3] = ["items", "carts", "latest"];
-/// The table that only modifiers write.
+/// The index in [`TABLES`] of the table that only read-modify-write sessions update.
 pub(crate) const RMW_TABLE: usize = 1;
-/// The last-writer-wins table.
+/// The index in [`TABLES`] of the last-writer-wins table.
 pub(crate) const LWW_TABLE: usize = 2;
-/// Writes after which a key is left for a new one: checking a state is linear in the writes of its item.
+/// The number of writes after which the workload switches to a new key, because checking a record takes time linear in
+/// its item's writes.
 pub(crate) const WRITES_PER_KEY_MAX: usize = 250;
-/// Above what replicas send whole whatever they are asked.
+/// A value size just above the threshold up to which replicas always send a full item instead of its header.
 const LARGE_BYTES: u64 = 4_097;
-/// Largest value that the simulated nodes take.
+/// The largest value that simulated nodes accept, in bytes.
 pub(crate) const VALUE_BYTES_LIMIT: usize = 128 * 1024;
 const VALUE_BYTES_MAX: u64 = VALUE_BYTES_LIMIT as u64;
 const BULK_BYTES: u64 = BULK_FRAME_BYTES as u64;
-/// Sessions that read everything at the end.
+/// The number of concurrent sessions that read all items at the end of a run.
 const AUDITORS: usize = 16;
 
 impl Workload {
@@ -173,7 +175,7 @@ impl Workload {
             (SessionKind::Scanner, load.scanners),
             (SessionKind::RangeReader, load.range_readers),
             (SessionKind::ObjectClient, load.object_clients),
-            // Two, for sweepers do not agree on whose turn it is.
+            // Run two collectors, because collectors do not coordinate and can overlap.
             (SessionKind::ObjectGc, load.object_clients.min(2)),
         ];
         let mut sessions = Vec::new();
@@ -195,18 +197,18 @@ impl Workload {
         }
     }
 
-    /// Whether so many operations were begun, objects left aside.
+    /// Returns whether at least `operations` operations have started, not counting those of object sessions.
     pub(crate) const fn has_started(&self, operations: u64) -> bool {
         self.started - self.started_for_objects >= operations
     }
 
-    /// Adds a session that reads all objects at the end, and says which it is.
+    /// Adds the session that reads all objects at the end of the run, and returns its index.
     pub(crate) fn add_object_auditor(&mut self) -> usize {
         self.sessions.push(WorkloadSession::new(SessionKind::ObjectClient, 0));
         self.sessions.len() - 1
     }
 
-    /// Adds the sessions that read everything at the end, and says which they are.
+    /// Adds the sessions that read all items at the end of the run, and returns their indices.
     pub(crate) fn add_auditors(&mut self) -> std::ops::Range<usize> {
         let first = self.sessions.len();
         for _ in 0..AUDITORS {
@@ -215,7 +217,7 @@ impl Workload {
         first..self.sessions.len()
     }
 
-    /// A table and a key for a session's next operation.
+    /// Returns a random table index and key index for a session's next operation.
     pub(crate) fn choose_key(&mut self, kind: SessionKind, load: &LoadOptions) -> (usize, u64) {
         let table = match kind {
             SessionKind::ReadModifyWriter => self.rng.pick(&[RMW_TABLE, RMW_TABLE, 0, LWW_TABLE]),
@@ -226,18 +228,18 @@ impl Workload {
         (table, key)
     }
 
-    /// The name of a key in its present generation.
+    /// Returns the current name of a key index, which changes each time the key is rotated.
     pub(crate) fn key_name(&self, table: usize, key: u64) -> String {
         let generation = self.generations.get(&(u8::try_from(table).unwrap_or(0), key)).copied().unwrap_or(0);
         format!("key-{key}-{generation}")
     }
 
-    /// Leaves a key for a new one.
+    /// Gives a key index a new name, so that later operations use a fresh item.
     pub(crate) fn rotate_key(&mut self, table: usize, key: u64) {
         *self.generations.entry((u8::try_from(table).unwrap_or(0), key)).or_default() += 1;
     }
 
-    /// How many sessions write after reading.
+    /// Returns the number of read-modify-write sessions.
     pub(crate) fn rmw_sessions(&self) -> usize {
         self.sessions.iter().filter(|session| session.kind == SessionKind::ReadModifyWriter).count()
     }
@@ -246,12 +248,12 @@ impl Workload {
         WriteId::new(u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64()))
     }
 
-    /// A value that no other write has.
+    /// Returns a value of random length that starts with `serial`, which makes it unique.
     pub(crate) fn unique_value(&mut self, serial: u64, load: &LoadOptions) -> Bytes {
         let mut value = serial.to_be_bytes().to_vec();
         let length = self.rng.between(8, load.value_bytes_max.max(8));
         let mut length = match self.rng.chance(load.bulk) {
-            // About where the bulk lane begins, and up to the largest value that is taken, and one byte more.
+            // Test the boundaries: the bulk stream threshold, the value size limit, and one byte above the limit.
             true => self.rng.pick(&[BULK_BYTES - length, BULK_BYTES, 70_000, VALUE_BYTES_MAX, VALUE_BYTES_MAX + 1]),
             false => length,
         };

@@ -1,4 +1,4 @@
-//! Opening, locking, booting, closing.
+//! Tests of opening, locking, booting and closing a store.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -11,7 +11,7 @@ use crate::column_family::{CfName, FORMAT_KEY};
 use crate::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity, OpenError, ShardStorage};
 
 #[test]
-fn directory_is_made_for_its_owner_only() {
+fn new_directory_is_accessible_only_to_its_owner() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("a/b");
     let store = open(&path, Durability::Os);
@@ -20,7 +20,7 @@ fn directory_is_made_for_its_owner_only() {
 }
 
 #[test]
-fn second_open_of_a_directory_is_refused_and_names_the_holder() {
+fn second_open_of_a_directory_fails_and_names_the_holder() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
@@ -42,13 +42,13 @@ fn directory_stays_locked_while_partitions_are_created() {
         Err(OpenError::Directory(DirectoryError::InUse { .. }))
     ));
     assert_eq!(store.partitions(), [0, 1, 2, 3, 9].map(PartitionId::new));
-    // Again: nothing to do.
+    // Creating an existing partition does nothing.
     let store = store.create_partitions(&[PartitionId::new(9)]).unwrap();
     assert_eq!(store.partitions().len(), 5);
 }
 
 #[test]
-fn generation_grows_with_each_boot_and_the_disk_keeps_its_name() {
+fn each_boot_increments_the_generation_and_keeps_the_disk_id() {
     let temp_dir = tempfile::tempdir().unwrap();
     for generation in 1..=4 {
         let mut store = open(temp_dir.path(), Durability::Os);
@@ -67,7 +67,7 @@ fn generation_grows_with_each_boot_and_the_disk_keeps_its_name() {
 }
 
 #[test]
-fn boot_tells_how_the_one_before_it_ended() {
+fn boot_reports_whether_the_previous_shutdown_was_clean() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut store = open(temp_dir.path(), Durability::Os);
     assert!(boot_store(&mut store).clean, "nothing is missing from a fresh directory");
@@ -79,16 +79,16 @@ fn boot_tells_how_the_one_before_it_ended() {
 
     let mut store = open(temp_dir.path(), Durability::Os);
     assert!(boot_store(&mut store).clean);
-    // The marker is not left lying about for a boot that ends badly.
+    // The marker must not survive a later crash.
     drop(store);
     let mut store = open(temp_dir.path(), Durability::Os);
     assert!(!boot_store(&mut store).clean);
 }
 
-/// A user would have lost what was acknowledged without an fsync: the machine lost its power, and the next process,
-/// told to sync, took it that the one before had synced too.
+/// Regression test: after a power loss, a process with `sync` durability assumed that its predecessor had used it too,
+/// and so overlooked the loss of acknowledged writes.
 #[test]
-fn boot_tells_what_the_one_before_it_did_before_it_acknowledged() {
+fn boot_reports_the_durability_of_the_previous_process() {
     let temp_dir = tempfile::tempdir().unwrap();
     let boot = |durability| boot_store(&mut open(temp_dir.path(), durability));
     assert_eq!(
@@ -98,7 +98,7 @@ fn boot_tells_what_the_one_before_it_did_before_it_acknowledged() {
     );
     assert_eq!(boot(Durability::Sync).previous_durability, Durability::Interval);
     assert_eq!(boot(Durability::Os).previous_durability, Durability::Sync);
-    // Who ends before it has noted what follows leaves that to the next.
+    // A process that crashes before `finish_boot` leaves the evidence for the next one.
     let mut store = open(temp_dir.path(), Durability::Sync);
     let found = store.start_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(3)).unwrap();
     assert_eq!(found.previous_durability, Durability::Os);
@@ -107,19 +107,19 @@ fn boot_tells_what_the_one_before_it_did_before_it_acknowledged() {
 }
 
 #[test]
-fn copy_of_a_directory_is_known_though_it_has_the_name_and_the_inodes_of_the_first() {
+fn copied_directory_is_detected_despite_same_path_and_inodes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (here, aside) = (temp_dir.path().join("data"), temp_dir.path().join("aside"));
     let boot = |path: &Path| boot_store(&mut open(path, Durability::Os));
     assert!(!boot(&here).moved, "a new one is where it is");
     assert!(!boot(&here).moved);
-    // To give it another name is no copy.
+    // A rename is not a copy.
     std::fs::rename(&here, &aside).unwrap();
     assert!(!boot(&aside).moved);
     copy_dir(&aside, &here);
     assert!(boot(&here).moved);
     assert!(!boot(&here).moved, "it is at home here now");
-    // What is removed first leaves its inodes to the copy.
+    // Removing the directory first lets the copy reuse its inodes.
     std::fs::remove_dir_all(&here).unwrap();
     copy_dir(&aside, &here);
     assert!(boot(&here).moved);
@@ -137,12 +137,12 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 #[test]
-fn tool_that_does_not_boot_keeps_the_verdict() {
+fn open_without_boot_preserves_the_clean_shutdown_state() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut store = open(temp_dir.path(), Durability::Os);
     boot_store(&mut store);
     drop(store);
-    // Opened and closed without a boot after an unclean stop, and after a clean one.
+    // Open and close without booting, first after a crash and then after a clean shutdown.
     open(temp_dir.path(), Durability::Os).close().unwrap();
     let mut store = open(temp_dir.path(), Durability::Os);
     assert!(!boot_store(&mut store).clean);
@@ -153,7 +153,7 @@ fn tool_that_does_not_boot_keeps_the_verdict() {
 }
 
 #[test]
-fn directory_of_another_node_or_cluster_is_refused_with_both_ids() {
+fn foreign_directory_is_rejected_with_both_ids() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut store = open(temp_dir.path(), Durability::Os);
     boot_store(&mut store);
@@ -170,12 +170,12 @@ fn directory_of_another_node_or_cluster_is_refused_with_both_ids() {
     let text = error.to_string();
     assert!(text.contains(&ClusterId::new(8).to_string()) && text.contains(&ClusterId::new(2).to_string()), "{text}");
 
-    // Neither counted.
+    // Neither failed boot incremented the generation.
     assert_eq!(boot_store(&mut store).generation, BootGeneration::new(2));
 }
 
 #[test]
-fn records_of_the_node_survive() {
+fn meta_records_survive_a_crash() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     assert_eq!(store.meta().cluster_spec().unwrap(), None);
@@ -188,7 +188,7 @@ fn records_of_the_node_survive() {
 }
 
 #[test]
-fn unknown_format_is_refused_with_both_formats() {
+fn unknown_format_is_rejected_with_both_versions() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     rewrite_format(&store, Some(&3_u16.to_be_bytes()));
@@ -202,7 +202,7 @@ fn unknown_format_is_refused_with_both_formats() {
 }
 
 #[test]
-fn older_format_is_refused_with_advice_to_export() {
+fn older_format_is_rejected_with_advice_to_export() {
     let temp_dir = tempfile::tempdir().unwrap();
     rewrite_format(&open(temp_dir.path(), Durability::Os), Some(&1_u16.to_be_bytes()));
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err().to_string();
@@ -210,7 +210,7 @@ fn older_format_is_refused_with_advice_to_export() {
 }
 
 #[test]
-fn data_without_a_format_is_refused() {
+fn data_without_a_format_record_is_rejected() {
     for record in [None, Some(&b"junk"[..])] {
         let temp_dir = tempfile::tempdir().unwrap();
         let store = open(temp_dir.path(), Durability::Os);
@@ -225,7 +225,7 @@ fn data_without_a_format_is_refused() {
     }
 }
 
-/// Gives partition 2 another format record.
+/// Replaces or deletes the format record of partition 2.
 fn rewrite_format(store: &Store, record: Option<&[u8]>) {
     let handle = store.database.cf_handle(CfName::Partition(PartitionId::new(2))).unwrap();
     let mut writes = WriteBatch::default();
@@ -237,7 +237,7 @@ fn rewrite_format(store: &Store, record: Option<&[u8]>) {
 }
 
 #[test]
-fn foreign_column_family_is_refused() {
+fn unknown_column_family_is_rejected() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     store.database.db().create_cf("p12", &rocksdb::Options::default()).unwrap();
@@ -247,7 +247,7 @@ fn foreign_column_family_is_refused() {
 }
 
 #[test]
-fn store_with_a_running_shard_is_not_closed_and_not_clean() {
+fn close_and_reopen_fail_while_a_shard_is_running() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut store = open(temp_dir.path(), Durability::Os);
     boot_store(&mut store);
@@ -262,7 +262,7 @@ fn store_with_a_running_shard_is_not_closed_and_not_clean() {
     assert!(!boot_store(&mut open(temp_dir.path(), Durability::Os)).clean);
 }
 
-/// Waits until there is a place for partition 7.
+/// Creates partition 7, waits for the completion and activates it.
 fn create_partition_7(storage: &mut ShardStorage<'_>, events: &Receiver<Event>) {
     let seven = PartitionId::new(7);
     storage.create_partition(seven);
@@ -294,10 +294,10 @@ fn partition_is_created_while_a_shard_runs() {
     assert!(open(temp_dir.path(), Durability::Os).partitions().contains(&seven));
 }
 
-/// Handles, the cache of items and the files are those of the new place: a copy that surfaced from the old one would
-/// bring back what was deleted since.
+/// Handles, cached items and files must all belong to the new column family. An item from the old one could undo a
+/// later delete.
 #[test]
-fn a_partition_that_comes_back_has_no_memory_of_before() {
+fn dropped_and_recreated_partition_is_empty() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
@@ -321,7 +321,7 @@ fn a_partition_that_comes_back_has_no_memory_of_before() {
 }
 
 #[test]
-fn who_owns_the_partitions_is_written_before_any_shard_goes_by_it() {
+fn stored_replica_configs_are_loaded_after_a_crash() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     store.put_replica_configs([(PartitionId::new(300), b"a".to_vec()), (PartitionId::new(2), b"b".to_vec())]).unwrap();

@@ -1,4 +1,4 @@
-//! Rot: table files of which some bytes are not what was written. What RocksDB makes of it, and what we make of that.
+//! Tests with corrupt table files: RocksDB's behavior, detection and rebuilds.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,13 +20,13 @@ use crate::tuning::Tuning;
 
 const ZERO: PartitionId = PartitionId::new(0);
 const ITEMS: u64 = 3000;
-/// The last entry that was trimmed from the log.
+/// The sequence number of the last entry trimmed from the change log.
 const TRIMMED: u64 = 0x0102_0304_0506_0700;
 
-/// Bytes that are overwritten.
+/// The bytes with which tests overwrite part of a file.
 const GARBAGE: [u8; 100] = [0xA5; 100];
 
-/// Hashes spread over the whole space, as real ones are.
+/// Returns the key of item `n`, with a uniformly distributed hash.
 fn key(n: u64) -> ItemKey {
     item_key("t", xxhash_rust::xxh3::xxh3_64(&n.to_be_bytes()), b"")
 }
@@ -39,7 +39,7 @@ fn generation_of(value: &[u8]) -> u64 {
     u64::from_be_bytes(value.get(..8).unwrap().try_into().unwrap())
 }
 
-/// Puts items and flushes them into a table file of their own.
+/// Writes items and flushes them into a new table file.
 fn write(store: &Store, partition: u16, items: impl Iterator<Item = u64>, generation: u64) {
     let shard_handle = store.shard_handle(callbacks().0);
     let puts = items.map(|n| put(partition, &key(n), &value(n, generation))).collect();
@@ -58,7 +58,7 @@ fn flush_family(store: &Store, name: CfName) {
     store.database.db().flush_cf_opt(&handle, &options).unwrap();
 }
 
-/// The newest table file of a column family.
+/// Returns the path of a column family's newest table file.
 fn newest_table(store: &Store, family: &str) -> PathBuf {
     let files = store.database.db().live_files().unwrap();
     let mut files: Vec<_> = files.into_iter().filter(|file| file.column_family_name == family).collect();
@@ -72,8 +72,10 @@ fn corrupt_file(file: &Path, at: usize) {
     fs::write(file, bytes).unwrap();
 }
 
-/// A closed directory: generation 1 of all items at the bottom, generation 2 of the even ones in one file above, whose
-/// name it is; a log entry and the end of older ones; and other partitions.
+/// Creates a closed store and returns the newest table file of partition 0.
+///
+/// That file holds generation 2 of the even items, a change log entry and a range tombstone for older entries. The
+/// bottom level holds generation 1 of all items. Partition 1 has data too.
 fn two_generations(temp_dir: &Path) -> PathBuf {
     let store = open(temp_dir, Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
@@ -91,7 +93,7 @@ fn two_generations(temp_dir: &Path) -> PathBuf {
     file
 }
 
-/// What each item of partition 0 is, by its generation; an error is unreadable.
+/// Reads every item of partition 0, and returns its generation or its read error.
 fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, String>> {
     let (callbacks, events) = callbacks();
     let shard_handle = store.shard_handle(callbacks);
@@ -111,7 +113,8 @@ fn newest_generation(n: u64) -> u64 {
     if n.is_multiple_of(2) { 2 } else { 1 }
 }
 
-/// Opens, reads all, and closes without a rebuild having been necessary: the damage is noted.
+/// Opens the store, reads all items so that the corruption is recorded, and closes it. Returns the number of unreadable
+/// items.
 fn detect_corruption(temp_dir: &Path) -> usize {
     let store = open(temp_dir, Durability::Os);
     let found = read_all(&store);
@@ -125,14 +128,14 @@ fn detect_corruption(temp_dir: &Path) -> usize {
     assert!(unreadable > 0, "the damage is somewhere");
     assert_eq!(store.corrupt_family_count(), 1);
     wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
-    // Whatever else is there goes on, and so does the partition itself.
+    // Both the corrupt partition and the others still accept writes.
     write(&store, 0, ITEMS..ITEMS + 10, 1);
     write(&store, 1, 0..10, 2);
     store.close().unwrap();
     unreadable
 }
 
-/// After a rebuild: the newest of each item, or nothing. Says how many are gone.
+/// Asserts that each item is either current or absent after a rebuild, and returns the number of absent items.
 fn count_lost_items(store: &Store) -> usize {
     let mut lost = 0;
     for (n, found) in read_all(store) {
@@ -146,8 +149,8 @@ fn count_lost_items(store: &Store) -> usize {
 }
 
 #[test]
-fn paranoid_database_writes_nothing_more_once_a_compaction_met_damage() {
-    // What RocksDB does by default, and why ours is set up otherwise.
+fn paranoid_checks_stop_writes_after_a_compaction_hits_corruption() {
+    // This default behavior of RocksDB is the reason why the store disables paranoid checks.
     for paranoid in [true, false] {
         let temp_dir = tempfile::tempdir().unwrap();
         let mut options = Options::default();
@@ -172,7 +175,7 @@ fn paranoid_database_writes_nothing_more_once_a_compaction_met_damage() {
 }
 
 #[test]
-fn damaged_data_block_is_rebuilt_around_and_no_older_version_surfaces() {
+fn rebuild_skips_a_corrupt_block_without_exposing_older_records() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = two_generations(temp_dir.path());
     corrupt_file(&file, 300_000);
@@ -184,10 +187,10 @@ fn damaged_data_block_is_rebuilt_around_and_no_older_version_surfaces() {
     let lost = count_lost_items(&store);
     println!("{unreadable} of {ITEMS} items unreadable; {kept} kept, {gaps} gaps, {lost} gone after the rebuild");
     assert_eq!(u64::try_from(lost).unwrap() + kept, ITEMS + 10);
-    // The damaged block hides its own items, and those of lower levels that lie between them.
+    // The corrupt block hides its own items, and the items of lower levels within its key range.
     assert!(lost >= unreadable && lost <= 4 * unreadable + 4, "{lost} gone for {unreadable}");
     assert!(*gaps >= 1);
-    // The change log lists writes whose items are gone.
+    // The change log is discarded, because it lists writes whose items are lost.
     let shard_handle = store.shard_handle(callbacks().0);
     assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default());
     drop(shard_handle);
@@ -197,7 +200,7 @@ fn damaged_data_block_is_rebuilt_around_and_no_older_version_surfaces() {
     assert_eq!(store.corrupt_family_count(), 0);
     store.close().unwrap();
 
-    // The report stays until it is taken note of; nothing is rebuilt again.
+    // The report stays until it is cleared, and the rebuild is not repeated.
     let store = open(temp_dir.path(), Durability::Os);
     assert_eq!(store.rebuild_reports().unwrap(), rebuilt);
     store.clear_rebuild_reports().unwrap();
@@ -205,7 +208,7 @@ fn damaged_data_block_is_rebuilt_around_and_no_older_version_surfaces() {
     let store = open(temp_dir.path(), Durability::Os);
     assert_eq!(store.rebuild_reports().unwrap(), []);
     assert_eq!(count_lost_items(&store), lost);
-    // And what an exchange brings back stays.
+    // Items that anti-entropy restores survive the next open.
     write(&store, 0, 0..ITEMS, 3);
     store.close().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
@@ -237,10 +240,10 @@ fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
     }
 }
 
-/// A shard reads its change logs before it serves. One that met the damage there could only end the node; the next
-/// start healed it, because this one had noted it.
+/// Regression test: a shard that hit corruption while loading its change log stopped the node, and only the following
+/// start rebuilt the partition.
 #[test]
-fn damaged_change_log_is_rebuilt_around_by_the_first_open() {
+fn corrupt_change_log_triggers_a_rebuild_at_the_first_open() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
@@ -265,9 +268,9 @@ fn damaged_change_log_is_rebuilt_around_by_the_first_open() {
     assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "only items are kept");
 }
 
-/// The same of hints, which a shard counts before it serves: no start healed that.
+/// Regression test: a shard counts all hints at startup, so corrupt hints made every start fail.
 #[test]
-fn damaged_hints_are_rebuilt_around_by_the_first_open() {
+fn corrupt_hints_trigger_a_rebuild_at_the_first_open() {
     const HINTS: u64 = 500;
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
@@ -291,18 +294,18 @@ fn damaged_hints_are_rebuilt_around_by_the_first_open() {
     );
 }
 
-/// Where the rot is in a file; `None` for a file that is gone.
+/// A function that chooses the offset at which to corrupt a file, or `None` to delete the file.
 type CorruptionOffset = fn(&[u8]) -> Option<usize>;
 
-/// A range tombstone has the first key that it leaves, and lies behind the rows and their index.
+/// Returns the offset of the range tombstone in a table file. It contains its end key, and follows the data and index
+/// blocks.
 fn range_tombstones(file: &[u8]) -> usize {
     let until = change_key(TRIMMED + 1);
     file.windows(until.len()).rposition(|bytes| bytes == until).unwrap()
 }
 
 #[test]
-fn damage_is_survived_wherever_in_the_file_it_is() {
-    // First block, index and filters, footer; and a file that is gone.
+fn store_survives_corruption_in_any_part_of_a_table_file() {
     let offsets: [(&str, CorruptionOffset); 6] = [
         ("the first block", |_| Some(100)),
         ("the filter or the index", |file| Some(file.len() - 3_000)),
@@ -318,7 +321,7 @@ fn damage_is_survived_wherever_in_the_file_it_is() {
             Some(at) => corrupt_file(&file, at),
             None => fs::remove_file(&file).unwrap(),
         }
-        // It opens, reads all that it can, and never something old.
+        // The store opens, and each read either fails or returns the newest record.
         let store = open(temp_dir.path(), Durability::Os);
         let early = store.rebuild_reports().unwrap();
         if early.is_empty() {
@@ -342,7 +345,7 @@ fn damage_is_survived_wherever_in_the_file_it_is() {
     }
 }
 
-/// Opens without the record of damage, so that nothing is rebuilt.
+/// Deletes the list of corrupt column families and opens the store, so that nothing is rebuilt.
 fn open_without_rebuild(temp_dir: &Path) -> Store {
     let database = temp_dir.join("rocksdb");
     let tuning = Tuning::new(&options(temp_dir, Durability::Os));
@@ -359,7 +362,7 @@ fn open_without_rebuild(temp_dir: &Path) -> Store {
 }
 
 #[test]
-fn block_that_rots_while_the_family_is_copied_takes_no_other_with_it() {
+fn block_corrupted_during_staging_loses_only_its_own_range() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = two_generations(temp_dir.path());
     let store = open(temp_dir.path(), Durability::Os);
@@ -374,20 +377,20 @@ fn block_that_rots_while_the_family_is_copied_takes_no_other_with_it() {
     let store = open(temp_dir.path(), Durability::Os);
     let lost = count_lost_items(&store);
     println!("{staged:?}; {lost} of {ITEMS} gone");
-    // One block, and what lies between its items in the level below: not the half of the partition after it.
+    // Only the key range of one block is lost, not the half of the partition that follows it.
     assert!(lost > 0 && lost < 200, "{lost} gone");
     let shard_handle = store.shard_handle(callbacks().0);
     assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "only items are kept");
 }
 
 #[test]
-fn rebuild_that_was_cut_off_goes_on_at_the_next_open() {
+fn interrupted_rebuild_resumes_at_the_next_open() {
     for steps in [1, 2] {
         let temp_dir = tempfile::tempdir().unwrap();
         let file = two_generations(temp_dir.path());
         corrupt_file(&file, 300_000);
         detect_corruption(temp_dir.path());
-        // As an open does, up to a crash.
+        // Run the first steps of a rebuild, and then crash.
         let store = open_without_rebuild(temp_dir.path());
         let rebuild = Rebuilder::new(&store.database, temp_dir.path());
         let name = CfName::Partition(ZERO);
@@ -404,11 +407,11 @@ fn rebuild_that_was_cut_off_goes_on_at_the_next_open() {
     }
 }
 
-/// A node that was killed while it removed the copy did not start any more, or took what was left of it for the whole
-/// partition.
+/// Regression test: a node that was killed while removing the staged copy either failed to start or mistook the
+/// remaining files for the complete partition.
 #[test]
-fn staged_copy_is_over_wherever_its_removal_is_cut_off() {
-    // Files go in whatever order the disk has them in. `None`: the crash came before the rename.
+fn crash_while_removing_the_staged_copy_loses_nothing() {
+    // Files can be removed in any order. `None` means a crash before the rename.
     let cuts: [Option<&[&str]>; 5] =
         [None, Some(&[]), Some(&["report"]), Some(&["000000.sst"]), Some(&["report", "000000.sst"])];
     for lost in cuts {
@@ -425,7 +428,7 @@ fn staged_copy_is_over_wherever_its_removal_is_cut_off() {
             for file in lost {
                 fs::remove_file(part.join(file)).unwrap();
             }
-            // What was written since the rename.
+            // Writes after the rename must survive.
             write(&store, 0, ITEMS..ITEMS + 10, 1);
         }
         drop(store);
@@ -439,23 +442,23 @@ fn staged_copy_is_over_wherever_its_removal_is_cut_off() {
     }
 }
 
-/// The partition was on the disk, and the node did not know that it had it.
+/// Regression test: the rebuilt partition was on disk, but the store did not list it.
 #[test]
-fn family_that_a_crash_left_dropped_is_there_after_the_next_open() {
+fn family_dropped_before_a_crash_is_restored_from_staging() {
     let temp_dir = tempfile::tempdir().unwrap();
     two_generations(temp_dir.path());
     let store = open(temp_dir.path(), Durability::Os);
     Rebuilder::new(&store.database, temp_dir.path()).stage(CfName::Partition(ZERO)).unwrap();
     store.database.db().drop_cf("p0000").unwrap();
     drop(store);
-    // Not `open`, which creates what is missing.
+    // Avoid the `open` helper, which creates missing partitions.
     let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
     assert!(store.partitions().contains(&ZERO));
     assert_eq!(count_lost_items(&store), 0);
 }
 
 #[test]
-fn damage_that_only_a_compaction_meets_is_found_and_stops_nobody() {
+fn corruption_hit_by_a_compaction_is_found_without_stopping_writes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = two_generations(temp_dir.path());
     corrupt_file(&file, 300_000);
@@ -473,9 +476,9 @@ fn damage_that_only_a_compaction_meets_is_found_and_stops_nobody() {
     assert!(matches!(rebuilt.as_slice(), [RebuildReport { partition: Some(ZERO), gaps: 1.., .. }]), "{rebuilt:?}");
 }
 
-/// Unfound, it would fail every compaction, until so many files wait that RocksDB takes no more writes.
+/// Undetected, this corruption would fail every compaction until RocksDB stopped writes because of too many files.
 #[test]
-fn damage_under_a_range_tombstone_is_found_and_costs_nothing() {
+fn corruption_under_a_range_tombstone_is_found_and_loses_nothing() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     write(&store, 0, 0..10, 1);
@@ -509,12 +512,13 @@ fn damage_under_a_range_tombstone_is_found_and_costs_nothing() {
     assert_eq!(log(&store), 1);
 }
 
-/// The next start would have repaired a partition that had moved away, and not the one that was damaged.
+/// Regression test: the stored list still named a dropped partition instead of the corrupt one, which the next start
+/// would not have rebuilt.
 #[test]
-fn damage_is_on_record_though_another_damaged_family_has_gone_meanwhile() {
+fn corruption_is_recorded_after_another_corrupt_family_is_dropped() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (tuning, partitions) = (Tuning::new(&options(temp_dir.path(), Durability::Os)), [0, 1].map(PartitionId::new));
-    // Without a flusher, which would look in between.
+    // Run without a flusher thread, whose monitor could tick between the steps.
     let path = temp_dir.path().join("rocksdb");
     let database = open_database(&path, &tuning, &partitions, Arc::new(sync_wal), Arc::default()).unwrap();
     let [zero, one] = partitions.map(CfName::Partition);
@@ -530,7 +534,7 @@ fn damage_is_on_record_though_another_damaged_family_has_gone_meanwhile() {
 }
 
 #[test]
-fn family_that_was_noted_and_is_whole_keeps_everything() {
+fn rebuild_of_an_intact_family_keeps_everything() {
     let temp_dir = tempfile::tempdir().unwrap();
     two_generations(temp_dir.path());
     let store = open(temp_dir.path(), Durability::Os);

@@ -1,4 +1,4 @@
-//! What becomes durable when, and what a failure does to it.
+//! Tests of group commit, disk failures and background flushes.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -14,7 +14,7 @@ fn single_put(n: u64) -> Batch {
 }
 
 #[test]
-fn fsync_covers_what_was_committed_when_it_began_and_no_more() {
+fn fsync_covers_exactly_the_commits_before_it_started() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (entered_tx, entered) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
@@ -38,7 +38,7 @@ fn fsync_covers_what_was_committed_when_it_began_and_no_more() {
     let first = storage.commit(&single_put(1)).unwrap();
     storage.request_sync(first);
     entered.recv_timeout(DEADLINE).unwrap();
-    // The fsync is under way: two more come too late for it, and share the next one.
+    // Two commits arrive during the fsync, and share the next one.
     let second = storage.commit(&single_put(2)).unwrap();
     storage.request_sync(second);
     let third = storage.commit(&single_put(3)).unwrap();
@@ -49,7 +49,7 @@ fn fsync_covers_what_was_committed_when_it_began_and_no_more() {
     entered.recv_timeout(DEADLINE).unwrap();
     release.send(()).unwrap();
     assert_eq!(next_event(&events), Event::Durable(third));
-    // What is durable already costs no fsync.
+    // A request for a durable commit causes no fsync.
     storage.request_sync(second);
     armed.store(false, Ordering::SeqCst);
     let fourth = storage.commit(&single_put(4)).unwrap();
@@ -57,9 +57,9 @@ fn fsync_covers_what_was_committed_when_it_began_and_no_more() {
     assert_eq!(next_event(&events), Event::Durable(fourth));
 }
 
-/// RocksDB tries for ever to write a memtable; whoever stops a node would wait as long.
+/// RocksDB keeps trying to write a memtable, which would block the node's shutdown forever.
 #[test]
-fn store_that_can_write_no_files_any_more_is_closed_all_the_same() {
+fn close_returns_when_table_files_cannot_be_written() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, _events) = callbacks();
@@ -80,7 +80,7 @@ fn store_that_can_write_no_files_any_more_is_closed_all_the_same() {
     };
     let before = tables();
     let closing = std::thread::spawn(|| store.close());
-    // The first memtable is being written, the others wait for it.
+    // The first memtable is being flushed, and the others are queued.
     wait_for("a table file", || tables() > before);
     // RocksDB may create the next file while the directory is being emptied.
     wait_for("the directory is removed", || std::fs::remove_dir_all(temp_dir.path()).is_ok());
@@ -92,7 +92,7 @@ fn is_sst_file(file: &Path) -> bool {
 }
 
 #[test]
-fn every_shard_hears_of_its_commits_in_order() {
+fn every_shard_receives_increasing_durable_sequences() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Sync);
     let run = |partition: u16| {
@@ -123,7 +123,7 @@ fn every_shard_hears_of_its_commits_in_order() {
 }
 
 #[test]
-fn interval_syncs_without_being_asked_and_os_only_when_asked() {
+fn interval_syncs_periodically_and_os_only_on_request() {
     for durability in [Durability::Interval, Durability::Os] {
         let temp_dir = tempfile::tempdir().unwrap();
         let syncs = Arc::new(AtomicU32::new(0));
@@ -139,7 +139,7 @@ fn interval_syncs_without_being_asked_and_os_only_when_asked() {
         let before = syncs.load(Ordering::SeqCst);
         let sequence = shard_handle.storage().commit(&single_put(1)).unwrap();
         if durability == Durability::Interval {
-            // A sync that was due for the records of the open may come first.
+            // An fsync for the records written at open may come first.
             while next_event(&events) != Event::Durable(sequence) {}
         } else {
             assert!(events.recv_timeout(Duration::from_millis(100)).is_err());
@@ -150,8 +150,8 @@ fn interval_syncs_without_being_asked_and_os_only_when_asked() {
     }
 }
 
-/// A user would have lost writes that were acknowledged: after a failed fsync the kernel has dropped the dirty pages,
-/// and a second fsync succeeds without them.
+/// After a failed fsync, the kernel has dropped the dirty pages and a second fsync succeeds without them. A retry would
+/// therefore acknowledge lost writes.
 #[test]
 fn fsync_error_is_final() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -183,7 +183,7 @@ fn fsync_error_is_final() {
     assert_eq!(next_event(&events), Event::Failed("input/output error".to_owned()));
     assert_eq!(next_event(&other_events), Event::Failed("input/output error".to_owned()));
 
-    // The disk comes back, and nobody asks it: no commit, no fsync, no word of anything durable.
+    // Even if the disk recovers, there must be no further commit, fsync or durability notification.
     broken.store(false, Ordering::SeqCst);
     let calls_before = calls.load(Ordering::SeqCst);
     let failed = Err(CommitError::Failed { message: "input/output error".to_owned() });
@@ -196,7 +196,7 @@ fn fsync_error_is_final() {
     drop((shard_handle, other));
     assert!(matches!(store.close(), Err(CloseError::Meta { .. })));
     assert_eq!(calls.load(Ordering::SeqCst), calls_before);
-    // What else it took along the next process has to judge, once.
+    // Only the next boot reports the failed fsync.
     let next = boot_store(&mut open(temp_dir.path(), Durability::Sync));
     assert!(!next.clean && next.unsynced);
     assert!(!boot_store(&mut open(temp_dir.path(), Durability::Sync)).unsynced);
@@ -210,7 +210,7 @@ fn failed_commit_is_final_for_every_shard() {
     let (other_callbacks, other_events) = super::callbacks();
     let (shard_handle, other) = (store.shard_handle(callbacks), store.shard_handle(other_callbacks));
     let (mut storage, mut other) = (shard_handle.storage(), other.storage());
-    // The nearest thing to a broken disk that a test can have: RocksDB refuses a family that is gone.
+    // Simulate a disk failure: RocksDB rejects writes to a dropped column family.
     store.database.db().drop_cf("p0000").unwrap();
     let Err(CommitError::Failed { message }) = storage.commit(&single_put(1)) else {
         unreachable!("the family is gone")
@@ -221,10 +221,10 @@ fn failed_commit_is_final_for_every_shard() {
     assert_eq!(other.commit(&healthy), Err(CommitError::Failed { message }));
 }
 
-/// RocksDB goes on behind a record of which it wrote half, and the next start reads the log up to there: a user would
-/// have lost a write that another shard had acknowledged.
+/// RocksDB keeps appending after a partially written record, but recovery stops there. A concurrent commit of another
+/// shard would be acknowledged and then lost.
 #[test]
-fn commit_waits_for_the_one_under_way_and_fails_with_it() {
+fn commit_waits_for_a_concurrent_commit_and_shares_its_failure() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (entered_tx, entered) = mpsc::channel();
@@ -248,7 +248,7 @@ fn commit_waits_for_the_one_under_way_and_fails_with_it() {
     second.join().unwrap();
 }
 
-/// What a power loss leaves of a log: some of its tail is missing, in the middle of a record.
+/// Simulates a power loss that truncates the write-ahead log in the middle of a record.
 #[test]
 fn torn_log_loses_only_its_tail() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -256,7 +256,7 @@ fn torn_log_loses_only_its_tail() {
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     for n in 0..20 {
-        // Two partitions in each commit: all of it or nothing.
+        // Each commit writes to two partitions, to check atomicity.
         let key = item_key("t", n, b"");
         storage.commit(&batch(vec![put(0, &key, b"v"), put(1, &key, b"v")])).unwrap();
     }
@@ -278,8 +278,8 @@ fn torn_log_loses_only_its_tail() {
     assert_eq!(found(1), found(0));
 }
 
-/// A user would have had a disk full of log files: each flush of a busy partition begins a new one, and a partition
-/// that was written once keeps them all.
+/// Every flush of a busy partition starts a new log file. An idle partition with an unflushed write would pin them all
+/// and fill the disk.
 #[test]
 fn idle_partition_is_flushed_after_a_minute() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -300,10 +300,10 @@ fn idle_partition_is_flushed_after_a_minute() {
     assert_eq!(family.unflushed_since(), None);
 }
 
-/// The same after a flush that had failed: RocksDB forgets it, and so did the flusher, until somebody wrote to the
-/// partition again.
+/// Regression test: neither RocksDB nor the flusher retried a failed flush until the partition's next write, so it
+/// pinned the log.
 #[test]
-fn flush_that_failed_is_made_up_for() {
+fn failed_flush_is_retried() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
@@ -318,7 +318,7 @@ fn flush_that_failed_is_made_up_for() {
     let waiting = || database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
     assert_eq!(waiting(), 1);
     wait_for("a second attempt", || {
-        // A minute.
+        // Advance the flusher's clock by a minute.
         (0..240).for_each(|_| database.advance_tick());
         waiting() == 0
     });
@@ -341,7 +341,7 @@ fn log_files_do_not_pile_up() {
 }
 
 #[test]
-fn family_names_have_one_spelling() {
+fn only_canonical_family_names_parse() {
     let partition = CfName::Partition(PartitionId::new(12));
     assert_eq!(CfName::parse("p0012"), Some(partition));
     assert_eq!(CfName::parse("p65535"), Some(CfName::Partition(PartitionId::new(65_535))));

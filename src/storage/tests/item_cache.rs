@@ -1,4 +1,4 @@
-//! What a shard has in memory, beside a plain map: random writes, commits that fail, rot and restarts.
+//! Compares the item cache with a plain map under random writes, failed commits, corruption and restarts.
 
 use std::collections::BTreeMap;
 
@@ -13,35 +13,35 @@ use crate::{ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
 
-/// What happens to an item, or to all.
+/// A test operation on one item or on the entire store.
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    /// A value of so many bytes; `None` removes the item.
+    /// Writes a value of `bytes` bytes, or removes the item if `bytes` is `None`.
     Write {
         bytes: Option<usize>,
         coordinated: bool,
     },
     /// A write in a commit that fails.
     Fail,
-    /// The disk holds another byte.
+    /// Changes one byte of the stored record, bypassing the cache.
     Corrupt,
     Read,
     Header,
     Flush,
     ClearCache,
-    /// A write of which the memory is not told: what the test is there to find.
+    /// A write that bypasses the cache. This is the kind of bug that the test must detect.
     UncachedWrite,
 }
 
-/// What there is of an item.
+/// The model's state of one item.
 #[derive(Debug)]
 struct ExpectedItem {
-    /// What was committed last; none once a read has met the rot.
+    /// The last committed record, or `None` once a read has found the corruption.
     written: Option<Bytes>,
     on_disk: Bytes,
 }
 
-/// One process.
+/// An open store and its model, for the lifetime of one simulated process.
 struct Session<'a> {
     store: &'a Store,
     storage: ShardStorage<'a>,
@@ -62,12 +62,12 @@ fn step() -> impl Strategy<Value = (u64, Step)> {
     (0..6_u64, step)
 }
 
-/// The first thing that the storage says and is not so, in processes that follow each other.
+/// Runs each session on a reopened store, and returns the first result that differs from the model.
 fn first_mismatch(sessions: &[Vec<(u64, Step)>]) -> Option<String> {
     let temp_dir = tempfile::tempdir().unwrap();
     let (mut map, mut write) = (BTreeMap::<u64, ExpectedItem>::new(), 0);
     sessions.iter().find_map(|steps| {
-        // Room for about three large items, so that some are always gone.
+        // The cache holds about three large items, so some are always evicted.
         let store = Store::open(StoreOptions { item_cache_bytes: 5_000, ..options(temp_dir.path(), Durability::Os) });
         let store = store.unwrap().create_partitions(&[ZERO]).unwrap();
         let (callbacks, events) = callbacks();
@@ -86,7 +86,7 @@ impl ExpectedItem {
         Self { written: Some(record.clone()), on_disk: record }
     }
 
-    /// Nothing but what the disk holds is known from here on.
+    /// Records that the cache may no longer hold a record that differs from the disk.
     fn invalidate_cached(&mut self) {
         self.written.take_if(|written| *written != self.on_disk);
     }
@@ -152,7 +152,7 @@ impl Session<'_> {
         match (found, self.map.get_mut(&item)) {
             (None, None) => {}
             (Some(found), Some(expected)) if found == expected.on_disk => expected.invalidate_cached(),
-            // A small record that was read is kept as it is, rotten too: whoever gets it verifies it.
+            // A small record is cached as it was read, even if corrupt, because its reader verifies it.
             (Some(found), Some(expected))
                 if found[..found.len() - 1] == expected.on_disk[..expected.on_disk.len() - 1] => {}
             (found, expected) => return Err(format!("it is read as {found:?}, and is {expected:?}")),
@@ -173,13 +173,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn memory_says_what_a_plain_map_says_or_nothing(sessions in vec(vec(step(), 1..300), 1..4)) {
+    fn cache_agrees_with_a_plain_map_or_misses(sessions in vec(vec(step(), 1..300), 1..4)) {
         prop_assert_eq!(first_mismatch(&sessions), None);
     }
 }
 
 #[test]
-fn one_forgotten_write_is_a_lie() {
+fn model_detects_a_write_that_bypasses_the_cache() {
     let write = Step::Write { bytes: Some(1_000), coordinated: true };
     for read_step in [Step::Read, Step::Header] {
         assert_eq!(first_mismatch(&[vec![(1, write), (1, write), (1, read_step)]]), None);

@@ -1,4 +1,4 @@
-//! Change logs that are trimmed a stretch at a time, by a real [`ChangeLog`]: what a start finds of them.
+//! Tests of batched change log trimming with a real [`ChangeLog`], checking the rows that a restart would load.
 
 use std::ops::RangeInclusive;
 
@@ -11,7 +11,7 @@ use crate::column_family::CfName;
 use crate::flusher;
 
 const ZERO: PartitionId = PartitionId::new(0);
-/// What a log keeps here.
+/// The size limit of the change log in these tests.
 const LOG_BYTES: usize = 20_000;
 
 /// Writes per turn, so that a log entry has a little more than a thousand bytes.
@@ -21,7 +21,7 @@ fn key(write: u64) -> ItemKey {
     item_key("t", write, b"")
 }
 
-/// One process, with a turn for each write. Returns the most bytes of trimmed entries that a start would have found.
+/// Simulates one process with a turn per write. Returns the peak size in bytes of the trimmed entries left on disk.
 fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
     let store = open(temp_dir, Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
@@ -35,7 +35,7 @@ fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
         let mut turn = batch(vec![put(0, &key(write), &record)]);
         log.flush_into(ZERO, WallTime::default(), &mut turn);
         storage.commit(&turn).unwrap();
-        // Tombstones meet their rows in the memtable, and in the files below it.
+        // Flush occasionally, so that range tombstones cover rows in both memtables and table files.
         if write % 70 == 0 {
             flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
         }
@@ -53,7 +53,7 @@ fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
 }
 
 #[test]
-fn disk_has_the_whole_log_and_a_bounded_rest_of_what_was_trimmed() {
+fn disk_keeps_the_full_log_and_bounded_trimmed_entries() {
     let temp_dir = tempfile::tempdir().unwrap();
     let max_bytes = run_process(temp_dir.path(), 1..=500);
     assert!((LOG_TRIM_INTERVAL_BYTES * 9 / 10..=LOG_TRIM_INTERVAL_BYTES).contains(&max_bytes), "{max_bytes} bytes");
@@ -64,9 +64,10 @@ fn disk_has_the_whole_log_and_a_bounded_rest_of_what_was_trimmed() {
     assert!((1..=500).all(|write| store.database.db().get_cf(&handle, key(write).as_bytes()).unwrap().is_some()));
 }
 
-/// Each trims what the one before it left, from the oldest on: a tombstone at its first trim alone takes a single row.
+/// Each process trims its predecessor's leftovers, oldest first. A range tombstone at the first trim alone would delete
+/// only one row.
 #[test]
-fn processes_that_write_little_do_not_leave_more_and_more_behind() {
+fn short_lived_processes_do_not_accumulate_trimmed_entries() {
     let temp_dir = tempfile::tempdir().unwrap();
     for first in (1..200).step_by(20) {
         let max_bytes = run_process(temp_dir.path(), first..=first + 19);

@@ -1,4 +1,4 @@
-//! The store on real directories: what it keeps, what it refuses, and what it says when the disk lies or fails.
+//! Tests of the store on real directories, including disk failures and corruption.
 
 mod boot;
 mod corruption;
@@ -26,7 +26,7 @@ use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, checksum}
 
 use crate::{BootInfo, ReadCompletion, ShardCallbacks, Store, StoreOptions};
 
-/// What a shard heard.
+/// A callback invocation that a shard received.
 #[derive(Debug, PartialEq, Eq)]
 enum Event {
     Completed(ReadCompletion),
@@ -34,11 +34,11 @@ enum Event {
     Failed(String),
 }
 
-/// Callbacks that put everything into one channel.
+/// Returns callbacks that send every event to one channel, and the channel's receiver.
 fn callbacks() -> (ShardCallbacks, Receiver<Event>) {
     let (tx, rx) = mpsc::channel();
     let (completed, durable, failed) = (tx.clone(), tx.clone(), tx);
-    // A test that has seen enough drops its end.
+    // Ignore send errors, because a test may drop the receiver early.
     let callbacks = ShardCallbacks {
         completed: Arc::new(move |completion| drop(completed.send(Event::Completed(completion)))),
         durable: Arc::new(move |sequence| drop(durable.send(Event::Durable(sequence)))),
@@ -47,12 +47,12 @@ fn callbacks() -> (ShardCallbacks, Receiver<Event>) {
     (callbacks, rx)
 }
 
-/// The next event, or an end of the test.
+/// Waits for the next event, and panics after `DEADLINE`.
 fn next_event(events: &Receiver<Event>) -> Event {
     events.recv_timeout(DEADLINE).expect("an event within the deadline")
 }
 
-/// Waits for a condition.
+/// Polls `condition` until it holds, and panics after `DEADLINE`.
 fn wait_for(what: &str, condition: impl Fn() -> bool) {
     let end = Instant::now() + DEADLINE;
     while !condition() {
@@ -74,7 +74,7 @@ fn options(path: &Path, durability: Durability) -> StoreOptions {
     }
 }
 
-/// A store of partitions 0 to 3.
+/// Opens a store with partitions 0 to 3.
 fn open(path: &Path, durability: Durability) -> Store {
     let store = Store::open(options(path, durability)).unwrap();
     store.create_partitions(&[0, 1, 2, 3].map(PartitionId::new)).unwrap()
@@ -92,7 +92,7 @@ pub(crate) fn item_key(table: &str, hash: u64, sort: &[u8]) -> ItemKey {
     ItemKey::new(&address, KeyHash::from_bits(hash))
 }
 
-/// The record of an item after a write with this number, whose value has so many bytes.
+/// Returns an item record with one version, identified by `write`, whose value has `bytes` bytes.
 pub(crate) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
     let (address, write_id) = (key.parts().unwrap().1, WriteId::new(write.into()));
     let value = Bytes::from(random_bytes(write, bytes));
@@ -116,7 +116,7 @@ fn put(partition: u16, key: &ItemKey, value: &[u8]) -> Mutation {
     Mutation { partition: PartitionId::new(partition), key: key.as_bytes().clone(), value }
 }
 
-/// An entry of partition 0's change log, or its end.
+/// Returns a mutation that writes an entry of partition 0's change log, or trims it if `entry` is `None`.
 fn log_mutation(sequence: u64, entry: Option<Vec<u8>>) -> Mutation {
     Mutation { partition: PartitionId::new(0), key: change_key(sequence), value: entry.map(Bytes::from) }
 }
@@ -125,17 +125,18 @@ fn batch(mutations: Vec<Mutation>) -> Batch {
     Batch { mutations, ..Batch::default() }
 }
 
-/// Bytes that do not compress.
+/// Returns deterministic, incompressible bytes.
 fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
     let word = |n: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_be_bytes(), seed).to_be_bytes();
     (0..).flat_map(word).take(length).collect()
 }
 
-/// Has the next table files fail, as on a disk that is full for a while: directories lie where they are to be. Which.
+/// Makes the next flushes fail, like a temporarily full disk, by creating directories at the paths of the next table
+/// files. Returns those paths.
 fn block_sst_files(temp_dir: &Path) -> Vec<PathBuf> {
     let database = temp_dir.join("rocksdb");
     let names = std::fs::read_dir(&database).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    // Of logs for people it is the time.
+    // The number in the name of an info log is a timestamp.
     let numbered = names.filter(|name| !name.starts_with("LOG"));
     let number = |name: String| name.chars().filter(char::is_ascii_digit).collect::<String>().parse::<u64>().ok();
     let last = numbered.filter_map(number).max().unwrap();
@@ -146,5 +147,5 @@ fn block_sst_files(temp_dir: &Path) -> Vec<PathBuf> {
     tables
 }
 
-/// Far longer than anything takes on a loaded machine.
+/// The timeout for all waits, far longer than any operation takes on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(30);

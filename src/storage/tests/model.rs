@@ -1,4 +1,4 @@
-//! The store beside an ordered map: random turns, reads and scans, over restarts of every kind.
+//! Compares the store with an ordered map under random commits, reads, scans, clean restarts and crashes.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{ShardStorage, flusher};
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Partition, item, and a value's seed; `None` deletes.
+    /// Mutations as (partition, item, value seed). A seed of `None` deletes the item.
     Commit(Vec<(u16, u8, Option<u8>)>),
     Read(u16, u8),
     Scan {
@@ -19,7 +19,7 @@ enum Step {
         table: bool,
         limit: usize,
     },
-    /// All memtables to table files, so that reads go to the disk.
+    /// Flushes all memtables, so that reads go to the disk.
     Flush,
 }
 
@@ -40,7 +40,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Forty items in two tables, some of one key, with awkward bytes.
+/// Returns one of 40 item keys in two tables. Some share a key, and the sort keys contain 0x00 and 0xff.
 fn item(n: u8) -> ItemKey {
     let table = if n.is_multiple_of(4) { "t" } else { "t2" };
     item_key(table, u64::from(n / 5), &[0, n % 3, 0xff][..usize::from(n % 4)])

@@ -1,4 +1,4 @@
-//! Ranges within a key, on memtables that are hash tables: what RocksDB says nothing about.
+//! Tests of range reads on hash memtables, where RocksDB can omit rows without reporting an error.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ fn key(sort: &str) -> ItemKey {
     ItemKey::new(&address_of(sort), KeyHash::from_bits(HASH))
 }
 
-/// A stored item, or its tombstone.
+/// Returns an item record with `value`, or a tombstone if `value` is `None`.
 fn record(sort: &str, value: Option<&str>) -> Bytes {
     let (write_id, bytes) = (quorate_protocol::types::WriteId::new(1), Bytes::from(value.unwrap_or("").to_owned()));
     let version = Version {
@@ -63,7 +63,7 @@ fn read(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, range: &KeyRan
     }
 }
 
-/// Other keys around ours: before, behind, and one that ours is the beginning of.
+/// Returns writes to keys just before and after the test key, including one that has it as a prefix.
 fn neighbor_keys() -> Vec<Mutation> {
     let other = |key: &'static str, hash| {
         let address = Address::new("t".into(), key.into(), "x".into()).unwrap();
@@ -72,16 +72,16 @@ fn neighbor_keys() -> Vec<Mutation> {
     vec![other("key", HASH - 1), other("key", HASH + 1), other("key\0", HASH), other("ke", HASH), other("kez", HASH)]
 }
 
-/// An iterator that stays within a key loses the memtable's rows backwards, and says that all is well.
+/// A prefix iterator that moves backward silently misses the memtable's rows.
 #[test]
-fn reverse_range_equals_the_forward_one_turned_round() {
+fn reverse_range_equals_the_reversed_forward_range() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
     let shard_handle = store.shard_handle(callbacks);
     let mut storage = shard_handle.storage();
     storage.commit(&batch(neighbor_keys())).unwrap();
-    // Beyond what is turned round in memory, and with a part in table files, and the rest in the memtable.
+    // Grow the range beyond the limit for in-memory reversal, with rows in both table files and the memtable.
     let mut expected = Vec::new();
     for (part, flushes) in [(0..100, false), (100..2_000, true), (2_000..RANGE_ROWS_MAX + 500, false)] {
         let sorts: Vec<String> = part.map(|number| format!("{number:05}")).collect();
@@ -107,7 +107,7 @@ fn reverse_range_equals_the_forward_one_turned_round() {
                     }
                 }
             };
-            // The small pages only where there are few.
+            // Use small pages only for the small range.
             if limit == 7 && expected.len() > 100 {
                 continue;
             }
@@ -120,7 +120,7 @@ fn reverse_range_equals_the_forward_one_turned_round() {
 }
 
 #[test]
-fn deleted_rows_are_read_and_not_counted_and_the_first_item_always_fits() {
+fn page_limit_ignores_tombstones_and_always_admits_one_row() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
@@ -144,7 +144,7 @@ fn deleted_rows_are_read_and_not_counted_and_the_first_item_always_fits() {
     assert_eq!(sorts(KeyRange { until: full_range().from, ..full_range() }), (String::new(), false));
 }
 
-/// What a page of 100 items costs beside a memtable full of others, against the order of all keys.
+/// Measures a page of 100 items in a memtable full of other keys, compared with a total-order iterator.
 #[test]
 #[ignore = "a measurement"]
 fn cost_of_a_range() {

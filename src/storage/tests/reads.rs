@@ -1,4 +1,4 @@
-//! Reads that need the disk, scans, and a disk that lies.
+//! Tests of disk reads, scans and reads of corrupt data.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::{RebuildReport, ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
 
-/// Reads, from wherever.
+/// Reads an item, waiting for the read pool if necessary.
 fn read(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
     match storage.read(ReadId::new(77), ZERO, key) {
         Lookup::Ready(result) => result,
@@ -41,7 +41,7 @@ fn scan(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, range: ScanRan
 }
 
 #[test]
-fn what_was_just_written_is_ready() {
+fn read_after_commit_completes_immediately() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
@@ -52,9 +52,9 @@ fn what_was_just_written_is_ready() {
     assert_eq!(storage.read(ReadId::new(2), ZERO, &key), Lookup::Ready(Ok(Some(Bytes::from_static(b"v")))));
 }
 
-/// Else an item in memory would hide that its record on the disk has rotted, until it leaves memory.
+/// Without invalidation, a cached item would hide the corruption of its record on disk until it is evicted.
 #[test]
-fn memory_that_is_distrusted_is_emptied_and_reads_meet_the_disk() {
+fn reads_after_cache_invalidation_see_the_stored_record() {
     let temp_dir = tempfile::tempdir().unwrap();
     let key = close_with_200_items(temp_dir.path()).pop().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
@@ -63,7 +63,7 @@ fn memory_that_is_distrusted_is_emptied_and_reads_meet_the_disk() {
     let mut storage = shard_handle.storage();
     storage.commit(&batch(vec![put(0, &key, b"newer")])).unwrap();
     assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"newer"[..]));
-    // Behind its back, as rot comes.
+    // Simulate corruption by writing directly to RocksDB.
     let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().put_cf(&handle, key.as_bytes(), b"rot").unwrap();
     assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"newer"[..]));
@@ -73,9 +73,9 @@ fn memory_that_is_distrusted_is_emptied_and_reads_meet_the_disk() {
 }
 
 #[test]
-fn read_that_misses_the_cache_comes_through_the_pool_and_is_cached() {
+fn cache_miss_uses_the_read_pool_and_fills_the_cache() {
     let temp_dir = tempfile::tempdir().unwrap();
-    // The last one: the first shares a block with the format record, which the open has read.
+    // Use the last key. The first shares a block with the format record, which was cached at open.
     let key = close_with_200_items(temp_dir.path()).pop().unwrap();
     let value = random_bytes(199, 1024);
     let store = open(temp_dir.path(), Durability::Os);
@@ -88,9 +88,9 @@ fn read_that_misses_the_cache_comes_through_the_pool_and_is_cached() {
     assert_eq!(storage.read(ReadId::new(2), ZERO, &key), Lookup::Ready(Ok(Some(value.into()))));
 }
 
-/// A replica would have reported "not found" for an item that it cannot read, and a read quorum would have lost it.
+/// If a replica reported an unreadable item as "not found", a read quorum could miss it.
 #[test]
-fn damaged_table_file_is_an_error_and_never_absent() {
+fn corrupt_table_file_is_an_error_and_never_absent() {
     let temp_dir = tempfile::tempdir().unwrap();
     let keys = close_with_200_items(temp_dir.path());
     corrupt_largest_table(temp_dir.path(), 100_000);
@@ -99,7 +99,7 @@ fn damaged_table_file_is_an_error_and_never_absent() {
     let (callbacks, events) = callbacks();
     let shard_handle = store.shard_handle(callbacks);
     let mut storage = shard_handle.storage();
-    // Twice: what the first read left in the cache must not hide it.
+    // Read twice, because the first pass must not cache anything that hides the corruption.
     for _ in 0..2 {
         let mut unreadable = 0;
         for (n, key) in (0..).zip(&keys) {
@@ -113,7 +113,7 @@ fn damaged_table_file_is_an_error_and_never_absent() {
         }
         assert!((1..=16).contains(&unreadable), "{unreadable}: a block or two");
     }
-    // A scan over it does not end early as if there were no more.
+    // A scan must fail instead of ending early.
     storage.scan(ReadId::new(5), ZERO, ScanRange { table: Bytes::new(), after: None, limit: 1000 });
     let Event::Completed(ReadCompletion::Scan { result, .. }) = next_event(&events) else {
         unreachable!("a scan's page")
@@ -122,7 +122,7 @@ fn damaged_table_file_is_an_error_and_never_absent() {
 }
 
 #[test]
-fn damaged_format_record_of_a_partition_is_rebuilt_with_the_rest() {
+fn corrupt_format_record_of_a_partition_triggers_a_rebuild() {
     let temp_dir = tempfile::tempdir().unwrap();
     close_with_200_items(temp_dir.path());
     // The format record is in the first block.
@@ -137,7 +137,7 @@ fn damaged_format_record_of_a_partition_is_rebuilt_with_the_rest() {
     Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
 }
 
-/// Leaves 200 KiB in one table file of partition 0.
+/// Writes 200 items of 1 KiB to one table file of partition 0, closes the store and returns their keys.
 fn close_with_200_items(temp_dir: &Path) -> Vec<ItemKey> {
     let keys: Vec<_> = (0..200).map(|n| item_key("t", n, b"")).collect();
     let store = open(temp_dir, Durability::Os);
@@ -149,7 +149,7 @@ fn close_with_200_items(temp_dir: &Path) -> Vec<ItemKey> {
     keys
 }
 
-/// Flips bits of a hundred bytes.
+/// Flips bits in 100 bytes of the largest table file, starting at offset `at`.
 fn corrupt_largest_table(temp_dir: &Path, at: usize) {
     let path = largest_table(temp_dir);
     let mut bytes = fs::read(&path).unwrap();
@@ -166,19 +166,19 @@ fn largest_table(temp_dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn scan_of_a_rare_table_finds_all_of_it_and_always_advances() {
+fn scan_of_a_sparse_table_finds_all_keys_and_advances() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
     let shard_handle = store.shard_handle(callbacks);
     let mut storage = shard_handle.storage();
-    // Hash order: 2 rare ones, a gap of 2.5 steps, a rare one, a gap, a rare one; then a tail without any.
+    // In hash order: two matching keys, a gap of 2.5 steps, a match, a gap, a match, and a tail without matches.
     let rare = [0, 1, 10_400, 15_000].map(|hash| item_key("rare", hash, b""));
     let tail = 15_000 + 2 * u64::try_from(SKIPPED_MAX).unwrap();
     let common: Vec<_> = (2..tail).map(|hash| put(0, &item_key("common", hash, b""), b"")).collect();
     storage.commit(&batch(common)).unwrap();
     storage.commit(&batch(rare.iter().map(|key| put(0, key, b"")).collect())).unwrap();
-    // Other kinds are not items.
+    // The scan must ignore rows that are not items.
     let other = Mutation { partition: ZERO, key: Bytes::from_static(&[2]), value: Some(Bytes::new()) };
     storage.commit(&batch(vec![other])).unwrap();
 
@@ -204,9 +204,9 @@ fn scan_of_a_rare_table_finds_all_of_it_and_always_advances() {
     assert_eq!(none, ScanPage { keys: Vec::new(), more: false }, "a prefix of a table's name is another table");
 }
 
-/// All items of a key are in one bucket of the memtable, which turns from a list into a skip list on the way.
+/// All items of a key share one memtable bucket, which turns from a list into a skip list as it grows.
 #[test]
-fn many_sort_keys_of_one_key_are_found_and_in_order_beside_others() {
+fn key_with_many_sort_keys_is_read_and_scanned_in_order() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = Store::open(StoreOptions { item_cache_bytes: 0, ..options(temp_dir.path(), Durability::Os) }).unwrap();
     let store = store.create_partitions(&[ZERO]).unwrap();
@@ -236,9 +236,9 @@ fn many_sort_keys_of_one_key_are_found_and_in_order_beside_others() {
     }
 }
 
-/// Each listing of a partition with large objects made a table file of one chunk.
+/// Regression test: every scan of a partition with large objects flushed a table file with a single chunk.
 #[test]
-fn memtable_with_many_entries_is_flushed_when_it_is_listed_and_one_with_large_ones_is_not() {
+fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
@@ -259,9 +259,9 @@ fn memtable_with_many_entries_is_flushed_when_it_is_listed_and_one_with_large_on
     assert_eq!(scan(&mut storage, &events, all()).keys.len(), keys);
 }
 
-/// A partition that had just come was sorted anew for each leaf of its first exchanges.
+/// Regression test: a newly transferred partition was sorted again for each Merkle leaf of its first exchanges.
 #[test]
-fn memtable_that_is_listed_again_and_again_is_flushed() {
+fn repeatedly_scanned_memtable_is_flushed() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
@@ -277,30 +277,30 @@ fn memtable_that_is_listed_again_and_again_is_flushed() {
     assert_eq!(unflushed(), 0);
 }
 
-/// The settings of memtables are text, which no compiler checks.
+/// The memtable options are a string, which the compiler cannot check.
 #[test]
-fn memtables_of_partitions_are_hashed_and_make_no_histogram() {
+fn partition_memtables_are_hashed_and_log_no_histogram() {
     let temp_dir = tempfile::tempdir().unwrap();
     drop(open(temp_dir.path(), Durability::Os));
     let files = std::fs::read_dir(temp_dir.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
     let newest = files.filter(|path| path.to_string_lossy().contains("/OPTIONS-")).max().unwrap();
     let settings = std::fs::read_to_string(newest).unwrap();
     let memtable = settings.lines().find(|line| line.contains("id=HashLinkListRepFactory")).unwrap();
-    // RocksDB's own number of buckets is 50,000.
+    // RocksDB's default bucket count is 50,000.
     assert!(memtable.contains("log_when_flash=false") && !memtable.contains("bucket_count=50000"), "{memtable}");
 }
 
-/// Pages that come faster than the disk writes would each leave a small memtable, and from the third on writes are
-/// slowed down for them.
+/// If pages were read faster than the disk flushes, each would leave a small immutable memtable, and three of those
+/// slow down writes.
 #[test]
-fn listing_flushes_nothing_while_a_memtable_waits() {
+fn scan_starts_no_flush_while_one_is_pending() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
     let shard_handle = store.shard_handle(callbacks);
     let mut storage = shard_handle.storage();
     let number = |property| store.database.int_property(CfName::Partition(ZERO), property);
-    // The first one waits for as long as it takes.
+    // Keep the first flush from finishing.
     block_sst_files(temp_dir.path());
     for unflushed in [0, 1 + SCAN_MEMTABLE_ENTRIES_MAX] {
         storage.commit(&oversized_memtable_batch(0)).unwrap();
@@ -310,13 +310,13 @@ fn listing_flushes_nothing_while_a_memtable_waits() {
     }
 }
 
-/// One small item more than a memtable may have when it is listed, from this hash on.
+/// Returns a batch of `SCAN_MEMTABLE_ENTRIES_MAX + 1` small items, with hashes starting at `from`.
 fn oversized_memtable_batch(from: u64) -> Batch {
     batch((from..=from + SCAN_MEMTABLE_ENTRIES_MAX).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())
 }
 
 #[test]
-fn load_gives_log_by_rising_sequence() {
+fn load_returns_the_change_log_in_sequence_order() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
@@ -339,7 +339,7 @@ fn load_gives_log_by_rising_sequence() {
 }
 
 #[test]
-fn full_queue_answers_unknown_and_blocks_nobody() {
+fn full_read_queue_fails_reads_without_blocking() {
     let temp_dir = tempfile::tempdir().unwrap();
     let key = close_with_200_items(temp_dir.path()).pop().unwrap();
     let store = Store::open(StoreOptions { read_threads: 1, ..options(temp_dir.path(), Durability::Os) }).unwrap();
@@ -351,7 +351,7 @@ fn full_queue_answers_unknown_and_blocks_nobody() {
     let completed = move |completion: ReadCompletion| {
         if matches!(completion, ReadCompletion::Scan { id, .. } if id == ReadId::new(0)) {
             entered_tx.send(()).unwrap();
-            // An error when the test failed meanwhile: nobody waits then.
+            // `recv` fails only if the test has already failed.
             released.lock().unwrap().recv().unwrap_or_default();
         }
         forward(completion);

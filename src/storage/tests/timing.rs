@@ -1,14 +1,14 @@
-//! What reads and commits cost. No asserts: run it by hand and read it, on a quiet machine.
+//! Microbenchmarks of reads and commits. They assert nothing, so run them manually on an idle machine:
 //!
 //! `cargo nextest run --release -p quorate-storage --run-ignored only --no-capture timing::`
 //!
-//! On two virtual cores that other builds shared, 64 partitions, memtables of many overwrites:
+//! Results on two virtual cores shared with other builds, with 64 partitions and many overwrites per memtable:
 //!
 //! ```text
-//!   commit of 64 puts    128 B 48 us    1 KiB 171 us (0.75 and 2.7 us a put: cold memtables, page faults, log)
-//!   commit of 1 put      128 B 1.2 us   1 KiB 2.4 us     until it is durable 174 us
-//!   read from memtable   128 B 0.9 us   1 KiB 1.3 us     of nothing 0.14 us, from the block cache 0.65 us
-//!   cf_handle by name    31 ns, so 64 of them are 2 us of a turn
+//!   commit of 64 puts    128 B 48 us    1 KiB 171 us (0.75 and 2.7 us per put: cold memtables, page faults, log)
+//!   commit of 1 put      128 B 1.2 us   1 KiB 2.4 us     174 us including the fsync
+//!   read from memtable   128 B 0.9 us   1 KiB 1.3 us     absent key 0.14 us, from the block cache 0.65 us
+//!   cf_handle by name    31 ns, or 2 us for a turn with 64 puts
 //! ```
 
 use std::hint::black_box;
@@ -17,7 +17,7 @@ use quorate_protocol::replica::{ReadId, Storage};
 
 use super::*;
 
-/// Nanoseconds for each of `count` calls, the best of five rounds.
+/// Prints the mean time per call in nanoseconds, for the best of five rounds of `count` calls.
 fn measure(name: &str, count: u64, mut call: impl FnMut(u64)) {
     let round = |_| {
         let start = Instant::now();
@@ -91,10 +91,10 @@ fn cost_of_reads_and_commits() {
     });
 }
 
-/// Commits of several shards, which wait for each other: in RocksDB's queue, or before it (`Database::commit`).
+/// Measures commits of several shards that contend for RocksDB's write queue or the lock in `Database::commit`.
 #[test]
 #[ignore = "a measurement"]
-fn cost_of_commits_that_meet() {
+fn cost_of_contended_commits() {
     for shards in [1, 2, 4] {
         for puts in [1, 64] {
             let temp_dir = tempfile::tempdir().unwrap();
@@ -117,7 +117,7 @@ fn cost_of_commits_that_meet() {
     }
 }
 
-/// Memory of this process that is really there.
+/// Returns this process's resident set size as text.
 fn resident_memory() -> String {
     let status = procfs::process::Process::myself().and_then(|process| process.status()).unwrap();
     format!("{} KiB resident", status.vmrss.unwrap_or_default())

@@ -1,4 +1,4 @@
-//! Recovery from a write-ahead log that was damaged while the node was down.
+//! Recovery from a write-ahead log that was corrupted while the node was down.
 
 use std::fs;
 
@@ -73,7 +73,7 @@ fn loss_of_fsynced_writes_is_reported_until_a_boot_finishes() {
 }
 
 #[test]
-fn damage_to_the_unsynced_tail_is_not_reported() {
+fn corruption_of_the_unsynced_tail_is_not_reported() {
     for damage in [flip_bit, truncate] {
         let dir = tempfile::tempdir().unwrap();
         drop(written_store(dir.path()));
@@ -103,7 +103,7 @@ fn crash_after_dropping_the_last_written_partition_is_not_reported() {
 
 /// A later flush of another partition keeps the sequence number high, so the watermark alone would miss this.
 #[test]
-fn damage_before_a_flush_of_another_partition_fails_every_open() {
+fn corruption_before_a_flush_of_another_partition_fails_every_open() {
     for damage in [flip_bit, truncate, delete_log] {
         let dir = tempfile::tempdir().unwrap();
         let store = written_store(dir.path());

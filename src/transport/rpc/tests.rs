@@ -17,7 +17,7 @@ fn poll(call: &mut PendingCall) -> Poll<Result<Frame, CallError>> {
 }
 
 #[test]
-fn each_call_gets_its_own_answer() {
+fn each_call_receives_its_own_reply() {
     let calls = Arc::new(PendingCalls::default());
     let (mut a, mut b) = (calls.register().unwrap(), calls.register().unwrap());
     assert!(poll(&mut a).is_pending());
@@ -29,7 +29,7 @@ fn each_call_gets_its_own_answer() {
 }
 
 #[test]
-fn late_answer_does_not_reach_the_next_call_in_its_place() {
+fn late_reply_does_not_reach_the_next_call_in_its_slot() {
     let calls = Arc::new(PendingCalls::default());
     let cancelled = calls.register().unwrap();
     let correlation = cancelled.correlation();
@@ -38,12 +38,12 @@ fn late_answer_does_not_reach_the_next_call_in_its_place() {
     assert_eq!(slot_index(next.correlation()), slot_index(correlation));
     calls.complete(reply(correlation, b"late"));
     assert!(poll(&mut next).is_pending());
-    // An answer to a place that never was.
+    // A reply for a nonexistent slot is ignored.
     calls.complete(reply(u64::MAX, b"made up"));
 }
 
 #[test]
-fn lost_line_fails_what_waits_and_leaves_what_was_answered() {
+fn lost_connection_fails_only_calls_without_a_reply() {
     let calls = Arc::new(PendingCalls::default());
     let (mut answered, mut waiting) = (calls.register().unwrap(), calls.register().unwrap());
     calls.complete(reply(answered.correlation(), b"in time"));

@@ -1,4 +1,4 @@
-//! A small world: one authority, nodes that serve, and whoever connects to them.
+//! Test fixtures: a CA, servers and clients.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -18,16 +18,16 @@ pub(super) const CLUSTER: ClusterId = ClusterId::new(7);
 pub(super) const SERVER: NodeId = NodeId::new(1);
 pub(super) const PEER: NodeId = NodeId::new(2);
 const HOUR: Duration = Duration::from_secs(3600);
-/// No test waits this long unless it fails.
+/// Time after which a waiting test fails.
 pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Fails with this text when the future takes too long.
+/// Awaits `future`, and panics with the description `what` if it exceeds the test deadline.
 pub(super) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(DEADLINE, future).await;
     output.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
 }
 
-/// Waits until the condition holds, and looks again whenever other tasks had their turn.
+/// Polls `condition` every millisecond until it holds.
 pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     within(what, async {
         while !condition() {
@@ -37,7 +37,7 @@ pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     .await;
 }
 
-/// What a process says of itself.
+/// Returns a `Hello` for the given node, or for a client.
 pub(super) fn hello(node: Option<NodeId>) -> Hello {
     Hello {
         version_min: PROTOCOL_VERSION,
@@ -52,15 +52,15 @@ pub(super) fn hello(node: Option<NodeId>) -> Hello {
     }
 }
 
-/// A frame with some bytes as its body.
+/// Encodes a frame with an arbitrary body.
 pub(super) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Bytes {
     Frame::new(Header::new(kind, correlation, 1000, LayoutId::default()), body.into()).to_bytes()
 }
 
-/// Answers every `Get` with its own body.
+/// Replies to each request with the request's body.
 pub(super) fn echo(_peer: &Peer, sender: &FrameSender, request: Frame) {
     let header = Header::new(Kind::GetReply, request.header.correlation, 0, LayoutId::default());
-    // A full lane loses the answer, as a node would.
+    // Like a real node, drop the reply if the queue is full.
     sender.try_send(Frame::new(header, request.body).to_bytes()).ok();
 }
 
@@ -69,10 +69,10 @@ pub(super) fn allow_all(_: &Identity) -> Result<(), String> {
     Ok(())
 }
 
-/// Who trusts whom.
+/// A factory for test servers and clients that share one CA.
 pub(super) struct Fixture {
     pub(super) authority: Authority,
-    /// What sessions pay from, if they have to.
+    /// Optional memory budgets for the servers' sessions.
     pub(super) budgets: Option<SessionBudgets>,
 }
 
@@ -128,7 +128,7 @@ impl Fixture {
         server
     }
 
-    /// A greeted connection to a server, from an endpoint of its own.
+    /// Opens a session to `server` from a new endpoint.
     pub(super) async fn connect(&self, role: Role, server: &TestServer) -> Result<Session, SessionError> {
         let hello = hello(match role {
             Role::Node(node) => Some(node),
@@ -162,7 +162,7 @@ pub(super) fn client() -> Role {
     Role::client("app").unwrap()
 }
 
-/// A server and how its connections ended.
+/// A handle to a test server, with the close reasons of its sessions.
 #[derive(Clone)]
 pub(super) struct TestServer {
     pub(super) address: SocketAddr,
@@ -177,7 +177,7 @@ impl TestServer {
         Self { address, gate: ReadGate::new(), stats: Arc::default(), close_reasons: Arc::default() }
     }
 
-    /// Waits until a connection has ended, and checks why.
+    /// Waits until a session has closed, and asserts that a close reason contains `expected`.
     pub(super) async fn assert_closed_with(&self, expected: &str) {
         wait_until("the server's end of the session", || !self.close_reasons.lock().unwrap().is_empty()).await;
         let close_reasons = self.close_reasons.lock().unwrap().clone();
@@ -185,7 +185,7 @@ impl TestServer {
     }
 }
 
-/// The frames that came back, and how the session ended.
+/// A handler that records a session's replies and close reason.
 #[derive(Default)]
 pub(super) struct ReplyRecorder {
     pub(super) frames: Mutex<Vec<Frame>>,
@@ -212,7 +212,7 @@ impl ReplyRecorder {
     }
 }
 
-/// An asking side that remembers everything.
+/// A test client that records all replies.
 pub(super) struct TestClient {
     pub(super) senders: SessionSenders,
     pub(super) received: Arc<ReplyRecorder>,
@@ -230,7 +230,7 @@ impl TestClient {
         Self { senders, received }
     }
 
-    /// Queues a frame, waiting while the lane is full.
+    /// Queues a frame, waiting while the send queue is full.
     pub(super) async fn send(&self, class: StreamClass, frame: Bytes) {
         within("room in the lane", async {
             while let Err(error) = self.senders.send(class, frame.clone()) {
@@ -241,7 +241,7 @@ impl TestClient {
         .await;
     }
 
-    /// Waits until this many frames have come.
+    /// Waits until `count` replies have arrived.
     pub(super) async fn wait_for_replies(&self, count: usize) {
         wait_until(&format!("{count} answers"), || {
             self.received.len() >= count || self.received.close_reason().is_some()
@@ -255,7 +255,7 @@ impl TestClient {
         );
     }
 
-    /// Waits until the session has ended, and checks why.
+    /// Waits until the session has closed, and asserts that the reason contains `expected`.
     pub(super) async fn assert_closed_with(&self, expected: &str) {
         wait_until("the end of the session", || self.received.close_reason().is_some()).await;
         let reason = self.received.close_reason().unwrap();

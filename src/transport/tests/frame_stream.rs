@@ -1,4 +1,4 @@
-//! Order, priority and bounds of lanes.
+//! Tests of frame ordering, stream priority and send queue limits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,13 +16,13 @@ const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
 #[tokio::test]
-async fn thousands_of_pipelined_frames_come_back_in_order() {
+async fn pipelined_frames_are_echoed_in_order() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let conn = fixture.open_client(Role::Node(PEER), &server).await;
     let count = 20_000;
     for n in 0..count {
-        // Small ones, which share a piece, and larger ones between them.
+        // Mix small frames, which are coalesced, with larger ones.
         let body = vec![b'x'; if n % 7 == 0 { 3000 } else { 90 }];
         conn.send(StreamClass::Normal, frame(Kind::Get, n, body)).await;
     }
@@ -33,13 +33,13 @@ async fn thousands_of_pipelined_frames_come_back_in_order() {
 }
 
 #[tokio::test]
-async fn large_frame_on_bulk_does_not_hold_up_requests() {
+async fn large_bulk_frame_does_not_delay_requests() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let conn = fixture.open_client(Role::Node(PEER), &server).await;
     let large = u64::MAX;
     conn.send(StreamClass::Bulk, frame(Kind::Get, large, vec![0; 48 * MIB])).await;
-    // One at a time, so that each has to get past what is left of the large one.
+    // Send one at a time, so that each request must overtake the rest of the large frame.
     for n in 0..20 {
         conn.send(StreamClass::Normal, frame(Kind::Get, n, &b"small"[..])).await;
         let received = conn.received.clone();
@@ -54,7 +54,7 @@ async fn large_frame_on_bulk_does_not_hold_up_requests() {
 }
 
 #[tokio::test]
-async fn full_lane_fails_at_once_while_the_peer_does_not_read() {
+async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
     let fixture = Fixture::new();
     let received = Arc::new(AtomicUsize::new(0));
     let counter = received.clone();
@@ -65,7 +65,7 @@ async fn full_lane_fails_at_once_while_the_peer_does_not_read() {
     server.gate.close();
     let chunk = frame(Kind::Get, 1, vec![0; 64 * KIB]);
     let (mut sent, mut full) = (0, 0);
-    // As long as it takes to fill the windows of both ends, and then as often again.
+    // Keep sending well past the point at which the windows of both sides are full.
     while full < 20_000 {
         match conn.senders.send(StreamClass::Normal, chunk.clone()) {
             Ok(()) => sent += 1,
@@ -77,7 +77,7 @@ async fn full_lane_fails_at_once_while_the_peer_does_not_read() {
             Err(SendError::Closed) => panic!("closed: {:?}", conn.received.close_reason()),
         }
     }
-    // 4 MiB in the lane, 8 MiB in this end's QUIC, 16 MiB in the other's, and what a reader had in hand.
+    // 4 MiB in the queue, 8 MiB in the send window, 16 MiB in the receive window, plus one read batch.
     assert!(sent * chunk.len() <= 30 * MIB, "{sent} frames were taken");
     assert!(sent * chunk.len() >= 4 * MIB, "{sent} frames were taken");
     assert!(received.load(Ordering::Relaxed) < sent);
@@ -87,7 +87,7 @@ async fn full_lane_fails_at_once_while_the_peer_does_not_read() {
 }
 
 #[tokio::test]
-async fn reader_at_a_shut_gate_notices_the_end_of_the_connection() {
+async fn paused_reader_detects_a_closed_connection() {
     let fixture = Fixture::new();
     let server = fixture.serve(|peer: &Peer, _: &FrameSender, _: Frame| peer.close(CloseCode::Done, "enough"));
     let (senders, client_session) = fixture.connect(client(), &server).await.unwrap().into_client().await.unwrap();
@@ -101,7 +101,7 @@ async fn reader_at_a_shut_gate_notices_the_end_of_the_connection() {
 }
 
 #[test]
-fn lane_takes_one_frame_above_its_bound_when_it_is_empty() {
+fn empty_queue_accepts_one_oversized_frame() {
     let (sender, queue) = FrameSender::new();
     sender.try_send(vec![0; SEND_QUEUE_BYTES_MAX + 1].into()).unwrap();
     let waiting = SEND_QUEUE_BYTES_MAX + 1;
@@ -111,7 +111,7 @@ fn lane_takes_one_frame_above_its_bound_when_it_is_empty() {
 }
 
 #[test]
-fn lane_takes_frames_up_to_its_bound() {
+fn queue_accepts_frames_up_to_its_limit() {
     let (sender, _queue) = FrameSender::new();
     let half = Bytes::from(vec![0; SEND_QUEUE_BYTES_MAX / 2]);
     sender.try_send(half.clone()).unwrap();
@@ -122,9 +122,8 @@ fn lane_takes_frames_up_to_its_bound() {
 }
 
 proptest! {
-    /// Copying small frames together changes neither their bytes nor their order, and leaves large ones alone.
     #[test]
-    fn gathering_keeps_every_byte(sizes in prop::collection::vec(0_usize..4000, 0..120)) {
+    fn coalescing_preserves_bytes_and_order(sizes in prop::collection::vec(0_usize..4000, 0..120)) {
         let frames: Vec<Bytes> =
             (0..).zip(&sizes).map(|(n, size)| frame(Kind::Get, n, vec![0x5a; *size])).collect();
         let mut batch = frames.clone();
@@ -138,7 +137,7 @@ proptest! {
             let frame = decoder.next_frame().unwrap().unwrap();
             prop_assert_eq!((frame.header.correlation, frame.body.len()), (n, *size));
         }
-        // Neighbours that could share a piece do, up to 64 KiB of them.
+        // Adjacent small frames are always combined, into chunks of at most 64 KiB.
         prop_assert!(batch.windows(2).all(|pair| pair[0].len() > 2048 || pair[1].len() > 2048));
         prop_assert!(batch.iter().all(|chunk| chunk.len() <= 64 * KIB));
     }

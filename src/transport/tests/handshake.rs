@@ -1,4 +1,4 @@
-//! What makes a connection a session, and in which words it is refused.
+//! Tests of the session handshake and its error messages.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use quorate_protocol::wire::{Hello, Kind};
 use super::fixture::*;
 use crate::*;
 
-/// Checks that both ends name the reason.
+/// Asserts that the handshake failed and that both sides report `expected`.
 async fn assert_both_report(server: &TestServer, result: Result<Session, SessionError>, expected: &str) {
     let error = result.expect_err("it should be refused").to_string();
     assert!(error.contains(expected), "{error}");
@@ -20,7 +20,7 @@ async fn assert_both_report(server: &TestServer, result: Result<Session, Session
 }
 
 #[tokio::test]
-async fn both_ends_learn_who_the_other_is() {
+async fn handshake_identifies_the_server_for_every_role() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     for role in [Role::Node(PEER), client(), Role::admin("ops").unwrap()] {
@@ -33,7 +33,7 @@ async fn both_ends_learn_who_the_other_is() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_refused() {
+async fn peer_from_another_cluster_is_rejected() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let wrong = Hello { cluster: Some(ClusterId::new(99)), ..hello(Some(PEER)) };
@@ -44,9 +44,9 @@ async fn another_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn hello_of_the_accepting_end_is_checked_as_well() {
+async fn client_validates_the_hello_of_the_server() {
     let fixture = Fixture::new();
-    // Only the connecting end can see that something is wrong.
+    // Only the connecting side can detect this mismatch.
     let wrong = hello(Some(NodeId::new(5)));
     let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), wrong, allow_all, echo);
     let result = fixture.connect(Role::Node(PEER), &server).await;
@@ -55,7 +55,7 @@ async fn hello_of_the_accepting_end_is_checked_as_well() {
 }
 
 #[tokio::test]
-async fn node_without_a_cluster_is_greeted() {
+async fn node_without_a_cluster_completes_the_handshake() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let no_cluster = Hello { cluster: None, ..hello(Some(PEER)) };
@@ -63,7 +63,7 @@ async fn node_without_a_cluster_is_greeted() {
 }
 
 #[tokio::test]
-async fn hello_that_its_certificate_does_not_bear_out_is_refused() {
+async fn hello_that_contradicts_the_certificate_is_rejected() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     for (role, node, expected) in [
@@ -81,7 +81,7 @@ async fn hello_that_its_certificate_does_not_bear_out_is_refused() {
 }
 
 #[tokio::test]
-async fn versions_without_overlap_are_refused() {
+async fn disjoint_version_ranges_are_rejected() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let newer = Hello { version_min: 3, version_max: 4, ..hello(Some(PEER)) };
@@ -90,7 +90,7 @@ async fn versions_without_overlap_are_refused() {
 }
 
 #[tokio::test]
-async fn versions_with_overlap_settle_on_the_newest_common_one() {
+async fn highest_common_version_is_negotiated() {
     let fixture = Fixture::new();
     let wide = Hello { version_min: 1, version_max: 4, ..hello(Some(SERVER)) };
     let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), wide, allow_all, echo);
@@ -100,7 +100,7 @@ async fn versions_with_overlap_settle_on_the_newest_common_one() {
 }
 
 #[tokio::test]
-async fn peer_that_the_policy_does_not_believe_is_told_why() {
+async fn unauthorized_peer_receives_the_reason() {
     let fixture = Fixture::new();
     let policy = |identity: &Identity| Err(format!("{} is not on the roster", identity.role));
     let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), hello(Some(SERVER)), policy, echo);
@@ -122,7 +122,7 @@ impl AuthPolicy for OneDisk {
 }
 
 #[tokio::test]
-async fn policy_may_refuse_by_hello() {
+async fn policy_can_reject_a_peer_based_on_its_hello() {
     let fixture = Fixture::new();
     let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), hello(Some(SERVER)), OneDisk, echo);
     fixture.connect(Role::Node(PEER), &server).await.unwrap();
@@ -132,7 +132,7 @@ async fn policy_may_refuse_by_hello() {
 }
 
 #[tokio::test]
-async fn another_node_than_the_expected_one_is_refused() {
+async fn unexpected_node_is_rejected() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let endpoint = bind(loopback(), None, None).unwrap();
@@ -142,7 +142,7 @@ async fn another_node_than_the_expected_one_is_refused() {
     assert_both_report(&server, result, &format!("the peer is node {SERVER} but node {PEER} was expected")).await;
 }
 
-/// A connection through TLS, before any hello.
+/// Returns a connection that has completed TLS but sent no `Hello`.
 async fn connect_without_hello(fixture: &Fixture, server: &TestServer) -> quinn::Connection {
     let endpoint = bind(loopback(), None, None).unwrap();
     let config = fixture.client_config(client(), ConnectionPurpose::Client);
@@ -166,7 +166,7 @@ async fn connection_without_a_hello_is_closed_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn first_frame_that_is_no_proper_hello_closes_the_connection() {
+async fn invalid_first_frame_closes_the_connection() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let cut = frame(Kind::Hello, 0, vec![0; 100]).slice(..60);
@@ -189,7 +189,7 @@ async fn first_frame_that_is_no_proper_hello_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn address_where_nobody_answers_is_given_up_at_the_deadline() {
+async fn connecting_to_an_unresponsive_address_times_out() {
     let fixture = Fixture::new();
     let silent = UdpSocket::bind(loopback()).unwrap();
     let endpoint = bind(loopback(), None, None).unwrap();
@@ -203,17 +203,17 @@ async fn address_where_nobody_answers_is_given_up_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn certificate_of_another_authority_is_refused_in_words() {
+async fn certificate_from_another_ca_is_rejected_with_a_reason() {
     let (fixture, other_ca) = (Fixture::new(), Fixture::new());
     let server = fixture.serve(echo);
-    // The connecting end refuses first; the accepting end is told.
+    // The connecting side rejects first and sends the reason to the accepting side.
     let error = other_ca.connect(client(), &server).await.unwrap_err().to_string();
     assert!(error.contains("is not signed by our authority; both ends need the same ca.crt"), "{error}");
     server.assert_closed_with("both ends need the same ca.crt").await;
 }
 
 #[tokio::test]
-async fn expired_client_certificate_is_refused_in_words() {
+async fn expired_client_certificate_is_rejected_with_a_reason() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let hour = Duration::from_secs(3600);
@@ -230,7 +230,7 @@ async fn expired_client_certificate_is_refused_in_words() {
 }
 
 #[tokio::test]
-async fn another_protocol_is_refused_in_words() {
+async fn wrong_alpn_protocol_is_rejected_with_a_reason() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let tls = tls_client_config(&fixture.credentials(client()), ALPN_HTTP, ExpectedNode::AnyNode).unwrap();

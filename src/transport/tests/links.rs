@@ -1,4 +1,4 @@
-//! Links that come back.
+//! Tests of link reconnection.
 
 use std::cell::RefCell;
 use std::net::{SocketAddr, UdpSocket};
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use super::fixture::*;
 use crate::*;
 
-/// What an owner was told, in order.
+/// A recorded `LinkOwner` callback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum LinkEvent {
     Up,
@@ -54,7 +54,7 @@ impl RecordingOwner {
         self.events.lock().unwrap().clone()
     }
 
-    /// The reasons of every `on_down`.
+    /// Returns the reasons passed to `on_down`.
     fn down_reasons(&self) -> Vec<String> {
         let reason = |events| if let LinkEvent::Down(reason) = events { Some(reason) } else { None };
         self.events().into_iter().filter_map(reason).collect()
@@ -85,7 +85,7 @@ fn link_options(address: SocketAddr, purpose: ConnectionPurpose) -> LinkOptions 
     LinkOptions { address, node: SERVER, session: options, seed: 1, gate: None, stats: Arc::default() }
 }
 
-/// A link that has come up, who is told of it, and the task that keeps it.
+/// Returns a connected link, its recording owner and its task.
 async fn connected_link(
     fixture: &Fixture,
     address: SocketAddr,
@@ -98,7 +98,7 @@ async fn connected_link(
     (link, owner, task)
 }
 
-/// A server on a runtime of its own, that can die without a word, as a killed process does.
+/// A server on its own runtime that can stop without notifying its peers, like a killed process.
 struct Process {
     address: SocketAddr,
     kill: oneshot::Sender<()>,
@@ -123,7 +123,7 @@ impl Process {
                 tokio::spawn(run_server(endpoint, hello));
                 killed.await.ok();
             });
-            // Its tasks are dropped where they stand: nothing is sent any more.
+            // Dropping the runtime cancels its tasks without sending anything.
             drop(runtime);
         });
         Self { address: address_of.recv().unwrap(), kill, thread }
@@ -149,7 +149,7 @@ async fn run_server(endpoint: quinn::Endpoint, ours: Hello) {
 }
 
 #[tokio::test]
-async fn link_learns_at_once_that_its_peer_has_restarted_and_comes_back() {
+async fn link_detects_a_restarted_peer_immediately_and_reconnects() {
     let fixture = Arc::new(Fixture::new());
     let process = Process::start(&fixture, loopback());
     let (link, owner, _) = connected_link(&fixture, process.address, ConnectionPurpose::Data).await;
@@ -157,7 +157,7 @@ async fn link_learns_at_once_that_its_peer_has_restarted_and_comes_back() {
     wait_until("an answer", || owner.events().len() == 2).await;
 
     let process = Process::start(&fixture, process.kill());
-    // Something to say, so that the new process hears of the old connection before the next keep-alive.
+    // Send a frame to trigger the stateless reset before the next keep-alive.
     link.send(StreamClass::Normal, frame(Kind::Get, 2, &b""[..])).unwrap();
     wait_until("the end of the old connection", || !owner.down_reasons().is_empty()).await;
     assert_eq!(owner.down_reasons(), ["the peer has restarted and does not know the connection any more"]);
@@ -167,10 +167,10 @@ async fn link_learns_at_once_that_its_peer_has_restarted_and_comes_back() {
     process.kill();
 }
 
-/// A node whose disk was replaced cannot disown the connections of its former process: it does not have the secret.
-/// Its members sent requests there for 12 s, and reads that needed it failed.
+/// A node with a replaced disk has lost the secret for stateless resets. Its peers used to send requests over the dead
+/// connections for 12 s, and reads that needed the node failed.
 #[tokio::test]
-async fn link_to_a_node_with_a_new_disk_is_renewed_when_that_greets() {
+async fn link_reconnects_on_inbound_session_from_node_with_new_disk() {
     let fixture = Arc::new(Fixture::new());
     let process = Process::start(&fixture, loopback());
     let (link, owner, _) = connected_link(&fixture, process.address, ConnectionPurpose::Data).await;
@@ -193,10 +193,10 @@ async fn link_to_a_node_with_a_new_disk_is_renewed_when_that_greets() {
     process.kill();
 }
 
-/// An attempt that began before its node did goes on for seconds after that is there: QUIC repeats its first packet
-/// ever more rarely.
+/// Because of QUIC's retransmission backoff, an attempt that began before the node started could take seconds to
+/// succeed.
 #[tokio::test]
-async fn slow_attempt_begins_anew_when_its_node_greets() {
+async fn slow_attempt_restarts_on_an_inbound_session() {
     let fixture = Fixture::new();
     let silent = UdpSocket::bind(loopback()).unwrap();
     let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
@@ -215,7 +215,7 @@ async fn slow_attempt_begins_anew_when_its_node_greets() {
 }
 
 #[tokio::test]
-async fn link_that_is_down_fails_at_once_and_says_why() {
+async fn disconnected_link_fails_sends_immediately_and_reports_the_reason() {
     let fixture = Fixture::new();
     let silent = UdpSocket::bind(loopback()).unwrap();
     let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
@@ -256,7 +256,7 @@ async fn stopped_link_goes_down_and_stays_down() {
 }
 
 #[tokio::test]
-async fn dropped_keeper_takes_the_link_down() {
+async fn dropping_the_driver_takes_the_link_down() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let (link, _, task) = connected_link(&fixture, server.address, ConnectionPurpose::Data).await;
@@ -265,7 +265,7 @@ async fn dropped_keeper_takes_the_link_down() {
 }
 
 #[tokio::test]
-async fn refused_link_keeps_the_reason_and_tries_again() {
+async fn rejected_link_records_the_reason_and_retries() {
     let fixture = Fixture::new();
     let rejections = Arc::new(Mutex::new(0));
     let counter = rejections.clone();
@@ -283,7 +283,7 @@ async fn refused_link_keeps_the_reason_and_tries_again() {
     wait_until("an error", || link.status().last_error.is_some()).await;
     let error = link.status().last_error.unwrap();
     assert!(error.contains("not on the roster yet"), "{error}");
-    // It would come up by itself after its waits; the nudge shortens them.
+    // The link would reconnect anyway; `retry_now` only skips the backoff.
     wait_until("the link", || {
         link.retry_now();
         link.is_up()
@@ -292,7 +292,7 @@ async fn refused_link_keeps_the_reason_and_tries_again() {
     assert_eq!(*rejections.lock().unwrap(), 4);
 }
 
-/// Sends each datagram back.
+/// A handler that echoes frames and datagrams.
 #[derive(Clone)]
 struct DatagramEcho;
 
@@ -316,7 +316,7 @@ async fn datagrams_travel_both_ways_on_control_links() {
     );
     let (link, owner, _) = connected_link(&fixture, server.address, ConnectionPurpose::Control).await;
     let ping = Bytes::from(vec![0x11; session::DATAGRAM_BYTES_MAX]);
-    // One may be lost, so it is sent until one comes back.
+    // Datagrams can be lost, so resend until one is echoed.
     wait_until("a datagram", || {
         link.send_datagram(ping.clone()).unwrap();
         owner.events().contains(&LinkEvent::Datagram(ping.clone()))
@@ -324,7 +324,7 @@ async fn datagrams_travel_both_ways_on_control_links() {
     .await;
 }
 
-/// What a shard is: state without locks, on one thread.
+/// A link owner that is not `Send`, like a shard.
 struct LocalOwner {
     connect_options: ConnectOptions,
     events: Rc<RefCell<Vec<LinkEvent>>>,
@@ -346,7 +346,7 @@ impl LinkOwner for LocalOwner {
 }
 
 #[tokio::test]
-async fn owner_may_live_on_one_thread() {
+async fn link_owner_does_not_need_to_be_send() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let connect_options = RecordingOwner::new(&fixture, ConnectionPurpose::Data).connect_options;
@@ -365,7 +365,7 @@ async fn owner_may_live_on_one_thread() {
 }
 
 #[test]
-fn waits_grow_up_to_the_cap_and_differ_between_seeds() {
+fn backoff_grows_up_to_the_cap_and_depends_on_the_seed() {
     use crate::backoff::{BACKOFF_MAX, BACKOFF_MIN, Backoff};
     let mut backoff = Backoff::new(5);
     let waits: Vec<Duration> = (0..12).map(|_| backoff.next()).collect();

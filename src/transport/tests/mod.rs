@@ -1,4 +1,4 @@
-//! Over real loopback QUIC with mutual TLS: what only two ends can show.
+//! End-to-end transport tests over loopback QUIC with mutual TLS.
 
 mod fixture;
 mod frame_stream;

@@ -1,4 +1,4 @@
-//! Frames that a client begins and does not finish.
+//! Tests of the memory budget for partially received frames.
 
 use quorate_pki::Role;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, HEADER_BYTES, Kind, decode_control};
@@ -8,13 +8,13 @@ use crate::{MemoryBudget, Session, SessionBudgets, StreamClass};
 
 const KIB: usize = 1024;
 
-/// A world whose sessions may hold so much of frames that are not whole.
+/// Returns a fixture whose sessions share a budget of `bytes` for partial frames.
 fn fixture_with_budget(bytes: usize) -> Fixture {
     let budgets = SessionBudgets { replies: MemoryBudget::new(1024 * KIB), partial_frames: MemoryBudget::new(bytes) };
     Fixture { budgets: Some(budgets), ..Fixture::new() }
 }
 
-/// The next answer on a session's first lane.
+/// Reads the next reply from a session's first stream.
 async fn read_reply(session: &mut Session, decoder: &mut FrameDecoder) -> Frame {
     within("an answer", async {
         loop {
@@ -28,7 +28,7 @@ async fn read_reply(session: &mut Session, decoder: &mut FrameDecoder) -> Frame 
 }
 
 #[tokio::test]
-async fn frame_without_room_is_refused_and_the_session_goes_on() {
+async fn frame_over_quota_is_rejected_and_the_session_continues() {
     let fixture = fixture_with_budget(400 * KIB);
     let server = fixture.serve(echo);
     let used = || fixture.budgets.as_ref().unwrap().partial_frames.used();
@@ -37,7 +37,7 @@ async fn frame_without_room_is_refused_and_the_session_goes_on() {
     first.send.write_chunk(large.slice(..large.len() - 1)).await.unwrap();
     wait_until("the first one is paid for", || used() == large.len()).await;
 
-    // The same name has nothing left, in another session either.
+    // The client's quota is exhausted, even in another session.
     let mut second = fixture.connect(client(), &server).await.unwrap();
     let rejected = frame(Kind::Get, 2, vec![7; 100 * KIB]);
     second.send.write_chunk(rejected.slice(..HEADER_BYTES + 9 * KIB)).await.unwrap();
@@ -46,20 +46,20 @@ async fn frame_without_room_is_refused_and_the_session_goes_on() {
     let failure: Failure = decode_control(&reply.body, "error").unwrap();
     assert_eq!((reply.header.correlation, failure.code), (2, FailureCode::Overloaded));
     assert!(failure.retry_after_ms > 0 && failure.message.contains("no room for a frame of 102436 bytes"), "{failure}");
-    // The rest of it is passed over, and what comes behind it is served.
+    // The rest of the rejected frame is discarded, and the next frame is served.
     second.send.write_chunk(rejected.slice(HEADER_BYTES + 9 * KIB..)).await.unwrap();
     second.send.write_chunk(frame(Kind::Get, 3, "small")).await.unwrap();
     let reply = read_reply(&mut second, &mut decoder).await;
     assert_eq!((reply.header.correlation, reply.body.as_ref()), (3, &b"small"[..]));
     assert_eq!(used(), large.len());
 
-    // Another name has.
+    // Another client has its own quota.
     let other = fixture.open_client(Role::client("other").unwrap(), &server).await;
     other.send(StreamClass::Bulk, rejected).await;
     other.wait_for_replies(1).await;
     assert_eq!(other.received.frames.lock().unwrap()[0].kind(), Some(Kind::GetReply));
 
-    // Whole, or given up with its session: it is paid back.
+    // The reservation is released when the frame completes or the session closes.
     first.send.write_chunk(large.slice(large.len() - 1..)).await.unwrap();
     assert_eq!(read_reply(&mut first, &mut FrameDecoder::new(1024 * KIB)).await.header.correlation, 1);
     assert_eq!(used(), 0);

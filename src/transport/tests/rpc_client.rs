@@ -1,4 +1,4 @@
-//! Requests and their answers.
+//! Tests of `RpcClient`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn rpc_client(fixture: &Fixture, server: &TestServer) -> RpcClient {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_of_many_requests_gets_its_own_answer() {
+async fn concurrent_calls_each_receive_their_own_reply() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let rpc = Arc::new(rpc_client(&fixture, &server).await);
@@ -29,7 +29,7 @@ async fn each_of_many_requests_gets_its_own_answer() {
     for n in 0..2000_usize {
         let rpc = rpc.clone();
         calls.spawn(async move {
-            // Some of them by the bulk lane, and so out of order.
+            // Some requests use the bulk stream, so replies arrive out of order.
             let bytes = if n % 50 == 0 { BULK_FRAME_BYTES + n } else { n };
             let body = Bytes::from(vec![u8::try_from(n % 251).unwrap(); bytes]);
             let reply = rpc.call(Kind::Get, body.clone(), TIMEOUT).await.unwrap();
@@ -43,7 +43,7 @@ async fn each_of_many_requests_gets_its_own_answer() {
 }
 
 #[tokio::test]
-async fn request_without_an_answer_ends_with_its_budget() {
+async fn call_without_a_reply_times_out() {
     let fixture = Fixture::new();
     let server = fixture.serve(|_: &Peer, _: &FrameSender, _: Frame| {});
     let rpc = rpc_client(&fixture, &server).await;
@@ -55,7 +55,7 @@ async fn request_without_an_answer_ends_with_its_budget() {
 }
 
 #[tokio::test]
-async fn failure_comes_back_as_such() {
+async fn error_frame_is_returned_as_a_rejection() {
     let fixture = Fixture::new();
     let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
         let failure = Failure::new(FailureCode::Overloaded, "the inbox is full");
@@ -78,9 +78,9 @@ async fn requests_in_flight_fail_with_the_reason_when_the_session_ends() {
 }
 
 #[tokio::test]
-async fn late_answer_does_not_reach_the_next_request() {
+async fn late_reply_does_not_reach_the_next_request() {
     let fixture = Fixture::new();
-    // Answers each request with the body of the one before, under that one's correlation, then properly.
+    // The server withholds its reply to the first request until the second arrives, and then replies to both.
     let before = Arc::new(std::sync::Mutex::new(None::<u64>));
     let server = fixture.serve(move |peer: &Peer, sender: &FrameSender, request: Frame| {
         if request.body.is_empty() {
@@ -98,7 +98,7 @@ async fn late_answer_does_not_reach_the_next_request() {
 }
 
 #[tokio::test]
-async fn dropping_the_exchange_ends_the_session() {
+async fn dropping_the_client_closes_the_session() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let rpc = rpc_client(&fixture, &server).await;

@@ -1,4 +1,4 @@
-//! What a peer may ask, and what happens when it sends nonsense.
+//! Tests of request authorization and of malformed frames.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,7 +10,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, decode_control};
 use super::fixture::*;
 use crate::{ConnectionPurpose, FrameSender, Peer, RequestHandler, Session, SessionOptions, StreamClass};
 
-/// Remembers the kinds that were delivered, and echoes.
+/// An echo handler that records the kinds of the delivered frames.
 #[derive(Clone, Default)]
 struct RecordingHandler(Arc<Mutex<Vec<u8>>>);
 
@@ -27,14 +27,14 @@ fn failure(frame: &Frame) -> Failure {
 }
 
 #[tokio::test]
-async fn kinds_that_the_sender_may_not_ask_are_answered_and_not_delivered() {
+async fn forbidden_frame_kinds_are_rejected_and_not_delivered() {
     let fixture = Fixture::new();
     let delivered = RecordingHandler::default();
     let server = fixture.serve(delivered.clone());
     let conn = fixture.open_client(client(), &server).await;
     let request = [Kind::Merge, Kind::Read, Kind::Create, Kind::State, Kind::GetReply];
     for (n, kind) in (0..).zip(request) {
-        // A body that no decoder would take: the kind is judged first.
+        // The invalid body shows that the kind is checked first.
         conn.send(StreamClass::Normal, frame(kind, n, &b"\xff"[..])).await;
     }
     conn.send(StreamClass::Normal, frame(Kind::Get, 99, &b"fine"[..])).await;
@@ -54,7 +54,7 @@ async fn kinds_that_the_sender_may_not_ask_are_answered_and_not_delivered() {
 }
 
 #[tokio::test]
-async fn each_role_may_ask_its_own_kinds() {
+async fn each_role_may_send_its_own_frame_kinds() {
     let fixture = Fixture::new();
     let delivered = RecordingHandler::default();
     let server = fixture.serve(delivered.clone());
@@ -67,7 +67,7 @@ async fn each_role_may_ask_its_own_kinds() {
 }
 
 #[tokio::test]
-async fn unknown_kinds_and_critical_flags_are_answered() {
+async fn unknown_kinds_and_critical_flags_return_unsupported() {
     let fixture = Fixture::new();
     let delivered = RecordingHandler::default();
     let server = fixture.serve(delivered.clone());
@@ -94,7 +94,7 @@ async fn unknown_kinds_and_critical_flags_are_answered() {
 }
 
 #[tokio::test]
-async fn answer_that_this_end_does_not_understand_becomes_an_error() {
+async fn unsupported_reply_is_delivered_as_an_error() {
     let fixture = Fixture::new();
     let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
         let mut bytes = frame(Kind::GetReply, request.header.correlation, &b"x"[..]).to_vec();
@@ -109,7 +109,7 @@ async fn answer_that_this_end_does_not_understand_becomes_an_error() {
 }
 
 #[tokio::test]
-async fn question_on_a_lane_for_answers_ends_the_session() {
+async fn request_on_a_reply_stream_closes_the_session() {
     let fixture = Fixture::new();
     let server = fixture.serve(|_: &Peer, sender: &FrameSender, _: Frame| {
         sender.try_send(frame(Kind::Get, 1, &b""[..])).unwrap();
@@ -119,7 +119,7 @@ async fn question_on_a_lane_for_answers_ends_the_session() {
     conn.assert_closed_with("the peer asked (32) on a lane where it may only answer").await;
 }
 
-/// Writes bytes as they are, and ends the lane when asked to.
+/// Writes raw bytes to the first stream, and finishes it if `finish` is set.
 async fn write_raw(session: &mut Session, bytes: Bytes, finish: bool) {
     session.send.write_chunk(bytes).await.unwrap();
     if finish {
@@ -176,7 +176,7 @@ async fn frame_limit_depends_on_the_sender() {
 }
 
 #[tokio::test]
-async fn peer_may_not_open_more_lanes_than_the_limit() {
+async fn peer_cannot_exceed_the_stream_limit() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let session = fixture.connect(client(), &server).await.unwrap();
@@ -190,7 +190,7 @@ async fn peer_may_not_open_more_lanes_than_the_limit() {
 }
 
 #[tokio::test]
-async fn what_a_connection_carried_is_counted_while_it_is_open_and_after() {
+async fn traffic_is_counted_for_open_and_closed_connections() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let conn = fixture.open_client(client(), &server).await;

@@ -1,4 +1,4 @@
-//! Sessions that end with what they stand on, and links that go on.
+//! Tests of session expiry, revocation and renewal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::fixture::*;
 use crate::*;
 
 impl Fixture {
-    /// Credentials that last for so long.
+    /// Returns credentials that expire after `lifetime`.
     fn credentials_valid_for(&self, role: Role, lifetime: Duration) -> Credentials {
         let leaf = self.authority.issue("x", role, lifetime, CertTime::now()).unwrap();
         Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).unwrap()
@@ -20,7 +20,7 @@ impl Fixture {
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Serves with credentials that may be renewed; tells how sessions ended.
+/// Starts a server with reloadable credentials that reports each session's close reason.
 fn serve(credentials: ReloadableCredentials, close_reasons: std::sync::mpsc::Sender<String>) -> std::net::SocketAddr {
     let crypto = quic_server_config(&credentials.current()).unwrap();
     let endpoint =
@@ -51,7 +51,7 @@ async fn connect_with(credentials: &Credentials, address: std::net::SocketAddr) 
 }
 
 #[tokio::test]
-async fn session_ends_with_the_certificate_of_either_end() {
+async fn session_closes_when_either_certificate_expires() {
     let fixture = Fixture::new();
     let (close_reasons, ended) = std::sync::mpsc::channel();
     let node = ReloadableCredentials::new(fixture.credentials_valid_for(Role::Node(SERVER), HOUR));
@@ -70,7 +70,7 @@ async fn session_ends_with_the_certificate_of_either_end() {
 }
 
 #[tokio::test]
-async fn session_of_somebody_who_is_revoked_ends_at_the_renewal() {
+async fn session_of_a_revoked_client_closes_on_reload() {
     let (fixture, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
     fixture.authority.write(dir.path()).unwrap();
     let node = fixture.authority.issue("n1", Role::Node(SERVER), HOUR, CertTime::now()).unwrap();
@@ -96,7 +96,7 @@ async fn session_of_somebody_who_is_revoked_ends_at_the_renewal() {
     assert_eq!(honest.received.close_reason(), None);
 }
 
-/// Counts what it is told.
+/// A link owner with reloadable credentials that records its callbacks.
 #[derive(Clone)]
 struct ReloadingOwner {
     endpoint: quinn::Endpoint,
@@ -124,10 +124,10 @@ impl LinkOwner for ReloadingOwner {
     }
 }
 
-/// A node's certificate lasts for seconds and is renewed in time: whoever asks over a link loses no answer and is not
-/// told of anything, though no session outlives its certificate.
+/// A short-lived certificate is renewed before it expires. The link switches sessions without losing a reply or calling
+/// `on_down`.
 #[tokio::test]
-async fn link_goes_on_over_new_sessions_and_loses_no_answer() {
+async fn link_renews_its_session_without_losing_replies() {
     let fixture = Fixture::new();
     let (close_reasons, ended) = std::sync::mpsc::channel();
     let short = Duration::from_secs(4);
@@ -151,8 +151,8 @@ async fn link_goes_on_over_new_sessions_and_loses_no_answer() {
     let (link, driver) = Link::new(options, owner);
     tokio::spawn(driver);
     wait_until("the link is up", || link.is_up()).await;
-    // The new credentials are there long before the old ones end; the link uses them within 5 s, or when its session's
-    // tenure says so, and the old session, which ends with its certificate, is left by then.
+    // Reload well before the old certificate expires. The link renews its session within 5 s, so it has left the old
+    // session by the time that one closes.
     mine.reload(fixture.credentials_valid_for(Role::Node(PEER), HOUR)).unwrap();
     let started = std::time::Instant::now();
     let mut sent = 0;

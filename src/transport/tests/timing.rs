@@ -1,4 +1,4 @@
-//! A measurement, not a check: what a frame of 100 bytes costs there and back.
+//! A microbenchmark of the round trip of a 100-byte frame.
 //!
 //! `cargo nextest run --release -p quorate-transport --run-ignored only --no-capture timing::`
 
@@ -14,7 +14,7 @@ use super::fixture::*;
 use crate::client_session::ReplyHandler;
 use crate::*;
 
-/// Sends a frame for each that comes back, until the time is over.
+/// A handler that sends a new request for each reply.
 struct Pump {
     senders: SessionSenders,
     request: Bytes,
@@ -29,7 +29,7 @@ impl ReplyHandler for Pump {
     fn on_datagram(&self, _: Bytes) {}
 }
 
-/// CPU time of this process, all threads, user and system.
+/// Returns the user and system CPU time of all threads of this process.
 fn cpu_time() -> Duration {
     let stat = procfs::process::Process::myself().and_then(|process| process.stat()).unwrap();
     Duration::from_millis((stat.utime + stat.stime) * 10)
@@ -68,7 +68,7 @@ async fn measure(fixture: &Fixture, server: &TestServer, in_flight: u64) {
     for _ in 0..in_flight {
         pump.senders.send(StreamClass::Normal, pump.request.clone()).unwrap();
     }
-    // Time for the MTU to be found.
+    // Allow time for MTU discovery.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (started, cpu, before, stats) =
         (Instant::now(), cpu_time(), pump.replies.load(Ordering::Relaxed), connection.stats());

@@ -1,4 +1,4 @@
-//! Opening UDP ports.
+//! Tests of the errors from binding UDP ports.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use super::fixture::*;
 use crate::{BindError, bind};
 
 #[tokio::test]
-async fn port_in_use_is_named_with_a_way_out() {
+async fn port_in_use_error_suggests_a_remedy() {
     let first = bind(loopback(), None, None).unwrap();
     let address = first.local_addr().unwrap();
     let error = bind(address, None, None).unwrap_err();
@@ -22,7 +22,7 @@ async fn port_in_use_is_named_with_a_way_out() {
 }
 
 #[tokio::test]
-async fn address_of_another_machine_is_named_with_a_way_out() {
+async fn non_local_address_error_suggests_a_remedy() {
     let address: SocketAddr = "192.0.2.1:7000".parse().unwrap();
     let error = bind(address, None, None).unwrap_err();
     assert!(matches!(error, BindError::NotLocal(_)), "{error}");
@@ -31,6 +31,6 @@ async fn address_of_another_machine_is_named_with_a_way_out() {
 }
 
 #[test]
-fn port_needs_a_runtime() {
+fn bind_fails_outside_a_runtime() {
     assert!(matches!(bind(loopback(), None, None), Err(BindError::NoRuntime(_))));
 }

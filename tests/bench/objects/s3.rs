@@ -1,5 +1,4 @@
-//! As little of an S3 client as one can measure with: signed requests on kept connections, whose answers are counted
-//! and dropped.
+//! A minimal S3 client for benchmarks. It sends signed requests on persistent connections and discards response bodies.
 
 use std::net::SocketAddr;
 use std::time::SystemTime;
@@ -10,7 +9,7 @@ use ring::{digest, hmac};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// A door, and who asks there.
+/// The address, region and credentials of an S3 server.
 #[derive(Debug, Clone)]
 pub(crate) struct S3Endpoint {
     pub address: SocketAddr,
@@ -19,14 +18,14 @@ pub(crate) struct S3Endpoint {
     pub secret_key: String,
 }
 
-/// A connection to a door.
+/// A persistent HTTP connection to an S3 server.
 pub(crate) struct S3Connection {
     endpoint: S3Endpoint,
     stream: TcpStream,
     buffer: BytesMut,
 }
 
-/// Bytes that are read at once.
+/// Size of the buffer for reading responses.
 const READ_BYTES: usize = 256 * 1024;
 
 impl S3Connection {
@@ -36,12 +35,12 @@ impl S3Connection {
         Ok(Self { endpoint: endpoint.clone(), stream, buffer: BytesMut::with_capacity(READ_BYTES) })
     }
 
-    /// Sends a request, and its body piece by piece. Returns how many bytes the answer's body has.
+    /// Sends a request with `chunks` as its body, and returns the length of the response body in bytes.
     pub(crate) async fn request(&mut self, method: &str, path: &str, chunks: &[&[u8]]) -> anyhow::Result<usize> {
         let length: usize = chunks.iter().map(|chunk| chunk.len()).sum();
         let mut headers = self.endpoint.signed_headers(method, path, length).into_bytes();
         let mut chunks = chunks.iter();
-        // One packet for what is small.
+        // Send a small body in the same packet as the headers.
         if length <= 4096 {
             chunks.by_ref().for_each(|chunk| headers.extend_from_slice(chunk));
         }
@@ -81,7 +80,7 @@ impl S3Connection {
 }
 
 impl S3Endpoint {
-    /// A request's head with signature version 4. The body is not signed, as over TLS.
+    /// Returns the request line and headers, signed with AWS Signature Version 4. The body is unsigned, as over TLS.
     fn signed_headers(&self, method: &str, path: &str, length: usize) -> String {
         const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
         let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");

@@ -1,13 +1,12 @@
-//! A cluster of three processes, or five, in a directory of its own: certificates, configurations, profiles, data and
-//! logs.
+//! A cluster of three or five server processes, with all its files in a temporary directory.
 //!
 //! ```text
-//!   DIR/certs/    what `quorate cert` made: ca, n1 n2 .., app (a client), ops (an administrator)
-//!   DIR/n1.toml   configuration      DIR/n1   data      DIR/n1.log   all that the node has printed
-//!   DIR/client.toml, admin.toml      profiles
+//!   DIR/certs/    output of `quorate cert`: ca, n1 n2 .., app (a client), ops (an administrator)
+//!   DIR/n1.toml   configuration      DIR/n1   data      DIR/n1.log   standard output and standard error
+//!   DIR/client.toml, admin.toml      client profiles
 //! ```
 //!
-//! Everything goes when the cluster is dropped: first the processes, then the files, then the ports.
+//! Dropping the cluster kills the processes, deletes the files and releases the ports, in that order.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::Write;
@@ -27,35 +26,35 @@ use super::http::{HttpClient, item_path};
 use super::process::Process;
 use crate::wait_for;
 
-/// What opens the HTTP doors.
+/// The bearer token of the HTTP API.
 pub(crate) const TOKEN: &str = "0123456789abcdef0123456789abcdef";
-/// The names of the nodes of most clusters.
+/// The node names of a three-node cluster.
 pub(crate) const NAMES: [&str; 3] = ["n1", "n2", "n3"];
-/// The names of the nodes of the largest.
+/// The node names of the largest supported test cluster.
 const ALL_NAMES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 
-/// What clusters differ in.
+/// The size and settings of a test cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClusterOptions {
     pub(crate) nodes: usize,
     pub(crate) shards: u16,
     pub(crate) durability: &'static str,
-    /// What others are told of a node's ports lies so far above its own: a proxy listens there. 0 without one.
+    /// The offset from a node's real ports to its advertised ports, on which a proxy listens. Zero without a proxy.
     pub(crate) proxy_port_offset: u16,
 }
 
 impl ClusterOptions {
-    /// One shard, and nothing waits for the disk.
+    /// Three nodes with one shard each, which acknowledge writes without an fsync.
     pub(crate) const SMALL: Self = Self { nodes: 3, shards: 1, durability: "os", proxy_port_offset: 0 };
-    /// One shard, and an acknowledged write is on the disk.
+    /// Three nodes with one shard each, which fsync writes before acknowledging them.
     pub(crate) const DURABLE: Self = Self { nodes: 3, shards: 1, durability: "sync", proxy_port_offset: 0 };
-    /// Three shards, so that requests cross from one to another.
+    /// Three nodes with three shards each, so that requests cross between shards.
     pub(crate) const MULTI_SHARD: Self = Self { nodes: 3, shards: 3, durability: "os", proxy_port_offset: 0 };
-    /// Five nodes, so that two can stand in for two others.
+    /// Five nodes, so that every partition has two fallbacks.
     pub(crate) const FIVE_NODES: Self = Self { nodes: 5, shards: 1, durability: "sync", proxy_port_offset: 0 };
 }
 
-/// The nodes. Fields are dropped in this order.
+/// A cluster of server processes for one test. The field order determines the order of cleanup.
 #[derive(Debug)]
 pub(crate) struct TestCluster {
     pub(crate) nodes: Vec<Process>,
@@ -65,21 +64,21 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    /// Running nodes that are a cluster, all connected.
+    /// Starts a new cluster and waits until all nodes are connected and ready.
     pub(crate) fn start(options: ClusterOptions) -> Self {
         let mut cluster = Self::prepare(options);
         cluster.launch();
         cluster
     }
 
-    /// Starts all nodes and makes them a cluster.
+    /// Starts all nodes, creates the cluster and waits until it is ready.
     pub(crate) fn launch(&mut self) {
         (0..self.options.nodes).for_each(|node| self.start_node(node));
         self.create().expect_code(0);
         self.wait_all_ready();
     }
 
-    /// Certificates, configurations and profiles; no process yet.
+    /// Writes the certificates, configurations and client profile without starting any process.
     pub(crate) fn prepare(options: ClusterOptions) -> Self {
         let dir = tempfile::Builder::new().prefix("quorate-it-").tempdir().expect("a temporary directory");
         make_certificates_for(dir.path(), &ALL_NAMES[..options.nodes]);
@@ -105,12 +104,12 @@ impl TestCluster {
         cluster
     }
 
-    /// A file of the cluster's directory.
+    /// Returns the path of a file in the cluster's directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// A node's configuration.
+    /// Returns the contents of a node's configuration file.
     pub(crate) fn config(&self, node: usize) -> String {
         let (name, ClusterOptions { shards, durability, .. }) = (ALL_NAMES[node], self.options);
         let (control, http) = (self.ports.control(node), self.ports.http(node));
@@ -129,7 +128,7 @@ impl TestCluster {
         )
     }
 
-    /// A node's S3 door, for tests that open one: the TCP port beside its control port, which is UDP.
+    /// Returns the address for a node's S3 listener: the TCP port with the same number as its UDP control port.
     pub(crate) fn s3_address(&self, node: usize) -> SocketAddr {
         self.ports.control(node)
     }
@@ -155,50 +154,50 @@ impl TestCluster {
         self.nodes[node].wait_for_log(" listens on ");
     }
 
-    /// `quorate cluster create`, with the administrator's certificate.
+    /// Runs `quorate cluster create` with the administrator's certificate.
     pub(crate) fn create(&self) -> super::command::CommandOutput {
         self.create_with(&[])
     }
 
-    /// The same with arguments of the caller's.
+    /// Runs `quorate cluster create` with additional arguments.
     pub(crate) fn create_with(&self, extra_args: &[&str]) -> super::command::CommandOutput {
         self.create_with_nodes(self.options.nodes, extra_args)
     }
 
-    /// The same with the first nodes only.
+    /// Runs `quorate cluster create` with only the first `nodes` nodes as members.
     pub(crate) fn create_with_nodes(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
         let nodes = (0..nodes).map(|node| format!("{}={}", ALL_NAMES[node], self.address(node)));
-        // A node makes a column family for each partition, which takes a busy disk longer than the usual 5 s.
+        // Creating a column family per partition can exceed the default timeout of 5 s on a busy disk.
         let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--timeout", "30s"];
         CliCommand::new().current_dir(self.dir.path()).args(admin).args(extra_args).args(nodes).run()
     }
 
-    /// A command of the client.
+    /// Returns a CLI command that uses the default client profile.
     pub(crate) fn quorate(&self) -> CliCommand {
         self.command("client.toml")
     }
 
-    /// A command with a profile.
+    /// Returns a CLI command that uses the given profile file.
     pub(crate) fn command(&self, profile: &str) -> CliCommand {
         CliCommand::new().current_dir(self.dir.path()).args(["--profile", &path_string(&self.path(profile))])
     }
 
-    /// A node's HTTP door.
+    /// Returns a client for a node's HTTP API.
     pub(crate) fn http(&self, node: usize) -> HttpClient {
         HttpClient::new(self.ports.http(node))
     }
 
-    /// The doors of all nodes.
+    /// Returns one HTTP client per node.
     pub(crate) fn http_clients(&self) -> Vec<HttpClient> {
         (0..self.options.nodes).map(|node| self.http(node)).collect()
     }
 
-    /// How a node sees itself and the others.
+    /// Returns a node's response to `GET /v1/cluster/status`.
     pub(crate) fn status(&self, node: usize) -> Json {
         self.http(node).get("/v1/cluster/status").expect(200).json()
     }
 
-    /// Waits until these nodes are connected with each other, ready and trusted.
+    /// Waits until the given nodes are connected to each other, ready and verified.
     pub(crate) fn wait_ready(&self, nodes: &[usize]) {
         self.wait_connected(nodes);
         for node in nodes {
@@ -212,7 +211,7 @@ impl TestCluster {
         }
     }
 
-    /// Waits until these nodes are connected with each other and have learned the purge epoch.
+    /// Waits until the given nodes are connected to each other and have learned the purge epoch.
     pub(crate) fn wait_connected(&self, nodes: &[usize]) {
         for node in nodes {
             let http = self.http(*node);
@@ -228,14 +227,14 @@ impl TestCluster {
         }
     }
 
-    /// Waits until all nodes are connected with each other and ready.
+    /// Waits until all nodes are connected to each other, ready and verified.
     pub(crate) fn wait_all_ready(&self) {
         let all: Vec<usize> = (0..self.options.nodes).collect();
         self.wait_ready(&all);
     }
 
-    /// Waits until each node makes all three copies of an item. A node that was killed and started again may be
-    /// taken for connected until somebody uses the old connection.
+    /// Waits until a strict write with W = 3 succeeds through every node. The connection status is not enough, because
+    /// a stale connection to a restarted node can appear healthy until it is used.
     pub(crate) fn wait_all_writable(&self) {
         for http in self.http_clients() {
             let target = format!("{}?quorum=strict&w=3", item_path("probe", &http.address.to_string()));
@@ -246,35 +245,35 @@ impl TestCluster {
         }
     }
 
-    /// Somebody's credentials, by the name of the files in `certs/`.
+    /// Loads the credentials named `identity` from `certs/`.
     pub(crate) fn credentials(&self, identity: &str) -> Credentials {
         Credentials::load_at(&self.credential_files(identity), CertTime::now())
             .expect("certificates that were just made")
     }
 
-    /// The files of somebody's credentials.
+    /// Returns the paths of the credentials named `identity`.
     pub(crate) fn credential_files(&self, identity: &str) -> CredentialFiles {
         CredentialFiles::named(&self.path("certs"), identity)
     }
 
-    /// Where a node's control port is, as others are told.
+    /// Returns a node's advertised control address.
     pub(crate) fn address(&self, node: usize) -> SocketAddr {
         let own = self.ports.control(node);
         (own.ip(), own.port() + self.options.proxy_port_offset).into()
     }
 
-    /// The control addresses of all nodes.
+    /// Returns the advertised control addresses of all nodes.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         (0..self.options.nodes).map(|node| self.address(node)).collect()
     }
 
-    /// A Rust client, driven by this runtime.
+    /// Connects a Rust client that runs on `runtime`.
     pub(crate) fn client(&self, runtime: &Runtime) -> Client {
         let options = ClientOptions::new(self.addresses(), self.credentials("app"));
         runtime.block_on(Client::connect(options)).expect("a client of a running cluster")
     }
 
-    /// Fails unless these nodes run.
+    /// Asserts that the given nodes are running.
     pub(crate) fn assert_running(&mut self, nodes: &[usize]) {
         for node in nodes {
             let running = self.nodes[*node].is_running();
@@ -283,18 +282,18 @@ impl TestCluster {
     }
 }
 
-/// A runtime for Rust clients: one thread beside the test's own.
+/// Creates a runtime with one worker thread for Rust clients.
 pub(crate) fn runtime() -> Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.expect("a runtime needs an epoll descriptor")
 }
 
-/// All that `quorate cert` makes for a cluster of three.
+/// Creates the CA and all certificates of a three-node cluster in `dir/certs`.
 pub(crate) fn make_certificates(dir: &Path) {
     make_certificates_for(dir, &NAMES);
 }
 
-/// All that `quorate cert` makes for a cluster of these nodes.
+/// Creates a CA and certificates for the given nodes, the client `app` and the administrator `ops` in `dir/certs`.
 pub(crate) fn make_certificates_for(dir: &Path, names: &[&str]) {
     let certs = path_string(&dir.join("certs"));
     let cert = |arguments: &[&str]| CliCommand::new().args(["cert", "--dir", &certs]).args(arguments).run();
@@ -311,7 +310,7 @@ pub(crate) fn change_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).expect("a file of our own");
 }
 
-/// A path as text; temporary directories have plain names.
+/// Converts a path to a string. Panics if the path is not valid UTF-8.
 pub(crate) fn path_string(path: &Path) -> String {
     path.to_str().expect("a plain name").to_owned()
 }

@@ -1,4 +1,4 @@
-//! A command line: run to its end, with what it printed.
+//! Runs CLI and shell commands to completion and captures their output.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{Read, Write};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::process::PROGRAM;
 use crate::{DEADLINE, wait_for_within};
 
-/// A command that is not run yet.
+/// A builder for one invocation of the `quorate` binary.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CliCommand {
     arguments: Vec<OsString>,
@@ -18,19 +18,19 @@ pub(crate) struct CliCommand {
     input: Vec<u8>,
 }
 
-/// What a command did.
+/// The exit code and captured output of a command.
 #[derive(Debug)]
 pub(crate) struct CommandOutput {
-    /// What was typed.
+    /// The command line, for failure messages.
     command: String,
-    /// None when a signal ended it.
+    /// The exit code, or `None` if a signal terminated the command.
     pub(crate) code: Option<i32>,
     pub(crate) stdout: Vec<u8>,
     pub(crate) stderr: String,
 }
 
 impl CliCommand {
-    /// `quorate`.
+    /// Creates a command without arguments.
     pub(crate) fn new() -> Self {
         Self::default()
     }
@@ -40,29 +40,28 @@ impl CliCommand {
         self
     }
 
-    /// One more argument.
     pub(crate) fn arg(self, argument: impl AsRef<OsStr>) -> Self {
         self.args([argument])
     }
 
-    /// Where it runs.
+    /// Sets the working directory.
     pub(crate) fn current_dir(mut self, directory: &Path) -> Self {
         self.directory = Some(directory.to_owned());
         self
     }
 
-    /// What it reads on standard input.
+    /// Sets the bytes to send to standard input.
     pub(crate) fn stdin(mut self, input: &[u8]) -> Self {
         input.clone_into(&mut self.input);
         self
     }
 
-    /// Runs it to its end.
+    /// Runs the command to completion. Panics if it takes longer than `DEADLINE`.
     pub(crate) fn run(self) -> CommandOutput {
         self.run_with_timeout(DEADLINE)
     }
 
-    /// The same for a command that may take longer than others.
+    /// Runs the command to completion. Panics if it takes longer than `deadline`.
     pub(crate) fn run_with_timeout(self, deadline: Duration) -> CommandOutput {
         let command_line: Vec<_> = self.arguments.iter().map(|argument| argument.to_string_lossy()).collect();
         let command_line = format!("quorate {}", command_line.join(" "));
@@ -75,19 +74,19 @@ impl CliCommand {
     }
 }
 
-/// A line for the shell, such as one that the program printed for people to copy.
+/// Runs `line` with `sh -c`, for example to check a command that the program printed for users to copy.
 pub(crate) fn shell(line: &str, directory: &Path) -> CommandOutput {
     shell_with_timeout(line, directory, DEADLINE)
 }
 
-/// The same for a line that may take longer than others.
+/// Runs `line` with `sh -c`. Panics if it takes longer than `deadline`.
 pub(crate) fn shell_with_timeout(line: &str, directory: &Path, deadline: Duration) -> CommandOutput {
     let mut command = Command::new("sh");
     command.args(["-c", line]).current_dir(directory).env_remove("QUORATE_PROFILE");
     run_to_completion(line.to_owned(), command, &[], deadline)
 }
 
-/// Runs a command with a deadline. Its pipes are read meanwhile, so that it never waits for us.
+/// Runs a command with a deadline, draining its output concurrently so that it cannot block on a full pipe.
 fn run_to_completion(command_line: String, mut command: Command, input: &[u8], deadline: Duration) -> CommandOutput {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the command starts");
@@ -96,7 +95,7 @@ fn run_to_completion(command_line: String, mut command: Command, input: &[u8], d
     let mut stderr = child.stderr.take().expect("standard error is a pipe");
     thread::scope(|scope| {
         scope.spawn(move || {
-            // A command that does not read its input ends without it.
+            // Ignore a broken pipe, because a command may exit without reading its input.
             stdin.write_all(input).unwrap_or_default();
         });
         let stdout = scope.spawn(move || read_all(&mut stdout));
@@ -124,13 +123,13 @@ fn read_all(pipe: &mut impl Read) -> Vec<u8> {
 }
 
 impl CommandOutput {
-    /// Fails unless the exit code is this one.
+    /// Asserts that the command exited with `code`.
     pub(crate) fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
         self
     }
 
-    /// Fails unless all these words are on standard error.
+    /// Asserts that standard error contains all of `needles`.
     pub(crate) fn expect_stderr(self, needles: &[&str]) -> Self {
         for needle in needles {
             assert!(self.stderr.contains(needle), "no {needle:?} on standard error of\n{self}");
@@ -138,7 +137,7 @@ impl CommandOutput {
         self
     }
 
-    /// Standard output as text.
+    /// Returns standard output as a string.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
@@ -148,7 +147,7 @@ impl CommandOutput {
         self.text().lines().filter(|line| !line.starts_with("{\"export")).map(str::to_owned).collect()
     }
 
-    /// Standard output as JSON.
+    /// Parses standard output as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.stdout).unwrap_or_else(|error| panic!("no JSON ({error}):\n{self}"))
     }

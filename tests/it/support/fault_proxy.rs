@@ -1,19 +1,19 @@
-//! A fault proxy for UDP: every packet between two nodes crosses it, and it can lose, delay or refuse any of them.
+//! A UDP proxy that carries all packets between nodes and can drop or delay them.
 //!
-//! A node listens on its real ports and advertises the proxy's: `advertise = "<front>"`, from which the ports of its
-//! shards follow, in its hello as in the roster. So peers and clients know fronts only.
+//! Each node listens on its real ports but advertises the proxy's *front* ports with `advertise = "<front>"`. The shard
+//! ports in its `Hello` and in the roster derive from that address, so peers and clients know only front ports.
 //!
 //! ```text
-//!   n1 (real a) --> front of n2 --> back (a to n2) --> n2 (real b)        judged as n1 -> n2
-//!   n1 (real a) <-- front of n2 <-- back (a to n2) <-- n2 (real b)        judged as n2 -> n1
+//!   n1 (real a) --> front of n2 --> upstream (a to n2) --> n2 (real b)        faults of n1 -> n2 apply
+//!   n1 (real a) <-- front of n2 <-- upstream (a to n2) <-- n2 (real b)        faults of n2 -> n1 apply
 //! ```
 //!
-//! Who speaks is told by the sender's real port; a port that no node has is a client's, and gets the side that was
-//! named last with [`FaultProxy::set_client_side`]. There is a back for each (sender's port, front), so that to n2 each
-//! speaker has an address of its own, which it keeps over restarts of either.
+//! The proxy identifies a sender by its source port. An unknown port belongs to a client, which is assigned to the side
+//! last set with [`FaultProxy::set_client_side`]. Each pair of source port and front has its own *upstream* socket, so
+//! n2 sees a distinct address for each sender, and that address survives restarts of either node.
 //!
-//! A thread for each socket, which blocks in `recv_from` and is woken at the end by an empty packet (QUIC has none);
-//! one more sends what is delayed.
+//! Each socket has a thread that blocks in `recv_from`. At shutdown, it is woken by an empty packet, which QUIC never
+//! sends. One more thread sends the delayed packets.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::fmt::Write as _;
@@ -26,41 +26,41 @@ use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-/// Who sends or receives.
+/// The source or destination of a proxied packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ProxyPeer {
-    /// A node, from 0.
+    /// The node with this zero-based index.
     Node(usize),
-    /// Clients, by the side that they are on.
+    /// All clients on this side of a network partition.
     Clients(u8),
 }
 
-/// What happens to the packets of one direction between two parties.
+/// The packet loss and delay applied to one direction of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct LinkFault {
-    /// Packets lost of a thousand; 1,000 is a cut.
+    /// The number of packets dropped per thousand. 1,000 blocks the link.
     pub(crate) loss_per_mille: u16,
-    /// How much later they arrive.
+    /// The latency added to each packet.
     pub(crate) delay: Duration,
 }
 
 impl LinkFault {
-    /// Nothing arrives.
+    /// A fault that drops every packet.
     pub(crate) const CUT: Self = Self { loss_per_mille: 1000, delay: Duration::ZERO };
 }
 
-/// A node's ports, in a row each: control, then the shards.
+/// A node's real and advertised port ranges. Each has the control port first, followed by the shard ports.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NodePorts {
-    /// Where it listens.
+    /// The control address on which the node listens.
     pub(crate) real: SocketAddr,
-    /// What it advertises.
+    /// The control address that the node advertises, on which the proxy listens.
     pub(crate) advertised: SocketAddr,
-    /// How many ports it has, control included.
+    /// The number of ports, including the control port.
     pub(crate) ports: u16,
 }
 
-/// The proxy of a cluster; its threads end when it is dropped.
+/// A UDP proxy that injects network faults into a test cluster. Dropping it stops its threads.
 #[derive(Debug)]
 pub(crate) struct FaultProxy {
     state: Arc<ProxyState>,
@@ -68,16 +68,17 @@ pub(crate) struct FaultProxy {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Larger than any datagram.
+/// The size of the receive buffer, which fits any UDP datagram.
 const PACKET_BYTES_MAX: usize = 64 * 1024;
-/// As the nodes' own sockets have: the kernel's 208 KiB lose packets in bursts that no test has asked to lose.
+/// The socket buffer size, equal to that of the nodes. The kernel's default of 208 KiB would drop packets in bursts
+/// even without an injected fault.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, Default)]
 struct ProxyState {
     rules: Mutex<BTreeMap<(ProxyPeer, ProxyPeer), LinkFault>>,
     stats: Mutex<BTreeMap<(ProxyPeer, ProxyPeer), PacketStats>>,
-    /// Who has which real port.
+    /// The node index for each real address.
     nodes: BTreeMap<SocketAddr, usize>,
     clients: Mutex<BTreeMap<SocketAddr, ProxyPeer>>,
     next_client: Mutex<Option<ProxyPeer>>,
@@ -94,14 +95,14 @@ struct PacketStats {
     lost: u64,
 }
 
-/// One speaker's way to one front.
+/// The socket and thread that relay packets between one sender and one real port of a node.
 #[derive(Debug)]
 struct Upstream {
     socket: Arc<UdpSocket>,
     thread: JoinHandle<()>,
 }
 
-/// A packet that is due later. The heap gives the earliest first.
+/// A packet that is queued for later delivery. The order is reversed so that `BinaryHeap` yields the earliest first.
 #[derive(Debug)]
 struct DelayedPacket {
     due: Instant,
@@ -131,7 +132,7 @@ impl Ord for DelayedPacket {
 }
 
 impl FaultProxy {
-    /// Opens the fronts of all nodes. Fair weather everywhere; strangers are `Clients(0)`.
+    /// Opens the front ports of all nodes. Initially no link has a fault, and unknown senders are `Clients(0)`.
     pub(crate) fn start(nodes: &[NodePorts]) -> Self {
         let mut state = ProxyState::default();
         let (mut fronts, mut addresses) = (Vec::new(), Vec::new());
@@ -155,35 +156,35 @@ impl FaultProxy {
         Self { state, fronts: addresses, threads }
     }
 
-    /// Clients whose first packet comes from now on are on this side. Clients connect one after the other.
+    /// Assigns clients that send their first packet after this call to `side`. Clients must connect one at a time.
     pub(crate) fn set_client_side(&self, side: u8) {
         *lock(&self.state.next_client) = Some(ProxyPeer::Clients(side));
     }
 
-    /// The weather on the way from one to the other; the way back has its own.
+    /// Sets the fault of one direction of a link. The reverse direction is unaffected.
     pub(crate) fn set_fault(&self, from: ProxyPeer, to: ProxyPeer, fault: LinkFault) {
         lock(&self.state.rules).insert((from, to), fault);
     }
 
-    /// Nothing passes between the two groups, in either direction.
+    /// Drops all packets between two groups, in both directions.
     pub(crate) fn cut(&self, one: &[ProxyPeer], other: &[ProxyPeer]) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
     }
 
-    /// Nothing passes from one group to the other.
+    /// Drops all packets from the group `from` to the group `to`.
     pub(crate) fn cut_one_way(&self, from: &[ProxyPeer], to: &[ProxyPeer]) {
         for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))) {
             self.set_fault(from, to, LinkFault::CUT);
         }
     }
 
-    /// Fair weather everywhere.
+    /// Removes all faults.
     pub(crate) fn heal(&self) {
         lock(&self.state.rules).clear();
     }
 
-    /// Packets that passed and packets that were lost, by who sent them to whom: for the report of a failure.
+    /// Formats the number of forwarded and dropped packets per link, for failure messages.
     pub(crate) fn report(&self) -> String {
         let mut text = String::new();
         for ((from, to), PacketStats { passed, lost }) in lock(&self.state.stats).iter() {
@@ -192,7 +193,7 @@ impl FaultProxy {
         text
     }
 
-    /// Packets lost from one to the other so far.
+    /// Returns the number of packets dropped so far in one direction of a link.
     pub(crate) fn lost(&self, from: ProxyPeer, to: ProxyPeer) -> u64 {
         lock(&self.state.stats).get(&(from, to)).map_or(0, |stats| stats.lost)
     }
@@ -201,7 +202,7 @@ impl FaultProxy {
 impl Drop for FaultProxy {
     fn drop(&mut self) {
         self.state.stopping.store(true, Ordering::SeqCst);
-        // Under the lock, so that the thread is either before its look at the flag or in its wait.
+        // Notify under the lock so that the delay thread cannot miss the wakeup between checking the flag and waiting.
         let guard = lock(&self.state.delayed);
         self.state.changed.notify_all();
         drop(guard);
@@ -216,7 +217,7 @@ impl Drop for FaultProxy {
     }
 }
 
-/// Sends the empty packet that ends a thread.
+/// Sends an empty packet to unblock the thread that receives on `address`.
 fn wake(address: SocketAddr) {
     let waker = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     waker.send_to(&[], address).expect("a packet to this machine");
@@ -237,8 +238,8 @@ fn open(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The next packet; none at the end. A port at the other end that is closed is an error of the socket's, which only
-/// says that a node is down.
+/// Returns the next packet, or `None` at shutdown. Ignores socket errors, which only indicate that a node is down and
+/// its port is closed.
 fn receive<'a>(state: &ProxyState, socket: &UdpSocket, buffer: &'a mut [u8]) -> Option<(&'a [u8], SocketAddr)> {
     loop {
         let received = socket.recv_from(buffer);
@@ -253,10 +254,10 @@ fn receive<'a>(state: &ProxyState, socket: &UdpSocket, buffer: &'a mut [u8]) -> 
     }
 }
 
-/// Packets to a node: each goes on through the back of its speaker.
+/// Forwards the packets that arrive at a front port to the node, each through its sender's upstream socket.
 fn serve_front(state: &Arc<ProxyState>, node: usize, real: SocketAddr, front: &Arc<UdpSocket>) {
     let mut buffer = vec![0; PACKET_BYTES_MAX];
-    // Looked up once for each speaker.
+    // A local cache, so that each sender is resolved only once.
     let mut known: BTreeMap<SocketAddr, (ProxyPeer, Arc<UdpSocket>)> = BTreeMap::new();
     while let Some((packet, from)) = receive(state, front, &mut buffer) {
         let (peer, upstream) = known.entry(from).or_insert_with(|| {
@@ -267,7 +268,7 @@ fn serve_front(state: &Arc<ProxyState>, node: usize, real: SocketAddr, front: &A
     }
 }
 
-/// Packets from a node to one speaker: each goes on through the front that the speaker knows.
+/// Forwards a node's packets back to one sender, through the front port that the sender addressed.
 fn serve_upstream(
     state: &ProxyState,
     (node, to): (ProxyPeer, ProxyPeer),
@@ -299,7 +300,7 @@ fn serve_delayed(state: &ProxyState) {
     }
 }
 
-/// A packet that the kernel does not take is a packet lost.
+/// Sends a packet. A send error is treated as packet loss.
 fn send(socket: &UdpSocket, to: SocketAddr, packet: &[u8]) {
     socket.send_to(packet, to).map(drop).unwrap_or_default();
 }
@@ -330,7 +331,7 @@ impl ProxyState {
         socket
     }
 
-    /// Sends a packet on as the weather has it.
+    /// Sends, delays or drops a packet according to the link's fault.
     fn forward(&self, link: (ProxyPeer, ProxyPeer), socket: &Arc<UdpSocket>, to: SocketAddr, packet: &[u8]) {
         let fault = lock(&self.rules).get(&link).copied().unwrap_or_default();
         let is_lost = fault.loss_per_mille > 0 && self.random_per_mille() < u64::from(fault.loss_per_mille);
@@ -350,7 +351,7 @@ impl ProxyState {
         self.changed.notify_one();
     }
 
-    /// 0 to 999, evenly (`SplitMix64`).
+    /// Returns a uniformly distributed number from 0 to 999, using `SplitMix64`.
     fn random_per_mille(&self) -> u64 {
         let mut bits = self.rng_state.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -360,7 +361,7 @@ impl ProxyState {
 }
 
 #[test]
-fn proxy_knows_who_speaks_and_loses_what_it_is_told_to() {
+fn proxy_identifies_senders_and_applies_faults_per_direction() {
     let ports = quorate_bench::cluster::PortBlock::reserve().expect("a free block of ports");
     let real = [0, 1].map(|node| UdpSocket::bind(ports.control(node)).expect("a port of our own block"));
     let nodes =
@@ -375,14 +376,14 @@ fn proxy_knows_who_speaks_and_loses_what_it_is_told_to() {
         let (length, from) = socket.recv_from(&mut buffer).expect("a packet within ten seconds");
         (String::from_utf8_lossy(&buffer[..length]).into_owned(), from)
     };
-    // There and back: the answer comes from where the question went.
+    // The reply comes from the address to which the request was sent.
     real[0].send_to(b"question", nodes[1].advertised).expect("a packet");
     let (question, upstream) = recv(&real[1]);
     assert_eq!(question, "question");
     real[1].send_to(b"answer", upstream).expect("a packet");
     assert_eq!(recv(&real[0]), ("answer".to_owned(), nodes[1].advertised));
 
-    // Cut one way, packets of the other way pass; a client has weather of its own, by the side that it is on.
+    // A one-way cut does not affect the reverse direction. A client gets the fault of its side.
     let (first, second) = (ProxyPeer::Node(0), ProxyPeer::Node(1));
     proxy.cut_one_way(&[first], &[second]);
     proxy.set_client_side(7);

@@ -1,4 +1,4 @@
-//! A node's HTTP door, as a program that has the bearer token uses it.
+//! A blocking client for a node's HTTP API that authenticates with the bearer token.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -10,19 +10,19 @@ use ureq::http::{HeaderMap, Request};
 use super::cluster::TOKEN;
 use crate::wait_for;
 
-/// Longer than any request may take in a node.
+/// The client timeout, which exceeds the longest time that a node spends on a request.
 const TIMEOUT: Duration = Duration::from_secs(70);
-/// More than any test reads.
+/// The limit on response bodies, larger than any that a test reads.
 const BODY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// One node's door. Clones share connections.
+/// A client for one node's HTTP API. Clones share the connection pool.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpClient {
     agent: Arc<Mutex<ureq::Agent>>,
     pub(crate) address: SocketAddr,
 }
 
-/// An answer, whatever its status.
+/// An HTTP response with any status code.
 #[derive(Debug)]
 pub(crate) struct HttpResponse {
     pub(crate) status: u16,
@@ -45,7 +45,8 @@ impl HttpClient {
         config.into()
     }
 
-    /// Sends a request; a body only where HTTP has one. An error is one of the connection.
+    /// Sends a request, using `body` only for PUT, POST and PATCH. Fails on connection errors but not on error
+    /// statuses.
     pub(crate) fn try_request(
         &self,
         method: &str,
@@ -76,26 +77,26 @@ impl HttpClient {
         Ok(HttpResponse { status: parts.status.as_u16(), headers: parts.headers, body })
     }
 
-    /// Sends a request to a node that runs.
+    /// Sends a request and panics on a connection error.
     pub(crate) fn request(&self, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> HttpResponse {
         self.try_request(method, target, headers, body).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Reads a place or an item.
+    /// Sends a GET request.
     pub(crate) fn get(&self, target: &str) -> HttpResponse {
         self.request("GET", target, &[], &[])
     }
 
-    /// Writes an item.
+    /// Sends a PUT request with an optional causal context.
     pub(crate) fn put(&self, target: &str, context: Option<&str>, value: &[u8]) -> HttpResponse {
         let headers: Vec<_> = context.iter().map(|context| ("quorate-context", *context)).collect();
         self.request("PUT", target, &headers, value)
     }
 
-    /// A counter or gauge of `/metrics` as it is now, summed over its labels.
+    /// Returns the current value of a counter or gauge from `/metrics`, summed over its labels.
     pub(crate) fn metric(&self, name: &str) -> f64 {
         let page = || String::from_utf8_lossy(&self.get("/metrics").body).into_owned();
-        // A page is shown for a quarter of a second to all who ask: only the next one was made after this question.
+        // The node caches the page for 250 ms, so only the next version is known to be newer than this call.
         let before = page();
         let text = wait_for("the next page of numbers", || {
             let text = page();
@@ -109,19 +110,19 @@ impl HttpClient {
     }
 }
 
-/// The path of an item.
+/// Returns the URL path of an item.
 pub(crate) fn item_path(table: &str, key: &str) -> String {
     format!("/v1/kv/{table}/{}", utf8_percent_encode(key, NON_ALPHANUMERIC))
 }
 
 impl HttpResponse {
-    /// Fails unless the status is this one.
+    /// Asserts that the response has the given status.
     pub(crate) fn expect(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{self}");
         self
     }
 
-    /// Fails unless it is a refusal with this status and code, whose message has all these words.
+    /// Asserts that the response is an error with the given status and code, whose message contains all of `needles`.
     pub(crate) fn expect_error(self, status: u16, code: &str, needles: &[&str]) -> Self {
         assert_eq!(self.status, status, "{self}");
         assert_eq!(self.json()["error"]["code"], code, "{self}");
@@ -132,17 +133,17 @@ impl HttpResponse {
         self
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("no JSON ({error}):\n{self}"))
     }
 
-    /// A header.
+    /// Returns the value of a header, if present.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().expect("our headers are ASCII"))
     }
 
-    /// The context that it hands out.
+    /// Returns the context token of the response. Panics if there is none.
     pub(crate) fn context(&self) -> String {
         self.header("quorate-context").unwrap_or_else(|| panic!("no context:\n{self}")).to_owned()
     }

@@ -1,4 +1,4 @@
-//! A process of the program under test: started with its output in a file, signalled, and never left behind.
+//! A child process of the binary under test, with its output captured in a file. The process is killed on drop.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -10,25 +10,25 @@ use rustix::process::{Pid, kill_process};
 
 use crate::wait_for;
 
-/// The program under test.
+/// The path of the binary under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 
-/// One program and its output, over as many processes as it is started.
+/// A restartable child process. All its runs append to the same log file.
 #[derive(Debug)]
 pub(crate) struct Process {
     arguments: Vec<OsString>,
     directory: PathBuf,
     log: PathBuf,
     env: Vec<(OsString, OsString)>,
-    /// Files that it may open at once, when that is fewer than this process may.
+    /// The limit on open files, or `None` to inherit the limit of the test process.
     files_max: Option<u32>,
-    /// Bytes of the log that earlier processes wrote.
+    /// The position in the log, in bytes, at which the current run starts.
     log_offset: usize,
     child: Option<Child>,
 }
 
 impl Process {
-    /// A program that is not started yet. Its output is appended to `log`.
+    /// Configures a process without starting it. Its output will be appended to `log`.
     pub(crate) fn new(arguments: impl IntoIterator<Item = impl Into<OsString>>, directory: &Path, log: &Path) -> Self {
         let arguments = arguments.into_iter().map(Into::into).collect();
         Self {
@@ -42,19 +42,19 @@ impl Process {
         }
     }
 
-    /// One more argument, from the next start on.
+    /// Adds an argument, effective at the next start.
     pub(crate) fn add_argument(&mut self, argument: impl Into<OsString>) {
         self.arguments.push(argument.into());
     }
 
-    /// A variable of its environment, from the next start on.
+    /// Sets an environment variable, effective at the next start.
     pub(crate) fn set_env(&mut self, name: impl Into<OsString>, value: impl Into<OsString>) {
         let name = name.into();
         self.env.retain(|(existing, _)| *existing != name);
         self.env.push((name, value.into()));
     }
 
-    /// Gives it `ulimit -n`, soft and hard, from the next start on.
+    /// Sets the soft and hard limit on open files (`ulimit -n`), effective at the next start.
     pub(crate) fn limit_files(&mut self, files_max: u32) {
         self.files_max = Some(files_max);
     }
@@ -67,7 +67,7 @@ impl Process {
         let mut command = match self.files_max {
             None => Command::new(PROGRAM),
             Some(files_max) => {
-                // The shell sets the limit and then becomes the program: the same process.
+                // The shell sets the limit and then execs the binary, so the process ID stays the same.
                 let mut shell = Command::new("sh");
                 shell.args(["-c", &format!("ulimit -n {files_max} && exec \"$0\" \"$@\"")]).arg(PROGRAM);
                 shell
@@ -80,7 +80,8 @@ impl Process {
         self.child = Some(command.spawn().expect("the program under test starts"));
     }
 
-    /// Waits until its output since the last start has these words; all of it. Fails when the process ends before.
+    /// Waits until the output of the current run contains `needle`, and returns that output. Panics if the process
+    /// exits first.
     pub(crate) fn wait_for_log(&mut self, needle: &str) -> String {
         wait_for(&format!("{needle:?} in {}", self.log.display()), || {
             let exit_status = self.child.as_mut().and_then(|child| child.try_wait().expect("our own child"));
@@ -93,7 +94,7 @@ impl Process {
         })
     }
 
-    /// What it has said since its last start.
+    /// Returns the output since the last start.
     pub(crate) fn log(&self) -> String {
         let full = self.full_log();
         String::from_utf8_lossy(full.get(self.log_offset..).unwrap_or_default()).into_owned()
@@ -103,7 +104,7 @@ impl Process {
         fs::read(&self.log).unwrap_or_default()
     }
 
-    /// Whether it runs (or is stopped by a signal).
+    /// Returns whether the process is alive. A process suspended by a signal counts as alive.
     pub(crate) fn is_running(&mut self) -> bool {
         self.child.as_mut().is_some_and(|child| child.try_wait().expect("our own child").is_none())
     }
@@ -123,21 +124,21 @@ impl Process {
         }
     }
 
-    /// Memory that the running process has, bytes.
+    /// Returns the resident set size of the running process in bytes.
     pub(crate) fn resident_bytes(&self) -> u64 {
         let child = self.child.as_ref().expect("memory is a running process's");
         let status = proc_entry(child).status().expect("a process has a status until it is waited for");
         status.vmrss.expect("a running process has memory") * 1024
     }
 
-    /// Waits for the end of the process.
+    /// Waits for the process to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let what = format!("the end of the process of {}", self.log.display());
         let mut child = self.child.take().expect("only what was started ends");
         wait_for(&what, || child.try_wait().expect("our own child").ok_or_else(|| self.log()))
     }
 
-    /// `kill -9`, and the end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.wait();
@@ -147,7 +148,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself, which is as good.
+            // Ignore errors, because the process may have exited already.
             child.kill().and_then(|()| child.wait()).map(drop).unwrap_or_default();
         }
         if std::thread::panicking() {
@@ -157,7 +158,7 @@ impl Drop for Process {
     }
 }
 
-/// The process as the kernel tells of it.
+/// Returns the `/proc` entry of a child process.
 fn proc_entry(child: &Child) -> procfs::process::Process {
     procfs::process::Process::new(child.id().cast_signed()).expect("a process is there until it is waited for")
 }

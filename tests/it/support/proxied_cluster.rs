@@ -1,7 +1,7 @@
-//! Five nodes behind the fault proxy: a [`TestCluster`] with every packet between two of its nodes, and of every
-//! client, crossing [`FaultProxy`]. HTTP does not.
+//! A five-node [`TestCluster`] whose QUIC traffic, from both peers and clients, passes through a [`FaultProxy`]. HTTP
+//! traffic bypasses the proxy.
 //!
-//! A node's decade of ports: control, shard, .. +5 front of control, +6 front of the shard.
+//! Each node has ten ports. Offset 0 is the control port, 1 is the shard port, and 5 and 6 are their proxy ports.
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -13,14 +13,13 @@ use tokio::runtime::Runtime;
 use super::cluster::{ClusterOptions, TestCluster};
 use super::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
 
-/// The names of the nodes.
 pub(crate) const NAMES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
-/// From a node's real ports to its fronts.
+/// The offset from a node's real ports to its proxy ports.
 const PROXY_PORT_OFFSET: u16 = 5;
-/// Control and one shard.
+/// One control port and one shard port.
 const PORTS_PER_NODE: u16 = 2;
 
-/// Five nodes and what is between them.
+/// A five-node test cluster behind a fault-injecting proxy.
 #[derive(Debug)]
 pub(crate) struct ProxiedCluster {
     cluster: TestCluster,
@@ -28,7 +27,7 @@ pub(crate) struct ProxiedCluster {
 }
 
 impl ProxiedCluster {
-    /// Five running nodes that are a cluster, all connected.
+    /// Starts the cluster and waits until all nodes are connected and ready.
     pub(crate) fn start() -> Self {
         Self::start_with(|_| ())
     }
@@ -49,18 +48,18 @@ impl ProxiedCluster {
         Self { cluster, proxy }
     }
 
-    /// Where a node's control port really is.
+    /// Returns the control address of a node that bypasses the proxy.
     pub(crate) fn real_address(&self, node: usize) -> SocketAddr {
         self.ports.control(node)
     }
 
-    /// Where a node's only shard really is.
+    /// Returns the address of a node's only shard that bypasses the proxy.
     pub(crate) fn real_shard_address(&self, node: usize) -> SocketAddr {
         let control = self.real_address(node);
         (control.ip(), control.port() + 1).into()
     }
 
-    /// A Rust client on a side, which first contacts these nodes: sloppy, R = W = 2.
+    /// Connects a Rust client on `side` through the nodes in `seeds`. It uses sloppy quorums with R = W = 2.
     pub(crate) fn client(&self, runtime: &Runtime, side: u8, seeds: &[usize]) -> Client {
         self.proxy.set_client_side(side);
         let seeds = seeds.iter().map(|node| self.address(*node)).collect();
@@ -69,7 +68,7 @@ impl ProxiedCluster {
         runtime.block_on(Client::connect(options)).expect("a client of a running cluster")
     }
 
-    /// The proxy's names of some nodes.
+    /// Converts node indexes to proxy peers.
     pub(crate) fn peers(nodes: &[usize]) -> Vec<ProxyPeer> {
         nodes.iter().map(|node| ProxyPeer::Node(*node)).collect()
     }

@@ -1,7 +1,7 @@
-//! A pseudo terminal: what the program draws on one, and how it leaves it.
+//! Runs the binary on a pseudo terminal and captures its output and its changes to the terminal settings.
 //!
-//! Python's standard library makes it, so that no crate and no unsafe code of ours is needed; `make deps-system` has
-//! it.
+//! Python's standard library creates the terminal, which avoids another crate and unsafe code. `make deps-system`
+//! installs Python.
 
 use std::path::Path;
 
@@ -9,10 +9,11 @@ use serde_json::json;
 
 use super::process::PROGRAM;
 
-/// Seconds that a program may take on it.
+/// The number of seconds after which the program is killed.
 const TIMEOUT_SECS: u64 = 40;
 
-/// Runs a program on a terminal of its own, does something to it once it has said all words, and tells what was seen.
+/// A Python script that runs a program on a new terminal, performs an action once all expected strings have appeared,
+/// and prints the result as JSON.
 const SCRIPT: &str = r#"
 import fcntl, json, os, pty, select, struct, subprocess, sys, termios, time
 
@@ -53,45 +54,45 @@ restored = termios.tcgetattr(slave) == before
 print(json.dumps({"code": code, "output": text, "raw": raw, "restored": restored}))
 "#;
 
-/// A terminal's size.
+/// The size of a terminal in characters.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TerminalSize {
     pub(crate) columns: u16,
     pub(crate) rows: u16,
 }
 
-/// What is done to the program once it has said what is waited for.
+/// The action to perform once the program has printed the expected text.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum TerminalAction {
-    /// It ends by itself.
+    /// Waits for the program to exit.
     Wait,
-    /// These are typed.
+    /// Types these keys.
     Type(&'static str),
-    /// It gets SIGTERM.
+    /// Sends SIGTERM.
     Terminate,
 }
 
-/// What was seen.
+/// The result of running a program on a pseudo terminal.
 #[derive(Debug)]
 pub(crate) struct TerminalOutput {
-    /// None when it did not end.
+    /// The exit code, or `None` if the program timed out.
     pub(crate) code: Option<i64>,
-    /// Everything that it wrote, escapes too.
+    /// The complete output, including escape sequences.
     pub(crate) output: String,
-    /// Keys reached it as they were typed, for some time at least.
+    /// Whether the terminal was in raw mode at any point.
     pub(crate) raw: bool,
-    /// The terminal's settings were in the end what they had been.
+    /// Whether the program left the terminal with its original settings.
     pub(crate) restored: bool,
 }
 
 impl TerminalOutput {
-    /// Its lines without colours and other escapes.
+    /// Returns the output lines without colors and other escape sequences.
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut plain = String::new();
         let mut rest = self.output.chars();
         while let Some(c) = rest.next() {
             match c {
-                // To the letter that ends it.
+                // Skip through the letter that ends the escape sequence.
                 '\u{1b}' => drop(rest.by_ref().skip_while(|c| *c == '[').find(char::is_ascii_alphabetic)),
                 '\r' => {}
                 c => plain.push(c),
@@ -101,7 +102,7 @@ impl TerminalOutput {
     }
 }
 
-/// Runs the program on a terminal.
+/// Runs the binary on a pseudo terminal, and performs `action` once it has printed all of `wait_for_text`.
 pub(crate) fn run_on_terminal(
     size: TerminalSize,
     directory: &Path,

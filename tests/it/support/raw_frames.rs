@@ -1,4 +1,4 @@
-//! Frames by hand, over real QUIC: what a broken or hostile program could send once TLS lets it in.
+//! Sends handcrafted frames over QUIC, as a faulty or hostile peer with a valid certificate could.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,17 +20,17 @@ use tokio::net::UdpSocket;
 
 use crate::DEADLINE;
 
-/// A connection and its first lane.
+/// A QUIC connection with one stream on which a test can send arbitrary bytes.
 pub(crate) struct RawConnection {
     pub(crate) connection: Connection,
     send: SendStream,
     receive: RecvStream,
     decoder: FrameDecoder,
-    /// Dropping it ends the connection; a field for that only.
+    /// Held only to keep the connection open.
     _endpoint: Endpoint,
 }
 
-/// What somebody with these credentials says first. The generation and the disk are made up.
+/// Returns a `Hello` that matches `credentials`, with an arbitrary boot generation and disk ID.
 pub(crate) fn hello_for(credentials: &Credentials) -> Hello {
     let node: Option<NodeId> = match credentials.identity().role {
         Role::Node(node) => Some(node),
@@ -53,13 +53,13 @@ pub(crate) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Fra
     Frame::new(Header::new(kind, correlation, 1000, LayoutId::default()).with_purge_epoch(UNFENCED), body.into())
 }
 
-/// A free UDP port to connect from.
+/// Returns a client endpoint bound to a free UDP port.
 pub(crate) fn client_endpoint() -> Endpoint {
     bind((Ipv4Addr::LOCALHOST, 0).into(), None, None).expect("a free port")
 }
 
-/// What begins connections with which nobody goes on: the first packet of each. Anybody could send them, for nothing of
-/// the certificate is in there.
+/// Returns the QUIC Initial packets of `count` abandoned connection attempts. They contain no certificate, so an
+/// unauthenticated attacker could send the same packets.
 pub(crate) async fn initial_packets(credentials: &Credentials, count: usize) -> Vec<Vec<u8>> {
     let sink = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
     let address = sink.local_addr().expect("a port that was just opened");
@@ -74,8 +74,8 @@ pub(crate) async fn initial_packets(credentials: &Credentials, count: usize) -> 
         let before = packets.len();
         while packets.len() == before {
             let length = with_timeout("a first packet", sink.recv(&mut buffer)).await.expect("a socket of our own");
-            // RFC 9000, 17.2: flags, a version of four bytes, and the id that is made up for the other end. Those that
-            // come later of the same connection have the same.
+            // RFC 9000, section 17.2: flags, a four-byte version, then the length and bytes of the destination
+            // connection ID. Later packets of the same attempt have the same ID and are ignored.
             let id_bytes = usize::from(buffer[5]);
             packets.entry(buffer[6..6 + id_bytes].to_vec()).or_insert_with(|| buffer[..length].to_vec());
         }
@@ -85,7 +85,7 @@ pub(crate) async fn initial_packets(credentials: &Credentials, count: usize) -> 
 }
 
 impl RawConnection {
-    /// Connects, up to TLS. The error is what an operator of this end would be told.
+    /// Completes the TLS handshake without sending a `Hello`. The error is the message that an operator would see.
     pub(crate) async fn dial(credentials: &Credentials, address: SocketAddr) -> Result<Self, String> {
         Self::dial_with(&client_endpoint(), credentials, address, None).await
     }
@@ -109,7 +109,7 @@ impl RawConnection {
         Ok(Self { connection, send, receive, decoder: FrameDecoder::new(FRAME_BYTES_MAX), _endpoint: endpoint.clone() })
     }
 
-    /// Connects and greets, and takes no more than so many bytes that it has not read.
+    /// Connects and exchanges `Hello` frames, with a receive window of `window` bytes.
     pub(crate) async fn connect_with_window(
         credentials: &Credentials,
         address: SocketAddr,
@@ -119,7 +119,7 @@ impl RawConnection {
         conn.handshake(&hello_for(credentials)).await
     }
 
-    /// Connects and greets from a port that others use as well.
+    /// Connects from a shared endpoint and exchanges `Hello` frames.
     pub(crate) async fn connect_from(
         endpoint: &Endpoint,
         credentials: &Credentials,
@@ -128,12 +128,12 @@ impl RawConnection {
         Self::dial_with(endpoint, credentials, address, None).await?.handshake(&hello_for(credentials)).await
     }
 
-    /// Connects and greets.
+    /// Connects and exchanges `Hello` frames.
     pub(crate) async fn connect(credentials: &Credentials, address: SocketAddr) -> Result<Self, String> {
         Self::connect_with_hello(credentials, address, &hello_for(credentials)).await
     }
 
-    /// Connects and greets with this hello.
+    /// Connects, sends the given `Hello` and waits for the node's.
     pub(crate) async fn connect_with_hello(
         credentials: &Credentials,
         address: SocketAddr,
@@ -149,24 +149,25 @@ impl RawConnection {
         Ok(self)
     }
 
-    /// Sends a frame as it should be.
+    /// Sends a correctly encoded frame.
     pub(crate) async fn send(&mut self, frame: &Frame) {
         self.send_raw(&frame.to_bytes()).await;
     }
 
-    /// Sends bytes that need not be frames. The other end may have closed already: what it says is what counts.
+    /// Sends arbitrary bytes. Tolerates a connection that the node has already closed, so that the test can check the
+    /// close reason.
     pub(crate) async fn send_raw(&mut self, bytes: &[u8]) {
         if let Err(error) = with_timeout("room in the lane", self.send.write_all(bytes)).await {
             assert!(self.connection.close_reason().is_some(), "the lane takes nothing: {error}");
         }
     }
 
-    /// Ends this lane in the middle of whatever was sent.
+    /// Finishes the stream, even in the middle of a frame.
     pub(crate) fn finish(&mut self) {
         self.send.finish().expect("a lane is finished once");
     }
 
-    /// The next frame, or why there is none.
+    /// Returns the next frame, or a description of why the stream ended.
     pub(crate) async fn next(&mut self) -> Result<Frame, String> {
         with_timeout("a frame", async {
             loop {
@@ -184,7 +185,7 @@ impl RawConnection {
         .await
     }
 
-    /// Asks, and expects a refusal.
+    /// Sends a request, asserts that the reply is an error frame and returns the decoded failure.
     pub(crate) async fn expect_failure(&mut self, frame: &Frame) -> Failure {
         self.send(frame).await;
         let response = self.next().await.unwrap_or_else(|error| panic!("no answer to {frame:?}: {error}"));
@@ -193,7 +194,7 @@ impl RawConnection {
         decode_control(&response.body, "error").expect("a failure of our own program")
     }
 
-    /// Waits until the other end has closed the connection, and says why it did.
+    /// Waits until the node closes the connection, and returns the reason.
     pub(crate) async fn closed(&self) -> String {
         describe_close(&with_timeout("the end of the connection", self.connection.closed()).await)
     }
@@ -201,12 +202,12 @@ impl RawConnection {
 
 impl Drop for RawConnection {
     fn drop(&mut self) {
-        // So that the node need not find out by itself; one that has closed before is not told twice.
+        // Close explicitly so that the node need not wait for a timeout. This has no effect on a closed connection.
         self.connection.close(0_u32.into(), b"the test is done with it");
     }
 }
 
-/// Fails with this text when the future takes too long.
+/// Awaits `future`, and panics with `what` in the message if it takes longer than `DEADLINE`.
 async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(DEADLINE, future).await;
     output.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))

@@ -1,9 +1,8 @@
-//! What each replica really holds: every owner's copy of every item, read one by one, as another node reads it.
+//! Checks that replicas have converged by reading every owner's copy of every item.
 //!
-//! A client sees merges of several copies only, by design, so the auditor speaks as a node: it lists every partition
-//! at each of its owners, and asks each owner for its copy of whatever any of them listed. It has the certificate of
-//! another member, and says that member's own boot generation and disk, for a second process of a node would be
-//! refused. It goes to the real ports, so no weather is in its way.
+//! Clients see only merged results, so the audit connects as a node. It scans each partition on all its owners, then
+//! reads every listed item from each owner. It uses another member's certificate, boot generation and disk ID, because
+//! a second process of that member would be rejected. It connects to the real ports, so proxy faults do not affect it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -23,26 +22,26 @@ use tokio::runtime::Runtime;
 use super::proxied_cluster::{NAMES, ProxiedCluster};
 use super::raw_frames::{RawConnection, UNFENCED};
 
-/// Keys of a page, and reads under way at once: far below what a lane holds.
+/// The number of keys per scan page and of concurrent reads, well below the capacity of a stream.
 const PAGE_SIZE: u16 = 512;
-/// Differences that a report shows.
+/// The maximum number of differing items listed in an error.
 const REPORTED_DIFFERENCES_MAX: usize = 12;
-/// For one answer of a node.
+/// The time to wait for one reply from a node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A shard's limits on a frame's budget do not matter here.
+/// The time budget of each request. The audit does not depend on the limits that a shard applies to it.
 const BUDGET_MS: u32 = 5_000;
 
-/// What the owners hold, item by item.
+/// The result of comparing all replicas item by item.
 #[derive(Debug, Default)]
 pub(crate) struct AuditReport {
-    /// Items that any owner has.
+    /// The number of items stored by at least one owner.
     pub(crate) items: usize,
-    /// Items whose copies differ, with what each owner has.
+    /// One line per item whose copies differ, describing each owner's copy.
     pub(crate) differences: Vec<String>,
 }
 
 impl AuditReport {
-    /// Fails with a sample when any item's copies differ.
+    /// Returns the number of items if all replicas agree, or an error with a sample of the differences.
     pub(crate) fn check_converged(&self) -> Result<usize, String> {
         if self.differences.is_empty() {
             return Ok(self.items);
@@ -55,7 +54,7 @@ impl AuditReport {
     }
 }
 
-/// Reads all copies of all items. An error is one of the way there, and worth another attempt.
+/// Reads and compares all copies of all items. An error means that a request failed, and the audit can be retried.
 pub(crate) fn audit(cluster: &ProxiedCluster, runtime: &Runtime) -> Result<AuditReport, String> {
     runtime.block_on(async {
         let session = connect_all(cluster).await?;
@@ -63,7 +62,7 @@ pub(crate) fn audit(cluster: &ProxiedCluster, runtime: &Runtime) -> Result<Audit
     })
 }
 
-/// A connection to each node, by its place in [`NAMES`].
+/// The layout and connections used by one replica audit. Connections are indexed like [`NAMES`].
 struct AuditSession {
     layout: Layout,
     owners: BTreeMap<NodeId, usize>,
@@ -130,7 +129,7 @@ impl AuditSession {
         self.layout.id()
     }
 
-    /// All item keys that an owner lists.
+    /// Returns all item keys that one owner stores in a partition.
     async fn list_keys(&self, owner: usize, partition: PartitionId) -> Result<Vec<Bytes>, String> {
         let (mut keys, mut after) = (Vec::new(), Bytes::new());
         loop {
@@ -155,7 +154,7 @@ impl AuditSession {
         }
     }
 
-    /// An owner's copies of these items.
+    /// Returns one owner's copies of the given items.
     async fn read_copies(&self, owner: usize, keys: &[Bytes]) -> Result<Vec<ReplicaCopy>, String> {
         let mut copies = Vec::with_capacity(keys.len());
         for page in keys.chunks(usize::from(PAGE_SIZE)) {
@@ -179,8 +178,7 @@ impl AuditSession {
         Frame::new(Header::new(kind, correlation, BUDGET_MS, self.layout_id()).with_purge_epoch(UNFENCED), body.into())
     }
 
-    /// Asks all of it at once; the answers' bodies in the order of the questions, whose correlations count from the
-    /// first one's.
+    /// Pipelines `frames` to one owner and returns the reply bodies, ordered by correlation ID.
     async fn request_all(&self, owner: usize, frames: Vec<Frame>, kind: Kind) -> Result<Vec<Bytes>, String> {
         let mut conn = self.connections[owner].lock().await;
         let name = NAMES[owner];
@@ -203,7 +201,7 @@ impl AuditSession {
     }
 }
 
-/// One owner's copy.
+/// The state of an item on one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ReplicaCopy {
     Found(Siblings),

@@ -26,7 +26,7 @@ const OPERATIONS_PER_KEY: u64 = 20;
 /// The time between two operations of a session.
 const INTERVAL: Duration = Duration::from_millis(40);
 
-/// The context of a read, as the cluster and as the checker know it.
+/// The causal context of a read, in the client's and the checker's representation.
 type ReadContext = (quorate_client::Context, quorate_history::Context);
 
 /// The history of all strict requests to one cluster.
@@ -108,7 +108,7 @@ impl StrictWorkload {
         let write = Write { began: self.now(), quorum: Quorum::Strict, value, expires_at: None, context };
         let handle = self.with_item(key, |item| item.begin_write(write));
         if request.strict().send().await.is_ok() {
-            // The client library does not say whether it had to retry.
+            // The client library does not report whether it retried, so assume that it did.
             self.with_item(key, |item| item.mark_retried(handle));
             self.with_item(key, |item| item.acknowledge(handle, self.now()));
             self.acked_writes.fetch_add(1, Ordering::Relaxed);

@@ -1,8 +1,8 @@
-//! The load of a chaos test: writers that remember what they tried and what they were told.
+//! The workload of the chaos tests: writers that record every attempt and its result.
 //!
-//! Clients are on two sides, west with n1 n2 n3 and east with n4 n5. Each writer writes items of its own, and adds
-//! elements to a few carts that all share (read, add, write with the read's context). A cart that cannot be read gets
-//! its element as a sibling: always writable.
+//! Clients are on two sides, west with n1 to n3 and east with n4 and n5. Each writer puts its own items and adds
+//! elements to a few shared shopping carts (read, add, write with the read's context). If a cart cannot be read, the
+//! writer adds the element as a sibling, so carts are always writable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,55 +19,55 @@ use super::proxied_cluster::ProxiedCluster;
 use super::strict_workload::StrictWorkload;
 use crate::wait_for;
 
-/// Where the items of single writers are.
+/// The table of the items that have a single writer.
 pub(crate) const TABLE: &str = "chaos";
-/// Where the carts are.
+/// The table of the shared carts.
 pub(crate) const CARTS: &str = "carts";
-/// The nodes of each side, which its client contacts first.
+/// The seed nodes of the client on the west side.
 pub(crate) const WEST: [usize; 3] = [0, 1, 2];
 pub(crate) const EAST: [usize; 2] = [3, 4];
-/// The sides as the proxy calls their clients.
+/// The proxy's IDs of the west and east clients.
 pub(crate) const SIDES: [u8; 2] = [0, 1];
 
-/// Carts: few, so that writers meet.
+/// The number of carts, kept small so that writes conflict.
 const CART_COUNT: usize = 8;
-/// Every so many turns of a writer are an element for a cart.
+/// One in this many writes adds an element to a cart.
 const CART_EVERY: usize = 8;
-/// Writers of each side.
+/// The number of writers per side.
 const WRITERS: usize = 4;
-/// A writer's pace, one write each: in all 400 a second, so that ten seconds of fault can tell 99.9 %.
+/// The time between a writer's writes. The total of 400 writes per second is enough to measure 99.9% availability
+/// during a ten-second fault.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a cart's reader waits before it adds its element beside what it cannot see.
+/// The timeout of a cart read, after which the writer adds its element as a sibling.
 const CART_READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// Acknowledged writes of each side before a fault begins, and again after it has ended.
+/// The number of acknowledged writes per side to wait for before a fault starts, and again after it ends.
 const WARMUP_WRITES: usize = 150;
 
-/// A write that was tried.
+/// The start time and result of one write.
 #[derive(Debug, Clone)]
 pub(crate) struct WriteAttempt {
     pub(crate) started: Instant,
     pub(crate) side: u8,
-    /// None when it was acknowledged.
+    /// The error, or `None` if the write was acknowledged.
     pub(crate) error: Option<String>,
 }
 
-/// What the writers did and were told.
+/// The attempted and acknowledged writes of a workload.
 #[derive(Debug, Default)]
 pub(crate) struct WriteHistory {
-    /// Acknowledged: key to value.
+    /// The acknowledged value of each key.
     pub(crate) acked_items: BTreeMap<String, String>,
-    /// Acknowledged: cart to elements.
+    /// The acknowledged elements of each cart.
     pub(crate) acked_carts: BTreeMap<String, BTreeSet<String>>,
-    /// Tried: key to value.
+    /// The value sent for each key, whether acknowledged or not.
     pub(crate) attempted_items: BTreeMap<String, String>,
-    /// Tried: cart to elements.
+    /// The elements sent for each cart, whether acknowledged or not.
     pub(crate) attempted_carts: BTreeMap<String, BTreeSet<String>>,
     pub(crate) attempts: Vec<WriteAttempt>,
-    /// Carts that could not be read.
     pub(crate) failed_cart_reads: usize,
 }
 
-/// The load, while it runs.
+/// A handle to the running writers of a chaos test.
 pub(crate) struct Workload {
     history: Arc<Mutex<WriteHistory>>,
     stop: Arc<AtomicBool>,
@@ -76,9 +76,9 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// Writers on both sides, whose items have this name in their keys. Returns when writes flow.
+    /// Starts writers on both sides, with `name` in their keys, and waits until their writes are acknowledged.
     ///
-    /// A session of `strict` runs beside each writer.
+    /// Also starts one session of `strict` per writer.
     pub(crate) fn start(cluster: &ProxiedCluster, runtime: &Runtime, name: &str, strict: &Arc<StrictWorkload>) -> Self {
         let mut workload = Self {
             history: Arc::default(),
@@ -106,7 +106,7 @@ impl Workload {
         workload
     }
 
-    /// Waits until each side has had writes acknowledged from here on.
+    /// Waits until each side has `WARMUP_WRITES` more acknowledged writes.
     pub(crate) fn wait_for_progress(&self) {
         let before = self.counts();
         wait_for("writes of both sides are acknowledged", || {
@@ -125,7 +125,7 @@ impl Workload {
         history.attempts.iter().rev().filter_map(|attempt| attempt.error.clone()).take(3).collect()
     }
 
-    /// Ends the load and takes what it was told.
+    /// Stops the writers and returns their history.
     pub(crate) fn stop(self, runtime: &Runtime) -> WriteHistory {
         self.stop.store(true, Ordering::Relaxed);
         runtime.block_on(self.writers.join_all());
@@ -133,7 +133,7 @@ impl Workload {
     }
 }
 
-/// One writer: one write after the other, at a pace.
+/// A task that sends one write at a time, at a fixed interval.
 struct Writer {
     client: Client,
     side: u8,
@@ -206,13 +206,13 @@ fn lock(history: &Mutex<WriteHistory>) -> MutexGuard<'_, WriteHistory> {
     history.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// An address of these tests.
+/// Returns an item address without a sort key.
 pub(crate) fn address(table: &str, key: &str) -> Address {
     let table = Bytes::copy_from_slice(table.as_bytes());
     Address::new(table, Bytes::copy_from_slice(key.as_bytes()), "".into()).expect("a short key")
 }
 
-/// The elements of all versions of a cart.
+/// Returns the union of the elements in all siblings of a cart.
 pub(crate) fn union<'a>(values: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<String> {
     let lines = |value: &Bytes| String::from_utf8_lossy(value).lines().map(str::to_owned).collect::<Vec<_>>();
     values.into_iter().flat_map(lines).collect()

@@ -1,4 +1,4 @@
-//! A report as a person reads it.
+//! Tests of the plain-text rendering of benchmark reports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,7 +83,7 @@ fn report(pace: Pacing) -> Report {
 }
 
 #[test]
-fn what_matters_first_is_on_top() {
+fn report_starts_with_validity_and_summary() {
     let text = render(&report(Pacing::Closed));
     let expected = "\
 put 1024 B, 64 in flight: 1 s after 2 s of warmup
@@ -112,7 +112,7 @@ quorate 0.1.0 (abc), 2026-11-28T00:00:00Z
 }
 
 #[test]
-fn open_loop_shows_what_users_wait_beside_what_the_cluster_took() {
+fn open_loop_report_shows_latency_and_service_time() {
     let text = render(&report(Pacing::Constant(1000.0)));
     assert!(text.contains("  put  latency  1000.0       2  712 us"), "{text}");
     assert!(text.contains("       service                  712 us"), "{text}");
@@ -120,7 +120,7 @@ fn open_loop_shows_what_users_wait_beside_what_the_cluster_took() {
 }
 
 #[test]
-fn floor_of_the_same_operation_is_compared_with() {
+fn run_is_compared_with_the_matching_baseline_step() {
     let mut report = report(Pacing::Closed);
     let step = |operation: &str, in_flight, operation_us| BaselineStep {
         operation: operation.to_owned(),

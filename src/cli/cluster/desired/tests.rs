@@ -1,4 +1,4 @@
-//! Tests of what an administrator may want.
+//! Tests of the metadata that membership changes produce.
 
 use quorate_protocol::ring::RingParameters;
 use quorate_protocol::types::ClusterId;
@@ -27,7 +27,7 @@ fn cluster(nodes: u16) -> ClusterMetadata {
     ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap()
 }
 
-/// A node that waits for a cluster.
+/// Returns the state of a node that has not joined a cluster.
 fn waiting(id: u128) -> NodeState {
     NodeState { node: NodeId::new(id), name: "x".to_owned(), spec: None }
 }
@@ -36,7 +36,7 @@ fn names(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// Members that burned down.
+/// Returns a change that removes the named members with `--dead`.
 fn dead(names_of_dead: &[&str]) -> DesiredChange {
     DesiredChange { remove: names(names_of_dead), dead: true, ..DesiredChange::default() }
 }
@@ -47,7 +47,7 @@ fn grown() -> ClusterMetadata {
 }
 
 #[test]
-fn node_that_is_added_gets_its_share_and_typing_it_again_changes_nothing() {
+fn add_assigns_an_equal_share_and_is_idempotent() {
     let after = grown();
     assert_eq!((after.roster().members().len(), after.layout().id().number()), (4, 2));
     assert_eq!(after.layout().owned_by(NodeId::new(4)).count(), 48);
@@ -56,14 +56,14 @@ fn node_that_is_added_gets_its_share_and_typing_it_again_changes_nothing() {
 }
 
 #[test]
-fn plan_has_the_same_name_whoever_makes_it() {
+fn layout_id_does_not_depend_on_the_author() {
     let desired = DesiredChange { add: vec![named("n4", address(4))], ..DesiredChange::default() };
     let other = desired.apply(&cluster(3), &[waiting(4)], "bob").unwrap().unwrap();
     assert_eq!(other.layout().id(), grown().layout().id());
 }
 
 #[test]
-fn member_that_is_removed_leaves_and_one_that_is_gone_is_removed_already() {
+fn remove_is_idempotent_and_removed_member_cannot_rejoin() {
     let current = grown();
     let remove = DesiredChange { remove: vec!["n2".to_owned()], ..DesiredChange::default() };
     let after = remove.apply(&current, &[], "ann").unwrap().unwrap();
@@ -79,7 +79,7 @@ fn member_that_is_removed_leaves_and_one_that_is_gone_is_removed_already() {
 }
 
 #[test]
-fn change_that_cannot_be_says_why_and_the_way_out() {
+fn invalid_change_is_rejected_with_a_reason() {
     let current = cluster(4);
     let all = DesiredChange { remove: names(&["n1", "n2", "n3", "n4"]), ..DesiredChange::default() };
     let both = DesiredChange { add: vec![named("n5", address(5))], ..dead(&["n5"]) };
@@ -97,7 +97,7 @@ fn change_that_cannot_be_says_why_and_the_way_out() {
 }
 
 #[test]
-fn address_alone_moves_no_data() {
+fn address_change_moves_no_data() {
     let current = cluster(3);
     let desired = DesiredChange { addresses: vec![named("n2", address(77))], ..DesiredChange::default() };
     let after = desired.apply(&current, &[], "ann").unwrap().unwrap();
@@ -109,7 +109,7 @@ fn address_alone_moves_no_data() {
 }
 
 #[test]
-fn change_is_paused_goes_on_and_is_undone() {
+fn change_can_be_paused_or_undone() {
     let current = grown();
     let halted = set_paused(&current, true, "ann").unwrap().unwrap();
     assert!(halted.layout().is_paused() && set_paused(&halted, true, "ann").unwrap().is_none());
@@ -118,10 +118,10 @@ fn change_is_paused_goes_on_and_is_undone() {
     assert!(undo(&cluster(3), "ann").is_err());
 }
 
-/// The layout before a pause has the same owners, and no pause: going back to it let the change go on that somebody had
-/// just stopped.
+/// Regression test: the layout before a pause has the same owners and is not paused, so reverting to it resumed the
+/// rebalance.
 #[test]
-fn undo_after_a_pause_is_refused_and_does_not_end_it() {
+fn undo_after_pause_or_resume_is_rejected() {
     let halted = set_paused(&grown(), true, "ann").unwrap().unwrap();
     let error = undo(&halted, "ann").unwrap_err().to_string();
     assert!(error.contains("nothing was changed") && error.contains("quorate cluster change"), "{error}");
@@ -140,9 +140,9 @@ fn change_and_undo_on_a_paused_cluster_leave_it_paused() {
     assert!(back.layout().is_paused() && back.layout().owned_by(NodeId::new(4)).count() == 0);
 }
 
-/// One authority, and `cluster create n2=..` typed by mistake: the node was "added", and never came.
+/// Regression test: a node of another cluster with the same CA was reported as added, but never joined.
 #[test]
-fn node_of_another_cluster_is_refused_before_anything_changes() {
+fn adding_a_node_of_another_cluster_is_rejected() {
     let current = cluster(3);
     let spec = |hash_seed| {
         let parameters = RingParameters { hash_seed, ..current.layout().parameters() };
@@ -171,7 +171,7 @@ fn member_that_is_added_again_keeps_its_zone_and_weight() {
     let back = DesiredChange { add: vec![named("n3", address(3))], ..DesiredChange::default() };
     let again = back.apply(&away, &[waiting(3)], "ann").unwrap().unwrap();
     assert_eq!(again.layout().layout_nodes(), current.layout().layout_nodes());
-    // What was undone does not come back in this way.
+    // Undo also resets the roster, so adding the member again cannot restore the undone zone and weight.
     let first = undo(&current, "ann").unwrap();
     assert_eq!(
         (first.layout().layout_nodes(), first.roster()),
@@ -180,7 +180,7 @@ fn member_that_is_added_again_keeps_its_zone_and_weight() {
 }
 
 #[test]
-fn new_node_may_have_the_address_of_a_dead_one() {
+fn new_node_can_reuse_the_address_of_a_dead_member() {
     let replace = DesiredChange { add: vec![named("n5", address(3))], ..dead(&["n3"]) };
     let after = replace.apply(&cluster(3), &[waiting(5)], "ann").unwrap().unwrap();
     assert_eq!(after.roster().member(NodeId::new(5)).unwrap().address, address(3));
@@ -188,9 +188,9 @@ fn new_node_may_have_the_address_of_a_dead_one() {
     assert_eq!(replace.apply(&after, &[waiting(5)], "ann").unwrap(), None);
 }
 
-/// Two of three burned down, one after the other: without this the cluster stood still for good.
+/// Two of three owners are lost one after the other. Unless the loss can be accepted later, the rebalance never ends.
 #[test]
-fn loss_of_members_that_are_gone_is_accepted_later() {
+fn loss_can_be_accepted_after_the_members_were_removed() {
     let first = dead(&["n1"]).apply(&cluster(4), &[], "ann").unwrap().unwrap();
     let second = dead(&["n2"]).apply(&first, &[], "bob").unwrap().unwrap();
     assert_eq!(dead(&["n1", "n2"]).apply(&second, &[], "ann").unwrap(), None);
@@ -200,19 +200,19 @@ fn loss_of_members_that_are_gone_is_accepted_later() {
         let gone = Removal { by: RemovedBy::Admin(name.to_owned()), accept_loss: true };
         assert_eq!(accepted.registry().removal(NodeId::new(node)), Some(&gone));
     }
-    // No layout of its own: nothing moves for it, and the one before is still known.
+    // Accepting a loss creates no layout, so nothing moves and the previous layout is kept.
     assert_eq!((accepted.layout(), accepted.previous_layout()), (second.layout(), second.previous_layout()));
     assert_eq!(accept.apply(&accepted, &[], "cat").unwrap(), None);
 }
 
 #[test]
-fn loss_is_refused_while_the_owners_of_before_still_are_owners() {
+fn loss_check_uses_previous_owners_of_unsettled_partitions() {
     let current = cluster(3);
     let replace = DesiredChange { add: vec![named("n4", address(4))], ..dead(&["n1"]) };
     let first = replace.apply(&current, &[waiting(4)], "ann").unwrap().unwrap();
     data_loss::check_data_loss(&current, first.registry(), &BTreeSet::new(), &BTreeMap::new()).unwrap();
     let second = dead(&["n2"]).apply(&first, &[], "ann").unwrap().unwrap();
-    // n4 copies: the owners are n1, n2 and n3, of which one is left.
+    // n4 is still copying, so the owners are n1, n2 and n3, and only n3 survives.
     let error = data_loss::check_data_loss(&first, second.registry(), &BTreeSet::new(), &BTreeMap::new())
         .unwrap_err()
         .to_string();

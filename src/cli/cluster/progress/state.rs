@@ -1,4 +1,4 @@
-//! How far a change is, added up from what the members have told.
+//! Computes the progress of a rebalance from the members' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +10,17 @@ use serde_json::{Value as Json, json};
 use crate::cli::cluster::data_loss;
 use crate::cli::cluster::members::MemberReport;
 
-/// A copy that is not where it should be yet.
+/// A partition replica that has not finished moving to its new owner.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PendingTransfer {
     pub(super) partition: PartitionId,
     pub(super) to: NodeId,
-    /// Some of it is there.
+    /// Whether the new owner has started to copy the partition.
     pub(super) started: bool,
     pub(super) waits_for: BTreeSet<NodeId>,
 }
 
-/// A member that is to go, and what it still has.
+/// A member that is draining, with the number of replicas and hints that it still stores.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LeavingMember {
     pub(super) node: NodeId,
@@ -28,31 +28,31 @@ pub(super) struct LeavingMember {
     pub(super) hints: u64,
 }
 
-/// Why a member that answers has no part in the cluster.
+/// The reason why a node in the roster responds but does not take part in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NonMemberReason {
-    /// Its disk is empty: it never joined, or has lost everything.
+    /// The node's data directory is empty: it never joined, or it lost its disk.
     NotJoined,
-    /// It belongs to another cluster.
+    /// The node belongs to another cluster.
     OtherCluster,
 }
 
-/// How far a change is.
+/// The cluster-wide progress of a rebalance.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ChangeProgress {
-    /// Copies that the change moves, and those that are not where they should be.
+    /// The number of replicas that the change moves, plus any others that an owner is missing.
     pub(super) copies: usize,
     pub(super) pending: Vec<PendingTransfer>,
     pub(super) bytes: u64,
     pub(super) bytes_transferred: u64,
-    /// Partitions without pending copies whose owners have not agreed on that yet.
+    /// The number of partitions that have no pending transfer but whose owners have not confirmed the move.
     pub(super) unsettled: usize,
-    /// Partitions that wait until what dead members had is given up as lost.
+    /// The number of partitions that are blocked until an administrator passes `--accept-loss`.
     pub(super) awaiting_loss_approval: usize,
-    /// Copies that nobody needs any more, and that are being given back.
+    /// The number of replicas that are still stored on former owners.
     pub(super) draining: usize,
     pub(super) leaving: Vec<LeavingMember>,
-    /// Those that have given away everything since the newest layout wants them to go.
+    /// The members that the newest layout removes and that have finished draining.
     pub(super) left: Vec<NodeId>,
     pub(super) unresponsive: Vec<NodeId>,
     pub(super) non_members: Vec<(NodeId, NonMemberReason)>,
@@ -62,7 +62,7 @@ impl ChangeProgress {
     pub(super) fn new(metadata: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> Self {
         let (layout, settled) = (metadata.layout(), settled_partitions(metadata.layout(), reports));
         let mut progress = Self::default();
-        // Whoever is gone may still be named by the layout, and is not waited for.
+        // The layout may still list a removed member, but the rebalance does not wait for it.
         for (node, reports) in reports.iter().filter(|(node, _)| metadata.registry().removal(**node).is_none()) {
             match (&reports.moves, reports.parameters) {
                 (None, _) => progress.unresponsive.push(*node),
@@ -73,7 +73,7 @@ impl ChangeProgress {
                 (Some(_), Some(_)) => {}
             }
         }
-        // Who only asks whose a partition is has nothing of it.
+        // A node that only tracks a partition's owners stores none of its data.
         let same_cluster = reports.iter().filter(|(_, reports)| reports.is_same_cluster(layout));
         let copies: BTreeMap<(PartitionId, NodeId), &PartitionCopy> = same_cluster
             .filter_map(|(node, reports)| Some((node, reports.moves.as_ref()?)))
@@ -108,7 +108,7 @@ impl ChangeProgress {
         progress
     }
 
-    /// Adds up a partition; `replicas` is what members have of it.
+    /// Adds one partition to the totals. `replicas` holds the copies of it that members reported.
     fn add_partition(
         &mut self,
         metadata: &ClusterMetadata,
@@ -122,7 +122,7 @@ impl ChangeProgress {
             let is_new = metadata.previous_layout().is_some_and(|before| !before.is_owner(partition, to));
             let copy = replicas.get(&to);
             let is_transferred = match copy {
-                // Those that stay take part in the move, and have what they need.
+                // A continuing owner takes part in the move but already has the data.
                 Some(copy) => copy.role == "owner" && !(is_new && copy.is_moving),
                 None => self.unresponsive.contains(&to) && (is_settled || !is_new),
             };
@@ -144,7 +144,7 @@ impl ChangeProgress {
         self.draining += replicas.keys().filter(|node| !metadata.layout().is_owner(partition, **node)).count();
     }
 
-    /// Whether a partition that is not settled moves no further before the loss of dead members is accepted.
+    /// Returns whether an unsettled partition is blocked until the loss of dead members is accepted.
     fn needs_loss_approval(
         &self,
         metadata: &ClusterMetadata,
@@ -155,7 +155,7 @@ impl ChangeProgress {
         if data_loss::awaiting_loss_approval(registry).next().is_none() {
             return false;
         }
-        // After a pause nobody remembers who owned it before. But who is left of them says so.
+        // After a pause, the previous layout no longer lists the old owners, so count those that report as owners.
         let surviving = replicas.values().filter(|copy| copy.role == "owner").count() + self.unresponsive.len();
         let before = metadata.previous_layout();
         let copies = before.map_or(0, Layout::replica_set_size).max(metadata.layout().replica_set_size());
@@ -172,7 +172,7 @@ impl ChangeProgress {
         self.pending.is_empty() && self.unsettled == 0 && self.draining == 0 && self.leaving.is_empty()
     }
 
-    /// New copies that are where they should be.
+    /// Returns the number of replicas that have reached their new owners.
     pub(super) fn moved(&self) -> usize {
         self.copies - self.pending.len()
     }
@@ -209,7 +209,7 @@ impl ChangeProgress {
     }
 }
 
-/// Partitions that are where this layout wants them, by the word of an owner that follows it.
+/// Returns the partitions that an owner on `layout` reports as not moving.
 pub(in crate::cli::cluster) fn settled_partitions(
     layout: &Layout,
     reports: &BTreeMap<NodeId, MemberReport>,

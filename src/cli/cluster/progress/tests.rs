@@ -1,4 +1,4 @@
-//! Tests of what is said of a change under way.
+//! Tests of the state and text of `cluster progress`.
 
 use quorate_protocol::ring::{Layout, LayoutNode, Member, MemberRegistry, Removal, RemovedBy, RingParameters, Roster};
 use quorate_protocol::types::BootGeneration;
@@ -17,14 +17,14 @@ fn member(id: u16) -> Member {
     }
 }
 
-/// Three nodes.
+/// Returns the metadata of a new three-node cluster.
 fn cluster() -> ClusterMetadata {
     let roster = Roster::new((1..4).map(member).collect()).unwrap();
     let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
     ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap()
 }
 
-/// A fourth was added to them.
+/// Returns the metadata of a three-node cluster to which a fourth node was added.
 fn grown() -> ClusterMetadata {
     let first = cluster();
     let layout_node = |id: u128| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 };
@@ -33,7 +33,7 @@ fn grown() -> ClusterMetadata {
     first.next(MemberRegistry::default().with_roster(layout.id(), &roster), layout).unwrap()
 }
 
-/// What members say who own what a layout gives them.
+/// Returns the reports of members that own exactly the partitions that `layout` assigns to them.
 fn reports_for(layout: &Layout, nodes: impl Iterator<Item = u128>) -> BTreeMap<NodeId, MemberReport> {
     let copy = |partition| PartitionCopy {
         partition,
@@ -52,7 +52,7 @@ fn reports_for(layout: &Layout, nodes: impl Iterator<Item = u128>) -> BTreeMap<N
 }
 
 #[test]
-fn change_begins_with_nothing_moved_and_ends_with_every_copy_in_its_place() {
+fn progress_runs_from_no_replicas_moved_to_all() {
     let metadata = grown();
     let started = ChangeProgress::new(&metadata, &reports_for(metadata.previous_layout().unwrap(), 1..5));
     assert_eq!((started.copies, started.moved(), started.bytes, started.bytes_transferred), (3, 0, 300, 0));
@@ -68,7 +68,7 @@ fn change_begins_with_nothing_moved_and_ends_with_every_copy_in_its_place() {
 }
 
 #[test]
-fn who_is_waited_for_and_who_is_silent_have_names() {
+fn text_names_blocking_and_unresponsive_members() {
     let metadata = grown();
     let mut reports = reports_for(metadata.previous_layout().unwrap(), 1..5);
     let to = metadata.layout().owned_by(NodeId::new(4)).next().unwrap();
@@ -90,13 +90,14 @@ fn who_is_waited_for_and_who_is_silent_have_names() {
     assert!(text.contains("100 B/s, about 2s left"), "{text}");
 }
 
-/// The same owners in another layout.
+/// Returns metadata whose next layout has the same owners and the given pause state.
 fn paused(metadata: &ClusterMetadata, pause: bool) -> ClusterMetadata {
     let layout = metadata.layout().with_pause(pause, "ann").unwrap();
     metadata.next(metadata.registry().clone(), layout).unwrap()
 }
 
-/// What members say of a change from one layout to another: the owners of before still own, those to come copy.
+/// Returns the reports during a rebalance: the previous owners still own their partitions, and the new ones are
+/// learners.
 fn reports_during_transfer(
     before: &Layout,
     metadata: &ClusterMetadata,
@@ -126,16 +127,16 @@ fn text(metadata: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) ->
     ChangeProgress::new(metadata, reports).to_text(metadata, &ProgressTrend::default())
 }
 
-/// Three copies were missing, and the exit code said that all was done.
+/// Regression test: the exit code reported completion while three replicas were missing.
 #[test]
-fn change_that_was_paused_and_resumed_is_not_done_before_its_copies_are_there() {
+fn paused_or_resumed_change_is_incomplete_until_replicas_arrive() {
     let metadata = grown();
     let suspended = paused(&metadata, true);
     for later in [paused(&suspended, false), suspended] {
         let reports = reports_during_transfer(metadata.previous_layout().unwrap(), &later, 1..5);
         let progress = ChangeProgress::new(&later, &reports);
         assert_eq!((progress.copies, progress.moved(), progress.is_done()), (3, 0, false));
-        // Nor when nobody can say whether the new owner has its copies.
+        // The change is also incomplete if the new owner does not respond.
         let mut reports = reports;
         reports.insert(NodeId::new(4), MemberReport::default());
         assert!(!ChangeProgress::new(&later, &reports).is_done(), "{}", text(&later, &reports));
@@ -144,7 +145,7 @@ fn change_that_was_paused_and_resumed_is_not_done_before_its_copies_are_there() 
 }
 
 #[test]
-fn silent_owner_has_its_copies_when_the_others_say_that_nothing_moves() {
+fn unresponsive_owner_does_not_block_settled_partitions() {
     let metadata = grown();
     let mut reports = reports_for(metadata.layout(), 1..5);
     reports.insert(NodeId::new(4), MemberReport::default());
@@ -182,9 +183,9 @@ fn status(node: NodeId, hints: u64) -> NodeStatus {
     }
 }
 
-/// Whoever stopped its machine then lost the hints that only it had.
+/// Regression test: completion was reported too early, and stopping the leaving node then lost its hints.
 #[test]
-fn member_that_is_to_go_is_waited_for_until_it_has_left() {
+fn change_is_incomplete_until_the_leaving_member_has_left() {
     let (current, gone) = (grown(), NodeId::new(4));
     let layout_nodes = current.layout().layout_nodes()[..3].to_vec();
     let layout = current.layout().next(layout_nodes, vec![gone], "ann").unwrap();
@@ -208,7 +209,7 @@ fn member_that_is_to_go_is_waited_for_until_it_has_left() {
 }
 
 #[test]
-fn partitions_that_lost_most_of_their_owners_name_the_way_out() {
+fn text_suggests_accept_loss_if_most_owners_are_dead() {
     let admin = |accept_loss| Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss };
     let replaced = |current: &ClusterMetadata, dead: u128, new: u16| {
         let registry = current.registry().clone().with_removal(NodeId::new(dead), admin(false));
@@ -223,7 +224,7 @@ fn partitions_that_lost_most_of_their_owners_name_the_way_out() {
     let one = replaced(&first, 1, 4);
     let output = text(&one, &reports_during_transfer(first.layout(), &one, 2..5));
     assert!(!output.contains("--accept-loss"), "{output}");
-    // The second one dies while the first is being replaced; and it may have been paused meanwhile.
+    // A second node dies while the first is being replaced, with and without a later pause.
     for then in [replaced(&one, 2, 5), paused(&replaced(&one, 2, 5), true)] {
         let output = text(&then, &reports_during_transfer(first.layout(), &then, 3..6));
         assert!(output.contains("4 partitions wait"), "{output}");
@@ -239,9 +240,9 @@ fn partitions_that_lost_most_of_their_owners_name_the_way_out() {
     }
 }
 
-/// It answered that it owns all of its own partitions, and was taken for one that has its copies.
+/// Regression test: a node of another cluster reported its own partitions, which were counted as transferred.
 #[test]
-fn node_of_another_cluster_has_no_copies_and_one_that_waits_is_told_how_to_join() {
+fn foreign_or_empty_node_is_pending_with_join_instructions() {
     let metadata = grown();
     let mut reports = reports_for(metadata.layout(), 1..5);
     let elsewhere = RingParameters { hash_seed: 2, ..metadata.layout().parameters() };
@@ -256,7 +257,7 @@ fn node_of_another_cluster_has_no_copies_and_one_that_waits_is_told_how_to_join(
 }
 
 #[test]
-fn who_watches_sees_for_how_long_a_silent_member_is_waited_for() {
+fn watch_shows_the_remaining_wait_for_an_unresponsive_member() {
     let metadata = grown();
     let mut reports = reports_during_transfer(metadata.previous_layout().unwrap(), &metadata, 1..5);
     reports.insert(NodeId::new(3), MemberReport::default());

@@ -1,4 +1,4 @@
-//! How far a change is, in words: one line for all of it, one for each thing that somebody may have to do.
+//! Formats the progress of a rebalance: a summary line, then one line per pending move or required action.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use super::super::data_loss;
 use super::super::label::{label_of, labels_of};
 use super::state::{ChangeProgress, NonMemberReason, PendingTransfer};
 
-/// Partitions that are shown one by one.
+/// The maximum number of pending transfers that are listed individually.
 const LISTED_PARTITIONS_MAX: usize = 8;
 
-/// What only who looks again and again can tell.
+/// Rebalance measurements that need repeated polling: throughput and the duration of outages.
 #[derive(Debug, Default)]
 pub(super) struct ProgressTrend {
-    /// Bytes that came, and in what time.
+    /// The bytes transferred and the time elapsed since polling started.
     pub(super) throughput: Option<(u64, Duration)>,
-    /// For how long members have not answered.
+    /// The time for which each unresponsive member has not responded.
     pub(super) unresponsive: BTreeMap<NodeId, Duration>,
 }
 
@@ -69,7 +69,7 @@ impl ChangeProgress {
         parts.concat()
     }
 
-    /// Partitions on the move, and what holds them up.
+    /// Returns lines that describe the pending transfers and what blocks them.
     fn transfer_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
         let (registry, layout) = (metadata.registry(), metadata.layout());
         let gone = layout.nodes().iter().filter(|node| registry.removal(**node).is_some());
@@ -113,7 +113,7 @@ impl ChangeProgress {
         lines
     }
 
-    /// Members that are to go, or have gone.
+    /// Returns one line for each member that is leaving or has left.
     fn departure_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
         let registry = metadata.registry();
         let leaving = self.leaving.iter().map(|leaving| {
@@ -149,7 +149,7 @@ impl ChangeProgress {
     }
 }
 
-/// A member that answers, and has no part in the cluster.
+/// Returns instructions for a node in the roster that responds but has not joined this cluster.
 fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberReason) -> String {
     let (name, layout) = (label_of(metadata.registry(), node), metadata.layout().id());
     let address = metadata.registry().member(node).map(|member| member.address.to_string()).unwrap_or_default();

@@ -1,11 +1,11 @@
-//! Frames at every width, and what sparklines say.
+//! Tests of the `top` table and sparklines at various terminal widths.
 
 use quorate_protocol::types::ClusterId;
 
 use super::super::watch::tests::{node_samples, rates};
 use super::*;
 
-/// n1 is busy, n2 less so, n3 does not answer.
+/// Returns three nodes: n1 is busy, n2 is lightly loaded, and n3 does not respond.
 fn nodes() -> Vec<NodeSamples> {
     let busy = (1..=80).map(|second| Some(rates(second * 50, u64::from(second % 7 + 1)))).collect();
     let less = (1..=80).map(|second| (second != 79).then(|| rates(100, 2))).collect();
@@ -48,7 +48,7 @@ fn no_line_is_wider_than_the_terminal() {
 }
 
 #[test]
-fn sparkline_rises_to_the_greatest_of_all_and_has_gaps() {
+fn sparklines_share_a_scale_and_show_gaps() {
     let lines = frame(Some(160), Glyphs::Ascii);
     let header = lines.iter().position(|line| line.starts_with("REQUESTS/S")).unwrap();
     let drawn = |at: usize| lines[header + at].chars().skip(4).take(51).collect::<String>();

@@ -1,4 +1,4 @@
-//! The one source: reference, environment and what is in effect agree with each other and with the parser.
+//! Tests that the reference configuration, environment overrides, effective configuration and parser agree.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -13,7 +13,8 @@ fn fields() -> impl Iterator<Item = FieldSpec> {
     SECTIONS.iter().flat_map(|section| section.fields).copied()
 }
 
-/// A file with this text under these variables. Relative paths in it are those of [`parse`], wherever the file is.
+/// Loads `text` from a temporary file with the given environment variables. Certificate paths are made absolute first,
+/// so that the result is comparable with that of [`parse`].
 fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, ConfigError> {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("quorate.toml");
@@ -25,7 +26,7 @@ fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, ConfigEr
 }
 
 #[test]
-fn example_in_deploy_is_the_reference() {
+fn example_in_deploy_matches_the_reference() {
     assert_eq!(EXAMPLE, ServerConfig::reference(), "write it anew: quorate config reference > deploy/quorate.toml");
     assert!(EXAMPLE.lines().all(|line| line.len() <= 120 && line == line.trim_end()));
     let config = parse(EXAMPLE).unwrap();
@@ -34,7 +35,7 @@ fn example_in_deploy_is_the_reference() {
 }
 
 #[test]
-fn what_the_reference_comments_out_is_the_default() {
+fn commented_out_values_match_the_defaults() {
     let expected = parse(EXAMPLE).unwrap();
     for field in fields().filter(|field| field.style == ReferenceStyle::Default) {
         let line = format!("{} = {}", field.name, field.value);
@@ -45,16 +46,15 @@ fn what_the_reference_comments_out_is_the_default() {
 }
 
 #[test]
-fn every_field_is_explained() {
+fn every_field_has_help_text() {
     for field in fields() {
         let help = field.help.join("\n");
         assert!(help.trim().len() > 20 && help.ends_with('.'), "{}: {help:?}", field.path());
     }
 }
 
-/// What is in effect, written as a file again, is the same configuration; and no field is forgotten.
 #[test]
-fn what_is_in_effect_is_every_field_and_makes_the_same_configuration() {
+fn effective_config_covers_every_field_and_round_trips() {
     let unix = with_section("[http.data]\nmode = \"unix\"\nsocket = \"/run/q.sock\"");
     let token = with_section("[http.data]\nmode = \"loopback\"\ntoken_file = \"token\"");
     let mut seen = Vec::new();
@@ -71,7 +71,7 @@ fn what_is_in_effect_is_every_field_and_makes_the_same_configuration() {
 }
 
 #[test]
-fn differences_are_named() {
+fn changed_fields_lists_differences_in_both_directions() {
     let (minimal, full) = (parse(MINIMAL).unwrap(), parse(FULL).unwrap());
     assert_eq!(minimal.changed_fields(&minimal), [""; 0]);
     let interval = parse(&with_line("durability = \"interval\"")).unwrap();
@@ -80,7 +80,7 @@ fn differences_are_named() {
     assert!(full.changed_fields(&minimal).len() > 20);
 }
 
-/// Each field of the whole file, taken from the environment instead, makes the same configuration.
+/// Setting every field through environment variables gives the same configuration as the full file.
 #[test]
 fn every_field_can_come_from_the_environment() {
     let full = parse(FULL).unwrap();
@@ -91,7 +91,7 @@ fn every_field_can_come_from_the_environment() {
         let value = full.effective().into_iter().find(|(name, _)| *name == path).map(|(_, value)| value);
         let plain = value.map(|value| value.replace(['"', '[', ']'], ""));
         match (plain, loopback.iter().find(|(name, _)| *name == path)) {
-            // An address of IPv6 has brackets of its own.
+            // IPv6 addresses need the brackets that were stripped above.
             (Some(_), _) if path == "advertise" => variables.push((field.variable(), "[fd00::2]:7400".to_owned())),
             (Some(_), _) if path == "http.hosts" => {
                 variables.push((field.variable(), "KV2.example.org, [fd00::2]".to_owned()));
@@ -125,7 +125,7 @@ fn one_variable_changes_one_field_and_is_reported() {
 }
 
 #[test]
-fn errors_of_the_environment_name_the_variable() {
+fn environment_errors_name_the_variable() {
     for (name, value, expected) in [
         ("QUORATE_SHARDS", "100", "environment: QUORATE_SHARDS = 100: use 1 to 64"),
         (
@@ -153,11 +153,11 @@ fn errors_of_the_environment_name_the_variable() {
     ] {
         assert_eq!(load(MINIMAL, &[(name, value)]).unwrap_err().to_string(), expected);
     }
-    // A value is a value, whatever it looks like.
+    // A value cannot inject TOML syntax.
     let error = load(MINIMAL, &[("QUORATE_NAME", "a\nlisten = 1")]).unwrap_err().to_string();
     assert!(error.starts_with("environment: QUORATE_NAME = "), "{error}");
     assert!(error.ends_with(": use 1 to 32 of a-z 0-9 -"), "{error}");
-    // What the file says is still the file's mistake, with its line.
+    // An error in the file still names its line when overrides are present.
     let error = load(&with_line("shards = 0"), &[("QUORATE_LOG_LEVEL", "debug")]).unwrap_err().to_string();
     assert!(error.ends_with("quorate.toml:1: shards = 0: use 1 to 64"), "{error}");
     let non_utf8 = [(OsString::from("QUORATE_NAME"), OsString::from_vec(vec![0xff]))];
@@ -169,8 +169,8 @@ fn errors_of_the_environment_name_the_variable() {
 }
 
 #[test]
-fn variables_of_others_do_not_stop_a_node() {
-    // As Kubernetes makes them for a service called quorate; and our own that are no fields.
+fn unrelated_variables_are_ignored() {
+    // Kubernetes sets the first two for a service named quorate. The others are ours but are not server settings.
     let others = [
         ("QUORATE_PORT_7400_UDP_ADDR", "10.96.0.1"),
         ("QUORATE_SERVICE_HOST", "10.96.0.1"),

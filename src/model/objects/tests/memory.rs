@@ -1,4 +1,4 @@
-//! Items in memory: one copy of each, with contexts and siblings as on a node, and writes that surface late.
+//! An in-memory item store without replication, but with real contexts and siblings and with delayed writes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,13 +16,13 @@ use crate::item_store::ItemStore;
 
 const KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [5; 16]), previous: None };
 
-/// Why a request failed.
+/// An error from the in-memory item store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum MemoryError {
-    /// A test said so.
+    /// A failure that the test injected.
     #[error("nobody answers")]
     Unavailable,
-    /// As on a node.
+    /// The item has reached the sibling limit, as it would on a node.
     #[error("the item has too many versions")]
     TooManySiblings,
 }
@@ -33,13 +33,13 @@ pub(super) struct MemoryStore(Arc<Mutex<MemoryState>>);
 #[derive(Default)]
 struct MemoryState {
     items: BTreeMap<Address, Siblings>,
-    /// What a stand-in keeps, and delivers some day.
+    /// Writes that a simulated fallback holds until `deliver_hints`.
     hints: Vec<(Address, Siblings)>,
-    /// The next manifest goes to a stand-in, and nobody is told.
+    /// Whether the next manifest write is stored as a hint and reported as failed.
     loses_manifest: bool,
-    /// Requests wait for up to so many turns before they are carried out.
+    /// The maximum number of times that a request yields before it executes.
     yields_max: u32,
-    /// How long is drawn from this.
+    /// The RNG state that determines the number of yields.
     rng: u32,
     now: u64,
     next_id: u64,
@@ -56,7 +56,7 @@ impl MemoryStore {
         self.state().now += millis;
     }
 
-    /// From now on requests take one to so many turns each, and others come between them.
+    /// Makes each later request yield 1 to `yields_max` times, so that concurrent requests interleave.
     pub(super) fn interleave(&self, yields_max: u32) {
         self.state().yields_max = yields_max;
     }
@@ -76,7 +76,7 @@ impl MemoryStore {
         self.state().loses_manifest = true;
     }
 
-    /// Hints come home.
+    /// Merges all hints into the stored items.
     pub(super) fn deliver_hints(&self) {
         let mut state = self.state();
         for (address, item) in std::mem::take(&mut state.hints) {
@@ -84,7 +84,7 @@ impl MemoryStore {
         }
     }
 
-    /// Tombstones go, unless somebody keeps a hint (I8).
+    /// Purges tombstones unless a hint is undelivered, following I8 (deletes are permanent).
     pub(super) fn purge(&self) {
         let mut state = self.state();
         if state.hints.is_empty() {
@@ -96,7 +96,7 @@ impl MemoryStore {
         self.state().tombstones_scanned
     }
 
-    /// Live items of a table.
+    /// Returns the number of live items in a table.
     pub(super) fn count(&self, table: &str) -> usize {
         let state = self.state();
         state.items.iter().filter(|(address, item)| address.table().as_str() == table && !item.is_deleted()).count()
@@ -175,7 +175,7 @@ impl ItemStore for MemoryStore {
             last_key = address.sort().clone();
             state.tombstones_scanned += usize::from(item.is_deleted());
             let reply = get_reply(address, item);
-            // Every third is one in which replicas differ.
+            // Simulate disagreeing replicas in about a third of the range reads.
             let replicas_agree = !state.next_id.is_multiple_of(3);
             if !reply.versions.is_empty() {
                 items.push((last_key.clone(), replicas_agree.then_some(reply)));

@@ -1,4 +1,4 @@
-//! Objects over items in memory.
+//! Tests of the object store against an in-memory item store.
 
 mod memory;
 
@@ -22,7 +22,7 @@ const READERS_MS: u64 = GcGracePeriods::DEFAULT.readers_ms;
 const IDLE_MULTIPART_MS: u64 = GcGracePeriods::DEFAULT.idle_multipart_ms;
 const IDLE_WRITER_MS: u64 = GcGracePeriods::DEFAULT.idle_writer_ms;
 
-/// Nothing here waits.
+/// Runs a future that must complete without waiting.
 fn poll_once<T>(work: impl Future<Output = T>) -> T {
     work.now_or_never().expect("items in memory answer at once")
 }
@@ -65,7 +65,7 @@ fn read(object: Object<MemoryStore>, range: std::ops::Range<u64>) -> Result<Vec<
     Ok(all.concat())
 }
 
-/// In pieces that fit no chunk.
+/// Streams `content` in slices that are not aligned with chunk boundaries.
 fn source(content: &Bytes) -> impl ByteSource + use<> {
     let slices: Vec<io::Result<Bytes>> =
         content.chunks(300_001).map(|slice| Ok(Bytes::copy_from_slice(slice))).collect();
@@ -77,7 +77,7 @@ fn bytes(count: usize, seed: usize) -> Bytes {
 }
 
 #[test]
-fn object_of_any_size_comes_back_whole_and_in_part() {
+fn objects_of_all_sizes_support_full_and_range_reads() {
     let fixture = Fixture::new();
     for size in [0, 1, 3_000, 4_096, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 20 * CHUNK_BYTES + 5] {
         let content = bytes(size, size);
@@ -98,7 +98,7 @@ fn object_of_any_size_comes_back_whole_and_in_part() {
 }
 
 #[test]
-fn whoever_reads_an_object_that_is_replaced_reads_it_to_the_end() {
+fn replaced_object_stays_readable_for_the_grace_period() {
     let fixture = Fixture::new();
     let (old, new) = (bytes(2_500_000, 1), bytes(2_500_000, 2));
     fixture.put("a", &old).unwrap();
@@ -109,7 +109,7 @@ fn whoever_reads_an_object_that_is_replaced_reads_it_to_the_end() {
     assert!(read(early, 0..u64::MAX).unwrap() == old);
     fixture.memory.advance(READERS_MS);
     assert_eq!(fixture.collect_garbage().chunks, 3);
-    // Never a mixture, whatever was cleaned up.
+    // After collection, the read fails instead of mixing old and new data.
     assert!(matches!(read(late, 0..u64::MAX), Err(ObjectError::Replaced)));
     assert!(fixture.get("a").unwrap() == new);
 }
@@ -133,10 +133,9 @@ fn collector_with_a_cursor_skips_tombstones_until_its_next_full_pass() {
     assert!(collect_after(GcGracePeriods::DEFAULT.recheck_ms_min).1 >= 2);
 }
 
-/// A user would have lost the object: a manifest that a stand-in kept comes home when its chunks are gone, and takes
-/// the place of a good one.
+/// If the chunks were deleted, a hinted manifest could arrive later and replace a good object with an unreadable one.
 #[test]
-fn chunks_stay_as_long_as_a_late_hint_may_bring_their_manifest() {
+fn chunks_are_kept_while_a_hint_may_deliver_their_manifest() {
     let fixture = Fixture::new();
     let (old, new) = (bytes(2_000_000, 1), bytes(3_000_000, 2));
     fixture.put("a", &old).unwrap();
@@ -160,7 +159,7 @@ fn chunks_stay_as_long_as_a_late_hint_may_bring_their_manifest() {
 }
 
 #[test]
-fn what_a_writer_leaves_that_is_gone_is_cleaned_up() {
+fn chunks_of_an_abandoned_upload_are_collected() {
     let fixture = Fixture::new();
     let torn = stream::iter([Ok(bytes(9_000_000, 1)), Err(io::Error::other("the cat pulled the plug"))]);
     let name = object_name("a");
@@ -183,11 +182,11 @@ fn what_a_writer_leaves_that_is_gone_is_cleaned_up() {
 }
 
 #[test]
-fn writer_that_was_taken_for_gone_is_not_told_that_its_object_is_stored() {
+fn put_fails_if_gc_has_abandoned_its_upload() {
     let fixture = Fixture::new();
     let memory = fixture.memory.clone();
     let gc = (fixture.objects.clone(), fixture.bucket.clone());
-    // It falls asleep once all has come.
+    // The writer stalls after it has received all bytes.
     let etag = move || {
         memory.advance(IDLE_WRITER_MS);
         assert_eq!(poll_once(gc.0.collect_garbage(&gc.1)).unwrap().abandoned, 1);
@@ -201,7 +200,7 @@ fn writer_that_was_taken_for_gone_is_not_told_that_its_object_is_stored() {
 }
 
 #[test]
-fn object_comes_in_parts_in_any_order_and_is_finished_once() {
+fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     let fixture = Fixture::new();
     let (name, min_size) = (object_name("a"), usize::try_from(PART_BYTES_MIN).unwrap());
     let id = poll_once(fixture.objects.create_upload(
@@ -242,7 +241,7 @@ fn object_comes_in_parts_in_any_order_and_is_finished_once() {
     assert_eq!(sizes, [&one, &two, &three].map(|part| part.len() as u64));
     assert!(fixture.get("a").unwrap() == [one, two, three].concat());
     assert_eq!(fixture.memory.count(CHUNKS), 5 + 6 + 1 + 6, "the attempt that was not chosen goes with the object");
-    // The answer was lost, and it is asked again.
+    // The client retries after losing the reply.
     assert_eq!(complete(&[(1, "one"), (2, "two"), (3, "three")]).unwrap().etag, "one-two-three");
     assert!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap().is_empty());
 
@@ -252,9 +251,9 @@ fn object_comes_in_parts_in_any_order_and_is_finished_once() {
     assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.object-parts")), (0, 0));
 }
 
-/// The 65th was told that the object is too large.
+/// Regression test: the 65th concurrent writer failed with a "too large" error.
 #[tokio::test]
-async fn more_writers_of_one_name_than_an_item_has_versions_are_all_served() {
+async fn concurrent_puts_beyond_the_sibling_limit_all_succeed() {
     let fixture = Fixture::new();
     fixture.memory.interleave(1);
     let (name, content) = (object_name("a"), bytes(9, 1));
@@ -266,9 +265,9 @@ async fn more_writers_of_one_name_than_an_item_has_versions_are_all_served() {
     }
 }
 
-/// Each wrote the record of the upload anew.
+/// Regression test: every part rewrote the upload record, which exceeded its sibling limit.
 #[tokio::test]
-async fn more_parts_than_an_item_has_versions_may_end_at_once() {
+async fn concurrent_parts_beyond_the_sibling_limit_all_succeed() {
     for idle_ms in [0, DAY] {
         let fixture = Fixture::new();
         let (name, content) = (object_name("a"), bytes(9, 1));
@@ -284,10 +283,9 @@ async fn more_parts_than_an_item_has_versions_may_end_at_once() {
     }
 }
 
-/// Whoever got no answer asks again while the first request is still carried out. The object was there, and the answer
-/// that there is no such upload.
+/// Regression test: a retry that overlapped the first request failed with `NoSuchUpload` although the object existed.
 #[tokio::test]
-async fn upload_that_is_finished_twice_at_once_is_an_object() {
+async fn concurrent_identical_completions_both_succeed() {
     let (fixture, name) = (Fixture::new(), object_name("a"));
     fixture.memory.interleave(4);
     for _ in 0..200 {
@@ -300,9 +298,9 @@ async fn upload_that_is_finished_twice_at_once_is_an_object() {
     }
 }
 
-/// Each deleted the part of the other as left out, and both wrote one list.
+/// Regression test: each completion deleted the other's part as unused, and both wrote their list to the same item.
 #[tokio::test]
-async fn upload_that_is_finished_with_two_lists_at_once_is_one_of_them_whole() {
+async fn concurrent_different_completions_leave_one_intact_object() {
     let (fixture, name) = (Fixture::new(), object_name("a"));
     fixture.memory.interleave(4);
     for _ in 0..50 {
@@ -327,9 +325,9 @@ async fn upload_that_is_finished_with_two_lists_at_once_is_one_of_them_whole() {
     }
 }
 
-/// Its writer was not told that it was finished, and might do so again while its chunks go.
+/// The client never learned that the completion succeeded, so it could retry while the chunks are being deleted.
 #[test]
-fn upload_that_can_still_be_finished_is_ended_before_it_is_collected() {
+fn completable_upload_is_aborted_before_its_chunks_are_collected() {
     let (fixture, name) = (Fixture::new(), object_name("a"));
     let id = poll_once(fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "")).unwrap();
     let (target, selected) = ((&fixture.bucket, &name, id), [PartSelection { number: 1, etag: None }]);
@@ -349,7 +347,7 @@ fn upload_that_can_still_be_finished_is_ended_before_it_is_collected() {
 }
 
 #[test]
-fn upload_in_parts_rests_for_days_and_not_for_ever() {
+fn multipart_upload_is_abandoned_only_after_its_idle_period() {
     let fixture = Fixture::new();
     let name = object_name("a");
     let begin =
@@ -375,7 +373,7 @@ fn upload_in_parts_rests_for_days_and_not_for_ever() {
 }
 
 #[test]
-fn bucket_is_deleted_when_it_is_empty_and_comes_back_with_an_object() {
+fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
     let fixture = Fixture::new();
     assert!(matches!(poll_once(fixture.objects.create_bucket(&fixture.bucket)), Err(ObjectError::BucketExists(_))));
     fixture.put("a", &bytes(9, 1)).unwrap();
@@ -384,7 +382,7 @@ fn bucket_is_deleted_when_it_is_empty_and_comes_back_with_an_object() {
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     assert!(matches!(fixture.put("a", &bytes(9, 1)), Err(ObjectError::NoSuchBucket(_))));
     assert!(poll_once(fixture.objects.buckets()).unwrap().is_empty());
-    // Somebody had found the bucket before it went, and was told that the object is stored.
+    // A writer found the bucket before the delete, and its put was acknowledged afterward.
     let manifest = manifest::Manifest {
         size: 1,
         etag: String::new(),
@@ -401,9 +399,9 @@ fn bucket_is_deleted_when_it_is_empty_and_comes_back_with_an_object() {
 }
 
 proptest! {
-    /// Against the names themselves, sorted and grouped by hand.
+    /// Compares the listing with a model that sorts and groups the names directly.
     #[test]
-    fn pages_of_a_listing_are_the_names_in_order(
+    fn paged_listing_returns_all_names_and_prefixes_in_order(
         names in prop::collection::btree_set("[ab/\u{fc}]{1,5}", 0..25),
         prefix in "[ab/]{0,2}",
         delimiter in prop_oneof![Just(""), Just("/"), Just("b/")],
@@ -429,7 +427,7 @@ proptest! {
             found.extend(page.objects.into_iter().map(|info| info.name));
             found_groups.extend(page.common_prefixes);
             let Some(next) = page.next else { break };
-            // By the cursor, or by the last name that was shown, as older programs go on.
+            // Continue from the cursor, or from the last returned name as older S3 clients do.
             options.from = if found.len() % 2 == 0 { next } else { options.start_after(&last.unwrap()) };
         }
         prop_assert_eq!(found, objects);

@@ -1,4 +1,4 @@
-//! Bugs that others met in the field, and the faults that SWIM and Lifeguard were made for.
+//! Tests for bugs reported in other gossip implementations, and for the faults that SWIM and Lifeguard address.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::membership::{MemberState, Membership, RECORD_BYTES_MAX};
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn calm_cluster_accuses_nobody_and_agrees() {
+fn healthy_cluster_has_no_suspicions_and_equal_digests() {
     let mut cluster = TestCluster::new(30);
     cluster.run(60 * SECOND);
     assert!(cluster.all_alive());
@@ -18,7 +18,7 @@ fn calm_cluster_accuses_nobody_and_agrees() {
 }
 
 #[test]
-fn dead_member_is_found_by_all_and_found_again_when_it_returns() {
+fn all_members_detect_a_crash_and_the_restart() {
     for members in [2, 3, 10, 40] {
         let mut cluster = TestCluster::new(members);
         cluster.run(5 * SECOND);
@@ -32,12 +32,13 @@ fn dead_member_is_found_by_all_and_found_again_when_it_returns() {
     }
 }
 
-/// hashicorp/memberlist#311: a node that came back with incarnation 1 stayed dead for those who held dead@100.
+/// hashicorp/memberlist#311: a node that restarted with incarnation 1 stayed dead on peers that had marked it dead at
+/// incarnation 100.
 #[test]
-fn mass_restart_heals_at_once() {
+fn cluster_converges_quickly_after_a_mass_restart() {
     let mut cluster = TestCluster::new(20);
     cluster.run(5 * SECOND);
-    // Half of the village is thrown off twenty times, so that the others hold high incarnations of it.
+    // Isolate half of the cluster 20 times, so that its members reach high incarnations.
     for _ in 0..20 {
         for me in 0..10 {
             cluster.set_isolated(me, true);
@@ -62,9 +63,9 @@ fn mass_restart_heals_at_once() {
     assert!(cluster.all_alive());
 }
 
-/// The same, with a generation that was not persisted: the accusation is sent back, and the node outbids it.
+/// A node restarts with an older boot generation. Peers send the accusation back, and the node supersedes it.
 #[test]
-fn forgotten_generation_is_outbid() {
+fn node_with_a_lost_generation_supersedes_its_old_version() {
     let mut cluster = TestCluster::new(10);
     cluster.run(5 * SECOND);
     cluster.stop(3);
@@ -78,7 +79,7 @@ fn forgotten_generation_is_outbid() {
     assert!(cluster.all_alive(), "{:?}", cluster.states_of(3));
 }
 
-/// caio/foca#25: two members accuse each other and answer each other's accusations for ever.
+/// caio/foca#25: two members accuse each other and reply to each other's accusations forever.
 #[test]
 fn mutual_accusations_end_and_traffic_stays_bounded() {
     let mut cluster = TestCluster::new(12);
@@ -86,18 +87,18 @@ fn mutual_accusations_end_and_traffic_stays_bounded() {
     for me in 0..12 {
         cluster.set_isolated(me, true);
     }
-    // Alone, a node doubts itself and takes its time.
+    // An isolated node's health score degrades, which slows its probes.
     cluster.run(400 * SECOND);
     for me in 0..12 {
         cluster.set_isolated(me, false);
     }
-    // Everybody holds everybody unreachable.
+    // Every member now considers all others unreachable.
     assert!((0..12).all(|of| cluster.all_report(of, MemberState::Unreachable)));
     let before = cluster.datagrams;
     cluster.run(40 * SECOND);
     assert!(cluster.all_alive());
     let healing = cluster.datagrams - before;
-    // A ping and an ack, three rounds of gossip to three, retries and comparisons: below 20 a member and second.
+    // Pings, acks, gossip rounds, retries and comparisons add up to fewer than 20 datagrams per member and second.
     assert!(healing < 12 * 40 * 20, "{healing} datagrams while healing");
     let before = cluster.datagrams;
     cluster.run(60 * SECOND);
@@ -107,7 +108,7 @@ fn mutual_accusations_end_and_traffic_stays_bounded() {
 
 /// quickwit-oss/chitchat#161: every restart left an entry in the digest, until it outgrew its packet.
 #[test]
-fn ten_thousand_boot_generations_leave_nothing_behind() {
+fn ten_thousand_restarts_do_not_grow_the_table() {
     let mut cluster = TestCluster::new(3);
     for generation in 2..10_002 {
         cluster.start(1, generation);
@@ -123,7 +124,7 @@ fn ten_thousand_boot_generations_leave_nothing_behind() {
 }
 
 #[test]
-fn one_way_link_accuses_nobody() {
+fn one_way_link_failure_causes_no_suspicion() {
     let mut cluster = TestCluster::new(10);
     cluster.run(5 * SECOND);
     cluster.blocked_links.insert((2, 5));
@@ -135,10 +136,10 @@ fn one_way_link_accuses_nobody() {
 }
 
 #[test]
-fn deaf_member_does_not_convict_the_others() {
+fn member_that_cannot_receive_gets_no_peer_marked_unreachable() {
     let mut cluster = TestCluster::new(20);
     cluster.run(5 * SECOND);
-    // It is heard and hears nothing: it accuses everybody, and everybody refutes.
+    // Member 4 can send but not receive. It accuses all others, and they refute.
     for other in (0..20).filter(|other| *other != 4) {
         cluster.blocked_links.insert((other, 4));
     }
@@ -154,7 +155,7 @@ fn deaf_member_does_not_convict_the_others() {
 }
 
 #[test]
-fn split_cluster_heals_by_itself_however_long_it_lasted() {
+fn cluster_converges_after_an_hour_long_network_partition() {
     let mut cluster = TestCluster::new(16);
     cluster.run(5 * SECOND);
     for left in 0..8 {
@@ -173,7 +174,7 @@ fn split_cluster_heals_by_itself_however_long_it_lasted() {
 }
 
 #[test]
-fn member_that_was_cut_off_does_not_take_the_others_down_when_it_returns() {
+fn returning_isolated_member_gets_no_peer_marked_unreachable() {
     let mut cluster = TestCluster::new(20);
     cluster.run(5 * SECOND);
     cluster.set_isolated(6, true);
@@ -189,13 +190,13 @@ fn member_that_was_cut_off_does_not_take_the_others_down_when_it_returns() {
 }
 
 #[test]
-fn sleeper_blames_itself() {
+fn paused_node_counts_a_stall_and_suspects_no_peer() {
     let mut cluster = TestCluster::new(10);
     cluster.run(5 * SECOND);
     let before = cluster.now;
     let mut paused_node = cluster.nodes.remove(&3).expect("a member");
     cluster.run(3 * SECOND);
-    // It wakes after an hour with nothing but its timers due.
+    // The node resumes after an hour, with all timers overdue and no input.
     let now = before.after(3_600 * SECOND);
     paused_node.handle_tick(now);
     assert_eq!(paused_node.counters().stalls, 1);
@@ -204,10 +205,10 @@ fn sleeper_blames_itself() {
 }
 
 #[test]
-fn rumour_that_missed_a_member_is_fetched() {
+fn update_missed_by_gossip_is_fetched() {
     let mut cluster = TestCluster::new(10);
     cluster.run(20 * SECOND);
-    // 9 hears nothing of it: it is cut off from gossip, not long enough to be accused for good.
+    // Member 9 is isolated long enough to miss the update, but not long enough to stay accused.
     cluster.stop(1);
     cluster.run(2 * SECOND);
     cluster.set_isolated(9, true);

@@ -1,4 +1,4 @@
-//! A village of machines under test: a queue of datagrams in virtual time, roads that can be closed.
+//! A test cluster of failure detectors, with virtual time and links that can be blocked.
 
 mod known_bugs;
 mod properties;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::{GossipOutput, MemberIds, MemberState, Membership, MembershipConfig, SyncTopic};
 use crate::types::{BootGeneration, Instant, NodeId};
 
-/// One way, every datagram.
+/// One-way latency of every datagram.
 const LATENCY: Duration = Duration::from_millis(1);
 
 pub(super) fn id(number: u64) -> NodeId {
@@ -29,7 +29,7 @@ pub(super) fn at(millis: u64) -> Instant {
     Instant::from_nanos(millis * 1_000_000)
 }
 
-/// A machine of a roster `0..members`, links up, what it said at its beginning drained.
+/// Creates a failure detector for the roster `0..members`, with all links up.
 pub(super) fn new_membership(me: u64, members: u64, now: Instant) -> Membership {
     let roster = MemberIds::new((0..members).map(id));
     let mut membership =
@@ -40,7 +40,7 @@ pub(super) fn new_membership(me: u64, members: u64, now: Instant) -> Membership 
     membership
 }
 
-/// What a machine wants to send.
+/// Drains the outputs of `membership` and returns the datagrams among them.
 pub(super) fn take_datagrams(membership: &mut Membership) -> Vec<(NodeId, Bytes)> {
     let outputs: Vec<_> = membership.drain().collect();
     let send = |output| match output {
@@ -50,16 +50,16 @@ pub(super) fn take_datagrams(membership: &mut Membership) -> Vec<(NodeId, Bytes)
     outputs.into_iter().filter_map(send).collect()
 }
 
-/// Machines and the roads between them.
+/// A set of failure detectors connected by a simulated network.
 pub(super) struct TestCluster {
     pub(super) now: Instant,
     pub(super) nodes: BTreeMap<u64, Membership>,
     members: u64,
     in_flight: BTreeMap<(Instant, u64), (u64, u64, Bytes)>,
     serial: u64,
-    /// Directed ways that lose everything.
+    /// Directed links that drop all datagrams.
     pub(super) blocked_links: BTreeSet<(u64, u64)>,
-    /// What each member came to believe of another, in order.
+    /// All state changes in order, as (observer, subject, new state).
     pub(super) changes: Vec<(u64, u64, MemberState)>,
     pub(super) datagrams: u64,
 }
@@ -82,7 +82,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Starts a member anew, all links up.
+    /// Starts or restarts a member, with all links up.
     pub(super) fn start(&mut self, me: u64, generation: u64) {
         let roster = MemberIds::new((0..self.members).map(id));
         let generation_of = BootGeneration::new(generation);
@@ -103,7 +103,7 @@ impl TestCluster {
         self.nodes.remove(&me);
     }
 
-    /// Closes (or opens) all roads in and out of a member.
+    /// Blocks or unblocks all links to and from a member.
     pub(super) fn set_isolated(&mut self, me: u64, cut: bool) {
         for other in (0..self.members).filter(|other| *other != me) {
             for way in [(me, other), (other, me)] {
@@ -176,7 +176,7 @@ impl TestCluster {
         }
     }
 
-    /// What each living member believes of one.
+    /// Returns the state of member `of` as seen by each other running member.
     pub(super) fn states_of(&self, of: u64) -> Vec<MemberState> {
         let others = self.nodes.iter().filter(|(me, _)| **me != of);
         others.map(|(_, membership)| membership.state(id(of)).expect("on the roster")).collect()

@@ -1,4 +1,4 @@
-//! Laws on random input: nothing that arrives stops the machine, and what is written is read back.
+//! Property tests: no input crashes the failure detector, and datagrams round-trip.
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -35,7 +35,7 @@ fn any_kind() -> impl Strategy<Value = MessageKind> {
 
 proptest! {
     #[test]
-    fn datagram_is_read_as_it_was_written(
+    fn datagram_round_trips(
         kind in any_kind(), sequence: u32, version in any_version(), digests: (u64, u64, u64),
         updates in vec(any_update(), 0..40)
     ) {
@@ -50,7 +50,7 @@ proptest! {
     }
 
     #[test]
-    fn cut_or_prolonged_datagram_is_refused_or_shorter(
+    fn truncated_or_oversized_datagram_is_rejected_or_loses_updates(
         version in any_version(), updates in vec(any_update(), 1..4), cut: u16
     ) {
         let mut builder = DatagramBuilder::new(MessageKind::Ping, 1, version, GossipDigests::default());
@@ -68,12 +68,12 @@ proptest! {
     }
 
     #[test]
-    fn garbage_neither_stops_the_machine_nor_grows_it(
+    fn random_bytes_cause_no_panic_or_growth(
         inputs in vec((0_u64..8, vec(any::<u8>(), 0..200), 0_u8..4), 1..60),
     ) {
         let mut membership = new_membership(0, 8, at(0));
         for (from, mut bytes, shape) in inputs {
-            // Half of them begin as a datagram does.
+            // Give half of the inputs a plausible format and kind.
             if shape > 1 && bytes.len() > 2 {
                 bytes[0] = 1;
                 bytes[1] = 1 + bytes[1] % 8;
@@ -89,7 +89,7 @@ proptest! {
     }
 
     #[test]
-    fn news_that_makes_sense_keeps_the_counts_right(
+    fn valid_updates_keep_the_gauges_consistent(
         inputs in vec((1_u64..8, any_kind(), 0_u32..6, any_version(), vec(any_update(), 0..6)), 1..60)
     ) {
         let mut membership = new_membership(0, 8, at(0));
@@ -101,7 +101,7 @@ proptest! {
             let before = membership.version(id(from));
             membership.handle_datagram(membership.next_deadline(), id(from), &builder.finish().into());
             membership.handle_tick(membership.next_deadline());
-            // A member's edition never falls, and ours is the newest there is of us.
+            // A member's version never decreases, and this node refutes every accusation.
             prop_assert!(membership.version(id(from)) >= before);
             prop_assert_eq!(membership.state(id(0)), Some(MemberState::Alive));
             let counted = membership.counters();

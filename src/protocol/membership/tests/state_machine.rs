@@ -1,4 +1,4 @@
-//! One machine: what it takes, what it ignores, what it answers.
+//! Tests of a single failure detector's reactions to its inputs.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ fn decoded(membership: &mut Membership) -> Vec<(u64, GossipMessage)> {
 }
 
 #[test]
-fn ping_is_answered_with_its_sequence() {
+fn ack_carries_the_sequence_of_the_ping() {
     let mut membership = new_membership(0, 3, at(0));
     membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Ping, 77, member_version(1, 0), &[]));
     let answers = decoded(&mut membership);
@@ -42,7 +42,7 @@ fn ping_is_answered_with_its_sequence() {
 }
 
 #[test]
-fn accusation_is_refuted_in_the_next_edition() {
+fn accusation_is_refuted_with_the_next_version() {
     let mut membership = new_membership(0, 3, at(0));
     let update = [suspect(0, member_version(1, 0), 2)];
     membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Ping, 1, member_version(1, 0), &update));
@@ -73,7 +73,7 @@ fn stale_suspicion_does_not_raise_incarnation() {
 }
 
 #[test]
-fn highest_incarnation_is_outbid_by_the_next_generation() {
+fn incarnation_overflow_increments_the_generation() {
     let mut membership = new_membership(0, 3, at(0));
     let update = [suspect(0, member_version(1, u32::MAX), 2)];
     membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &update));
@@ -105,7 +105,7 @@ fn own_id_as_sender_is_ignored() {
 }
 
 #[test]
-fn stale_alive_gets_the_accusation_back() {
+fn sender_with_an_accused_version_receives_the_accusation() {
     let mut membership = new_membership(0, 4, at(0));
     membership.handle_datagram(
         at(1),
@@ -125,7 +125,7 @@ fn stale_alive_gets_the_accusation_back() {
 fn ping_to_a_suspect_carries_the_suspicion_first() {
     let mut membership = new_membership(0, 2, at(0));
     membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[]));
-    // Silence: the first probe fails, the second pings a suspect.
+    // Without replies, the first probe fails and the second one pings a suspect.
     let mut pings = Vec::new();
     while membership.state(id(1)) != Some(MemberState::Unreachable) {
         let now = membership.next_deadline();
@@ -139,7 +139,7 @@ fn ping_to_a_suspect_carries_the_suspicion_first() {
 }
 
 #[test]
-fn first_contact_is_not_a_failed_probe() {
+fn link_being_established_is_not_a_failed_probe() {
     let roster = MemberIds::new((0..3).map(id));
     let limit = MembershipConfig::default().link_timeout;
     let mut membership =
@@ -150,7 +150,7 @@ fn first_contact_is_not_a_failed_probe() {
     assert_eq!(membership.counters().probes, 0);
     assert!(membership.counters().probes_deferred > 0);
     assert_eq!(membership.state(id(1)), Some(MemberState::Alive));
-    // Past its own limit a link that never came up is as good as silence.
+    // After `link_timeout`, a link that never came up counts as a failed probe.
     while membership.next_deadline() < at(0).after(limit + Duration::from_secs(60)) {
         membership.handle_tick(membership.next_deadline());
     }
@@ -158,7 +158,7 @@ fn first_contact_is_not_a_failed_probe() {
 }
 
 #[test]
-fn link_that_breaks_under_a_probe_ends_the_probe() {
+fn link_failure_cancels_the_probe_in_progress() {
     let mut membership = new_membership(0, 2, at(0));
     while membership.counters().probes == 0 {
         membership.handle_tick(membership.next_deadline());
@@ -174,7 +174,7 @@ fn link_that_breaks_under_a_probe_ends_the_probe() {
 }
 
 #[test]
-fn answered_request_replaces_a_probe() {
+fn rpc_reply_replaces_a_probe() {
     let mut membership = new_membership(0, 2, at(0));
     for _ in 0..100 {
         let now = membership.next_deadline();
@@ -187,7 +187,7 @@ fn answered_request_replaces_a_probe() {
 }
 
 #[test]
-fn helper_says_no_before_the_timeout_and_relays_an_answer() {
+fn relay_forwards_an_ack_or_nacks_before_the_timeout() {
     let mut membership = new_membership(0, 3, at(0));
     membership.handle_datagram(at(1), id(1), &datagram(MessageKind::PingReq(id(2)), 40, member_version(1, 0), &[]));
     membership.handle_datagram(at(1), id(1), &datagram(MessageKind::PingReq(id(2)), 41, member_version(1, 0), &[]));
@@ -214,7 +214,7 @@ fn helper_says_no_before_the_timeout_and_relays_an_answer() {
 }
 
 #[test]
-fn somebody_elses_answer_does_not_end_a_probe() {
+fn ack_with_wrong_sender_or_sequence_does_not_complete_a_probe() {
     let mut membership = new_membership(0, 3, at(0));
     let mut pinged = None;
     while pinged.is_none() {
@@ -248,7 +248,7 @@ fn differing_digests_are_fetched_at_most_once_an_interval() {
 }
 
 #[test]
-fn member_with_another_roster_or_layout_is_named_until_it_agrees() {
+fn member_with_different_metadata_is_listed_until_digests_match() {
     let mut membership = new_membership(0, 3, at(0));
     membership.set_digests(5, 6);
     let say = |roster, layout| {
@@ -265,19 +265,19 @@ fn member_with_another_roster_or_layout_is_named_until_it_agrees() {
         [(id(1), MetadataDigests { roster: 5, layout: 7 }), (id(2), MetadataDigests { roster: 4, layout: 6 })]
     );
     assert_eq!(membership.counters().differing_now, 2);
-    // One comes round; then this node does.
+    // First a peer adopts this node's digests, and then this node adopts those of the other peer.
     membership.handle_datagram(at(3), id(2), &say(5, 6));
     assert_eq!(membership.differing().count(), 1);
     membership.set_digests(5, 7);
     assert_eq!(membership.differing().count(), 0);
-    // A member that leaves the roster takes its difference along.
+    // A member that leaves the roster is no longer listed.
     membership.handle_datagram(at(4), id(2), &say(5, 6));
     membership.set_roster(at(5), MemberIds::new([0, 1].map(id)));
     assert_eq!(membership.counters().differing_now, 0);
 }
 
 #[test]
-fn comparison_is_answered_only_when_something_differs() {
+fn compare_gets_a_reply_only_when_digests_differ() {
     let mut membership = new_membership(0, 3, at(0));
     membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, member_version(1, 0), &[]));
     take_datagrams(&mut membership);
@@ -290,7 +290,7 @@ fn comparison_is_answered_only_when_something_differs() {
 }
 
 #[test]
-fn roster_keeps_what_is_believed_of_those_that_stay() {
+fn roster_change_keeps_the_state_of_remaining_members() {
     let mut membership = new_membership(3, 6, at(0));
     membership.handle_datagram(
         at(1),
@@ -305,7 +305,7 @@ fn roster_keeps_what_is_believed_of_those_that_stay() {
     while membership.state(id(5)) != Some(MemberState::Unreachable) {
         membership.handle_tick(membership.next_deadline());
     }
-    // Off the roster it is silent.
+    // A node that is not on the roster sends nothing.
     membership.set_roster(membership.next_deadline(), MemberIds::new([1, 5].map(id)));
     take_datagrams(&mut membership);
     for _ in 0..50 {
@@ -315,7 +315,7 @@ fn roster_keeps_what_is_believed_of_those_that_stay() {
 }
 
 #[test]
-fn table_of_a_member_that_was_cut_off_accuses_nobody() {
+fn accusations_in_the_table_of_an_isolated_member_are_ignored() {
     let mut cut_off = new_membership(1, 10, at(0));
     for other in (0..10).filter(|other| *other != 1) {
         cut_off.handle_link(at(0), id(other), false);
@@ -330,7 +330,7 @@ fn table_of_a_member_that_was_cut_off_accuses_nobody() {
 }
 
 #[test]
-fn verdict_in_a_fetched_table_begins_as_a_suspicion() {
+fn unreachable_member_in_a_fetched_table_starts_as_suspect() {
     let mut other = new_membership(1, 10, at(0));
     let unreachable_update =
         MemberUpdate { node: id(4), version: member_version(3, 3), state: MemberState::Unreachable, accuser: id(4) };
@@ -348,7 +348,7 @@ fn verdict_in_a_fetched_table_begins_as_a_suspicion() {
 }
 
 #[test]
-fn unreachable_member_is_retried_for_ever_with_capped_waits() {
+fn unreachable_member_is_retried_forever_with_capped_backoff() {
     let mut membership = new_membership(0, 2, at(0));
     let mut pings = Vec::new();
     while membership.next_deadline() < at(3_600_000) {
@@ -360,16 +360,16 @@ fn unreachable_member_is_retried_for_ever_with_capped_waits() {
             pings.push(now);
         }
     }
-    // Waits of 15 to 30 seconds in an hour.
+    // One ping every 15 to 30 seconds, for an hour.
     assert!((110..250).contains(&pings.len()), "{} pings", pings.len());
     let widest = pings.windows(2).map(|pair| pair[1].since(pair[0])).max().expect("some");
     assert!(widest <= MembershipConfig::default().retry_max + Duration::from_secs(1));
 }
 
-/// A suspect without a link cannot hear what it has to refute. Its link came up, and two seconds later the verdict: the
-/// shards of this node did not ask a member that answered.
+/// Regression test: a suspect without a link cannot receive the accusation. It was marked unreachable two seconds after
+/// its link came up, so the shards avoided a member that was responding.
 #[test]
-fn suspect_whose_link_comes_up_has_all_its_time_to_refute() {
+fn suspicion_timeout_restarts_when_the_link_comes_up() {
     let mut membership = new_membership(0, 3, at(0));
     membership.handle_link(at(1), id(1), false);
     membership.handle_datagram(
@@ -391,10 +391,10 @@ fn suspect_whose_link_comes_up_has_all_its_time_to_refute() {
     assert_eq!(membership.state(id(1)), Some(MemberState::Suspect));
 }
 
-/// A node that was away, or came back with another disk, answers before it has refuted anything. Until it had, the
-/// shards of this node did not ask it.
+/// Regression test: a node that returns, possibly with a new disk, responds before it has refuted anything. The shards
+/// avoided it until it had.
 #[test]
-fn unreachable_member_whose_link_comes_up_is_asked_at_once_and_has_time_to_refute() {
+fn unreachable_member_becomes_suspect_and_is_pinged_on_link_up() {
     let mut membership = new_membership(0, 3, at(0));
     let unreachable_update =
         MemberUpdate { node: id(1), version: member_version(5, 3), state: MemberState::Unreachable, accuser: id(2) };
@@ -416,7 +416,7 @@ fn unreachable_member_whose_link_comes_up_is_asked_at_once_and_has_time_to_refut
     assert_eq!((*to, ping.kind), (id(1), MessageKind::Ping));
     let accused = |update: &MemberUpdate| update.node == id(1) && update.version == member_version(5, 3);
     assert!(ping.updates.first().is_some_and(accused), "it can refute: {ping:?}");
-    // Who is silent over the new link is unreachable again.
+    // A member that does not respond over the new link becomes unreachable again.
     let mut ticks = 0;
     while membership.state(id(1)) == Some(MemberState::Suspect) {
         ticks += 1;
@@ -427,7 +427,7 @@ fn unreachable_member_whose_link_comes_up_is_asked_at_once_and_has_time_to_refut
 }
 
 #[test]
-fn datagram_full_of_news_stays_within_its_bound() {
+fn datagram_full_of_updates_stays_within_the_size_limit() {
     let mut membership = new_membership(0, 1_000, at(0));
     let update: Vec<_> = (2..900).map(|node| suspect(node, member_version(1, 1), 1)).collect();
     for update in update.chunks(20) {

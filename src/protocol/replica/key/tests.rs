@@ -1,4 +1,4 @@
-//! The bytes of item keys: golden vectors, and the laws of their order.
+//! Golden vectors and ordering properties of item keys.
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -12,12 +12,12 @@ fn item_key(hash: u64, table: &str, key: &[u8], sort: &[u8]) -> ItemKey {
     ItemKey::new(&address, KeyHash::from_bits(hash))
 }
 
-/// Bytes that are mostly those with a meaning to `escape`.
+/// Generates byte strings biased toward the bytes that matter to `escape`.
 fn escape_heavy_bytes(lengths: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
     vec(prop_oneof![4 => prop::sample::select(vec![0_u8, 1, 0xfe, 0xff]), 1 => any::<u8>()], lengths)
 }
 
-/// On the disk of every node: a change of these is a new format.
+/// These keys are stored on disk, so changing them requires a new format version.
 #[test]
 fn golden_vectors() {
     let cases: [(ItemKey, &[u8]); 4] = [
@@ -47,7 +47,7 @@ fn longest_key_is_within_its_bound() {
 }
 
 #[test]
-fn bytes_that_are_no_key_are_refused() {
+fn malformed_item_keys_are_rejected() {
     let good = item_key(7, "t", b"k", b"s").as_bytes().clone();
     for cut in 0..good.len() {
         assert_eq!(ItemKey::from_bytes(good.slice(..cut)), None, "cut at {cut}");
@@ -86,7 +86,7 @@ proptest! {
     }
 
     #[test]
-    fn address_and_hash_come_back(
+    fn item_key_round_trips_address_and_hash(
         table in "[a-z0-9._-]{1,64}",
         key in escape_heavy_bytes(1..40),
         sort in escape_heavy_bytes(0..40),
@@ -104,14 +104,14 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_refused_or_read_as_they_are(
+    fn arbitrary_bytes_are_rejected_or_a_canonical_key(
         head in prop::option::of(Just(b"\x01\0\0\0\0\0\0\0\x09t\0k".to_vec())),
         tail in escape_heavy_bytes(0..24),
     ) {
         let bytes: Bytes = [head.unwrap_or_default(), tail].concat().into();
         if let Some(key) = ItemKey::from_bytes(bytes.clone()) {
             let (hash, address) = key.parts().unwrap();
-            // One spelling for each key: what is read is what would be written.
+            // Each key has exactly one encoding.
             prop_assert_eq!(ItemKey::new(&address, hash), key);
         }
     }

@@ -1,4 +1,4 @@
-//! Layouts from elsewhere.
+//! Tests of layout encoding, validation and merging.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ fn first_record() -> LayoutRecord {
     Layout::initial(&roster(&[(1, 1), (2, 0), (1, 2)]), parameters(2, 2)).unwrap().record
 }
 
-/// The second layout of a cluster: everything that the first does not have is in it.
+/// Returns a second layout that sets every field that a first layout leaves empty.
 fn second_record() -> LayoutRecord {
     let first = Layout::from(first_record());
     LayoutRecord {
@@ -29,7 +29,7 @@ fn error_after(change: impl FnOnce(&mut LayoutRecord)) -> String {
 }
 
 #[test]
-fn a_record_carries_the_whole_layout() {
+fn layout_round_trips() {
     for layout_record in [first_record(), second_record()] {
         let layout = Layout::from(layout_record);
         assert_eq!(Layout::from_record(&layout.to_record()).unwrap(), layout);
@@ -47,7 +47,7 @@ fn golden_bytes_pin_the_record() {
 }
 
 #[test]
-fn a_layout_is_named_by_all_of_it_but_its_author() {
+fn layout_id_covers_every_field_except_the_author() {
     let others: [fn(&mut LayoutRecord); 8] = [
         |layout_record| layout_record.number = 3,
         |layout_record| layout_record.parent = LayoutId::new(1, 9),
@@ -69,11 +69,11 @@ fn a_layout_is_named_by_all_of_it_but_its_author() {
     assert_eq!(LayoutRecord { author: "bob".to_owned(), ..second_record() }.id(), second_record().id());
 }
 
-/// Words of the refusal, and the change that is refused.
+/// A part of the expected error message, and the change that makes the layout invalid.
 type RejectionCase = (&'static str, fn(&mut LayoutRecord));
 
 #[test]
-fn a_layout_that_cannot_be_followed_is_refused() {
+fn invalid_layout_is_rejected_with_the_reason() {
     let cases: [RejectionCase; 13] = [
         ("3 partitions", |layout_record| layout_record.parameters.partitions = 3),
         ("0 replicas", |layout_record| layout_record.parameters.replicas = 0),
@@ -104,7 +104,7 @@ fn resolve_accepts_only_a_record_that_matches_its_message() {
     let roster = roster(&[(1, 1), (2, 0), (1, 2)]);
     let (first, parameters) = (Layout::from(first_record()), parameters(2, 2));
     assert_eq!(Layout::resolve(first.id(), &first.to_record(), &roster, parameters).unwrap(), first);
-    // No plan gives these owners: what is shown is followed all the same.
+    // A valid layout is accepted even if the planner would never produce it.
     let mut layout_record = first_record();
     layout_record.owners = [0, 1].repeat(4);
     let other = Layout::from(layout_record);
@@ -120,7 +120,7 @@ fn resolve_accepts_only_a_record_that_matches_its_message() {
 }
 
 #[test]
-fn a_change_is_paused_resumed_and_undone_by_layouts_after_it() {
+fn pause_resume_and_undo_each_create_a_successor_layout() {
     let first = Layout::from(first_record());
     let layout_nodes = first.layout_nodes()[..2].to_vec();
     let removal = first.nodes()[2];
@@ -139,12 +139,12 @@ fn a_change_is_paused_resumed_and_undone_by_layouts_after_it() {
     for layout in [change, paused, resumed, undone] {
         assert_eq!(Layout::from_record(&layout.to_record()), Ok(layout));
     }
-    // Nobody owns partitions and leaves.
+    // A node cannot be both an owner and leaving.
     assert_eq!(first.next(first.layout_nodes().to_vec(), vec![removal], ""), Err(LayoutError::Leaving));
     assert_eq!(first.next(Vec::new(), Vec::new(), ""), Err(LayoutError::Nodes { owning: 0, leaving: 0 }));
 }
 
-/// Layouts of two forks, one of them made by two.
+/// Generates concurrent layouts, including ones that differ only in their author.
 fn any_layout() -> impl Strategy<Value = Layout> {
     (1_u32..3, any::<bool>(), "[ab]").prop_map(|(number, paused, author)| {
         let parent = LayoutId::new(number, 0);
@@ -163,7 +163,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_are_taken_for_a_layout_that_are_none(
+    fn mutated_or_truncated_record_never_decodes_to_another_layout(
         at in any::<prop::sample::Index>(),
         byte in any::<u8>(),
         cut in any::<prop::sample::Index>(),

@@ -1,4 +1,4 @@
-//! Laws of the register.
+//! Tests of member registry merging and encoding.
 
 use proptest::prelude::*;
 
@@ -37,7 +37,7 @@ fn any_registry() -> impl Strategy<Value = MemberRegistry> {
 
 proptest! {
     #[test]
-    fn registers_join_as_a_semilattice(a in any_registry(), b in any_registry(), c in any_registry()) {
+    fn registries_join_as_a_semilattice(a in any_registry(), b in any_registry(), c in any_registry()) {
         let join = |a: &MemberRegistry, b: &MemberRegistry| a.clone().join(b.clone());
         prop_assert_eq!(join(&a, &a), a.clone());
         prop_assert_eq!(join(&a, &b), join(&b, &a));
@@ -47,7 +47,7 @@ proptest! {
     }
 
     #[test]
-    fn a_register_comes_back_as_it_went(registry in any_registry()) {
+    fn registry_round_trips(registry in any_registry()) {
         let record = registry.to_record();
         prop_assert!(MemberRegistry::from_record(&record[..record.len() - 1]).is_err());
         prop_assert_eq!(MemberRegistry::from_record(&record), Ok(registry));
@@ -55,7 +55,7 @@ proptest! {
 }
 
 #[test]
-fn a_member_is_what_the_greatest_layout_says() {
+fn member_entry_from_the_newest_layout_wins() {
     let (old, new) = (registry_of(1, vec![member(1, 7000), member(2, 7001)]), registry_of(2, vec![member(1, 9000)]));
     for registry in [old.clone().join(new.clone()), new.join(old)] {
         let ports: Vec<u16> = registry.members().map(|member| member.address.port()).collect();
@@ -64,21 +64,21 @@ fn a_member_is_what_the_greatest_layout_says() {
 }
 
 #[test]
-fn gone_is_for_ever() {
+fn removal_survives_every_registry_merge() {
     let node = NodeId::new(1);
     let both = registry_of(1, vec![member(1, 7000), member(2, 7001)]);
     let by_admin =
         both.clone().with_removal(node, Removal { by: RemovedBy::Admin("alice".to_owned()), accept_loss: true });
-    // A later layout that names the node does not bring it back.
+    // A later layout that lists the node does not undo its removal.
     let named_again = by_admin.join(registry_of(9, vec![member(1, 7000)])).join(both);
     assert_eq!(named_again.members().map(|member| member.id).collect::<Vec<_>>(), [NodeId::new(2)]);
-    // It came back for long enough to give everything away.
+    // The node came back for long enough to hand over its data.
     let by_itself = named_again.with_removal(node, Removal { by: RemovedBy::Itself, accept_loss: false });
     assert_eq!(by_itself.removal(node), Some(&Removal { by: RemovedBy::Itself, accept_loss: true }));
 }
 
 #[test]
-fn a_register_that_is_none_is_refused() {
+fn invalid_registry_is_rejected() {
     let refused = |registry: &MemberRegistry| MemberRegistry::from_record(&registry.to_record()).unwrap_err();
     let nameless = Member { name: String::new(), ..member(1, 7000) };
     let listed = |node: u128, member| MemberRegistry {
@@ -96,8 +96,8 @@ fn a_register_that_is_none_is_refused() {
 fn golden_bytes_pin_the_record() {
     let removal = Removal { by: RemovedBy::Admin("al".to_owned()), accept_loss: true };
     let registry = registry_of(1, vec![member(1, 7000)]).with_removal(NodeId::new(2), removal);
-    // format | 1 member: node 1 | layout 1, hash 0 | node 1, "n1", no zone, weight 1, IPv4 127.0.0.1:7000
-    //        | 1 gone: node 2 | by an administrator, "al" | loss accepted
+    // Fields: format | 1 member: node 1 | layout 1, hash 0 | node 1, "n1", no zone, weight 1, IPv4 127.0.0.1:7000 | 1
+    // removal: node 2 | by administrator "al" | loss accepted
     let expected =
         [&[1, 1, 1, 1, 0, 1, 2, b'n', b'1', 0, 1, 0, 127, 0, 0, 1, 0xd8, 0x36][..], &[1, 2, 0, 2, b'a', b'l', 1]];
     assert_eq!(registry.to_record(), expected.concat());

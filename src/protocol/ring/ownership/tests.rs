@@ -1,4 +1,4 @@
-//! One partition's move, step by step; and every order of steps in small clusters (`model`).
+//! Step-by-step tests of one partition's move. The `model` module explores the interleavings in small clusters.
 
 mod model;
 
@@ -17,11 +17,11 @@ fn set_of(layout: u32, owners: &[u128]) -> ReplicaSet {
     ReplicaSet { layout: LayoutId::new(layout, 7), owners: owners.iter().copied().map(node).collect() }
 }
 
-/// Nodes that do what their steps say, and hear what others say at once; who is away does and hears nothing.
+/// A set of `Ownership` state machines with immediate message delivery. Offline nodes neither act nor receive.
 struct TestCluster {
     nodes: BTreeMap<NodeId, Ownership>,
     offline: BTreeSet<NodeId>,
-    /// Those who are away have been so for a minute.
+    /// Whether the offline nodes have been unreachable for a minute.
     absent: bool,
     registry: MemberRegistry,
 }
@@ -53,7 +53,7 @@ impl TestCluster {
         self.registry = std::mem::take(&mut self.registry).with_removal(node(number), removal);
     }
 
-    /// Carries out the first step that changes something. None when there is none.
+    /// Performs and returns the first action that changes any node's state, or returns `None` if there is none.
     fn step(&mut self) -> Option<(NodeId, Action)> {
         let here: Vec<NodeId> = self.nodes.keys().copied().filter(|node| !self.offline.contains(node)).collect();
         for me in here {
@@ -99,7 +99,7 @@ impl TestCluster {
         }
     }
 
-    /// Until nothing changes any more.
+    /// Performs actions until no node's state changes.
     fn run_until_stable(&mut self) {
         for _ in 0..1_000 {
             if self.step().is_none() {
@@ -121,7 +121,7 @@ impl TestCluster {
 use ReplicaRole::{Joining, Learner, Leaving, NotOwner, Owner};
 
 #[test]
-fn owner_is_replaced_by_way_of_guest_and_joint_crews() {
+fn replacement_node_becomes_learner_then_joining_then_owner() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     assert_eq!(cluster.step(), None, "nothing is wanted but what is");
     cluster.set_desired(&set_of(2, &[1, 2, 4]));
@@ -142,7 +142,7 @@ fn owner_is_replaced_by_way_of_guest_and_joint_crews() {
 }
 
 #[test]
-fn partition_whose_owners_stay_keeps_its_holding_and_its_name() {
+fn partition_with_unchanged_owners_keeps_its_config_id() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     cluster.set_desired(&set_of(2, &[1, 2, 3]));
     assert_eq!(cluster.step(), None);
@@ -150,7 +150,7 @@ fn partition_whose_owners_stay_keeps_its_holding_and_its_name() {
 }
 
 #[test]
-fn one_absent_owner_does_not_stop_the_others() {
+fn move_completes_with_one_owner_unreachable() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     cluster.offline.insert(node(3));
     cluster.set_desired(&set_of(2, &[1, 2, 4]));
@@ -159,7 +159,7 @@ fn one_absent_owner_does_not_stop_the_others() {
     cluster.absent = true;
     cluster.run_until_stable();
     assert_eq!(cluster.roles()[3], Owner);
-    // It comes back, learns what it missed, gives what it has, and goes.
+    // The old owner returns, learns the new configuration, hands over its copy and drops it.
     cluster.offline.clear();
     cluster.nodes.get_mut(&node(3)).unwrap().handle_config(&ReplicaConfig::new(set_of(2, &[1, 2, 4])));
     cluster.run_until_stable();
@@ -167,7 +167,7 @@ fn one_absent_owner_does_not_stop_the_others() {
 }
 
 #[test]
-fn two_absent_owners_of_three_stop_it_until_their_loss_is_accepted() {
+fn two_dead_owners_block_a_move_until_loss_is_accepted() {
     let mut cluster = TestCluster::new(5, &set_of(1, &[1, 2, 3]));
     (cluster.offline, cluster.absent) = (BTreeSet::from([node(2), node(3)]), true);
     cluster.set_desired(&set_of(2, &[1, 4, 5]));
@@ -182,7 +182,7 @@ fn two_absent_owners_of_three_stop_it_until_their_loss_is_accepted() {
 }
 
 #[test]
-fn move_that_is_undone_in_the_middle_ends_where_it_began() {
+fn undo_during_a_move_restores_the_original_owners() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     cluster.set_desired(&set_of(2, &[1, 2, 4]));
     while cluster.roles()[3] != Joining {
@@ -194,10 +194,10 @@ fn move_that_is_undone_in_the_middle_ends_where_it_began() {
     assert!(cluster.nodes.values().all(|ownership| *ownership.config() == ReplicaConfig::new(set_of(3, &[1, 2, 3]))));
 }
 
-/// A node leaves while somebody who has not heard of it opens a crew of that node alone. Settled, the crew had nobody,
-/// and the only copy was dropped (seed 412112839797951).
+/// Regression test for seed 412112839797951: a node left while an owner that was unaware of this added a pending set of
+/// only that node. The set was promoted, and the only copy was dropped.
 #[test]
-fn crew_of_those_who_have_left_does_not_settle_and_the_next_one_takes_over() {
+fn pending_set_of_removed_nodes_is_superseded_not_promoted() {
     let mut cluster = TestCluster::new(3, &set_of(1, &[1]));
     let pending = ReplicaConfig::new(set_of(1, &[1])).with_pending(set_of(2, &[2])).expect("the first that is open");
     cluster.nodes.values_mut().for_each(|ownership| ownership.adopt(pending.clone()));
@@ -211,9 +211,9 @@ fn crew_of_those_who_have_left_does_not_settle_and_the_next_one_takes_over() {
     assert_eq!(cluster.config(3), &ReplicaConfig::new(set_of(3, &[3])));
 }
 
-/// A newcomer that may have lost something does not count itself: where its crew needs it, the crew waits.
+/// An unverified new owner does not count itself, so a set that needs it for a quorum must wait.
 #[test]
-fn crew_does_not_settle_on_a_newcomer_that_lost_its_disk() {
+fn promotion_waits_for_a_new_owner_that_lost_its_disk() {
     let mut cluster = TestCluster::new(2, &set_of(1, &[1]));
     cluster.set_desired(&set_of(2, &[1, 2]));
     while cluster.roles()[1] != Joining {
@@ -227,10 +227,10 @@ fn crew_does_not_settle_on_a_newcomer_that_lost_its_disk() {
     assert_eq!(cluster.roles(), [Owner, Owner]);
 }
 
-/// The disk of a newcomer is new, and in doubt until all members have vouched for it. One that is away for a week never
-/// does, and nothing moved for so long.
+/// Regression test: a new node is unverified until all members have confirmed its disk epoch, so one member that was
+/// down blocked every move.
 #[test]
-fn newcomer_in_doubt_takes_over_where_enough_others_took_part() {
+fn unverified_new_owner_is_promoted_if_enough_others_took_part() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     (cluster.offline, cluster.absent) = (BTreeSet::from([node(3)]), true);
     cluster.nodes.get_mut(&node(4)).unwrap().set_unverified(true);
@@ -239,9 +239,10 @@ fn newcomer_in_doubt_takes_over_where_enough_others_took_part() {
     assert_eq!(cluster.config(4), &ReplicaConfig::new(set_of(2, &[1, 2, 4])));
 }
 
-/// Only settled owners open a crew, and all of them have burned down: the partition stayed without owners for ever.
+/// Regression test: only current owners could add a pending set, so a partition whose owners were all dead never got
+/// new ones.
 #[test]
-fn partition_whose_owners_are_all_gone_begins_anew_once_that_is_accepted() {
+fn orphaned_partition_gets_new_owners_once_loss_is_accepted() {
     let mut cluster = TestCluster::new(3, &set_of(1, &[1]));
     cluster.offline.insert(node(1));
     cluster.declare_dead(1, false);
@@ -253,9 +254,9 @@ fn partition_whose_owners_are_all_gone_begins_anew_once_that_is_accepted() {
     assert_eq!(cluster.config(3), &ReplicaConfig::new(set_of(2, &[2, 3])));
 }
 
-/// Whoever was to have the partition burns down before it was compared with the one that gives it away.
+/// The new owner dies before its final exchange with the leaving node.
 #[test]
-fn last_copy_is_not_dropped_when_its_new_owner_is_gone() {
+fn last_copy_is_kept_when_the_new_owner_is_removed() {
     let mut cluster = TestCluster::new(3, &set_of(1, &[1]));
     let moved = ReplicaConfig::new(set_of(2, &[2]));
     cluster.nodes.values_mut().for_each(|ownership| ownership.adopt(moved.clone()));
@@ -268,9 +269,10 @@ fn last_copy_is_not_dropped_when_its_new_owner_is_gone() {
     assert_eq!((cluster.roles()[0], cluster.roles()[2]), (NotOwner, Owner), "it has given what it had");
 }
 
-/// Seed 9200000887. To who has missed a move, the way back is only another order of the owners that it knows.
+/// Regression test for seed 9200000887. To an owner that missed a move, its reversal looks like a reordering of the
+/// known owners.
 #[test]
-fn owner_that_missed_a_move_does_not_settle_the_way_back_alone() {
+fn owner_that_missed_a_move_cannot_promote_its_reversal_alone() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     (cluster.offline, cluster.absent) = (BTreeSet::from([node(3)]), true);
     cluster.set_desired(&set_of(2, &[1, 2, 4]));
@@ -286,7 +288,7 @@ fn owner_that_missed_a_move_does_not_settle_the_way_back_alone() {
 }
 
 #[test]
-fn another_order_of_the_same_owners_does_not_wait_for_one_that_is_absent() {
+fn reordering_owners_does_not_wait_for_an_unreachable_one() {
     let mut cluster = TestCluster::new(3, &set_of(1, &[1, 2, 3]));
     (cluster.offline, cluster.absent) = (BTreeSet::from([node(3)]), true);
     cluster.set_desired(&set_of(2, &[2, 1, 3]));
@@ -294,9 +296,9 @@ fn another_order_of_the_same_owners_does_not_wait_for_one_that_is_absent() {
     assert_eq!(cluster.config(1), &ReplicaConfig::new(set_of(2, &[2, 1, 3])));
 }
 
-/// No third crew is opened beside two, and neither of these could ever settle.
+/// The limit of two pending sets must not apply when neither of them can ever be promoted.
 #[test]
-fn two_newcomers_that_burn_down_one_after_the_other_do_not_stop_the_third() {
+fn two_dead_pending_sets_do_not_block_a_third() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1]));
     let pending = cluster.config(1).with_pending(set_of(2, &[2])).unwrap().with_pending(set_of(3, &[3])).unwrap();
     cluster.nodes.values_mut().for_each(|ownership| ownership.adopt(pending.clone()));
@@ -308,10 +310,10 @@ fn two_newcomers_that_burn_down_one_after_the_other_do_not_stop_the_third() {
 }
 
 proptest! {
-    /// Whatever is wanted, by one administrator after the other and told at any time, it is had in the end, and nobody
-    /// else keeps a copy.
+    /// After any sequence of layout changes with any timing, the last layout's nodes own the partition, and no other
+    /// node keeps a copy.
     #[test]
-    fn what_is_wanted_last_is_had_in_the_end(
+    fn ownership_converges_to_the_last_layout(
         changes in prop::collection::vec((prop::sample::subsequence(vec![1, 2, 3, 4, 5, 6], 1..=4), 0..40_u8), 1..5),
     ) {
         let mut cluster = TestCluster::new(6, &set_of(1, &[1, 2, 3]));

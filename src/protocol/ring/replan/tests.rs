@@ -1,4 +1,4 @@
-//! Laws of changes, and the fewest moves by another way: a flow that knows nothing of chains.
+//! Tests of layout changes. An independent minimum-cost flow solver checks that the number of moves is minimal.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::*;
 use crate::ring::Layout;
 use crate::types::NodeId;
 
-/// A node by id, weight and zone; zone 0 is none.
+/// A node's ID, weight and zone. Zone 0 means no zone.
 type Node = (u16, u32, u8);
 
 fn to_layout_nodes(nodes: &[Node]) -> Vec<LayoutNode> {
@@ -24,7 +24,6 @@ fn to_layout_nodes(nodes: &[Node]) -> Vec<LayoutNode> {
     layout_nodes
 }
 
-/// A first layout of some nodes.
 fn initial_layout(nodes: &[Node], bits: u32, replicas: u8) -> Layout {
     let member = |(at, layout_node): (u16, LayoutNode)| Member {
         id: layout_node.node,
@@ -50,7 +49,7 @@ fn zone_count(layout_nodes: &[LayoutNode]) -> usize {
     zones_of(layout_nodes).into_iter().collect::<BTreeSet<_>>().len()
 }
 
-/// Nodes of a cluster, and what becomes of them.
+/// Generates the initial nodes, the nodes after each change, and the replication factor.
 fn changes() -> impl Strategy<Value = (Vec<Node>, Vec<Vec<Node>>, u8)> {
     let nodes = |least| {
         prop::collection::btree_map(0_u16..9, (1_u32..6, 0_u8..4), least..8)
@@ -83,13 +82,13 @@ proptest! {
     }
 
     #[test]
-    fn zones_as_far_as_they_go((founders, changes, replicas) in changes(), bits in 0_u32..8) {
+    fn replicas_span_as_many_zones_as_possible((founders, changes, replicas) in changes(), bits in 0_u32..8) {
         let mut now = initial_layout(&founders, bits, replicas);
         for nodes in changes {
             now = change(&now, &nodes);
             let layout_nodes = to_layout_nodes(&nodes);
             let zones = zones_of(&layout_nodes);
-            // A crew has N owners, or all nodes while there are fewer.
+            // A replica set has N owners, or all nodes if there are fewer.
             prop_assert_eq!(now.replica_set_size(), nodes.len().min(usize::from(replicas)));
             for at in now.partitions() {
                 let used: BTreeSet<_> = now.owner_indices(at).iter().map(|at| zones[usize::from(*at)]).collect();
@@ -107,7 +106,7 @@ proptest! {
         let now = initial_layout(&(0..).zip(&founders).map(node).collect::<Vec<_>>(), 8, 3);
         let next = change(&now, &(1..).zip(&weights).map(node).collect::<Vec<_>>());
         let total: u32 = weights.iter().sum();
-        // Nobody owns a partition twice: what a heavy node cannot take is the others', in proportion.
+        // Skip cases in which a heavy node's share is capped because it cannot own a partition twice.
         prop_assume!(weights.iter().all(|weight| 3 * weight <= total));
         for (node, weight) in next.nodes().iter().zip(weights) {
             let held = u32::try_from(next.owned_by(*node).count()).unwrap();
@@ -120,19 +119,19 @@ proptest! {
 }
 
 #[test]
-fn what_a_dead_node_had_is_shared_by_all_others() {
+fn replicas_of_a_removed_node_spread_evenly_over_the_rest() {
     let nodes: Vec<Node> = (0..10).map(|id| (id, 1, 0)).collect();
     let now = change(&change(&initial_layout(&nodes[..3], 10, 3), &nodes[..7]), &nodes);
     let next = change(&now, &nodes[1..]);
     for node in next.nodes() {
         let taken = next.owned_by(*node).filter(|at| !now.is_owner(*at, *node)).count();
-        // 307 or 308 copies, among nine.
+        // Nine nodes take over 307 or 308 replicas.
         assert!((33..=36).contains(&taken), "{node} takes {taken}");
     }
 }
 
 #[test]
-fn any_two_nodes_share_about_as_many_partitions() {
+fn all_node_pairs_share_a_similar_number_of_partitions() {
     let nodes: Vec<Node> = (0..10).map(|id| (id, 1, 0)).collect();
     let mut now = initial_layout(&nodes[..3], 10, 3);
     for count in [4, 5, 10] {
@@ -161,8 +160,8 @@ fn a_cluster_grows_from_one_node_to_three_copies_and_back() {
     assert_eq!((four.replica_set_size(), moves(&three, &four)), (3, 48));
 }
 
-/// The fewest moves as a flow of minimal cost from partitions through their zones to nodes: the textbook's algorithm,
-/// one unit at a time.
+/// A reference solver for the fewest moves: a textbook minimum-cost flow from partitions through zones to nodes,
+/// augmented one unit at a time.
 mod flow {
     use super::*;
 
@@ -172,7 +171,7 @@ mod flow {
         cost: i64,
     }
 
-    /// Edges lie in pairs: each is followed by its way back.
+    /// A flow network in which each edge is followed by its reverse edge.
     #[derive(Default)]
     struct Network {
         edges: Vec<Edge>,
@@ -192,7 +191,7 @@ mod flow {
             self.from.extend([from, to]);
         }
 
-        /// Sends as much as can be sent, as cheaply as can be.
+        /// Returns the cost of a minimum-cost maximum flow from `source` to `sink`.
         fn cost(&mut self, source: usize, sink: usize) -> i64 {
             let mut total = 0;
             loop {
@@ -222,7 +221,7 @@ mod flow {
         }
     }
 
-    /// Dearer than all copies together: what a node must have is filled first.
+    /// A reward that outweighs all moves together, so that minimum shares are filled first.
     const NEEDED: i64 = -1_000_000;
 
     pub(super) fn fewest_moves(now: &Layout, layout_nodes: &[LayoutNode]) -> usize {

@@ -1,11 +1,11 @@
-//! Laws of holdings.
+//! Tests of replica configuration merging, IDs and encoding.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::ring::{LayoutNode, Member, RingParameters, Roster};
 
-/// One layout has one crew for a partition: all of it follows from its number and which of two forks it is in.
+/// Returns a replica set determined by the layout's number and fork, because a layout has only one set per partition.
 fn replica_set(number: u32, fork: u8) -> ReplicaSet {
     let owners = (0..3).map(|slot| NodeId::new(u128::from(number * 5 + u32::from(fork)) + slot)).collect();
     ReplicaSet { layout: LayoutId::new(number, u128::from(fork) << 100), owners }
@@ -27,31 +27,31 @@ fn any_config() -> impl Strategy<Value = ReplicaConfig> {
 
 proptest! {
     #[test]
-    fn holdings_join_as_a_semilattice(a in any_config(), b in any_config(), c in any_config()) {
+    fn replica_configs_join_as_a_semilattice(a in any_config(), b in any_config(), c in any_config()) {
         let join = |a: &ReplicaConfig, b: &ReplicaConfig| a.clone().join(b.clone());
         prop_assert_eq!(join(&a, &a), a.clone());
         prop_assert_eq!(join(&a, &b), join(&b, &a));
         prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
-        // What follows is above what was: whoever joins it later learns of it.
+        // A successor configuration must win a merge with its predecessor.
         for next in [a.with_pending(replica_set(9, 0)), a.with_newest_promoted()].into_iter().flatten() {
             prop_assert_eq!(join(&a, &next), next);
         }
     }
 
     #[test]
-    fn names_differ_when_holdings_do(a in any_config(), b in any_config()) {
+    fn config_ids_are_equal_only_for_equal_configs(a in any_config(), b in any_config()) {
         prop_assert_eq!(a.id() == b.id(), a == b);
         let in_frames = |config: &ReplicaConfig| (config.id().number(), config.id().hash_prefix());
         prop_assert_eq!(in_frames(&a) == in_frames(&b), a == b);
     }
 
     #[test]
-    fn a_holding_comes_back_as_it_went(config in any_config()) {
+    fn replica_config_round_trips(config in any_config()) {
         prop_assert_eq!(ReplicaConfig::from_record(&config.to_record()), Ok(config));
     }
 
     #[test]
-    fn whatever_bytes_come_as_a_holding_has_whole_crews_in_order(
+    fn mutated_record_is_rejected_or_decodes_to_a_valid_config(
         config in any_config(),
         at in any::<prop::sample::Index>(),
         byte in any::<u8>(),
@@ -68,7 +68,7 @@ proptest! {
 }
 
 #[test]
-fn one_crew_is_named_as_its_layout_is() {
+fn config_with_one_set_has_the_id_of_its_layout() {
     let one = ReplicaConfig::new(replica_set(1, 0));
     assert_eq!(one.id(), replica_set(1, 0).layout());
     let two = one.with_pending(replica_set(2, 0)).unwrap();
@@ -78,7 +78,7 @@ fn one_crew_is_named_as_its_layout_is() {
 }
 
 #[test]
-fn a_crew_is_opened_when_it_is_newer_than_all_and_fewer_than_two_are_open() {
+fn pending_set_is_added_only_if_newest_and_within_the_limit() {
     let one = ReplicaConfig::new(replica_set(2, 1));
     assert_eq!(one.with_newest_promoted(), None);
     assert_eq!(one.with_pending(replica_set(2, 1)), None);
@@ -89,7 +89,7 @@ fn a_crew_is_opened_when_it_is_newer_than_all_and_fewer_than_two_are_open() {
 }
 
 #[test]
-fn every_owner_is_named_once() {
+fn owner_in_several_sets_is_listed_once() {
     let node = |id| NodeId::new(id);
     let of =
         |number, owners: [u128; 3]| ReplicaSet { layout: LayoutId::new(number, 0), owners: owners.map(node).to_vec() };
@@ -98,7 +98,7 @@ fn every_owner_is_named_once() {
 }
 
 #[test]
-fn a_holding_that_is_none_is_refused() {
+fn invalid_replica_config_is_rejected() {
     let refused = |config: &ReplicaConfig| ReplicaConfig::from_record(&config.to_record()).unwrap_err();
     let (current, later) = (replica_set(1, 0), replica_set(2, 0));
     assert_eq!(
@@ -114,10 +114,10 @@ fn a_holding_that_is_none_is_refused() {
     assert_eq!(ReplicaConfig::from_record(&[]), Err(ReplicaConfigError::Malformed));
 }
 
-/// The only node of a layout is to take over from another one: it was never told who owns anything, and asks that one.
-/// With nobody to ask its record was none, and its shards did not start.
+/// Regression test: the only node of a layout must query the leaving node for the configuration. Its placeholder had no
+/// owners and failed to decode, so its shards did not start.
 #[test]
-fn node_that_replaces_the_only_other_one_knows_whom_to_ask() {
+fn placeholder_of_a_sole_replacement_node_lists_the_leaving_node() {
     let address = "127.0.0.1:1".parse().unwrap();
     let member = Member { id: NodeId::new(1), name: "n1".to_owned(), zone: String::new(), weight: 1, address };
     let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 1 };
@@ -132,6 +132,6 @@ fn node_that_replaces_the_only_other_one_knows_whom_to_ask() {
 #[test]
 fn golden_bytes_pin_the_record() {
     let config = ReplicaConfig::new(replica_set(1, 0)).with_pending(replica_set(2, 0)).unwrap();
-    // format | layout 1, hash 0 | 3 owners | 1 open: layout 2, hash 0 | 3 owners
+    // format | layout 1, hash 0 | 3 owners | 1 pending: layout 2, hash 0 | 3 owners
     assert_eq!(config.to_record(), [1, 1, 0, 3, 5, 6, 7, 1, 2, 0, 3, 10, 11, 12]);
 }

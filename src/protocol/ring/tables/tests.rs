@@ -1,4 +1,4 @@
-//! Laws of the settings of tables.
+//! Tests of table settings: merging, encoding and limits.
 
 use proptest::prelude::*;
 
@@ -34,7 +34,7 @@ proptest! {
     }
 
     #[test]
-    fn tables_come_back_as_they_went(tables in any_tables()) {
+    fn tables_round_trip(tables in any_tables()) {
         let record = tables.to_record();
         prop_assert_eq!(Tables::from_record(&record), Ok(tables));
         prop_assert!(Tables::from_record(&record[..record.len() - 1]).is_err());
@@ -42,7 +42,7 @@ proptest! {
     }
 
     #[test]
-    fn a_change_is_later_than_what_it_replaces_whatever_the_clocks_say(
+    fn change_supersedes_the_previous_entry_regardless_of_clocks(
         known in any_tables(),
         settings in any_settings(),
         wall_time in 0_u64..3,
@@ -57,10 +57,10 @@ proptest! {
 
 const NOW: WallTime = WallTime::from_millis(1_800_000_000_000);
 
-/// A node whose clock stood in the year 2096 changed a table. Without the step above it nobody could have changed it
-/// before that year.
+/// A node whose clock reads 2096 changes a table. With plain wall-clock timestamps, the table could not be changed
+/// again before that year.
 #[test]
-fn one_wrong_clock_freezes_no_table() {
+fn future_timestamp_does_not_block_later_table_changes() {
     let lww = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ..TableSettings::default() };
     let far = WallTime::from_millis(4_000_000_000_000);
     let wrong = Tables::default().change(&name("carts"), Some(lww), "ann", far).unwrap();
@@ -72,12 +72,12 @@ fn one_wrong_clock_freezes_no_table() {
 }
 
 #[test]
-fn a_dropped_name_can_be_used_again_and_its_old_settings_stay_away() {
+fn dropped_table_name_is_reusable_without_its_old_settings() {
     let settings = TableSettings { ttl_ms: Some(1), ..TableSettings::default() };
     let created = Tables::default().change(&name("carts"), Some(settings), "ann", NOW).unwrap();
     let dropped = created.clone().join(created.change(&name("carts"), None, "ann", NOW).unwrap());
     assert_eq!((dropped.settings("carts"), dropped.iter().count()), (TableSettings::default(), 0));
-    // A member that was away still has the old one.
+    // A member that was down still has the old entry.
     assert_eq!(created.clone().join(dropped.clone()), dropped);
     let other = TableSettings { versions: Some(4), ..TableSettings::default() };
     let again = dropped.change(&name("carts"), Some(other), "bob", NOW).unwrap();
@@ -85,7 +85,7 @@ fn a_dropped_name_can_be_used_again_and_its_old_settings_stay_away() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_the_limit() {
+fn out_of_range_settings_are_rejected_with_the_limit() {
     let change = |settings| Tables::default().change(&name("t"), Some(settings), "ann", NOW).unwrap_err().to_string();
     let ttl = change(TableSettings { ttl_ms: Some(0), ..TableSettings::default() });
     assert_eq!(ttl, "a ttl of 0 ms cannot be; use 1 ms to 3653 days, or leave it out");

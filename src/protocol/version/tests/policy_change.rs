@@ -1,14 +1,14 @@
-//! Tables that change: versions of both policies beside each other, joined by nodes that know of different ones.
+//! Tests of items whose versions were written under different conflict policies.
 
 use super::*;
 use crate::types::ConflictPolicy::{LastWriterWins, Siblings as KeepSiblings};
 
-/// One step of an item whose table is now this and now that. Each coordinator goes by what it has heard.
+/// One step in the history of an item whose coordinators may disagree on the conflict policy.
 #[derive(Debug, Clone)]
 enum PolicyStep {
     /// A client reads a replica, and remembers what it saw.
     Read { replica: usize, slot: usize },
-    /// A client writes with what it remembers, at a coordinator that goes by the other policy than the first, or not.
+    /// A client writes with a remembered context, under the initial policy or, if `policy_flipped`, the other one.
     Put { replica: usize, slot: usize, policy_flipped: bool, clock: u64 },
     /// One replica sends its whole item to another.
     Exchange { source: usize, target: usize },
@@ -25,7 +25,7 @@ fn any_step() -> impl Strategy<Value = PolicyStep> {
     ]
 }
 
-/// A write, and what its client had seen.
+/// A write and the context that it was sent with.
 type WriteWithContext = (Version, CausalContext);
 
 fn run_steps(steps: &[PolicyStep], initial_policy: ConflictPolicy) -> (Vec<Siblings>, Vec<WriteWithContext>) {
@@ -58,7 +58,7 @@ fn run_steps(steps: &[PolicyStep], initial_policy: ConflictPolicy) -> (Vec<Sibli
     (items, written)
 }
 
-/// Everybody is compared with everybody, until nothing changes any more.
+/// Merges all replicas with each other until they have converged.
 fn converge(items: &mut [Siblings], initial_policy: ConflictPolicy) {
     for _ in 0..3 {
         for (source, target) in [(0, 1), (1, 2), (2, 0), (0, 1), (1, 2)] {
@@ -70,7 +70,7 @@ fn converge(items: &mut [Siblings], initial_policy: ConflictPolicy) {
 
 proptest! {
     #[test]
-    fn replicas_end_equal_whatever_policies_their_writers_knew(steps in prop::collection::vec(any_step(), 1..60)) {
+    fn replicas_converge_under_mixed_conflict_policies(steps in prop::collection::vec(any_step(), 1..60)) {
         for initial_policy in [KeepSiblings, LastWriterWins] {
             let (mut items, written) = run_steps(&steps, initial_policy);
             for (a, b) in [(0, 1), (1, 2), (0, 2)] {
@@ -97,10 +97,10 @@ proptest! {
     }
 }
 
-/// A node that had not heard yet that the table keeps siblings again took a write in under the old rule. What others
-/// had written since beside each other was gone when its later write met them.
+/// Regression test: a node that had missed the change back to siblings accepted a write under last-writer-wins, and
+/// merging that write dropped other clients' siblings.
 #[test]
-fn late_last_write_drops_no_sibling_that_it_has_not_seen() {
+fn late_lww_write_keeps_siblings_it_has_not_seen() {
     let sibling = |dot| Version { policy_flipped: true, ..version(dot, 10) };
     let mut item = item(&[], vec![sibling(dot(1, 1)), sibling(dot(2, 1))]);
     let mut late = Siblings::default();
@@ -113,9 +113,9 @@ fn late_last_write_drops_no_sibling_that_it_has_not_seen() {
     assert!(latest.context.covers(dot(1, 1)), "whoever writes with it replaces what was not shown, too");
 }
 
-/// Siblings of before stay until somebody has seen them; one last write still outlives another.
+/// Siblings from before the policy change remain until a write's context covers them.
 #[test]
-fn last_write_outlives_last_writes_only() {
+fn lww_version_wins_only_over_other_lww_versions() {
     let old = version(dot(1, 1), 1);
     let last = |actor, hlc| Version { policy_flipped: true, ..version(dot(actor, 1), hlc) };
     let mut state = item(&[], vec![old, last(2, 5)]);
@@ -125,7 +125,7 @@ fn last_write_outlives_last_writes_only() {
 }
 
 #[test]
-fn record_says_by_which_policy_a_version_was_written() {
+fn record_preserves_the_policy_of_each_version() {
     let policy_flipped = Version { policy_flipped: true, ..version(dot(1, 1), 1) };
     let state =
         item(&[], vec![policy_flipped, Version { tombstone: true, value: Bytes::new(), ..version(dot(2, 1), 2) }]);

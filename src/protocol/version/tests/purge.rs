@@ -101,7 +101,7 @@ proptest! {
 
     /// Otherwise the purger would miss a record, or visit it forever.
     #[test]
-    fn due_times_say_exactly_when_an_item_shrinks(([a, b, _], policy) in any_replicas(20), time in 0..STEPS) {
+    fn due_times_predict_exactly_when_an_item_shrinks(([a, b, _], policy) in any_replicas(20), time in 0..STEPS) {
         let (mut item, now) = (joined(&a, &b, policy), WallTime::from_millis(time));
         let is_due = |item: &Siblings| item.due_times().purge.is_some_and(|due| due < stamp(time));
         prop_assert_eq!(purged(&item, time) != item, is_due(&item));

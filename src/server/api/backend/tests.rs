@@ -1,4 +1,4 @@
-//! A scrape of a node whose shards and disk do not answer: there are none. All that it can read is memory.
+//! Tests of status and metrics on a node without shard threads or a store, which shows that both only read memory.
 
 use quorate_config::ServerConfig;
 use quorate_pki::{Authority, CertTime, Credentials, ReloadableCredentials, Role};
@@ -49,7 +49,7 @@ fn view() -> View {
     View::from_spec(NodeId::new(1), &spec, 2, 2).unwrap()
 }
 
-/// As full as a report gets: all tables, all peers, a share of the partitions.
+/// Returns the largest realistic shard report: the maximum number of tables, all peers and the shard's partitions.
 fn report(shard: u16, shards: u16) -> ShardReport {
     let mut request_stats = RequestStats::default();
     for table in 0..quorate_shard::TABLES_MAX {
@@ -78,13 +78,13 @@ fn report(shard: u16, shards: u16) -> ShardReport {
     }
 }
 
-/// The page that is shown then.
+/// Returns the metrics page that `backend` serves at time `now`.
 fn metrics_page(backend: &NodeBackend, now: Instant) -> String {
     String::from_utf8(backend.metrics_page(now).to_vec()).unwrap()
 }
 
 #[test]
-fn scrape_waits_for_no_shard_and_no_disk() {
+fn scrape_does_not_wait_for_shards_or_disk() {
     let backend = backend(4);
     let page = metrics_page(&backend, Instant::now());
     assert!(page.contains("quorate_requests_total{operation=\"get\"} 0\n"), "{page}");
@@ -98,7 +98,7 @@ fn scrape_waits_for_no_shard_and_no_disk() {
 
 /// `cargo nextest run --release -p quorate-server --no-capture scrape_of_64_partitions` prints how long it takes.
 #[test]
-fn scrape_of_64_partitions_lays_out_what_was_pinned_up() {
+fn scrape_of_64_partitions_renders_published_reports() {
     let backend = backend(2);
     backend.shared.set_view(Arc::new(view()));
     for (shard, inbox) in (0..).zip(&backend.shared.inboxes) {
@@ -117,16 +117,16 @@ fn scrape_of_64_partitions_lays_out_what_was_pinned_up() {
 }
 
 #[test]
-fn page_is_made_once_for_all_who_ask_within_a_moment() {
+fn metrics_page_is_cached_until_its_ttl_expires() {
     let (backend, now) = (backend(1), Instant::now());
     let first = backend.metrics_page(now);
     assert_eq!(backend.metrics_page(now + CACHE_TTL / 2).as_ptr(), first.as_ptr());
     assert_ne!(backend.metrics_page(now + CACHE_TTL).as_ptr(), first.as_ptr());
 }
 
-/// `quorate cluster create` said that a node had joined, and the node's status still said that it waited.
+/// Regression test: the cached status showed a node as waiting after `quorate cluster create` had succeeded.
 #[test]
-fn status_says_at_once_that_the_node_has_joined_and_whether_it_counts() {
+fn joining_or_verification_invalidates_cached_status() {
     let backend = backend(1);
     assert_eq!((backend.status().role.as_str(), backend.status().layout), ("waiting", None));
     let view = Arc::new(view());
@@ -139,7 +139,7 @@ fn status_says_at_once_that_the_node_has_joined_and_whether_it_counts() {
 }
 
 #[test]
-fn ages_grow_while_nothing_is_pinned_up() {
+fn ages_keep_growing_without_new_reports() {
     let published = report(0, 1);
     let later = Stopwatch::from_nanos(0).after(Duration::from_secs(60));
     let ShardStats { oldest_hint, in_sync_ages, .. } = published.stats(later);

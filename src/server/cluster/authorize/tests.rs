@@ -1,5 +1,4 @@
-//! Tests of `server::cluster::authorize`: who is let in beside whom. A member's port is a real one, and so is its
-//! sudden end.
+//! Tests of duplicate process detection, with real UDP sockets and abruptly killed peers.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -21,7 +20,7 @@ const ME: NodeId = NodeId::new(1);
 const MEMBER: NodeId = NodeId::new(2);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// What the member's process on this disk says first.
+/// Returns the `Hello` of a process with the given node and disk IDs.
 fn hello(node: NodeId, disk: u128) -> Hello {
     Hello {
         version_min: PROTOCOL_VERSION,
@@ -45,26 +44,25 @@ fn credentials(authority: &Authority, node: NodeId) -> Credentials {
     Credentials::from_leaf(authority, &leaf, CertTime::now()).unwrap()
 }
 
-/// A process of the member: its port, and a session with this node. Dropped, it is gone without a word, as one that was
-/// killed.
+/// A simulated member process with its own port and session. Dropping it sends no close frame, as with SIGKILL.
 struct FakeProcess {
     runtime: tokio::runtime::Runtime,
     address: SocketAddr,
 }
 
 impl FakeProcess {
-    /// Greets this node from a port.
+    /// Binds `from` and completes a handshake with the node at `to`.
     fn connect(authority: &Authority, from: SocketAddr, to: SocketAddr, disk: u128) -> Result<Self, SessionError> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let address = runtime.block_on(async {
-            // Of another disk, so it cannot disown what another process began.
+            // Each disk has its own secret, so this process cannot reset the connections of its predecessor.
             let secret = NodeSecret::new([u8::try_from(disk).unwrap(); 32]);
             let endpoint = bind(from, None, Some(&secret)).unwrap();
             let crypto = quic_client_config(&credentials(authority, MEMBER), ExpectedNode::Node(ME)).unwrap();
             let config = client_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On);
             let options = SessionOptions::new(ConnectionPurpose::Control);
             let session = connect(&endpoint, config, to, Some(ME), &hello(MEMBER, disk), options).await?;
-            // The session lasts as long as somebody has it.
+            // The task below keeps the session open.
             let address = endpoint.local_addr().unwrap();
             tokio::spawn(async move {
                 std::future::pending::<()>().await;
@@ -76,13 +74,13 @@ impl FakeProcess {
     }
 
     fn kill(self) -> SocketAddr {
-        // Its tasks are dropped where they stand; the endpoint's driver with them, so nothing is sent any more.
+        // Dropping the runtime also drops the endpoint driver, so no more packets are sent.
         drop(self.runtime);
         self.address
     }
 }
 
-/// Accepts with the policy under test, as the control endpoint does.
+/// Accepts connections with `authorizer`, as the control port does.
 async fn accept_all(endpoint: quinn::Endpoint, authorizer: RosterAuthorizer) {
     let mut sessions = Vec::new();
     while let Some(incoming) = endpoint.accept().await {
@@ -107,9 +105,9 @@ fn authorizer() -> RosterAuthorizer {
     authorizer
 }
 
-/// Whoever replaced a node's disk had the new process refused for 12 s, as the double of one that was gone.
+/// Regression test: after a disk replacement, the new process was rejected for 12 s as a duplicate of the dead one.
 #[test]
-fn successor_on_the_same_port_is_let_in_at_once_and_a_double_elsewhere_is_not() {
+fn second_process_is_accepted_only_from_the_same_port() {
     let authority = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let authorizer = authorizer();

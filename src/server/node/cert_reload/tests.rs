@@ -1,4 +1,4 @@
-//! Tests of `node::cert_reload`: what changes is taken, what cannot be used changes nothing.
+//! Tests that valid certificate changes are loaded and invalid ones are ignored.
 
 use std::fs;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ impl Fixture {
         Self { dir, authority, reloader, current, handle: Arc::default() }
     }
 
-    /// Two looks, as a change needs.
+    /// Polls twice, because a change must be stable before it is loaded.
     fn poll(&mut self) {
         for _ in 0..2 {
             let result = self.reloader.poll(false, CertTime::now());
@@ -48,7 +48,7 @@ fn issue(authority: &Authority, dir: &Path, node: u128, lifetime: Duration) {
 }
 
 #[test]
-fn renewed_files_are_taken_and_told() {
+fn renewed_files_are_loaded_and_subscribers_notified() {
     let mut fixture = Fixture::new();
     let renewals = fixture.current.subscribe();
     fixture.poll();
@@ -62,7 +62,7 @@ fn renewed_files_are_taken_and_told() {
 }
 
 #[test]
-fn change_counts_at_the_second_look_or_when_asked_for() {
+fn change_is_loaded_on_second_poll_or_when_forced() {
     let mut fixture = Fixture::new();
     issue(&fixture.authority, fixture.dir.path(), 1, HOUR * 5);
     assert!(matches!(fixture.reloader.poll(false, CertTime::now()), CertPollResult::Changing));
@@ -72,7 +72,7 @@ fn change_counts_at_the_second_look_or_when_asked_for() {
 }
 
 #[test]
-fn bad_files_change_nothing_until_they_are_good_again() {
+fn invalid_files_keep_current_credentials_until_fixed() {
     let mut fixture = Fixture::new();
     let before = fixture.current.current().not_after();
     let certificate = fixture.dir.path().join("n1.crt");
@@ -91,7 +91,7 @@ fn bad_files_change_nothing_until_they_are_good_again() {
 }
 
 #[test]
-fn certificate_of_another_node_is_refused() {
+fn certificate_of_another_node_is_rejected() {
     let mut fixture = Fixture::new();
     issue(&fixture.authority, fixture.dir.path(), 2, HOUR * 5);
     fixture.poll();

@@ -1,12 +1,13 @@
-//! Every order of events in a small cluster whose nodes run the real [`Ownership`]: breadth first, one partition, one
-//! write, and any number of strict reads.
+//! A breadth-first model checker for small clusters that run the real [`Ownership`] code. It models one partition, one
+//! write and any number of strict reads.
 //!
-//! What must hold: once the write is confirmed, or was shown, every later strict read shows it. Merges are joins, so
-//! that one write stands for all. A rule that is broken on purpose ([`ModelBug`]) has to give a counterexample, or the
-//! search proves nothing.
+//! The property is that once the write has been acknowledged or returned by a read, every later strict read returns it.
+//! Merges are joins, so one write represents all. Each injected [`ModelBug`] must produce a counterexample, which shows
+//! that the search is effective.
 //!
-//! Two things keep the number of states small. Marks and holdings that were ever told may be heard by anybody at any
-//! time, so that no frame is modelled. And a crew may be opened before its guests are warm: that is a matter of speed.
+//! Two simplifications keep the state space small. Any node may receive any past announcement or configuration at any
+//! time, so frames are not modeled. A set may also become pending before its learners are warm, because warming up
+//! affects only performance.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -19,21 +20,21 @@ use crate::ring::ownership::{Action, CatchUpStatus, Ownership, PeerView};
 use crate::ring::{LayoutId, MemberRegistry, Removal, RemovedBy, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
-/// What is changed about the rules, to see that the search finds it.
+/// A deliberate protocol defect that the model checker must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ModelBug {
     NoBug,
-    /// Newcomers are ready without having compared.
+    /// New owners become ready without any exchange.
     ReadyUncompared,
-    /// An answer counts under whatever name it was given.
+    /// A reply counts regardless of its configuration ID.
     IgnoreConfigId,
-    /// A read asks the settled crew only.
+    /// A read needs a quorum only in the current set.
     ReadOldSetOnly,
-    /// A write counts the settled crew only.
+    /// A write needs a quorum only in the current set.
     CountOldSetOnly,
-    /// What a read has merged is stored in the settled crew only.
+    /// The write-back of a read needs a quorum only in the current set.
     StoreMergeOnOldSetOnly,
-    /// Newcomers are compared with the settled crew only.
+    /// New owners run exchanges only with the current set.
     CompareCurrentSetOnly,
     /// An unverified owner stops waiting for a dead one, although the loss was not accepted.
     VerifyWithoutDeadOwner,
@@ -41,10 +42,10 @@ enum ModelBug {
 
 struct Case {
     bug: ModelBug,
-    /// The first owns the partition; the others are wanted, each by a layout of its own.
+    /// The initial replica set, followed by the desired set of each later layout.
     replica_sets: Vec<ReplicaSet>,
     quorum: u8,
-    /// Disks that may be lost.
+    /// The number of disks that may be lost.
     losses: u8,
     /// A node that may be declared dead at any time. Its loss is never accepted.
     may_die: Option<NodeId>,
@@ -53,9 +54,9 @@ struct Case {
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct ModelState {
     nodes: Vec<Rc<ModelNode>>,
-    /// Holdings that some node has, or had.
+    /// All configurations that any node has adopted.
     reached: Rc<BTreeSet<ReplicaConfig>>,
-    /// Who was ready under which of them.
+    /// The nodes that announced `Ready`, each with the configuration under which it did.
     ready: Rc<BTreeSet<(ReplicaConfig, NodeId)>>,
     write: WriteState,
     read: Option<ReadState>,
@@ -80,9 +81,9 @@ struct ModelNode {
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum WriteState {
     NotStarted,
-    /// Sent by somebody who knows this holding; these confirmed it under its name.
+    /// The write was sent under this configuration, and these nodes have stored it.
     InFlight(ReplicaConfig, BTreeSet<NodeId>),
-    /// Confirmed, or shown: it must be seen.
+    /// The write was acknowledged or returned by a read, so later reads must return it.
     Acked,
 }
 
@@ -91,16 +92,16 @@ struct ReadState {
     config: ReplicaConfig,
     answered: BTreeSet<NodeId>,
     have: BTreeSet<NodeId>,
-    /// The answers differed, and their merge is being stored.
+    /// Whether the replies differed and the write-back is in progress.
     stores: bool,
 }
 
-/// What happened, to whom, and under which name: told only on the way to a counterexample.
+/// One step of a counterexample trace: a description, the node and the configuration ID.
 type Event = (&'static str, NodeId, LayoutId);
 
 const NO_NODE: NodeId = NodeId::new(0);
 
-/// The search: how many states there were, and the way to the first in which something confirmed is not read.
+/// The outcome of a search: the number of states, and the trace to the first read that misses an acknowledged write.
 struct SearchResult {
     states: usize,
     ended: bool,
@@ -136,13 +137,13 @@ impl Case {
         if old_set_only { met(sender_config.current()) } else { sender_config.replica_sets().all(met) }
     }
 
-    /// Whether what a node says to somebody who knows `by` counts.
+    /// Returns whether the reply of `model_node` counts for a coordinator that uses `sender_config`.
     fn counts(&self, model_node: &ModelNode, sender_config: &ReplicaConfig) -> bool {
         let same = model_node.ownership.config() == sender_config || self.bug == ModelBug::IgnoreConfigId;
         same && sender_config.owners().contains(&model_node.ownership.me)
     }
 
-    /// All that may happen next. An error is a read that misses what was confirmed.
+    /// Returns all successor states, or an error if a read misses an acknowledged write.
     fn next(&self, state: &ModelState) -> Result<Vec<(Event, ModelState)>, Event> {
         let mut next = Vec::new();
         if let (Some(node), None) = (self.may_die, state.dead) {
@@ -161,13 +162,14 @@ impl Case {
         Ok(next)
     }
 
-    /// A node hears of a layout, a holding, or that others are ready, and goes on by it.
+    /// Adds the states in which a node adopts a configuration after receiving a layout, a configuration or
+    /// announcements.
     fn change(&self, state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>) {
         let me = state.nodes[at].ownership.me;
         let from_peers = state.reached.iter().map(|config| (Some(config), None));
         let from_layouts = self.replica_sets.iter().skip(1).map(|desired| (None, Some(desired)));
         let news = from_peers.chain(from_layouts).chain([(None, None)]);
-        // Who is ready may be heard first, or later.
+        // The `Ready` announcements may arrive now or later.
         let news = news.flat_map(|(config, desired)| [true, false].map(|hears| (config, desired, hears)));
         for (config, desired, hears) in news {
             let mut then = state.clone();
@@ -295,7 +297,7 @@ impl Case {
         {
             let (mut then, me) = (state.clone(), model_node.ownership.me);
             let Some(read) = &mut then.read else { continue };
-            // Once the write is known, only answers without it can do harm.
+            // Once the write is acknowledged, only replies without it can violate the property.
             if !read.stores && (!model_node.has_write || state.write != WriteState::Acked) && read.answered.insert(me) {
                 if model_node.has_write {
                     read.have.insert(me);
@@ -375,19 +377,21 @@ impl Case {
     }
 }
 
-/// From here on it must be seen. More copies only help, so that who had confirmed it matters no more.
+/// Returns `state` with the write marked as acknowledged. More copies only help, so the set of acknowledging nodes is
+/// no longer tracked.
 fn with_write_acked(state: &ModelState) -> ModelState {
     ModelState { write: WriteState::Acked, read: None, ..state.clone() }
 }
 
-/// Nobody is waited for that need not be: whatever is safe then is safe when more take part.
+/// Returns the actions of a node that treats every owner as unreachable, and so waits for as few as possible. If that
+/// is safe, waiting for more is safe too.
 fn actions_of(ownership: &mut Ownership, state: &ModelState) -> Vec<Action> {
     let absent = ownership.config().owners().into_iter().collect();
     ownership.actions(PeerView { registry: &state.registry(), absent: &absent, all_reported: false })
 }
 
-/// A node loses its disk. The holding is kept elsewhere than the data; nobody loses a disk and is believed again within
-/// one request.
+/// Adds the state in which a node loses its data but keeps its configuration. The model assumes that no node loses its
+/// disk and is verified again within one request.
 fn lose_disk(state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>) {
     if state.losses == 0 {
         return;
@@ -416,7 +420,7 @@ fn case(quorum: u8, replica_sets: &[&[u128]]) -> Case {
     Case { bug: ModelBug::NoBug, replica_sets, quorum, losses: 0, may_die: None }
 }
 
-/// Cases, and so many states of each: 0 for all that there are.
+/// Checks each case up to its state limit. A limit of 0 means an exhaustive search.
 fn search_all(cases: &[(&str, Case, usize)]) {
     for (what, case, states_max) in cases {
         let result = case.search(if *states_max == 0 { usize::MAX } else { *states_max });
@@ -427,7 +431,7 @@ fn search_all(cases: &[(&str, Case, usize)]) {
 }
 
 #[test]
-fn nothing_is_lost_in_any_order_of_a_move() {
+fn no_interleaving_of_a_move_loses_a_write() {
     search_all(&[
         ("one of two replaced", case(2, &[&[1, 2], &[2, 3]]), 0),
         ("from one to three", case(2, &[&[1], &[1, 2, 3]]), 0),
@@ -439,7 +443,7 @@ fn nothing_is_lost_in_any_order_of_a_move() {
 
 #[test]
 #[ignore = "minutes and gigabytes: after a change of these rules"]
-fn nothing_is_lost_in_millions_of_orders() {
+fn no_write_is_lost_in_millions_of_interleavings() {
     search_all(&[
         ("both of two replaced", case(2, &[&[1, 2], &[3, 4]]), 4_000_000),
         ("one owner, and two layouts at once", case(1, &[&[1], &[2], &[3]]), 4_000_000),
@@ -451,7 +455,7 @@ fn nothing_is_lost_in_millions_of_orders() {
 }
 
 #[test]
-fn each_broken_rule_of_a_move_loses_something() {
+fn each_injected_model_bug_loses_a_write() {
     for bug in [
         ModelBug::ReadyUncompared,
         ModelBug::IgnoreConfigId,
@@ -460,7 +464,7 @@ fn each_broken_rule_of_a_move_loses_something() {
         ModelBug::StoreMergeOnOldSetOnly,
         ModelBug::CompareCurrentSetOnly,
     ] {
-        // Whom newcomers are compared with matters where two layouts are taken over at once.
+        // The choice of exchange partners matters only if two sets are pending concurrently.
         let replica_sets: &[&[u128]] =
             if bug == ModelBug::CompareCurrentSetOnly { &[&[1], &[2], &[3]] } else { &[&[1], &[2]] };
         let result = Case { bug, ..case(1, replica_sets) }.search(400_000);
