@@ -41,7 +41,7 @@ RELEASE := --release --package quorate --test it
 # The default filter in .config/nextest.toml selects the quick tier. The system tier runs the rest.
 ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
-LONG_SIM := test(/^(changes_beside_one_kind_|more_fixed_seeds_)/)
+LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_)/)
 LONG_PROCESS := test(/^(bench_report::|bench_run::two_builds_|chaos::.*_in_one_direction_)/)
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-moves clean \

@@ -1,6 +1,5 @@
-# How Prometheus finds a cluster. Give each node its name and its cluster here: dashboards and alerts go by these two
-# labels. The addresses are those of `quorate dev` (`make run`). Other nodes serve metrics on loopback: let a Prometheus or
-# an agent on each of them scrape 127.0.0.1, or scrape the door of [http.data] mode = "tls" (README.md beside this file).
+# Example scrape configuration for the nodes of `make run`. The dashboards and alerts require the job name `quorate`
+# and the labels `cluster` and `node`. README.md explains how to scrape nodes on other hosts.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

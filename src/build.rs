@@ -12,7 +12,7 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the determinism lists of `sim` are not meant for this script"
+    reason = "the simulator's determinism lints do not apply to this build script"
 )]
 
 use std::path::Path;

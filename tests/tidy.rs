@@ -18,12 +18,14 @@ const DETERMINISTIC_DEPENDENCIES: &str = "quorate-protocol base64 bytes hashbrow
 const NONDETERMINISTIC_PATHS: &str = "std::env std::fs std::net std::process std::thread anyhow:: clap:: getrandom:: \
                                       indicatif:: rustix:: tokio::";
 
-/// Words that standard terms have replaced (`src/docs/glossary.md`).
-const RETIRED_WORDS: &str = "charter crew desk disappoint door errand guest holdings lane mend pinboard purse rot \
-                             rotted rotten rumour somebody stranger tally tenure whoever";
+/// Words that standard terms have replaced (`src/docs/glossary.md`). A hyphen joins the words of a phrase.
+const RETIRED_WORDS: &str = "anybody asker astray beside charter crew damaged deed desk disappoint door doubt doubted \
+                             errand everybody founding glance greeted guest holdings homeless lane mend mended nobody \
+                             pinboard purse reap reaped reaping rot rotted rotten rumour somebody specimen stand-in \
+                             stands-in stood-in stranger tally teller tenure twin vouch vouched whoever";
 
-/// The files and directories whose comments are checked for retired words. Elsewhere only names are checked.
-const CHECKED_COMMENTS: &[&str] = &["src/shard/requests/", "src/client/examples/"];
+/// Files that list the retired words, or that we did not write.
+const RETIRED_WORDS_EXEMPT: [&str; 3] = ["tests/tidy.rs", "Cargo.lock", "LICENSE"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -69,17 +71,22 @@ fn identifiers(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-/// Returns the first retired word in `text`. Splits `snake_case` and `CamelCase`, and ignores a plural "s".
-fn retired_word(text: &str) -> Option<&'static str> {
-    let mut spaced = String::new();
-    for (previous, c) in " ".chars().chain(text.chars()).zip(text.chars()) {
+/// Returns the retired words in `text`. Splits `snake_case` and `CamelCase`, and ignores a plural "s".
+fn retired_words(text: &str) -> Vec<&'static str> {
+    let mut words = String::from("-");
+    for (previous, c) in " ".chars().chain(text.chars()).zip(text.chars().chain([' '])) {
         if previous.is_ascii_lowercase() && c.is_ascii_uppercase() {
-            spaced.push(' ');
+            words.push('-');
         }
-        spaced.push(if c.is_ascii_alphabetic() { c.to_ascii_lowercase() } else { ' ' });
+        words.push(if c.is_ascii_alphabetic() { c.to_ascii_lowercase() } else { '-' });
     }
-    let is_used = |word: &&str| spaced.split(' ').any(|used| used == *word || used.strip_suffix('s') == Some(word));
-    RETIRED_WORDS.split(' ').find(is_used)
+    let is_used = |word: &&str| words.contains(&format!("-{word}-")) || words.contains(&format!("-{word}s-"));
+    RETIRED_WORDS.split(' ').filter(is_used).collect()
+}
+
+/// Returns the path and text of every file that is valid UTF-8.
+fn all_texts() -> impl Iterator<Item = (String, String)> {
+    files().into_iter().filter_map(|path| fs::read_to_string(root().join(&path)).ok().map(|text| (path, text)))
 }
 
 fn assert_none(violations: &[String]) {
@@ -199,25 +206,49 @@ fn tests_cited_in_documents_exist() {
     assert_none(&violations);
 }
 
+/// Covers `page.md` and `page.md#heading` in any file: documents, comments, error messages and alerts.
 #[test]
-fn file_and_type_names_use_no_retired_word() {
+fn cited_pages_and_headings_exist() {
+    let pages = texts(".md");
+    let is_punctuation = |c: char| !c.is_alphanumeric() && !" -_".contains(c);
+    let slug = |heading: &str| heading.replace(is_punctuation, "").trim().replace(' ', "-").to_lowercase();
+    let has_heading = |text: &str, anchor: &str| text.lines().any(|line| line.starts_with('#') && slug(line) == anchor);
     let mut violations = Vec::new();
-    for (path, text) in texts(".rs") {
-        violations.extend(retired_word(&path).map(|word| format!("{path}: \"{word}\" in the file name")));
-        let checks_comments = CHECKED_COMMENTS.iter().any(|checked| path.starts_with(checked));
-        for (number, line) in (1..).zip(text.lines()) {
-            let (code, comment) = line.split_once("//").unwrap_or((line, ""));
-            let mut words = identifiers(code).skip_while(|word| !["struct", "enum", "trait"].contains(word));
-            let word = words.nth(1).and_then(retired_word).or(retired_word(comment).filter(|_| checks_comments));
-            violations.extend(word.map(|word| format!("{path}:{number}: \"{word}\"; see src/docs/glossary.md")));
+    for (path, text) in all_texts().filter(|(path, _)| path != "tests/tidy.rs") {
+        let text = text.replace("](#", &format!("]({path}#"));
+        for cited in text.split(|c: char| !c.is_alphanumeric() && !"#*-./:_".contains(c)) {
+            let cited = cited.trim_matches(['.', '/', ':']).trim_start_matches("usr/share/doc/quorate/");
+            let (page, anchor) = cited.split_once('#').unwrap_or((cited, ""));
+            let is_page = Path::new(page).extension().is_some_and(|extension| extension == "md");
+            let is_target = |(target, text): &(String, String)| {
+                Path::new(target).ends_with(page) && (anchor.is_empty() || has_heading(text, anchor))
+            };
+            if is_page && !page.contains(['*', ':']) && !pages.iter().any(is_target) {
+                violations.push(format!("{path}: {cited} does not exist"));
+            }
         }
+    }
+    assert_none(&violations);
+}
+
+/// Covers file names, identifiers, comments, messages, documents and dashboards.
+#[test]
+fn no_file_uses_a_retired_word() {
+    let mut violations = Vec::new();
+    for (path, text) in all_texts().filter(|(path, _)| !RETIRED_WORDS_EXEMPT.contains(&path.as_str())) {
+        // The glossary ends with the table of replacements.
+        let end = text.find("\n## Retired terms").filter(|_| path == "src/docs/glossary.md").unwrap_or(text.len());
+        // The label of a random stream is hashed, so renaming one would invalidate the simulator's regression seeds.
+        let lines = text[..end].lines().filter(|line| !line.contains("SimRng::new(seed, \""));
+        let words = retired_words(&lines.chain([path.as_str()]).collect::<Vec<_>>().join(" "));
+        violations.extend(words.iter().map(|word| format!("{path}: \"{word}\"; see src/docs/glossary.md")));
     }
     assert_none(&violations);
 }
 
 #[test]
 fn retired_words_are_found_in_any_case_but_not_inside_other_words() {
-    assert_eq!(retired_word("NodeDoor"), Some("door"));
-    assert_eq!(retired_word("OPEN_CREWS_MAX"), Some("crew"));
-    assert_eq!(retired_word("the protocol rotates keys on the control plane"), None);
+    assert_eq!(retired_words("NodeDoor"), ["door"]);
+    assert_eq!(retired_words("OPEN_CREWS_MAX, quorate_stand_ins_total"), ["crew", "stand-in"]);
+    assert!(retired_words("the protocol rotates keys on the control plane").is_empty());
 }

@@ -1,28 +1,30 @@
-# Cases of the alerts, for `promtool test rules grafana/tests/alerts.yml`: what each fires on, and what it does not.
+# Unit tests of the alerting rules. Run them with `promtool test rules grafana/tests/alerts.yml`.
 rule_files:
 - ../rules.yml
 - ../alerts.yml
 evaluation_interval: 1m
 tests:
-- name: 'two of a hundred writes fail: the budget burns fast'
+- name: 2% failed writes fire the fast burn alert
   interval: 1m
   input_series:
-  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+980x70
-  - series: quorate_answers_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+980x70
-  - series: quorate_answers_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
+    values: 0+980x70
+  - series: quorate_responses_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
+    values: 0+980x70
+  - series: quorate_responses_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1",
+      instance="a:1", job="quorate"}
     values: 0+20x70
-  - series: quorate_answers_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_responses_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
     values: 0+500x70
   alert_rule_test:
   - eval_time: 1m
-    alertname: QuorateQuorumLatencyBurnsFast
+    alertname: QuorateErrorBudgetFastBurn
     exp_alerts: []
   - eval_time: 65m
-    alertname: QuorateQuorumLatencyBurnsFast
+    alertname: QuorateErrorBudgetFastBurn
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -30,26 +32,27 @@ tests:
         severity: page
       exp_annotations:
         summary: 'c: 2% of put requests fail or take over 100 ms'
-        description: At this rate the error budget of a month is gone in two days. The dashboard Quorum and conflicts
-          shows whether the quorum or the node itself takes the time.
-        runbook: 'Type `quorate status`: a node that is unreachable or far behind is the first suspect; then `journalctl
-          -u quorate -p warning --since -1h` on it.'
-- name: 'two of a hundred writes are slow: the same'
+        description: At this rate the monthly error budget is spent in two days.
+        runbook: Run `quorate status` and look for an unreachable or lagging node, then run `journalctl
+          -u quorate -p warning --since -1h` on it. See deploy/README.md#slow-requests.
+- name: 2% slow writes fire the fast burn alert
   interval: 1m
   input_series:
-  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
     values: 0+980x70
-  - series: quorate_answers_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+1000x70
-  - series: quorate_answers_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_responses_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
+    values: 0+1000x70
+  - series: quorate_responses_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1",
+      instance="a:1", job="quorate"}
     values: 0+0x70
-  - series: quorate_answers_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_responses_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
     values: 0+500x70
   alert_rule_test:
   - eval_time: 65m
-    alertname: QuorateQuorumLatencyBurnsFast
+    alertname: QuorateErrorBudgetFastBurn
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -57,100 +60,109 @@ tests:
         severity: page
       exp_annotations:
         summary: 'c: 2% of put requests fail or take over 100 ms'
-        description: At this rate the error budget of a month is gone in two days. The dashboard Quorum and conflicts
-          shows whether the quorum or the node itself takes the time.
-        runbook: 'Type `quorate status`: a node that is unreachable or far behind is the first suspect; then `journalctl
-          -u quorate -p warning --since -1h` on it.'
-- name: 'one of a hundred writes fails: not fast'
+        description: At this rate the monthly error budget is spent in two days.
+        runbook: Run `quorate status` and look for an unreachable or lagging node, then run `journalctl
+          -u quorate -p warning --since -1h` on it. See deploy/README.md#slow-requests.
+- name: 1% failed writes do not fire the fast burn alert
   interval: 1m
   input_series:
-  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+990x70
-  - series: quorate_answers_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+990x70
-  - series: quorate_answers_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
+    values: 0+990x70
+  - series: quorate_responses_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
+    values: 0+990x70
+  - series: quorate_responses_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1",
+      instance="a:1", job="quorate"}
     values: 0+10x70
-  - series: quorate_answers_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_responses_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
     values: 0+500x70
   alert_rule_test:
   - eval_time: 65m
-    alertname: QuorateQuorumLatencyBurnsFast
+    alertname: QuorateErrorBudgetFastBurn
     exp_alerts: []
-- name: clients' own mistakes burn nothing
+- name: client errors do not burn the budget
   interval: 1m
   input_series:
-  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+1000x70
-  - series: quorate_answers_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+1000x70
-  - series: quorate_answers_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
+    values: 0+1000x70
+  - series: quorate_responses_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
+    values: 0+1000x70
+  - series: quorate_responses_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1",
+      instance="a:1", job="quorate"}
     values: 0+0x70
-  - series: quorate_answers_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_responses_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
     values: 0+500x70
   alert_rule_test:
   - eval_time: 65m
-    alertname: QuorateQuorumLatencyBurnsFast
+    alertname: QuorateErrorBudgetFastBurn
     exp_alerts: []
-- name: no requests, no alert
+- name: an idle cluster fires no alert
   interval: 1m
   input_series:
-  - series: quorate_answers_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_responses_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
     values: 5x70
   alert_rule_test:
   - eval_time: 65m
-    alertname: QuorateQuorumLatencyBurnsFast
+    alertname: QuorateErrorBudgetFastBurn
     exp_alerts: []
-- name: 'one of a hundred writes fails for hours: slowly'
+- name: 1% failed writes for hours fire the slow burn alert
   interval: 1m
   input_series:
-  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+990x420
-  - series: quorate_answers_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+990x420
-  - series: quorate_answers_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
+    values: 0+990x420
+  - series: quorate_responses_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
+    values: 0+990x420
+  - series: quorate_responses_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1",
+      instance="a:1", job="quorate"}
     values: 0+10x420
-  - series: quorate_answers_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_responses_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
     values: 0+500x420
   alert_rule_test:
   - eval_time: 400m
-    alertname: QuorateQuorumLatencyBurnsSlowly
+    alertname: QuorateErrorBudgetSlowBurn
     exp_alerts:
     - exp_labels:
         cluster: c
         operation: put
         severity: ticket
       exp_annotations:
-        summary: 'c: 1% of put requests fail or take over 100 ms, for hours'
-        description: At this rate the error budget of a month is gone in five days.
-        runbook: 'Type `quorate status`, then compare Fsync, Turn time and Round trip of replicas on the dashboards:
-          the one that rose with it is the cause.'
-- name: 'one of a thousand writes fails for hours: within the objective'
+        summary: 'c: 1% of put requests fail or take over 100 ms'
+        description: The error rate has been elevated for hours. At this rate the monthly error budget
+          is spent in five days.
+        runbook: Run `quorate status`, then compare fsync latency, turn duration and replica latency on
+          the dashboards. See deploy/README.md#slow-requests.
+- name: 0.1% failed writes are within the objective
   interval: 1m
   input_series:
-  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+999x420
-  - series: quorate_answers_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+999x420
-  - series: quorate_answers_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_request_seconds_bucket{le="0.1", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
+    values: 0+999x420
+  - series: quorate_responses_total{outcome="ok", operation="put", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
+    values: 0+999x420
+  - series: quorate_responses_total{outcome="quorum_not_met", operation="put", cluster="c", node="n1",
+      instance="a:1", job="quorate"}
     values: 0+1x420
-  - series: quorate_answers_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
+  - series: quorate_responses_total{outcome="bad_input", operation="put", cluster="c", node="n1", instance="a:1",
       job="quorate"}
     values: 0+500x420
   alert_rule_test:
   - eval_time: 400m
-    alertname: QuorateQuorumLatencyBurnsSlowly
+    alertname: QuorateErrorBudgetSlowBurn
     exp_alerts: []
-- name: items reach the warning and reads find siblings
+- name: sibling warnings with many sibling reads fire
   interval: 1m
   input_series:
-  - series: quorate_versions_warned_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_sibling_warnings_total{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0+2x90
   - series: quorate_read_versions_bucket{le="1", cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0+90x90
@@ -158,25 +170,24 @@ tests:
     values: 0+100x90
   alert_rule_test:
   - eval_time: 10m
-    alertname: QuorateSiblingsGrow
+    alertname: QuorateSiblingGrowth
     exp_alerts: []
   - eval_time: 80m
-    alertname: QuorateSiblingsGrow
+    alertname: QuorateSiblingGrowth
     exp_alerts:
     - exp_labels:
         cluster: c
         severity: ticket
       exp_annotations:
         summary: 'c: items keep reaching 16 concurrent versions'
-        description: Some client writes without the context of a read. At 64 versions of an item its writes are
-          refused.
-        runbook: 'Find the items: `quorate export | jq -c ''select(.context) | [.table, .key, .sort]'' | uniq -c |
-          sort -rn | head`. Type `quorate get KEY --table TABLE` for one of them: exit code 3 and the siblings; write
-          their merge with `quorate put KEY - --table TABLE --context TOKEN`, and mend the client.'
-- name: one item reached the warning, reads find single versions
+        description: A client creates siblings without merging them. At 64 versions, writes that add another
+          are rejected.
+        runbook: Find the affected items, read each with `quorate get`, and write the merged value with
+          `--context`. See deploy/README.md#too-many-siblings.
+- name: a sibling warning alone does not fire
   interval: 1m
   input_series:
-  - series: quorate_versions_warned_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_sibling_warnings_total{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0+2x90
   - series: quorate_read_versions_bucket{le="1", cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0+100x90
@@ -184,9 +195,9 @@ tests:
     values: 0+100x90
   alert_rule_test:
   - eval_time: 80m
-    alertname: QuorateSiblingsGrow
+    alertname: QuorateSiblingGrowth
     exp_alerts: []
-- name: a node cannot be scraped
+- name: a failed scrape fires
   interval: 1m
   input_series:
   - series: up{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -205,12 +216,11 @@ tests:
         job: quorate
         severity: page
       exp_annotations:
-        summary: 'c: n1 does not answer Prometheus'
-        description: The process has ended, its machine is gone, or nobody can reach it. Others stand in for it
-          while a quorum is left.
-        runbook: On its machine type `systemctl status quorate` and `journalctl -u quorate -n 100`; it says why
-          it ended. Then `systemctl start quorate`.
-- name: another program that cannot be scraped is not ours
+        summary: 'c: Prometheus cannot scrape n1'
+        description: The process or its host is down or unreachable. The other nodes serve requests as
+          long as they can form quorums.
+        runbook: On n1, run `systemctl status quorate` and `journalctl -u quorate -n 100`. See deploy/README.md#node-down.
+- name: a failed scrape of another job does not fire
   interval: 1m
   input_series:
   - series: up{job="other"}
@@ -219,7 +229,7 @@ tests:
   - eval_time: 10m
     alertname: QuorateNodeDown
     exp_alerts: []
-- name: a member is unreachable
+- name: an unreachable member fires
   interval: 1m
   input_series:
   - series: quorate_members{state="unreachable", cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -228,21 +238,21 @@ tests:
     values: 5x5 3x10
   alert_rule_test:
   - eval_time: 6m
-    alertname: QuorateNodeUnreachable
+    alertname: QuorateCannotReachPeer
     exp_alerts: []
   - eval_time: 10m
-    alertname: QuorateNodeUnreachable
+    alertname: QuorateCannotReachPeer
     exp_alerts:
     - exp_labels:
         cluster: c
         node: n1
         severity: page
       exp_annotations:
-        summary: 'c: n1 takes 2 members for unreachable'
-        description: If only some nodes say so the network is cut between them; if all do the member is down.
-        runbook: 'Type `quorate status` against nodes on both sides: the lines below the table say whom each does not
-          reach, and why. Then `ping` it, and look whether UDP to its ports is let through: `ss -ulnp | grep quorate` there.'
-- name: a suspicion is no alert
+        summary: 'c: n1 cannot reach 2 of its peers'
+        description: If all nodes report this, a member is down. If only some do, the network is partitioned.
+        runbook: Run `quorate status`, which lists the failed connections, and check that the UDP ports
+          are open. See deploy/README.md#node-down.
+- name: a suspect member does not fire
   interval: 1m
   input_series:
   - series: quorate_members{state="suspect", cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -251,9 +261,9 @@ tests:
     values: '0x20'
   alert_rule_test:
   - eval_time: 15m
-    alertname: QuorateNodeUnreachable
+    alertname: QuorateCannotReachPeer
     exp_alerts: []
-- name: a node is unverified for long
+- name: a node that stays unverified fires
   interval: 1m
   input_series:
   - series: quorate_unverified{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -272,22 +282,21 @@ tests:
         job: quorate
         severity: ticket
       exp_annotations:
-        summary: 'c: answers of n1 do not count toward R'
-        description: It may lack acknowledged writes, after a lost disk or a power loss without durability sync.
-          Exchanges with all other owners bring them back, and then it counts again.
-        runbook: 'Type `quorate status`: all members must be connected for it to be compared with them. IN SYNC says
-          how many of its partitions were never compared; that number has to fall.'
-- name: members that differ for long
+        summary: 'c: n1 does not count toward read quorums'
+        description: The node may have lost acknowledged writes. It counts again after anti-entropy has
+          compared it with all other owners.
+        runbook: Run `quorate status` and restart any member that is down. See deploy/README.md#unverified-node.
+- name: a lasting metadata mismatch fires
   interval: 1m
   input_series:
-  - series: quorate_members_differing{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_members_metadata_mismatch{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0x5 2x30
   alert_rule_test:
   - eval_time: 10m
-    alertname: QuorateMembersDiffering
+    alertname: QuorateMetadataMismatch
     exp_alerts: []
   - eval_time: 25m
-    alertname: QuorateMembersDiffering
+    alertname: QuorateMetadataMismatch
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -296,32 +305,30 @@ tests:
         job: quorate
         severity: ticket
       exp_annotations:
-        summary: 'c: 2 members have another roster or layout than n1'
-        description: Members tell each other of changes within seconds. Here one does not hear of them, or refuses them,
-          so it may ask and answer for the wrong owners.
-        runbook: 'Type `quorate status`: it names who disagrees with whom, and in what. A member that is unreachable
-          comes round when it is back; otherwise `journalctl -u quorate -p warning --since -1h` on n1 and on the member
-          says what it cannot follow: its program may be older.'
-- name: members that come round within minutes
+        summary: 'c: n1 disagrees with 2 of its peers about the roster or layout'
+        description: Metadata changes normally spread within seconds. A member has not received or has
+          rejected a change.
+        runbook: Run `quorate status` to see which members disagree, then read their logs. See deploy/README.md#metadata-mismatch.
+- name: a brief metadata mismatch does not fire
   interval: 1m
   input_series:
-  - series: quorate_members_differing{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_members_metadata_mismatch{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0x5 2x10 0x20
   alert_rule_test:
   - eval_time: 16m
-    alertname: QuorateMembersDiffering
+    alertname: QuorateMetadataMismatch
     exp_alerts: []
   - eval_time: 25m
-    alertname: QuorateMembersDiffering
+    alertname: QuorateMetadataMismatch
     exp_alerts: []
-- name: a restart loop
+- name: a restart loop fires
   interval: 1m
   input_series:
   - series: process_start_time_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 100 200 300 400 500 600x10
   alert_rule_test:
   - eval_time: 8m
-    alertname: QuorateRestarts
+    alertname: QuorateRestartLoop
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -330,23 +337,24 @@ tests:
         job: quorate
         severity: page
       exp_annotations:
-        summary: 'c: n1 was started 5 times in half an hour'
-        description: It ends by itself soon after its start.
-        runbook: 'On its machine type `journalctl -u quorate -p err -n 50`: the last line before each start says
-          why it ended.'
-- name: an upgrade is one restart
+        summary: 'c: n1 restarted 5 times in 30 minutes'
+        description: The process exits shortly after starting.
+        runbook: On n1, run `journalctl -u quorate -p err -n 50` and read the last error before each start.
+          See deploy/README.md#node-down.
+- name: a single restart does not fire
   interval: 1m
   input_series:
   - series: process_start_time_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 100x5 400x10
   alert_rule_test:
   - eval_time: 8m
-    alertname: QuorateRestarts
+    alertname: QuorateRestartLoop
     exp_alerts: []
-- name: a certificate ends in 29 days
+- name: certificate expiry in 29 days opens a ticket
   interval: 1m
   input_series:
-  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
     values: 2511000x100
   alert_rule_test:
   - eval_time: 30m
@@ -363,33 +371,36 @@ tests:
         certificate: node
         severity: ticket
       exp_annotations:
-        summary: 'c: the certificate node of n1 ends in 29d 0h 0m 0s'
-        description: 'When it has ended no other node and no client talks to n1. certificate=ca is the authority:
-          replace it first, as certs/README.md says.'
-        runbook: Where the authority's key is, type `quorate cert renew n1` and copy the pair to the node, the key
-          first; it takes it within seconds and without a restart (`journalctl -u quorate -g renewed -n 1` there).
-- name: a certificate that ends in 31 days is fine
+        summary: 'c: the node certificate of n1 expires in 29d 0h 0m 0s'
+        description: Nodes and clients cannot connect once it has expired. An expiring CA must be replaced
+          first (certs/README.md).
+        runbook: On the host with the CA key, run `quorate cert renew n1`, then copy the key and the certificate
+          to the node. See deploy/README.md#certificate-problems.
+- name: certificate expiry in 31 days does not fire
   interval: 1m
   input_series:
-  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
     values: 2683800x100
   alert_rule_test:
   - eval_time: 90m
     alertname: QuorateCertificateExpiresIn30Days
     exp_alerts: []
-- name: in six days it is not the ticket any more
+- name: certificate expiry in 6 days clears the 30-day alert
   interval: 1m
   input_series:
-  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
     values: 518400x100
   alert_rule_test:
   - eval_time: 90m
     alertname: QuorateCertificateExpiresIn30Days
     exp_alerts: []
-- name: but a page
+- name: certificate expiry in 6 days pages
   interval: 1m
   input_series:
-  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
     values: 520200x100
   alert_rule_test:
   - eval_time: 30m
@@ -403,15 +414,16 @@ tests:
         certificate: node
         severity: page
       exp_annotations:
-        summary: 'c: the certificate node of n1 ends in 6d 0h 0m 0s'
-        description: 'When it has ended no other node and no client talks to n1. certificate=ca is the authority:
-          replace it first, as certs/README.md says.'
-        runbook: Where the authority's key is, type `quorate cert renew n1` and copy the pair to the node, the key
-          first; it takes it within seconds and without a restart (`journalctl -u quorate -g renewed -n 1` there).
-- name: in half a day
+        summary: 'c: the node certificate of n1 expires in 6d 0h 0m 0s'
+        description: Nodes and clients cannot connect once it has expired. An expiring CA must be replaced
+          first (certs/README.md).
+        runbook: On the host with the CA key, run `quorate cert renew n1`, then copy the key and the certificate
+          to the node. See deploy/README.md#certificate-problems.
+- name: certificate expiry in 12 hours pages
   interval: 1m
   input_series:
-  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
     values: 45000x100
   alert_rule_test:
   - eval_time: 30m
@@ -425,21 +437,22 @@ tests:
         certificate: node
         severity: page
       exp_annotations:
-        summary: 'c: the certificate node of n1 ends in 12h 0m 0s'
-        description: 'When it has ended no other node and no client talks to n1. certificate=ca is the authority:
-          replace it first, as certs/README.md says.'
-        runbook: Where the authority's key is, type `quorate cert renew n1` and copy the pair to the node, the key
-          first; it takes it within seconds and without a restart (`journalctl -u quorate -g renewed -n 1` there).
-- name: in half a day only the last of them
+        summary: 'c: the node certificate of n1 expires in 12h 0m 0s'
+        description: Nodes and clients cannot connect once it has expired. An expiring CA must be replaced
+          first (certs/README.md).
+        runbook: On the host with the CA key, run `quorate cert renew n1`, then copy the key and the certificate
+          to the node. See deploy/README.md#certificate-problems.
+- name: certificate expiry in 12 hours clears the 7-day alert
   interval: 1m
   input_series:
-  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_certificate_not_after_seconds{certificate="node", cluster="c", node="n1", instance="a:1",
+      job="quorate"}
     values: 45000x100
   alert_rule_test:
   - eval_time: 30m
     alertname: QuorateCertificateExpiresIn7Days
     exp_alerts: []
-- name: certificate files that cannot be used
+- name: a lasting certificate reload failure fires
   interval: 1m
   input_series:
   - series: quorate_certificate_reload_failing{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -458,13 +471,11 @@ tests:
         job: quorate
         severity: ticket
       exp_annotations:
-        summary: 'c: the certificate files of n1 cannot be used'
-        description: The node goes on with the certificate that it has, until that ends. It would not come up again
-          after a restart.
-        runbook: 'On n1 type `journalctl -u quorate -g ''cannot be used'' -n 1` for why, and `quorate cert show` with
-          the files for whose they are: certificate, key and authority have to fit together, and the identity stays
-          the same. Copy the right ones there; do not restart it before.'
-- name: files of which one was copied before the other
+        summary: 'c: n1 cannot reload its certificate files'
+        description: The node keeps using the certificate that it has loaded, but would fail to restart.
+        runbook: Do not restart n1. Read the reason with `journalctl -u quorate -g certificate -n 5`,
+          and install matching files. See deploy/README.md#certificate-problems.
+- name: a brief certificate reload failure does not fire
   interval: 1m
   input_series:
   - series: quorate_certificate_reload_failing{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -476,7 +487,7 @@ tests:
   - eval_time: 15m
     alertname: QuorateCertificateReloadFailing
     exp_alerts: []
-- name: hints that wait for more than an hour
+- name: hints older than an hour fire
   interval: 1m
   input_series:
   - series: quorate_hints_oldest_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -495,21 +506,21 @@ tests:
         job: quorate
         severity: ticket
       exp_annotations:
-        summary: 'c: n1 keeps hints for 1h 10m 0s'
-        description: Writes wait to get home to an owner that does not answer, or does not take them.
-        runbook: 'Type `quorate status`: bring the node back that is unreachable. If none is, `journalctl -u quorate
-          --since -1h` on n1 says why its hints are not taken.'
-- name: no room for hints
+        summary: 'c: the oldest hint on n1 is 1h 10m 0s old'
+        description: Hinted handoff cannot deliver writes, because their owner is unreachable or rejects
+          them.
+        runbook: Run `quorate status` and restart the unreachable node. See deploy/README.md#hint-backlog.
+- name: rejected hints fire
   interval: 1m
   input_series:
-  - series: quorate_hints_refused_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_hints_rejected_total{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0x5 3x10
   alert_rule_test:
   - eval_time: 4m
-    alertname: QuorateHintsRefused
+    alertname: QuorateHintsRejected
     exp_alerts: []
   - eval_time: 8m
-    alertname: QuorateHintsRefused
+    alertname: QuorateHintsRejected
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -518,21 +529,21 @@ tests:
         job: quorate
         severity: page
       exp_annotations:
-        summary: 'c: n1 has no room for more hints'
-        description: Writes for the absent owner have fewer copies from here on, until an exchange brings them.
-        runbook: Type `df -h /var/lib/quorate` on n1; with space left raise hint_bytes_max under [storage] and type
-          `systemctl restart quorate`. Then bring the absent node back (`quorate status`).
-- name: no comparison for more than six hours
+        summary: 'c: n1 has no space for more hints'
+        description: Writes for the unreachable owner have fewer copies until anti-entropy repairs them.
+        runbook: Restart the unreachable owner. On n1, check `df -h /var/lib/quorate`, and raise storage.hint_bytes_max
+          if there is space. See deploy/README.md#hint-backlog.
+- name: a repair age over six hours fires
   interval: 1m
   input_series:
-  - series: quorate_in_sync_age_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_repair_age_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 21000+60x60
   alert_rule_test:
   - eval_time: 15m
-    alertname: QuorateNotInSync
+    alertname: QuorateRepairOverdue
     exp_alerts: []
   - eval_time: 40m
-    alertname: QuorateNotInSync
+    alertname: QuorateRepairOverdue
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -541,23 +552,21 @@ tests:
         job: quorate
         severity: ticket
       exp_annotations:
-        summary: 'c: n1 was not compared with all other owners for long'
-        description: Until then nobody knows that its copies equal theirs, and what a lost disk takes may not be
-          elsewhere.
-        runbook: Type `quorate status` for who is unreachable; then `curl -s http://127.0.0.1:7480/metrics | grep
-          partition_in_sync` on n1 for which partitions, and `journalctl -u quorate -p warning --since -6h` for
-          why.
-- name: never compared since the start
+        summary: 'c: anti-entropy is overdue on n1'
+        description: Some partitions have not been compared with all other owners, so writes may have
+          fewer copies than the replication factor.
+        runbook: Run `quorate status` and look for an unreachable member or a full disk. See deploy/README.md#overdue-anti-entropy.
+- name: partitions unrepaired since startup fire
   interval: 1m
   input_series:
-  - series: quorate_partitions_never_in_sync{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_partitions_unrepaired{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 5x100
   alert_rule_test:
   - eval_time: 50m
-    alertname: QuorateNeverInSync
+    alertname: QuoratePartitionsUnrepaired
     exp_alerts: []
   - eval_time: 70m
-    alertname: QuorateNeverInSync
+    alertname: QuoratePartitionsUnrepaired
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -566,25 +575,23 @@ tests:
         job: quorate
         severity: ticket
       exp_annotations:
-        summary: 'c: n1 was not compared with all other owners for long'
-        description: Until then nobody knows that its copies equal theirs, and what a lost disk takes may not be
-          elsewhere.
-        runbook: Type `quorate status` for who is unreachable; then `curl -s http://127.0.0.1:7480/metrics | grep
-          partition_in_sync` on n1 for which partitions, and `journalctl -u quorate -p warning --since -6h` for
-          why.
-- name: a damaged column family
+        summary: 'c: anti-entropy is overdue on n1'
+        description: Some partitions have not been compared with all other owners, so writes may have
+          fewer copies than the replication factor.
+        runbook: Run `quorate status` and look for an unreachable member or a full disk. See deploy/README.md#overdue-anti-entropy.
+- name: a corrupt column family fires
   interval: 1m
   input_series:
-  - series: quorate_damaged_families{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_corrupt_column_families{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0x5 1x10
-  - series: quorate_rot_found_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_corruptions_detected_total{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: '0x15'
   alert_rule_test:
   - eval_time: 5m
-    alertname: QuorateDamage
+    alertname: QuorateCorruption
     exp_alerts: []
   - eval_time: 8m
-    alertname: QuorateDamage
+    alertname: QuorateCorruption
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -593,24 +600,24 @@ tests:
         job: quorate
         severity: page
       exp_annotations:
-        summary: 'c: data on the disk of n1 is damaged'
-        description: Damaged copies are kept aside and restored from the other owners; the disk that did it is still
-          there.
-        runbook: On n1 type `journalctl -u quorate -p err` for which files, and `smartctl -a /dev/DISK` or `dmesg
-          | grep -i error` for the disk. A restart (`systemctl restart quorate`) rebuilds damaged column families.
-- name: rot that was found
+        summary: 'c: n1 detected corrupt data on its disk'
+        description: Corrupt items are quarantined and restored from other replicas, but the disk may
+          be failing.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
+          corrupt column families. See deploy/README.md#corruption.
+- name: detected corruption fires
   interval: 1m
   input_series:
-  - series: quorate_damaged_families{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_corrupt_column_families{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: '0x15'
-  - series: quorate_rot_found_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_corruptions_detected_total{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0x5 1x10
   alert_rule_test:
   - eval_time: 5m
-    alertname: QuorateDamage
+    alertname: QuorateCorruption
     exp_alerts: []
   - eval_time: 8m
-    alertname: QuorateDamage
+    alertname: QuorateCorruption
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -619,22 +626,22 @@ tests:
         job: quorate
         severity: page
       exp_annotations:
-        summary: 'c: data on the disk of n1 is damaged'
-        description: Damaged copies are kept aside and restored from the other owners; the disk that did it is still
-          there.
-        runbook: On n1 type `journalctl -u quorate -p err` for which files, and `smartctl -a /dev/DISK` or `dmesg
-          | grep -i error` for the disk. A restart (`systemctl restart quorate`) rebuilds damaged column families.
-- name: a hint that rotted
+        summary: 'c: n1 detected corrupt data on its disk'
+        description: Corrupt items are quarantined and restored from other replicas, but the disk may
+          be failing.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
+          corrupt column families. See deploy/README.md#corruption.
+- name: a corrupt hint fires
   interval: 1m
   input_series:
-  - series: quorate_hints_astray_total{why="damaged", cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_hints_orphaned_total{reason="corrupt", cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0x5 1x10
   alert_rule_test:
   - eval_time: 5m
-    alertname: QuorateDamage
+    alertname: QuorateCorruption
     exp_alerts: []
   - eval_time: 8m
-    alertname: QuorateDamage
+    alertname: QuorateCorruption
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -643,24 +650,24 @@ tests:
         job: quorate
         severity: page
       exp_annotations:
-        summary: 'c: data on the disk of n1 is damaged'
-        description: Damaged copies are kept aside and restored from the other owners; the disk that did it is still
-          there.
-        runbook: On n1 type `journalctl -u quorate -p err` for which files, and `smartctl -a /dev/DISK` or `dmesg
-          | grep -i error` for the disk. A restart (`systemctl restart quorate`) rebuilds damaged column families.
-- name: a clock that is two minutes behind
+        summary: 'c: n1 detected corrupt data on its disk'
+        description: Corrupt items are quarantined and restored from other replicas, but the disk may
+          be failing.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
+          corrupt column families. See deploy/README.md#corruption.
+- name: a clock that is two minutes behind fires
   interval: 1m
   input_series:
-  - series: quorate_clock_error_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_clock_skew_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0x5 -120x20
-  - series: quorate_clock_error_seconds{cluster="c", node="n2", instance="b:1", job="quorate"}
-    values: 0x25
+  - series: quorate_clock_skew_seconds{cluster="c", node="n2", instance="b:1", job="quorate"}
+    values: 37
   alert_rule_test:
   - eval_time: 8m
-    alertname: QuorateClockWrong
+    alertname: QuorateClockSkew
     exp_alerts: []
   - eval_time: 15m
-    alertname: QuorateClockWrong
+    alertname: QuorateClockSkew
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -669,12 +676,12 @@ tests:
         job: quorate
         severity: ticket
       exp_annotations:
-        summary: 'c: the clock of n1 is 2m 0s off'
-        description: Expiry and last-writer-wins tables depend on the clock. Beyond five minutes, the node forwards such
-          requests to other owners and is not ready.
-        runbook: 'On n1 type `timedatectl` and `chronyc tracking`: start the time service, or mend what it follows. No
-          restart is needed.'
-- name: a disk that will be full tomorrow
+        summary: 'c: the clock of n1 is off by 2m 0s'
+        description: Expiry and last-writer-wins tables depend on the clock. Beyond five minutes, the
+          node forwards such requests to other owners and is not ready.
+        runbook: On n1, check `timedatectl` and `chronyc tracking`, and fix time synchronization. See
+          deploy/README.md#clock-skew.
+- name: a disk that fills within a day fires
   interval: 1m
   input_series:
   - series: quorate_disk_free_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -696,10 +703,11 @@ tests:
         severity: ticket
       exp_annotations:
         summary: 'c: the disk of n1 is filling up'
-        description: A node without space takes no values and no hints. A full log ends it.
-        runbook: 'On n1 type `df -h /var/lib/quorate` and `du -xh --max-depth=2 /var/lib/quorate`: quarantine/ may
-          be removed, rocksdb/ may not. Otherwise make the file system larger.'
-- name: a disk that fills slowly
+        description: Below its disk reserve, a node rejects new values and hints. It exits if it cannot
+          append to its write-ahead log.
+        runbook: On n1, run `df -h /var/lib/quorate`. Grow the volume or add a node; never delete files
+          in rocksdb/. See deploy/README.md#disk-full.
+- name: a disk that fills slowly does not fire
   interval: 1m
   input_series:
   - series: quorate_disk_free_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -710,7 +718,7 @@ tests:
   - eval_time: 600m
     alertname: QuorateDiskFilling
     exp_alerts: []
-- name: a disk that is nearly full
+- name: a nearly full disk fires
   interval: 1m
   input_series:
   - series: quorate_disk_free_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -729,10 +737,11 @@ tests:
         severity: page
       exp_annotations:
         summary: 'c: the disk of n1 is filling up'
-        description: A node without space takes no values and no hints. A full log ends it.
-        runbook: 'On n1 type `df -h /var/lib/quorate` and `du -xh --max-depth=2 /var/lib/quorate`: quarantine/ may
-          be removed, rocksdb/ may not. Otherwise make the file system larger.'
-- name: RocksDB stopped writes once
+        description: Below its disk reserve, a node rejects new values and hints. It exits if it cannot
+          append to its write-ahead log.
+        runbook: On n1, run `df -h /var/lib/quorate`. Grow the volume or add a node; never delete files
+          in rocksdb/. See deploy/README.md#disk-full.
+- name: a write stop fires
   interval: 1m
   input_series:
   - series: quorate_write_stalls_total{kind="stop", cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -753,12 +762,11 @@ tests:
         job: quorate
         severity: page
       exp_annotations:
-        summary: 'c: RocksDB stops the writes of n1'
-        description: 'Flushes or compactions are behind: the disk is too slow for what is written, or something
-          else uses it.'
-        runbook: On n1 type `iostat -xz 5 3` for who is busy, and `tail -50 /var/lib/quorate/rocksdb/LOG` for what
-          RocksDB waits for.
-- name: delays are no alert
+        summary: 'c: RocksDB has stalled writes on n1'
+        description: 'Flushes or compactions cannot keep up: the disk is too slow for the write rate,
+          or another process is using it.'
+        runbook: On n1, run `iostat -xz 5 3` and `tail -50 /var/lib/quorate/rocksdb/LOG`. See deploy/README.md#slow-disk.
+- name: write delays do not fire
   interval: 1m
   input_series:
   - series: quorate_write_stalls_total{kind="delay", cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -771,7 +779,7 @@ tests:
   - eval_time: 15m
     alertname: QuorateWriteStalls
     exp_alerts: []
-- name: fsyncs that take long
+- name: slow fsyncs fire
   interval: 1m
   input_series:
   - series: quorate_fsync_seconds_bucket{le="0.25", cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -792,45 +800,45 @@ tests:
         node: n1
         severity: ticket
       exp_annotations:
-        summary: 'c: fsyncs of n1 take 475ms (p99)'
-        description: With durability sync every write waits for one.
-        runbook: 'On n1 type `iostat -xz 5 3`: a disk at 100 % has a neighbour or is too slow; one that is idle
-          and slow is failing, `smartctl -a /dev/DISK`.'
-- name: a move that waits for a member
+        summary: 'c: p99 fsync latency on n1 is 475ms'
+        description: With durability sync, every write waits for an fsync.
+        runbook: On n1, run `iostat -xz 5 3`. A busy disk is overloaded; an idle but slow one may be failing.
+          See deploy/README.md#slow-disk.
+- name: a blocked move fires
   interval: 1m
   input_series:
   - series: quorate_moves_waiting{cluster="c", node="n1", peer="n3", instance="a:1", job="quorate"}
     values: 2x40
-  - series: quorate_filled_bytes_total{cluster="c", node="n4", instance="d:1", job="quorate"}
+  - series: quorate_transfer_received_bytes_total{cluster="c", node="n4", instance="d:1", job="quorate"}
     values: 0+1000x5 5000x40
   alert_rule_test:
   - eval_time: 18m
-    alertname: QuorateMoveWaits
+    alertname: QuorateRebalanceStalled
     exp_alerts: []
   - eval_time: 38m
-    alertname: QuorateMoveWaits
+    alertname: QuorateRebalanceStalled
     exp_alerts:
     - exp_labels:
         cluster: c
         peer: n3
         severity: ticket
       exp_annotations:
-        summary: 'c: 2 partitions wait for n3 to move'
-        description: The layout was changed, and nothing moves towards it any more. Every partition has all its copies
-          meanwhile.
-        runbook: 'Type `quorate cluster progress`: it says who is waited for, and why. Bring n3 back; if it is lost for
-          good, `quorate cluster change --remove n3 --dead`.'
-- name: buckets that cannot be swept
+        summary: 'c: rebalancing is waiting for n3 (partitions: 2)'
+        description: No data has been transferred for 15 minutes. The previous owners keep their copies
+          in the meantime.
+        runbook: Run `quorate cluster progress`. Restart n3, or remove it with `--dead` if it is permanently
+          lost. See deploy/README.md#stalled-rebalance.
+- name: repeated object GC failures fire
   interval: 1m
   input_series:
-  - series: quorate_object_sweeps_failed_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+  - series: quorate_object_gc_failures_total{cluster="c", node="n1", instance="a:1", job="quorate"}
     values: 0x60 0+1x150
   alert_rule_test:
   - eval_time: 110m
-    alertname: QuorateSweepsFailing
+    alertname: QuorateObjectGcFailing
     exp_alerts: []
   - eval_time: 170m
-    alertname: QuorateSweepsFailing
+    alertname: QuorateObjectGcFailing
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -839,11 +847,10 @@ tests:
         job: quorate
         severity: ticket
       exp_annotations:
-        summary: 'c: n1 cannot clean up behind objects'
-        description: What was deleted or replaced keeps its space on the disks. Nothing is lost.
-        runbook: 'Type `quorate status`: chunks go only while a majority of their owners answers. If all do, set `level
-          = "debug"` under [log] on n1, type `systemctl reload quorate`, and `journalctl -u quorate -g swept` says why.'
-- name: a stalled purge horizon
+        summary: 'c: object garbage collection is failing on n1'
+        description: Deleted and replaced objects still use disk space. No data is lost.
+        runbook: 'Run `quorate status`: deleting chunks requires a majority of their owners. See deploy/README.md#object-gc-failures.'
+- name: a stalled purge horizon fires
   interval: 1m
   input_series:
   - series: quorate_purge_horizon_age_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -862,9 +869,11 @@ tests:
         severity: ticket
       exp_annotations:
         summary: 'c: tombstones are not being purged'
-        description: The purge horizon is more than three times as old as purge_after. Nothing is lost, but deleted items use disk space and slow down range reads.
-        runbook: Run `quorate status`, which names what holds the horizon back. Bring an absent member back, or remove it with `quorate cluster change --remove NAME --dead`.
-- name: an item with several corrupt copies
+        description: The purge horizon is more than three times as old as purge_after. Nothing is lost,
+          but deleted items use disk space and slow down range reads.
+        runbook: Run `quorate status`, which names the cause. Restart an unreachable member, or remove
+          it with `--dead`. See deploy/README.md#stalled-purge-horizon.
+- name: a lossy repair fires
   interval: 1m
   input_series:
   - series: quorate_lossy_repairs_total{cluster="c", node="n1", instance="a:1", job="quorate"}
@@ -885,4 +894,5 @@ tests:
       exp_annotations:
         summary: 'c: n1 repaired an item that was corrupt on several nodes'
         description: The item was restored from its readable copies, which may lack an acknowledged write.
-        runbook: Check the disks of all nodes with `smartctl -a /dev/DISK`, and compare important data with a recent `quorate export`.
+        runbook: Check the disks of all nodes with `smartctl -a /dev/DISK`, and compare important data
+          with a recent export. See deploy/README.md#corruption.

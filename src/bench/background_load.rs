@@ -64,7 +64,10 @@ mod tests {
     #[test]
     fn background_fraction_excludes_own_cpu_time() {
         assert!((background_fraction(3_000_000, 1_000_000, 2.0, 2) - 0.5).abs() < 1e-9);
-        assert!(background_fraction(1, 2, 1.0, 1).abs() < 1e-9, "ticks are coarse: less than nothing is nothing");
+        assert!(
+            background_fraction(1, 2, 1.0, 1).abs() < 1e-9,
+            "a negative difference caused by coarse ticks is clamped to zero"
+        );
         assert!((background_fraction(u64::MAX, 0, 0.0, 0) - 1.0).abs() < 1e-9);
     }
 

@@ -61,7 +61,7 @@ pub fn measure(
         let messages = SampleMessages::new(value_bytes)?;
         let dir = ScratchDir::create(plan.dir.as_deref())?;
         // Share one store among all steps of a size: opening 64 column families takes longer than measuring.
-        let disk = disk::measure(plan, &messages, &dir.path().join("floor"), stop)?;
+        let disk = disk::measure(plan, &messages, &dir.path().join("baseline"), stop)?;
         for (operation, &in_flight) in
             operations().flat_map(|operation| plan.in_flight.iter().map(move |q| (operation, q)))
         {
@@ -188,11 +188,11 @@ mod tests {
         let closed = |bytes, in_flight| run(bytes, Pacing::Closed, in_flight);
         let plan =
             plan_for(vec![closed(1024, 64), closed(128, 256), closed(1024, 256), run(128, Pacing::Poisson(9.0), 7)]);
-        let plan = plan.expect("sizes that it knows");
+        let plan = plan.expect("the value sizes are supported");
         assert_eq!((plan.value_bytes.as_slice(), plan.in_flight.as_slice()), (&[128, 1024][..], &[256, 64][..]));
         assert_eq!(check(&plan).map_err(|error| error.to_string()), Ok(()));
-        let open = plan_for(vec![run(128, Pacing::Poisson(20_000.0), 1024)]).expect("a size that it knows");
-        assert!((20..60).contains(&open.in_flight[0]), "20000/s of some 1.5 ms: {:?}", open.in_flight);
+        let open = plan_for(vec![run(128, Pacing::Poisson(20_000.0), 1024)]).expect("the value size is supported");
+        assert!((20..60).contains(&open.in_flight[0]), "20000/s at about 1.5 ms each: {:?}", open.in_flight);
         assert_eq!(plan_for(vec![closed(1 << 20, 64)]), None);
         assert_eq!(plan_for(Vec::new()), None);
     }
@@ -238,11 +238,11 @@ mod tests {
         let steps = vec![step("put", 256, 16.0), step("put", 1, 60.0), step("get", 256, 8.0)];
         let baseline = Baseline { steps };
         let mut run = crate::fixtures::run("a", &[1000.0; 5], &[1000.0; 5]);
-        assert_eq!(baseline.cpu_us_for(&run), Some(16.0), "64 in flight are nearer to 256 than to 1");
+        assert_eq!(baseline.cpu_us_for(&run), Some(16.0), "by ratio, 64 is closer to 256 than to 1");
         run.settings.in_flight = 2;
         assert_eq!(baseline.cpu_us_for(&run), Some(60.0));
         run.settings.pace = Pacing::Constant(100.0);
-        assert_eq!(baseline.cpu_us_for(&run), Some(60.0), "a slow open loop has hardly ever one under way");
+        assert_eq!(baseline.cpu_us_for(&run), Some(60.0), "a slow open loop is closest to 1 in flight");
         run.settings.mix = OpMix { get: 3, put: 1, ..OpMix::default() };
         run.settings.pace = Pacing::Closed;
         run.settings.in_flight = 256;

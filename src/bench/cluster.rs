@@ -27,7 +27,7 @@ use quorate_client::{AdminClient, Client, ClientError, ClientOptions};
 use quorate_config::Profile;
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
 use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
-use quorate_protocol::ring::{Member, RingParameters, Roster};
+use quorate_protocol::ring::{DEFAULT_WEIGHT, Member, RingParameters, Roster};
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::wire::{AccessKey, AccessKeys, AccessSecret, ClusterSpec};
 pub use server::NodeAction;
@@ -184,24 +184,26 @@ impl LocalCluster {
         check_options(options)?;
         let program = match &options.server {
             Some(path) => path.clone(),
-            None => std::env::current_exe().map_err(|source| LocalClusterError::file("this program", source))?,
+            None => {
+                std::env::current_exe().map_err(|source| LocalClusterError::file("the current executable", source))?
+            }
         };
         let ports = PortBlock::reserve().ok_or(LocalClusterError::NoFreePorts)?;
         let dir = ScratchDir::create(options.dir.as_deref())?;
         let now = CertTime::now();
-        let authority = Authority::create(&dir.0, random_cluster()?, AUTHORITY_LIFETIME, now)?;
+        let ca = Authority::create(&dir.0, random_cluster()?, AUTHORITY_LIFETIME, now)?;
         let (mut servers, mut addresses) = (Vec::new(), Vec::new());
         for number in 0..options.nodes {
             let name = format!("n{}", number + 1);
             let role = Role::Node(random_node()?);
-            authority.issue(&name, role, LEAF_LIFETIME, now)?.write(&dir.0, &name)?;
+            ca.issue(&name, role, LEAF_LIFETIME, now)?.write(&dir.0, &name)?;
             let (control, http) = (ports.control(number.into()), ports.http(number.into()));
             dir.write(&format!("{name}.toml"), &render_config(options, &name, control, http))?;
             servers.push(ServerProcess::new(&name, &program, &dir.0));
             addresses.push(control);
         }
-        let client = issue_credentials(&authority, &dir, "client", Role::Client("bench".to_owned()))?;
-        let admin = issue_credentials(&authority, &dir, "admin", Role::Admin("bench".to_owned()))?;
+        let client = issue_credentials(&ca, &dir, "client", Role::Client("bench".to_owned()))?;
+        let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".to_owned()))?;
         profile(&dir, &addresses).write(&dir.0.join(PROFILE_FILE))?;
         Ok(Self { servers, dir, addresses, client, admin, _ports: ports })
     }
@@ -215,9 +217,11 @@ impl LocalCluster {
         }
         let mut members = Vec::new();
         for (server, control) in self.servers.iter().zip(&controls) {
-            let id = control.node().ok_or_else(|| LocalClusterError::Options(format!("{} is no node", server.name)))?;
+            let id = control.node().ok_or_else(|| {
+                LocalClusterError::Options(format!("server {} did not report a node ID", server.name))
+            })?;
             let (name, address) = (server.name.clone(), control.address());
-            members.push(Member { id, name, zone: String::new(), weight: 100, address });
+            members.push(Member { id, name, zone: String::new(), weight: DEFAULT_WEIGHT, address });
         }
         let roster = Roster::new(members)?;
         let parameters =
@@ -271,7 +275,7 @@ impl LocalCluster {
     }
 
     fn not_serving(&self, last: &ClientError) -> LocalClusterError {
-        let tails = self.servers.iter().map(|server| format!("{} said {:?}", server.name, server.log_tail()));
+        let tails = self.servers.iter().map(|server| format!("log of {}: {:?}", server.name, server.log_tail()));
         let log = tails.collect::<Vec<_>>().join(", ");
         LocalClusterError::NotServing { within: STARTUP_TIMEOUT, last: last.to_string(), log }
     }
@@ -283,17 +287,17 @@ fn check_options(options: &LocalClusterOptions) -> Result<(), LocalClusterError>
     let LocalClusterOptions { nodes, replicas, read_quorum, write_quorum, .. } = options;
     if !(1..=ports::NODES_MAX).contains(nodes) {
         return Err(LocalClusterError::Options(format!(
-            "a local cluster has 1 to {} nodes, not {nodes}",
+            "a local cluster must have 1 to {} nodes, not {nodes}",
             ports::NODES_MAX
         )));
     }
     for (label, count, max) in [
-        ("copies (N)", replicas, u64::from(*nodes)),
-        ("answers of a read (R)", read_quorum, u64::from(*replicas)),
-        ("copies of a write (W)", write_quorum, u64::from(*replicas)),
+        ("replication factor (N)", replicas, u64::from(*nodes)),
+        ("read quorum (R)", read_quorum, u64::from(*replicas)),
+        ("write quorum (W)", write_quorum, u64::from(*replicas)),
     ] {
         if !(1..=max).contains(&u64::from(*count)) {
-            return Err(LocalClusterError::Options(format!("{label}: {count} is not between 1 and {max}")));
+            return Err(LocalClusterError::Options(format!("invalid {label}: {count} is not between 1 and {max}")));
         }
     }
     Ok(())
@@ -312,14 +316,14 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
 
 /// Issues a certificate for `role` and writes it with its key to `dir`, where other processes can load them.
 pub(crate) fn issue_credentials(
-    authority: &Authority,
+    ca: &Authority,
     dir: &ScratchDir,
     name: &str,
     role: Role,
 ) -> Result<Credentials, LocalClusterError> {
-    let leaf = authority.issue(name, role, LEAF_LIFETIME, CertTime::now())?;
+    let leaf = ca.issue(name, role, LEAF_LIFETIME, CertTime::now())?;
     leaf.write(&dir.0, name)?;
-    Ok(Credentials::from_leaf(authority, &leaf, CertTime::now())?)
+    Ok(Credentials::from_leaf(ca, &leaf, CertTime::now())?)
 }
 
 fn profile(dir: &ScratchDir, addresses: &[SocketAddr]) -> Profile {
@@ -371,7 +375,7 @@ impl ScratchDir {
 impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            tracing::warn!(path = %self.0.display(), %error, "a temporary directory was not removed");
+            tracing::warn!(path = %self.0.display(), %error, "failed to remove a temporary directory");
         }
     }
 }
@@ -388,10 +392,13 @@ mod tests {
             check_options(&options).map_err(|error| error.to_string())
         };
         assert_eq!(rejected(|_| ()), Ok(()));
-        assert_eq!(rejected(|options| options.nodes = 9).unwrap_err(), "a local cluster has 1 to 7 nodes, not 9");
-        assert_eq!(rejected(|options| options.replicas = 4).unwrap_err(), "copies (N): 4 is not between 1 and 3");
+        assert_eq!(rejected(|options| options.nodes = 9).unwrap_err(), "a local cluster must have 1 to 7 nodes, not 9");
+        assert_eq!(
+            rejected(|options| options.replicas = 4).unwrap_err(),
+            "invalid replication factor (N): 4 is not between 1 and 3"
+        );
         let error = rejected(|options| options.write_quorum = 0).unwrap_err();
-        assert_eq!(error, "copies of a write (W): 0 is not between 1 and 3");
+        assert_eq!(error, "invalid write quorum (W): 0 is not between 1 and 3");
     }
 
     #[test]

@@ -16,6 +16,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::types::plural;
+
 use crate::report::{ClusterInfo, Report, RunReport};
 use crate::settings::RunSettings;
 use crate::statistics::{Estimate, holm, mean};
@@ -117,8 +119,8 @@ impl Comparison {
     pub fn from_reports(a: &Report, b: &Report) -> Self {
         let mut warnings = environment_differences(a, b);
         let (a, b) = (valid_runs_by_name(a, "first", &mut warnings), valid_runs_by_name(b, "second", &mut warnings));
-        for (has, lacks, which) in [(&a, &b, "first"), (&b, &a, "second")] {
-            let unmatched = has.iter().filter(|(name, _)| !lacks.iter().any(|(other, _)| other == name));
+        for (runs, other_runs, which) in [(&a, &b, "first"), (&b, &a, "second")] {
+            let unmatched = runs.iter().filter(|(name, _)| !other_runs.iter().any(|(other, _)| other == name));
             warnings.extend(unmatched.map(|(name, _)| format!("only the {which} report has {name:?}")));
         }
         let both = a.iter().filter_map(|(name, ours)| {
@@ -137,7 +139,7 @@ impl Comparison {
         for pair in pairs {
             let name = &pair[0].name;
             if let Some(reason) = pair.iter().find_map(|run| run.invalid.first()) {
-                warnings.push(format!("a pair of {name:?} is left out, for it says nothing: {reason}"));
+                warnings.push(format!("skipped a pair of runs named {name:?} because one is invalid: {reason}"));
             } else if let Some((_, others)) = named.iter_mut().find(|(other, _)| other == name) {
                 others.push(pair);
             } else {
@@ -170,7 +172,7 @@ impl RunComparison {
         let busy = background_load > BACKGROUND_LOAD_MAX;
         if busy {
             warnings.insert(format!(
-                "other processes used up to {:.0} % of the machine: no verdict; repeat the runs on a quiet one",
+                "other processes used up to {:.0} % of the machine; repeat the runs on an idle machine",
                 background_load * 100.0
             ));
         }
@@ -358,8 +360,7 @@ fn valid_runs_by_name<'a>(
     let mut named: BTreeMap<&str, Vec<&RunReport>> = BTreeMap::new();
     for run in &report.runs {
         if let Some(reason) = run.invalid.first() {
-            warnings
-                .push(format!("a run {:?} of the {which} report is left out, for it says nothing: {reason}", run.name));
+            warnings.push(format!("skipped the invalid run {:?} of the {which} report: {reason}", run.name));
             continue;
         }
         let runs = named.entry(&run.name).or_default();
@@ -383,8 +384,9 @@ fn environment_differences(a: &Report, b: &Report) -> Vec<String> {
     let shape = |report: &Report| {
         let cluster = &report.cluster;
         let ClusterInfo { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions: _ } = cluster;
+        let (nodes, partitions) = (plural(nodes, "node"), plural(partitions, "partition"));
         format!(
-            "{nodes} nodes, {partitions} partitions, N={replicas} R={read_quorum} W={write_quorum}, durability {}",
+            "{nodes}, {partitions}, N={replicas} R={read_quorum} W={write_quorum}, durability {}",
             durability.join(" and ")
         )
     };

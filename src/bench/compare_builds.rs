@@ -16,11 +16,11 @@ use crate::report::RunReport;
 use crate::rng::WorkloadRng;
 use crate::run::{Preparation, prepare, run};
 use crate::settings::RunSettings;
-use crate::versus::{ComparisonConfig, Contender};
+use crate::versus::{ComparisonConfig, StoreRequest};
 
 /// The request types on which two builds are compared. Puts without a context are excluded because early builds stored
 /// them as siblings.
-const REQUESTS: [Contender; 2] = [Contender::Put, Contender::Get];
+const REQUESTS: [StoreRequest; 2] = [StoreRequest::Put, StoreRequest::Get];
 
 /// Loads two clusters, runs the same workloads on them alternately, and returns pairs of runs in cluster order.
 ///
@@ -33,7 +33,7 @@ pub async fn run_interleaved(
     clusters: [(&Client, &[MonitoredProcess]); 2],
     mut on_progress: impl FnMut(u32),
 ) -> Result<Vec<[RunReport; 2]>, LoadError> {
-    let load_settings = config.settings(Contender::Put);
+    let load_settings = config.settings(StoreRequest::Put);
     let [first, second] = clusters.map(|(client, _)| client);
     let mut items = [
         prepare(first, &load_settings, Preparation::Load, &mut NoopObserver).await?,

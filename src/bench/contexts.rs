@@ -21,6 +21,7 @@ pub(crate) struct ContextCache {
     bytes: usize,
 }
 
+/// A cache entry that holds the causal context token of one key.
 #[derive(Debug, Clone)]
 struct ContextSlot {
     key: u64,
@@ -47,7 +48,7 @@ impl ContextCache {
         if self.slots.len() <= index {
             self.slots.resize(index + 1, ContextSlot { key: EMPTY_KEY, token: Box::default() });
         }
-        self.slots.get_mut(index).expect("there is a place for it now")
+        self.slots.get_mut(index).expect("the slots were resized to include the index")
     }
 
     /// Returns the cached context token of `key`.
@@ -101,7 +102,7 @@ impl KeyBitmap {
     pub(crate) fn check_key_count(keys: u64) -> Result<(), SettingsError> {
         match keys {
             1..=KEYS_MAX => Ok(()),
-            0 => Err(SettingsError::field("keys", "0 keys leave nothing to do; use at least 1")),
+            0 => Err(SettingsError::field("keys", "a benchmark needs at least 1 key")),
             _ => Err(SettingsError::field("keys", format!("{keys} keys are too many; the limit is {KEYS_MAX}"))),
         }
     }
@@ -116,7 +117,7 @@ impl KeyBitmap {
         if self.0.len() <= index {
             self.0.resize(index + 1, 0);
         }
-        let word = self.0.get_mut(index).expect("there is a place for it now");
+        let word = self.0.get_mut(index).expect("the bitmap was resized to include the key");
         let was_free = *word & bit == 0;
         *word |= bit;
         was_free

@@ -39,8 +39,8 @@ impl LocalServers {
         if !remote_nodes.is_empty() {
             let names: Vec<String> = remote_nodes.iter().map(|(name, address)| format!("{name} ({address})")).collect();
             warnings.push(format!(
-                "{} not on this machine: what it costs there is not counted; watch quorate_* and process_* metrics of \
-                 these nodes",
+                "{} not on this machine; the CPU and memory usage of remote nodes is not measured, so use their \
+                 quorate_* and process_* metrics",
                 names_with_verb(&names)
             ));
         }
@@ -55,7 +55,8 @@ impl LocalServers {
             .collect();
         if !hidden.is_empty() {
             warnings.push(format!(
-                "{} not charged: the process cannot be seen; run this command as the user of the nodes, or as root",
+                "{} not included in CPU and memory usage: cannot find the server process; run this command as the \
+                 user that runs the nodes, or as root",
                 names_with_verb(&hidden)
             ));
         }
@@ -63,7 +64,10 @@ impl LocalServers {
         for (pid, names) in owners {
             let name = names.join("+");
             if names.len() > 1 {
-                warnings.push(format!("{} are one process ({pid}): they are charged together", names.join(", ")));
+                warnings.push(format!(
+                    "{} run in one process ({pid}), so their CPU and memory usage is reported together",
+                    names.join(", ")
+                ));
             }
             monitored.push(MonitoredProcess { name, pid, is_server: true });
         }
@@ -145,7 +149,7 @@ impl ClusterInfo {
         for member in view.roster.members() {
             let request = async { client.admin(member.address).await?.status().await };
             let unknown = |error: ClientError| {
-                tracing::warn!(node = member.name, %error, "a node does not say how it is set");
+                tracing::warn!(node = member.name, %error, "failed to query the status of a node");
                 ("unknown".to_owned(), "unknown".to_owned())
             };
             let status = request.await.map(|status| (status.durability, status.version));
@@ -176,7 +180,7 @@ impl Report {
     pub fn new(cluster: ClusterInfo, runs: Vec<RunReport>, commit: &str) -> Self {
         Self {
             format: REPORT_FORMAT,
-            made_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             command: std::env::args().collect(),
             program: format!("quorate {} ({commit})", env!("CARGO_PKG_VERSION")),
             machine: MachineInfo::detect(),

@@ -5,13 +5,13 @@ use quorate_protocol::types::AddressError;
 
 /// An error that prevented or aborted a benchmark run. Data that was already written stays in the cluster.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum LoadError {
     /// The benchmark settings are inconsistent or out of range. No request was sent.
     #[error(transparent)]
     Settings(#[from] SettingsError),
     /// A key could not be loaded before the run, despite retries. Fix the cluster and start the run again.
-    #[error("key {key} could not be {verb} before the run: {source}")]
+    #[error("key {key} could not be {verb} while preparing the benchmark: {source}")]
     Prepare {
         key: u64,
         /// The access that failed, as the message words it: `written` or `read`.
@@ -19,24 +19,24 @@ pub enum LoadError {
         source: Box<ClientError>,
     },
     /// Verification is on, but an existing key has a value that was not written with `--verify`. Nothing was written.
-    #[error("key {key} has a value that no run with --verify wrote; load the keys anew, without --keep")]
+    #[error("cannot verify key {key}: its value was not written with --verify; omit --keep to reload the keys")]
     ForeignValue { key: u64 },
     /// A local resource of the load generator failed, such as a pipe, timer or task.
-    #[error("{what}: {source}")]
-    Io { what: String, source: std::io::Error },
+    #[error("{description}: {source}")]
+    Io { description: String, source: std::io::Error },
     /// A worker process of the load generator failed, so the run is incomplete.
-    #[error("client process {index} {what}{}", format_stderr(.stderr))]
+    #[error("client process {index} {description}{}", format_stderr(.stderr))]
     Process {
         /// Index of the worker process, starting at 1. The parent process has index 0.
         index: u16,
-        what: String,
+        description: String,
         stderr: String,
     },
 }
 
 /// An invalid benchmark setting. The message names the field, its limit and the remedy. No request was sent.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum SettingsError {
     /// The table name is invalid.
     #[error("table: {0}")]
@@ -60,13 +60,16 @@ impl LoadError {
 
     /// Creates the error for a worker task that panicked or was canceled.
     pub(crate) fn panicked(source: tokio::task::JoinError) -> Self {
-        Self::Io { what: "a worker of the generator ended".to_owned(), source: std::io::Error::other(source) }
+        Self::Io {
+            description: "a task of the load generator failed".to_owned(),
+            source: std::io::Error::other(source),
+        }
     }
 }
 
 fn format_stderr(stderr: &str) -> String {
     match stderr.trim() {
-        "" => "; it said nothing".to_owned(),
-        text => format!("; it said: {text}"),
+        "" => "; stderr was empty".to_owned(),
+        text => format!("; stderr: {text}"),
     }
 }

@@ -39,19 +39,19 @@ pub struct ScriptedFault {
 
 /// An error in a benchmark's schedule of node faults. No process was started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum ScriptError {
     /// The argument does not have the form `NODE@TIME`.
     #[error("{0:?} is not NODE@TIME, such as n2@20s or n1@1m30s")]
     InvalidFormat(String),
     /// The fault names a node that is not in the cluster.
-    #[error("{fault}: there is no such node; there are {known}")]
+    #[error("cannot {fault}: unknown node; the nodes are {known}")]
     UnknownNode { fault: ScriptedFault, known: String },
     /// The fault is scheduled at or after the end of the run.
-    #[error("{fault}: the run is over after {} s; make it longer with --duration", duration.as_secs_f64())]
+    #[error("cannot {fault}: the run ends after {} s; increase --duration", duration.as_secs_f64())]
     AfterEnd { fault: ScriptedFault, duration: Duration },
     /// The action is impossible in the node's state at that time, such as restarting a running node.
-    #[error("{fault}: {state} by then")]
+    #[error("cannot {fault}: {state} at that time")]
     InvalidState { fault: ScriptedFault, state: &'static str },
 }
 
@@ -104,16 +104,16 @@ impl FaultScript {
                 }
                 (NodeAction::Stop, NodeState::Running) => NodeState::Stopped,
                 (NodeAction::Kill | NodeAction::Stop | NodeAction::Continue, NodeState::Killed) => {
-                    return Err(ScriptError::InvalidState { fault: fault(), state: "it does not run" });
+                    return Err(ScriptError::InvalidState { fault: fault(), state: "the node is not running" });
                 }
                 (NodeAction::Restart, NodeState::Running | NodeState::Stopped) => {
-                    return Err(ScriptError::InvalidState { fault: fault(), state: "it runs" });
+                    return Err(ScriptError::InvalidState { fault: fault(), state: "the node is already running" });
                 }
                 (NodeAction::Continue, NodeState::Running) => {
-                    return Err(ScriptError::InvalidState { fault: fault(), state: "it does not stand still" });
+                    return Err(ScriptError::InvalidState { fault: fault(), state: "the node is not stopped" });
                 }
                 (NodeAction::Stop, NodeState::Stopped) => {
-                    return Err(ScriptError::InvalidState { fault: fault(), state: "it stands still" });
+                    return Err(ScriptError::InvalidState { fault: fault(), state: "the node is already stopped" });
                 }
             };
         }
@@ -146,7 +146,7 @@ impl FaultInjector {
         let (start_tx, start_rx) = sync_channel(1);
         let log = Arc::new(Mutex::new(FaultLog::default()));
         let shared = Arc::clone(&log);
-        let thread = std::thread::Builder::new().name("stage".to_owned());
+        let thread = std::thread::Builder::new().name("fault-injector".to_owned());
         let thread = thread.spawn(move || run_script(cluster, script, &start_rx, &shared))?;
         Ok(Self { start_tx: Some(start_tx), thread: Some(thread), log })
     }
@@ -172,9 +172,7 @@ impl FaultInjector {
         let events = std::mem::take(&mut self.lock_log().events);
         match thread {
             Some(Ok(cluster)) => cluster.map(|cluster| (cluster, events)),
-            Some(Err(_)) | None => {
-                Err(LocalClusterError::Options("the thread that plays the script has panicked".to_owned()))
-            }
+            Some(Err(_)) | None => Err(LocalClusterError::Options("the fault injector thread panicked".to_owned())),
         }
     }
 
@@ -212,7 +210,7 @@ fn run_script(
         let new_process = cluster.apply(&fault.trigger.node, fault.action)?;
         let event = FaultEvent {
             at: started_at.elapsed().as_secs_f64(),
-            what: format!("{} {}", fault.action.name(), fault.trigger.node),
+            description: format!("{} {}", fault.action.name(), fault.trigger.node),
         };
         let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
         log.events.push(event);
@@ -252,15 +250,18 @@ mod tests {
         let order: Vec<String> = sorted.0.iter().map(ToString::to_string).collect();
         assert_eq!(order, ["stop n3 at 10 s", "kill n2 at 20 s", "restart n2 at 40 s"]);
         for (faults, error) in [
-            (&[(NodeAction::Kill, "n9@1s")][..], "kill n9 at 1 s: there is no such node; there are n1, n2, n3"),
+            (&[(NodeAction::Kill, "n9@1s")][..], "cannot kill n9 at 1 s: unknown node; the nodes are n1, n2, n3"),
+            (&[(NodeAction::Kill, "n1@60s")], "cannot kill n1 at 60 s: the run ends after 60 s; increase --duration"),
+            (&[(NodeAction::Restart, "n1@5s")], "cannot restart n1 at 5 s: the node is already running at that time"),
             (
-                &[(NodeAction::Kill, "n1@60s")],
-                "kill n1 at 60 s: the run is over after 60 s; make it longer with --duration",
+                &[(NodeAction::Kill, "n1@5s"), (NodeAction::Stop, "n1@6s")],
+                "cannot stop n1 at 6 s: the node is not running at that time",
             ),
-            (&[(NodeAction::Restart, "n1@5s")], "restart n1 at 5 s: it runs by then"),
-            (&[(NodeAction::Kill, "n1@5s"), (NodeAction::Stop, "n1@6s")], "stop n1 at 6 s: it does not run by then"),
-            (&[(NodeAction::Continue, "n1@5s")], "cont n1 at 5 s: it does not stand still by then"),
-            (&[(NodeAction::Stop, "n1@5s"), (NodeAction::Stop, "n1@6s")], "stop n1 at 6 s: it stands still by then"),
+            (&[(NodeAction::Continue, "n1@5s")], "cannot cont n1 at 5 s: the node is not stopped at that time"),
+            (
+                &[(NodeAction::Stop, "n1@5s"), (NodeAction::Stop, "n1@6s")],
+                "cannot stop n1 at 6 s: the node is already stopped at that time",
+            ),
         ] {
             assert_eq!(script(faults).unwrap_err(), error);
         }

@@ -95,8 +95,8 @@ pub(crate) fn run_with_faults() -> RunReport {
         second.p99_us = 900_000;
     }
     run.events = vec![
-        FaultEvent { at: 3.0, what: "kill n2".to_owned() },
-        FaultEvent { at: 6.02, what: "restart n2".to_owned() },
+        FaultEvent { at: 3.0, description: "kill n2".to_owned() },
+        FaultEvent { at: 6.02, description: "restart n2".to_owned() },
     ];
     if let Some(all) = run.operations.get_mut(ALL_OPERATIONS) {
         all.errors.insert("timeout".to_owned(), 360);
@@ -108,7 +108,7 @@ pub(crate) fn run_with_faults() -> RunReport {
 pub(crate) fn report(runs: Vec<RunReport>) -> Report {
     Report {
         format: REPORT_FORMAT,
-        made_at: "2026-11-28T12:00:00Z".to_owned(),
+        created_at: "2026-11-28T12:00:00Z".to_owned(),
         command: ["quorate", "bench", "run", "--local"].map(str::to_owned).to_vec(),
         program: "quorate 0.1.0 (0123456)".to_owned(),
         machine: MachineInfo {
@@ -145,7 +145,7 @@ fn distribution(count: u64, p99_us: f64) -> LatencyDistribution {
 }
 
 fn round_to_u64(value: f64) -> u64 {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the specimens are small and positive")]
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "test values are small and positive")]
     let rounded = value.round() as u64;
     rounded
 }

@@ -11,6 +11,8 @@
 
 use std::fmt::Write as _;
 
+use quorate_protocol::types::plural;
+
 use markup::{HtmlPage, escape};
 
 use crate::report::{Report, RunReport};
@@ -56,8 +58,8 @@ fn write_header(page: &mut HtmlPage, report: &Report) {
     page.line("<body>");
     page.line("<header>");
     page.line(&format!("<h1>{}</h1>", escape(&title)));
-    page.line("<dl class=\"facts\">");
-    for (name, value) in facts(report) {
+    page.line("<dl class=\"metadata\">");
+    for (name, value) in metadata(report) {
         page.line(&format!("<div><dt>{name}</dt><dd>{}</dd></div>", escape(&value)));
     }
     page.line("</dl>");
@@ -66,19 +68,19 @@ fn write_header(page: &mut HtmlPage, report: &Report) {
 }
 
 /// Returns the labeled fields of the page header: date, build, machine, cluster and command.
-fn facts(report: &Report) -> Vec<(&'static str, String)> {
+fn metadata(report: &Report) -> Vec<(&'static str, String)> {
     let (machine, cluster) = (&report.machine, &report.cluster);
     let gib = machine.memory_bytes as f64 / f64::from(1 << 30);
     vec![
-        ("made", report.made_at.clone()),
+        ("created", report.created_at.clone()),
         ("program", report.program.clone()),
         ("machine", format!("{} x {}, {gib:.1} GiB, {}", machine.cores, machine.cpu, machine.kernel)),
         (
             "cluster",
             format!(
-                "{} nodes, {} partitions, N={} R={} W={}, durability {}, version {}",
-                cluster.nodes,
-                cluster.partitions,
+                "{}, {}, N={} R={} W={}, durability {}, version {}",
+                plural(cluster.nodes, "node"),
+                plural(cluster.partitions, "partition"),
                 cluster.replicas,
                 cluster.read_quorum,
                 cluster.write_quorum,
@@ -95,7 +97,7 @@ fn section(page: &mut HtmlPage, run: &RunReport) {
     page.line("<section>");
     page.line(&format!("<h2>{}</h2>", escape(&run.name)));
     for reason in &run.invalid {
-        page.line(&format!("<p class=\"invalid\">This run says nothing: {}</p>", escape(reason)));
+        page.line(&format!("<p class=\"invalid\">This run is invalid: {}</p>", escape(reason)));
     }
     for warning in &run.warnings {
         page.line(&format!("<p class=\"warning\">{}</p>", escape(warning)));
@@ -110,14 +112,13 @@ fn section(page: &mut HtmlPage, run: &RunReport) {
 
 fn write_footer(page: &mut HtmlPage, report: &Report) {
     page.line("</main>");
-    let mut footnote = String::from("Latencies count from the time at which a request was meant to be sent");
+    let mut footnote = String::from("Latencies are measured from each request's intended send time");
     if report.runs.iter().all(|run| run.schedule.is_none()) {
-        footnote = String::from(
-            "Closed loops send the next request when the last is answered, so their latencies are those of ",
-        );
+        footnote =
+            String::from("A closed loop sends the next request when a reply arrives, so its latencies are those of ");
         footnote.push_str("a saturated cluster");
     }
-    write!(footnote, "; errors are in them. CPU is of all processes on this machine.").unwrap_or_default();
+    write!(footnote, ". They include failed requests. CPU time covers local processes only.").unwrap_or_default();
     page.line(&format!("<footer><p>{}</p></footer>", escape(&footnote)));
     page.line("</body>");
     page.line("</html>");

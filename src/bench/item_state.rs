@@ -69,7 +69,7 @@ pub(crate) struct ItemState {
 pub(crate) struct SampledKey {
     pub(crate) key: u64,
     /// Whether the key was resampled because the first choice had a write in flight.
-    pub(crate) is_redrawn: bool,
+    pub(crate) is_resampled: bool,
 }
 
 impl ItemState {
@@ -93,16 +93,19 @@ impl ItemState {
     pub(crate) fn check(&self, settings: &RunSettings) -> Result<(), SettingsError> {
         let invalid = |field, reason: String| Err(SettingsError::field(field, reason));
         if settings.table != self.table.as_str() {
-            return invalid("table", format!("the keys were prepared in {}; prepare them anew", self.table.as_str()));
+            return invalid("table", format!("the keys were loaded into table {}; reload them", self.table.as_str()));
         }
         if settings.key_count != self.loaded {
-            return invalid("keys", format!("{} keys were prepared; prepare them anew", self.loaded));
+            return invalid("keys", format!("the data was loaded with --keys {}; reload it", self.loaded));
         }
         if u64::from(settings.items_per_key) != self.per_key {
-            return invalid("items-per-key", format!("{} were prepared; prepare them anew", self.per_key));
+            return invalid(
+                "items-per-key",
+                format!("the data was loaded with --items-per-key {}; reload it", self.per_key),
+            );
         }
         if settings.verify != self.verifier.is_some() {
-            return invalid("verify", "the keys were prepared without it, or with it; prepare them anew".to_owned());
+            return invalid("verify", "the keys were loaded with a different --verify setting; reload them".to_owned());
         }
         Ok(())
     }
@@ -159,9 +162,9 @@ impl ItemState {
     /// key.
     pub(crate) fn sample_free(&mut self, sampler: &KeySampler, rng: &mut WorkloadRng, is_blind: bool) -> SampledKey {
         if is_blind {
-            return SampledKey { key: self.key_at(sampler.sample(rng)), is_redrawn: false };
+            return SampledKey { key: self.key_at(sampler.sample(rng)), is_resampled: false };
         }
-        let mut is_redrawn = false;
+        let mut is_resampled = false;
         let mut last = 0;
         for _ in 0..DRAWS_MAX {
             last = self.key_at(sampler.sample(rng));
@@ -169,16 +172,16 @@ impl ItemState {
                 continue;
             }
             if self.busy.set(self.share.local_index(last)) {
-                return SampledKey { key: last, is_redrawn };
+                return SampledKey { key: last, is_resampled };
             }
-            is_redrawn = true;
+            is_resampled = true;
         }
         // The loop ends because valid settings have more keys than requests in flight.
         let mut key = self.nearest_owned(last);
         while !self.busy.set(self.share.local_index(key)) {
             key = self.nearest_owned(key + self.share.count());
         }
-        SampledKey { key, is_redrawn }
+        SampledKey { key, is_resampled }
     }
 
     /// Allocates a new key and marks it busy until it is released. Returns the insert's sequence number and the key.
@@ -222,7 +225,8 @@ impl ItemState {
             1 => Bytes::new(),
             _ => self.arena.alloc(DIGITS, |out| out.put_slice(&digits(index))),
         };
-        Address::new(self.table.as_bytes().clone(), name, sort).expect("a table that was checked, short keys")
+        Address::new(self.table.as_bytes().clone(), name, sort)
+            .expect("the table name was validated and the keys are short")
     }
 
     /// Returns the last acknowledged write of each owned item that a range read from `first` may cover. The result is
@@ -376,7 +380,7 @@ const DIGITS: usize = 12;
 fn digits(mut number: u64) -> [u8; DIGITS] {
     let mut digits = [b'0'; DIGITS];
     for digit in digits.iter_mut().rev() {
-        *digit += u8::try_from(number % 10).expect("a digit");
+        *digit += u8::try_from(number % 10).expect("a decimal digit fits in u8");
         number /= 10;
     }
     digits

@@ -75,20 +75,20 @@ impl KeyScan {
 
     /// Reads every key and verifies it against the acknowledged writes. Returns the number of unreadable keys.
     pub(crate) async fn verify(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<u64, LoadError> {
-        let unread = Rc::new(Cell::new(0));
-        let (keys, scan, missed) = (self.items.borrow().owned_keys(), self.clone(), unread.clone());
+        let unreadable = Rc::new(Cell::new(0));
+        let (keys, scan, missed) = (self.items.borrow().owned_keys(), self.clone(), unreadable.clone());
         let check = async move |key| {
             match scan.read(key).await {
                 Ok(read) => scan.items.borrow_mut().end_final_read(key, &read, &scan.values),
                 Err(error) => {
-                    tracing::warn!(key, %error, "a key could not be read at the end");
+                    tracing::warn!(key, %error, "failed to read a key for the final verification");
                     missed.set(missed.get() + 1);
                 }
             }
             Ok(())
         };
         for_each_key(RunPhase::Checking, keys, check, observer).await?;
-        Ok(unread.get())
+        Ok(unreadable.get())
     }
 
     /// Writes the initial value of `key`. If that creates a sibling, reads the item and overwrites all of its versions.
@@ -153,7 +153,7 @@ async fn with_retries<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> R
     for _ in 1..ATTEMPTS_MAX {
         match request().await {
             Ok(done) => return Ok(done),
-            Err(error) => tracing::debug!(%error, "tried again in a moment"),
+            Err(error) => tracing::debug!(%error, "request failed; retrying"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

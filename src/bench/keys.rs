@@ -24,6 +24,7 @@ pub(crate) struct KeySampler {
     count: u64,
 }
 
+/// A key distribution with its precomputed sampling parameters.
 #[derive(Debug, Clone)]
 enum SamplerKind {
     Uniform,
@@ -87,7 +88,7 @@ fn scramble(rank: u64, step: u64, count: u64) -> u64 {
 fn coprime(count: u64) -> u64 {
     let first = truncate_to_u64(count as f64 * 0.618_033_988_749_895).max(1);
     let mut steps = first..=first + count;
-    steps.find(|step| gcd(*step, count) == 1).expect("of so many in a row, one is 1 more than a multiple")
+    steps.find(|step| gcd(*step, count) == 1).expect("one of the candidates equals 1 modulo count")
 }
 
 fn gcd(mut a: u64, mut b: u64) -> u64 {

@@ -38,18 +38,18 @@ impl Slo {
     /// Checks whether `run` met this service level objective.
     #[must_use]
     pub fn evaluate(&self, run: &RunReport) -> SloOutcome {
-        let Ok(all) = run.all() else { return SloOutcome::Failed("nothing was counted".to_owned()) };
+        let Ok(all) = run.all() else { return SloOutcome::Failed("the run has no operation totals".to_owned()) };
         if let Some(reason) = run.invalid.first() {
             return SloOutcome::Failed(reason.clone());
         }
         if all.count == 0 {
-            return SloOutcome::Failed("nothing was answered".to_owned());
+            return SloOutcome::Failed("no request completed".to_owned());
         }
         let errors = all.errors.values().sum::<u64>() as f64 / all.count as f64;
         if errors > self.errors_max {
             return SloOutcome::Failed(format!("{:.2} % errors", errors * 100.0));
         }
-        let Some(schedule) = run.schedule else { return SloOutcome::Failed("the run had no schedule".to_owned()) };
+        let Some(schedule) = run.schedule else { return SloOutcome::Failed("the run was not open-loop".to_owned()) };
         let intended = (all.count + schedule.unsent) as f64;
         let (late, unsent) = (schedule.late as f64 / intended, schedule.unsent as f64 / intended);
         if unsent > self.errors_max {
@@ -58,9 +58,7 @@ impl Slo {
         let latest = Duration::from_micros(schedule.late_max_us);
         if late > self.late_max && latest > self.p99_max / 2 {
             let (late, latest) = (late * 100.0, latest.as_secs_f64() * 1000.0);
-            return SloOutcome::Failed(format!(
-                "{late:.1} % of the requests were sent late, the latest by {latest:.1} ms"
-            ));
+            return SloOutcome::Failed(format!("{late:.1} % of the requests were sent late, by up to {latest:.1} ms"));
         }
         let p99 = Duration::from_micros(all.latency.quantile(0.99));
         if p99 > self.p99_max {

@@ -109,7 +109,7 @@ pub async fn run_worker(client: &Client) -> Result<(), LoadError> {
     send_message(&WorkerMessage::Ready)?;
     let line = next_line().await?;
     if line.trim_end() != GO {
-        return Err(ipc_error("the word to begin", io::Error::other(format!("{line:?} instead of {GO:?}"))));
+        return Err(ipc_error("the start signal", io::Error::other(format!("expected {GO:?}, got {line:?}"))));
     }
     // Exit with the parent, which keeps the pipe open as long as it runs.
     std::thread::spawn(|| {
@@ -126,7 +126,7 @@ async fn next_line() -> Result<String, LoadError> {
         let mut line = String::new();
         io::stdin().lock().read_line(&mut line).map(|_| line)
     });
-    read.await.map_err(LoadError::panicked)?.map_err(|source| ipc_error("standard input", source))
+    read.await.map_err(LoadError::panicked)?.map_err(|source| ipc_error("a message on standard input", source))
 }
 
 /// Sends a message to the parent process as one line of JSON on standard output.
@@ -134,11 +134,13 @@ fn send_message(message: &WorkerMessage) -> Result<(), LoadError> {
     let mut line = serde_json::to_string(message).map_err(|error| ipc_error("a message", error.into()))?;
     line.push('\n');
     let mut out = io::stdout().lock();
-    out.write_all(line.as_bytes()).and_then(|()| out.flush()).map_err(|source| ipc_error("standard output", source))
+    out.write_all(line.as_bytes())
+        .and_then(|()| out.flush())
+        .map_err(|source| ipc_error("a message on standard output", source))
 }
 
-fn ipc_error(what: &str, source: io::Error) -> LoadError {
-    LoadError::Io { what: format!("{what} between the processes of the generator"), source }
+fn ipc_error(description: &str, source: io::Error) -> LoadError {
+    LoadError::Io { description: format!("failed to pass {description} between load generator processes"), source }
 }
 
 /// An observer that forwards a worker process's progress to its parent.
@@ -147,7 +149,7 @@ struct ProgressSender;
 impl RunObserver for ProgressSender {
     fn on_progress(&mut self, progress: &RunProgress) {
         if let Err(error) = send_message(&WorkerMessage::Progress(progress.clone())) {
-            tracing::warn!(%error, "nobody hears how far this process is");
+            tracing::warn!(%error, "failed to report progress to the parent process");
         }
     }
 }
@@ -163,6 +165,7 @@ struct WorkerProcesses {
     exited: Vec<u16>,
 }
 
+/// A child process that generates part of the benchmark load.
 struct WorkerProcess {
     index: u16,
     child: Child,
@@ -240,7 +243,7 @@ impl WorkerProcesses {
         if exited_early(self).is_none() {
             match self.messages.recv().await {
                 Some((index, message)) => self.handle_message(index, message),
-                None => return Err(ipc_error("all words", io::ErrorKind::BrokenPipe.into())),
+                None => return Err(ipc_error("messages", io::ErrorKind::BrokenPipe.into())),
             }
         }
         exited_early(self).map_or(Ok(()), |index| Err(self.failure(index)))
@@ -270,15 +273,15 @@ impl WorkerProcesses {
     /// Waits for a failed worker to exit, and returns an error with its exit status and standard error.
     fn failure(&mut self, index: u16) -> LoadError {
         let Some(process) = self.processes.iter_mut().find(|process| process.index == index) else {
-            return ipc_error("all words", io::ErrorKind::BrokenPipe.into());
+            return ipc_error("messages", io::ErrorKind::BrokenPipe.into());
         };
         // The worker has closed a pipe, so it has exited or is about to.
-        let what = match process.child.wait() {
-            Ok(status) => format!("ended early ({status})"),
-            Err(error) => format!("is lost ({error})"),
+        let description = match process.child.wait() {
+            Ok(status) => format!("exited early ({status})"),
+            Err(error) => format!("failed with an unknown exit status ({error})"),
         };
         let stderr = process.stderr.take().and_then(|reading| reading.join().ok()).unwrap_or_default();
-        LoadError::Process { index, what, stderr }
+        LoadError::Process { index, description, stderr }
     }
 }
 
@@ -289,7 +292,7 @@ impl WorkerProcess {
         assignment: &WorkerAssignment,
         messages: UnboundedSender<(u16, Option<WorkerMessage>)>,
     ) -> Result<Self, LoadError> {
-        let failed = |source| LoadError::Io { what: format!("client process {index} does not start"), source };
+        let failed = |source| LoadError::Io { description: format!("failed to start client process {index}"), source };
         let mut command = Command::new(&worker_command.program);
         command.args(&worker_command.arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -149,13 +149,13 @@ impl FromStr for OpMix {
         for part in text.split(',') {
             let (name, weight) = part.split_once('=').unwrap_or((part, "1"));
             let kind = OpKind::ALL.into_iter().find(|kind| kind.name() == name.trim());
-            let kind = kind.ok_or_else(|| invalid(format!("{name:?} is no operation; there is {}", names())))?;
+            let kind = kind.ok_or_else(|| invalid(format!("unknown operation {name:?}; use one of {}", names())))?;
             let weight: u32 = weight.trim().parse().map_err(|_| {
-                invalid(format!("{weight:?} is no share of {name}; use whole numbers, such as get=95,put=5"))
+                invalid(format!("invalid weight {weight:?} for {name}; use whole numbers, such as get=95,put=5"))
             })?;
             let slot = mix.weight_mut(kind);
             if *slot > 0 {
-                return Err(invalid(format!("{name} is there twice; give each operation one share")));
+                return Err(invalid(format!("operation {name} is listed twice; give each operation one weight")));
             }
             *slot = weight;
         }

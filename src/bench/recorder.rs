@@ -48,6 +48,7 @@ pub(crate) struct Recorder {
     pub(crate) versions: VersionStats,
 }
 
+/// The latency histograms and error counts of one operation type.
 #[derive(Debug)]
 struct OpHistograms {
     latency: Histogram<u64>,
@@ -81,7 +82,7 @@ impl Recorder {
             return self.warmup.record(completed, latency, error.is_some());
         }
         self.measured.record(completed, latency, error.is_some());
-        let counts = self.kinds.get_mut(kind.index()).expect("every kind has a place");
+        let counts = self.kinds.get_mut(kind.index()).expect("the array has an entry for every operation type");
         let counts = counts.get_or_insert_with(|| OpHistograms {
             latency: histogram(),
             service: histogram(),
@@ -100,7 +101,7 @@ impl Recorder {
     pub(crate) fn record_versions(&mut self, slot: SendSlot, versions: usize) {
         if slot.is_measured && versions > 0 {
             let versions = u64::try_from(versions).unwrap_or(u64::MAX);
-            self.versions.answers += 1;
+            self.versions.samples += 1;
             self.versions.sum += versions;
             self.versions.max = self.versions.max.max(versions);
         }
@@ -201,7 +202,7 @@ fn micros(from: Instant, to: Instant) -> u64 {
 
 fn histogram() -> Histogram<u64> {
     // Three significant digits from 1 us to one minute need 17 x 1024 buckets.
-    Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).expect("bounds and digits that the crate takes")
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).expect("the histogram bounds and precision are valid")
 }
 
 #[cfg(test)]
@@ -234,11 +235,11 @@ mod tests {
     fn errors_are_counted_by_name_and_included_in_latencies() {
         let started_at = Instant::now();
         let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Percentiles, started_at, started_at, 2);
-        recorder.record(CompletedOp { error: Some("unanswered"), ..completed_op(started_at, 0, 0, 1500) });
+        recorder.record(CompletedOp { error: Some("no_response"), ..completed_op(started_at, 0, 0, 1500) });
         recorder.record(completed_op(started_at, 0, 0, 10));
         let (operations, seconds, _) = recorder.finish();
         let put = &operations["put"];
-        assert_eq!((put.count, put.errors["unanswered"]), (2, 1));
+        assert_eq!((put.count, put.errors["no_response"]), (2, 1));
         assert!(put.latency.max() >= 1_500_000);
         assert_eq!(seconds.iter().map(|second| second.errors).sum::<u64>(), 1);
     }

@@ -51,7 +51,7 @@ pub fn recoveries(run: &RunReport) -> Vec<Recovery> {
         let after: Vec<&SecondStats> = run.timeline.iter().filter(is_in_window).collect();
         let from = after.windows(CONSECUTIVE_SECONDS).find(|window| window.iter().all(|second| is_recovered(second)));
         Recovery {
-            event: event.what.clone(),
+            event: event.description.clone(),
             at: event.at,
             seconds: from.and_then(|window| window.first()).map(|second| (second.at as f64 - event.at).max(0.0)),
             errors: after.iter().map(|second| second.errors).sum(),
@@ -99,8 +99,8 @@ mod tests {
             second.errors = u64::from((3..9).contains(&second.at) && second.at != 5);
             second.p99_us = 3000;
         }
-        assert_eq!(recoveries(&run)[0].seconds, None, "only the last second is good: {run:?}");
-        run.events = vec![FaultEvent { at: 0.4, what: "kill n1".to_owned() }];
+        assert_eq!(recoveries(&run)[0].seconds, None, "no two consecutive seconds are healthy: {run:?}");
+        run.events = vec![FaultEvent { at: 0.4, description: "kill n1".to_owned() }];
         assert_eq!(recoveries(&run), []);
         assert_eq!(recoveries(&fixtures::open_run(100.0, 1000.0)), []);
     }

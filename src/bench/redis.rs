@@ -36,10 +36,10 @@ pub struct RedisOptions {
 
 /// An error while starting or benchmarking Redis. Any servers already started are stopped.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum RedisError {
     /// The Redis executable could not be started.
-    #[error("{} cannot be started: {source}; `apt install redis-server`, or say where it is", program.display())]
+    #[error("cannot start {}: {source}; run `apt install redis-server` or pass --redis PATH", program.display())]
     Missing { program: PathBuf, source: io::Error },
     /// Setting up the processes, files or certificates for Redis failed.
     #[error(transparent)]
@@ -48,10 +48,10 @@ pub enum RedisError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// Redis did not replicate a write to both replicas within the startup timeout.
-    #[error("Redis did not serve with two replicas within {} s: {last}; it said: {log}", within.as_secs())]
+    #[error("Redis and its two replicas were not ready within {} s: {last}; log: {log}", within.as_secs())]
     NotServing { within: Duration, last: String, log: String },
     /// A request to Redis failed.
-    #[error("Redis, in the middle of a run: {0}")]
+    #[error("a Redis request failed during the benchmark: {0}")]
     Request(#[from] io::Error),
 }
 
@@ -80,15 +80,14 @@ impl RedisCluster {
         let dir = ScratchDir::create(options.dir.as_deref())?;
         let path = dir.path().to_owned();
         let now = CertTime::now();
-        let authority =
-            Authority::create(&path, random_cluster().map_err(LocalClusterError::from)?, AUTHORITY_LIFETIME, now)
-                .map_err(LocalClusterError::from)?;
+        let ca = Authority::create(&path, random_cluster().map_err(LocalClusterError::from)?, AUTHORITY_LIFETIME, now)
+            .map_err(LocalClusterError::from)?;
         let addresses: Vec<SocketAddr> = (0..SERVERS).map(|server| ports.http(server)).collect();
         let primary = addresses.first().copied().ok_or(LocalClusterError::NoFreePorts)?;
         let mut servers = Vec::new();
         for (address, number) in addresses.iter().zip(1..) {
             let name = format!("r{number}");
-            issue_credentials(&authority, &dir, &name, Role::Node(random_node().map_err(LocalClusterError::from)?))?;
+            issue_credentials(&ca, &dir, &name, Role::Node(random_node().map_err(LocalClusterError::from)?))?;
             let data_dir = path.join(format!("{name}.data"));
             std::fs::create_dir(&data_dir)
                 .map_err(|source| LocalClusterError::File { path: data_dir.clone(), source })?;
@@ -97,7 +96,7 @@ impl RedisCluster {
             let config = path.join(format!("{name}.conf"));
             servers.push(ServerProcess::with_arguments(&name, &options.program, vec![config.into()], &path));
         }
-        let client = issue_credentials(&authority, &dir, "client", Role::Client("bench".to_owned()))?;
+        let client = issue_credentials(&ca, &dir, "client", Role::Client("bench".to_owned()))?;
         let tls = Arc::new(client_config(&client, b"redis", ExpectedNode::AnyNode)?);
         let mut redis = Self { servers, _dir: dir, primary, tls, _ports: ports };
         for server in &mut redis.servers {
@@ -118,7 +117,7 @@ impl RedisCluster {
             let probe = async { self.connect().await?.set(b"ready", &Bytes::from_static(b"?"), replicas).await };
             let last = match probe.await {
                 Ok(count) if count == u64::from(replicas) => return Ok(()),
-                Ok(count) => format!("{count} of {replicas} replicas had a write"),
+                Ok(count) => format!("{count} of {replicas} replicas acknowledged the probe write"),
                 Err(error) => error.to_string(),
             };
             if started_at.elapsed() > STARTUP_TIMEOUT {
@@ -170,7 +169,7 @@ mod tests {
     async fn missing_redis_error_explains_how_to_install_it() {
         let program = PathBuf::from("/nonexistent/redis-server");
         let result = RedisCluster::start(&RedisOptions { program, dir: None, fsync: "everysec" }).await;
-        let text = result.expect_err("there is none").to_string();
+        let text = result.expect_err("the executable does not exist").to_string();
         assert!(text.contains("/nonexistent/redis-server") && text.contains("apt install redis-server"), "{text}");
     }
 }

@@ -22,7 +22,7 @@ pub struct Report {
     /// Version of the report format; see [`REPORT_FORMAT`].
     pub format: u32,
     /// Creation time of the report, in RFC 3339 format.
-    pub made_at: String,
+    pub created_at: String,
     /// The command line that produced the report.
     pub command: Vec<String>,
     /// Version and commit of the load generator.
@@ -34,7 +34,6 @@ pub struct Report {
     /// The benchmark runs, in execution order.
     pub runs: Vec<RunReport>,
     /// The CPU cost of transport and storage alone on this machine, if it was measured.
-    #[serde(rename = "floor")]
     pub baseline: Option<Baseline>,
 }
 
@@ -84,7 +83,6 @@ pub struct RunReport {
     /// Resource usage of the load generator and of the servers on this machine.
     pub processes: Vec<ProcessStats>,
     /// Fraction (0 to 1) of the machine's CPU capacity used by unrelated processes, if known.
-    #[serde(rename = "others")]
     pub background_load: Option<f64>,
     /// Throughput and latency for each second of the run.
     pub timeline: Vec<SecondStats>,
@@ -158,14 +156,14 @@ pub struct FaultEvent {
     /// Time of the fault, in seconds since the start of the measurement.
     pub at: f64,
     /// The action and its target node, such as `kill n2`.
-    pub what: String,
+    pub description: String,
 }
 
 /// Statistics on the number of versions (siblings) per item in the replies of a benchmark run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionStats {
     /// Number of items in replies that had at least one version.
-    pub answers: u64,
+    pub samples: u64,
     /// Total number of versions over all observed items.
     pub sum: u64,
     /// Largest number of versions observed for one item.
@@ -215,7 +213,6 @@ pub struct BaselineStep {
     /// Number of requests in flight across the cluster.
     pub in_flight: usize,
     /// Number of frames in flight per stream if all nodes coordinate equal shares of the requests.
-    #[serde(rename = "lane_frames")]
     pub stream_frames: usize,
     /// CPU time of one QUIC round trip, summed over both ends, in microseconds.
     pub echo_us: f64,
@@ -287,7 +284,7 @@ impl RunReport {
     pub fn all(&self) -> Result<&OpStats, String> {
         self.operations
             .get(ALL_OPERATIONS)
-            .ok_or_else(|| format!("the run {:?} has no sum of its operations", self.name))
+            .ok_or_else(|| format!("benchmark run {:?} has no operation totals", self.name))
     }
 
     /// Returns the number of successful operations per second.

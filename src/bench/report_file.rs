@@ -9,24 +9,24 @@ use crate::report::{REPORT_FORMAT, Report};
 
 /// An error while reading or writing a benchmark report. A failed write may leave a truncated file.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum ReportFileError {
     /// An I/O operation on the report file failed.
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     /// The file does not contain a valid benchmark report.
     #[error(
-        "{} is no report of `quorate bench`: {reason}; pass a file that was written with --out", path.display()
+        "{} is not a `quorate bench` report: {reason}; pass a file that was written with --out", path.display()
     )]
     NotReport { path: PathBuf, reason: String },
     /// The report was written in a newer format than this build supports.
     #[error(
-        "{} has format {found}, and this quorate reads format {REPORT_FORMAT}; a newer quorate wrote it: use that one",
+        "{} has report format {found}, but this build supports only format {REPORT_FORMAT}; upgrade quorate",
         path.display()
     )]
     UnsupportedFormat { path: PathBuf, found: u32 },
     /// The report file is larger than [`REPORT_BYTES_MAX`].
-    #[error("{} has {found} bytes, and a report has at most {REPORT_BYTES_MAX}", path.display())]
+    #[error("report {} is too large: {found} bytes; the limit is {REPORT_BYTES_MAX}", path.display())]
     TooLarge { path: PathBuf, found: u64 },
 }
 
@@ -65,7 +65,7 @@ impl Report {
             for operations in run.operations.values() {
                 for counts in [&operations.latency, &operations.service] {
                     if !counts.0.is_sorted_by(|a, b| a.0 < b.0) {
-                        let reason = format!("the latencies of {:?} do not rise", run.name);
+                        let reason = format!("the latency histogram of run {:?} is not sorted", run.name);
                         return Err(ReportFileError::NotReport { path: path.to_owned(), reason });
                     }
                 }
@@ -111,11 +111,11 @@ mod tests {
         let path = Path::new("a.json");
         let error_for = |text: &str| Report::parse(path, text.as_bytes()).unwrap_err().to_string();
         let error = error_for("{\"format\": 1, \"runs\": 3}");
-        assert!(error.starts_with("a.json is no report of `quorate bench`: ") && error.contains("--out"), "{error}");
+        assert!(error.starts_with("a.json is not a `quorate bench` report: ") && error.contains("--out"), "{error}");
         assert!(error_for("").contains("EOF"), "{}", error_for(""));
         assert!(error_for("[1, 2]").contains("a.json"));
         let newer = error_for("{\"format\": 99, \"something\": \"else\"}");
-        assert!(newer.contains("format 99") && newer.contains("use that one"), "{newer}");
+        assert!(newer.contains("format 99") && newer.contains("upgrade quorate"), "{newer}");
         let missing = Report::read(Path::new("/nonexistent/a.json")).unwrap_err().to_string();
         assert!(missing.starts_with("/nonexistent/a.json: "), "{missing}");
     }
@@ -128,7 +128,7 @@ mod tests {
         }
         let text = serde_json::to_string(&report).unwrap();
         let error = Report::parse(Path::new("a.json"), text.as_bytes()).unwrap_err().to_string();
-        assert!(error.contains("do not rise"), "{error}");
+        assert!(error.contains("is not sorted"), "{error}");
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub(crate) struct UsageTracker {
     pub(crate) warnings: Vec<String>,
 }
 
+/// A monitored process with its first and latest CPU and memory samples.
 #[derive(Debug)]
 struct TrackedProcess {
     process: MonitoredProcess,
@@ -53,9 +54,10 @@ impl UsageTracker {
                     usage.tracked.push(TrackedProcess { process: monitored.clone(), last: first.clone(), first });
                 }
                 Err(error) => {
-                    usage
-                        .warnings
-                        .push(format!("{} (process {}) is not charged: {error}", monitored.name, monitored.pid));
+                    usage.warnings.push(format!(
+                        "cannot read the CPU usage of {} (process {}): {error}",
+                        monitored.name, monitored.pid
+                    ));
                 }
             }
         }

@@ -26,7 +26,7 @@ impl WorkloadRng {
     /// Returns a uniform number in `0..bound`, with a bias of at most 2^-64. Returns 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         let product = u128::from(self.next_u64()) * u128::from(bound);
-        u64::try_from(product >> 64).expect("the upper half of a product of two u64")
+        u64::try_from(product >> 64).expect("the upper half of a u128 fits in u64")
     }
 
     /// Returns a uniform number in `min..=max`.
@@ -53,7 +53,7 @@ impl WorkloadRng {
 }
 
 /// Truncates `number` to an integer. Negative numbers and NaN become 0.
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "such casts stop at the ends of the type")]
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "float-to-integer casts saturate")]
 pub(crate) const fn truncate_to_u64(number: f64) -> u64 {
     number as u64
 }

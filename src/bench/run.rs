@@ -152,28 +152,28 @@ async fn measure_local(
 ) -> Result<RunTotals, LoadError> {
     let share = items.0.borrow().share;
     let times = RunTimes::from_now(settings);
-    let session = Rc::new(new_session(client, settings, items, detail, times));
+    let cx = Rc::new(new_worker_context(client, settings, items, detail, times));
     let mut workers = JoinSet::new();
     for worker in 0..share.portion_of(settings.in_flight) {
-        let session = session.clone();
+        let cx = cx.clone();
         workers.spawn_local(async move {
-            session.run_worker(worker).await;
+            cx.run_worker(worker).await;
             Ok(())
         });
     }
     let send_timer = settings.pace.rate().map(|_| PreciseTimer::new()).transpose().map_err(timer_error)?;
     if let Some(send_timer) = send_timer {
-        let session = session.clone();
-        workers.spawn_local(async move { run_timer(&session, &send_timer, times.until).await.map_err(timer_error) });
+        let cx = cx.clone();
+        workers.spawn_local(async move { run_timer(&cx, &send_timer, times.until).await.map_err(timer_error) });
     }
     if !settings.warmup.is_zero() {
-        observe_phase(&session, RunPhase::Warmup, times.started_at, settings.warmup, None, observer).await?;
+        observe_phase(&cx, RunPhase::Warmup, times.started_at, settings.warmup, None, observer).await?;
     }
     observer.on_start(times.measured_from);
     let busy = background_load::busy_us();
     let usage = Some(blocking(usage_sampler(monitored, share)).await?);
     let usage =
-        observe_phase(&session, RunPhase::Measuring, times.measured_from, settings.duration, usage, observer).await?;
+        observe_phase(&cx, RunPhase::Measuring, times.measured_from, settings.duration, usage, observer).await?;
     let (processes, warnings) = match usage {
         Some(usage) => blocking(move || usage.finish()).await?,
         None => <(Vec<ProcessStats>, Vec<String>)>::default(),
@@ -183,19 +183,19 @@ async fn measure_local(
         // Return immediately if the timer task failed, because nothing would wake the workers.
         joined.map_err(LoadError::panicked)??;
     }
-    let session = Rc::into_inner(session).expect("the workers have ended");
-    let mut totals = RunTotals { busy_us, ..collect_totals(session, processes, warnings) };
+    let cx = Rc::into_inner(cx).expect("all worker tasks have finished");
+    let mut totals = RunTotals { busy_us, ..collect_totals(cx, processes, warnings) };
     let needs_contexts = settings.mix.has_writes() && !settings.blind && !settings.replace;
     if needs_contexts && !items.0.borrow().caches_all_contexts() {
         totals.warnings.push(format!(
-            "the contexts of {CONTEXTS_MAX} keys are remembered, of {}: a write of another key reads first",
+            "only {CONTEXTS_MAX} of {} keys fit in the context cache; writes to uncached keys read first",
             settings.key_count
         ));
     }
     if settings.verify {
-        totals.counters.unread = new_key_scan(client, settings, items).verify(observer).await?;
+        totals.counters.unreadable = new_key_scan(client, settings, items).verify(observer).await?;
         let results = items.0.borrow_mut().verifier_mut().map(crate::verify::Verifier::take_results);
-        let (verification, violations) = results.expect("items that were checked to have a ledger");
+        let (verification, violations) = results.expect("a verified run has a verifier");
         (totals.verification, totals.violations) = (Some(verification), violations);
     }
     Ok(totals)
@@ -217,7 +217,7 @@ impl RunTimes {
     }
 }
 
-fn new_session(
+fn new_worker_context(
     client: &Client,
     settings: &RunSettings,
     items: &SharedItemState,
@@ -252,19 +252,19 @@ fn new_session(
 }
 
 /// Wakes a worker whenever an open-loop request is due, until the run ends.
-async fn run_timer(session: &WorkerContext, timer: &PreciseTimer, until: Instant) -> std::io::Result<()> {
+async fn run_timer(cx: &WorkerContext, timer: &PreciseTimer, until: Instant) -> std::io::Result<()> {
     loop {
         let now = Instant::now();
-        if session.scheduler.wake(now) {
+        if cx.scheduler.wake(now) {
             return Ok(());
         }
-        timer.sleep_until(session.scheduler.next_deadline().max(now + WAKE_INTERVAL_MIN).min(until)).await?;
+        timer.sleep_until(cx.scheduler.next_deadline().max(now + WAKE_INTERVAL_MIN).min(until)).await?;
     }
 }
 
 /// Reports progress and samples resource usage every second until the phase ends.
 async fn observe_phase(
-    session: &Rc<WorkerContext>,
+    cx: &Rc<WorkerContext>,
     phase: RunPhase,
     started_at: Instant,
     length: Duration,
@@ -276,7 +276,7 @@ async fn observe_phase(
     loop {
         tokio::time::sleep_until(next.min(until).into()).await;
         let now = Instant::now();
-        let second = session.recorder.borrow_mut().last_second(phase == RunPhase::Measuring, now);
+        let second = cx.recorder.borrow_mut().last_second(phase == RunPhase::Measuring, now);
         let done = now.saturating_duration_since(started_at).as_secs().min(length.as_secs());
         observer.on_progress(&RunProgress { phase, done, total: length.as_secs(), second: Some(second) });
         if let Some(mut tracker) = usage.take() {
@@ -308,8 +308,8 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     tokio::task::spawn_blocking(work).await.map_err(LoadError::panicked)
 }
 
-fn collect_totals(session: WorkerContext, processes: Vec<ProcessStats>, warnings: Vec<String>) -> RunTotals {
-    let WorkerContext { recorder, scheduler: turns, counters, .. } = session;
+fn collect_totals(cx: WorkerContext, processes: Vec<ProcessStats>, warnings: Vec<String>) -> RunTotals {
+    let WorkerContext { recorder, scheduler, counters, .. } = cx;
     let recorder = recorder.into_inner();
     let versions = recorder.versions;
     let (operations, seconds, distributions) = recorder.finish();
@@ -318,7 +318,7 @@ fn collect_totals(session: WorkerContext, processes: Vec<ProcessStats>, warnings
         seconds,
         distributions,
         versions,
-        schedule: turns.finish(),
+        schedule: scheduler.finish(),
         processes,
         counters: counters.into_inner(),
         warnings,
@@ -327,5 +327,5 @@ fn collect_totals(session: WorkerContext, processes: Vec<ProcessStats>, warnings
 }
 
 fn timer_error(source: std::io::Error) -> LoadError {
-    LoadError::Io { what: "no timer for the open loop".to_owned(), source }
+    LoadError::Io { description: "the timer that schedules open-loop requests failed".to_owned(), source }
 }

@@ -35,6 +35,7 @@ pub(crate) struct Arrivals {
     next: f64,
 }
 
+/// The spacing of open-loop requests: constant or random intervals.
 #[derive(Debug, Clone)]
 enum ArrivalProcess {
     /// Evenly spaced requests: request n is due at `(n + phase) * mean`.
@@ -83,6 +84,7 @@ impl Arrivals {
 #[derive(Debug)]
 pub(crate) struct Scheduler(RefCell<SchedulerState>);
 
+/// The mutable state of a benchmark's request scheduler: send times, idle workers and delay statistics.
 #[derive(Debug)]
 struct SchedulerState {
     arrivals: Option<Arrivals>,
@@ -213,7 +215,7 @@ impl SchedulerState {
         if self.wakers.len() <= worker {
             self.wakers.resize_with(worker + 1, || None);
         }
-        let entry = self.wakers.get_mut(worker).expect("there is a place for it now");
+        let entry = self.wakers.get_mut(worker).expect("the wakers were resized to include the worker");
         if entry.is_none() {
             self.idle.push(worker);
         }

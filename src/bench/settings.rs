@@ -25,7 +25,7 @@ pub const ITEMS_PER_KEY_MAX: u16 = RANGE_ITEMS_MAX;
 pub const PROCESSES_MAX: u16 = 64;
 
 /// Maximum number of keys with `--verify`, which needs 12 bytes of memory per key.
-pub const CHECKED_KEYS_MAX: u64 = 50_000_000;
+pub const VERIFIED_KEYS_MAX: u64 = 50_000_000;
 
 /// Size of the header that identifies a value for `--verify`, and thus the minimum size of a verified value.
 pub const VALUE_TAG_BYTES: usize = 32;
@@ -130,7 +130,7 @@ impl RunSettings {
         };
         let group = match self.items_per_key {
             1 => String::new(),
-            items => format!(" {items} a key"),
+            items => format!(" {items} per key"),
         };
         let pace = match self.pace {
             Pacing::Closed => format!("{} in flight", self.in_flight),
@@ -152,11 +152,11 @@ impl RunSettings {
     pub fn check(&self) -> Result<(), SettingsError> {
         TableName::new(Bytes::copy_from_slice(self.table.as_bytes()))?;
         if self.mix.total_weight() == 0 {
-            return Err(SettingsError::field("mix", "no operation has a share; use such as get=95,put=5"));
+            return Err(SettingsError::field("mix", "all operation weights are zero; use a mix such as get=95,put=5"));
         }
         KeyBitmap::check_key_count(self.key_count)?;
         if !(1..=ITEMS_PER_KEY_MAX).contains(&self.items_per_key) {
-            let reason = format!("{} items; use 1 to {ITEMS_PER_KEY_MAX}", self.items_per_key);
+            let reason = format!("{} is out of range; use 1 to {ITEMS_PER_KEY_MAX} items per key", self.items_per_key);
             return Err(SettingsError::field("items-per-key", reason));
         }
         self.check_value()?;
@@ -170,11 +170,11 @@ impl RunSettings {
     fn check_value(&self) -> Result<(), SettingsError> {
         let (min, max) = (self.value.min(), self.value.max());
         if max > VALUE_BYTES_MAX {
-            let reason = format!("{max} bytes are too many; the limit is {VALUE_BYTES_MAX}");
+            let reason = format!("a value of {max} bytes is too large; the limit is {VALUE_BYTES_MAX}");
             return Err(SettingsError::field("value-size", reason));
         }
         if min > max {
-            let reason = format!("{min}-{max} begins above its end; write the smaller size first");
+            let reason = format!("invalid size range {min}-{max}; write the smaller size first");
             return Err(SettingsError::field("value-size", reason));
         }
         Ok(())
@@ -184,15 +184,18 @@ impl RunSettings {
         let within = |time: Duration, min: Duration| (min..=DURATION_MAX).contains(&time);
         let longest = DURATION_MAX.as_secs();
         if !within(self.duration, Duration::from_secs(1)) || self.duration.subsec_nanos() > 0 {
-            let reason = format!("use whole seconds, 1s to {longest}s: a report has a row for each");
+            let reason = format!("use whole seconds from 1s to {longest}s, because the report has one row per second");
             return Err(SettingsError::field("duration", reason));
         }
         if !within(self.warmup, Duration::ZERO) {
-            return Err(SettingsError::field("warmup", format!("use 0s to {longest}s")));
+            return Err(SettingsError::field("warmup", format!("the warmup is too long; use 0s to {longest}s")));
         }
         let max = Duration::from_millis(BUDGET_MS_MAX.into());
         if !(Duration::from_millis(1)..=max).contains(&self.timeout) {
-            return Err(SettingsError::field("timeout", format!("use 1ms to {}s", max.as_secs())));
+            return Err(SettingsError::field(
+                "timeout",
+                format!("the timeout is out of range; use 1ms to {}s", max.as_secs()),
+            ));
         }
         Ok(())
     }
@@ -200,19 +203,21 @@ impl RunSettings {
     fn check_in_flight(&self) -> Result<(), SettingsError> {
         let (in_flight, processes) = (self.in_flight, usize::from(self.processes));
         if !(1..=PROCESSES_MAX).contains(&self.processes) {
-            let reason = format!("{processes} processes; use 1 to {PROCESSES_MAX}");
+            let reason = format!("{processes} is out of range; use 1 to {PROCESSES_MAX} processes");
             return Err(SettingsError::field("processes", reason));
         }
         if !(processes..=IN_FLIGHT_MAX).contains(&in_flight) {
-            let reason = format!("{in_flight} requests; use {processes} (one for each process) to {IN_FLIGHT_MAX}");
+            let reason = format!(
+                "{in_flight} is out of range; use {processes} (one for each process) to {IN_FLIGHT_MAX} requests"
+            );
             return Err(SettingsError::field("in-flight", reason));
         }
         // Each key has at most one write in flight, and each process writes its own keys.
         let needed = in_flight + processes;
         if !self.blind && self.mix.has_writes() && usize::try_from(self.key_count).is_ok_and(|keys| keys < needed) {
             let reason = format!(
-                "{} keys are too few for {in_flight} writes in flight, each of another key; use at least {needed}, or \
-                 fewer in flight, or --blind",
+                "too few keys ({}) for --in-flight {in_flight}, because concurrent writes need distinct keys; use \
+                 at least {needed}, lower --in-flight, or add --blind",
                 self.key_count
             );
             return Err(SettingsError::field("keys", reason));
@@ -225,19 +230,20 @@ impl RunSettings {
             return Ok(());
         }
         if self.blind {
-            let reason = "blind writes of one key have no order that could be checked; leave out --blind";
+            let reason = "cannot verify blind writes because they are unordered; omit --blind";
             return Err(SettingsError::field("verify", reason));
         }
         if self.value.min() < VALUE_TAG_BYTES {
             let reason = format!(
-                "{} bytes hold no key and number; with --verify values have at least {VALUE_TAG_BYTES}",
+                "a value size of {} is too small; --verify needs at least {VALUE_TAG_BYTES} bytes for the key and \
+                 sequence number",
                 self.value.min()
             );
             return Err(SettingsError::field("value-size", reason));
         }
-        if self.key_count > CHECKED_KEYS_MAX {
+        if self.key_count > VERIFIED_KEYS_MAX {
             let reason = format!(
-                "{} keys are too many to remember the writes of each; with --verify use at most {CHECKED_KEYS_MAX}",
+                "cannot track the writes of {} keys; with --verify use at most {VERIFIED_KEYS_MAX}",
                 self.key_count
             );
             return Err(SettingsError::field("keys", reason));
@@ -251,12 +257,14 @@ impl KeyDistribution {
         let invalid = |reason: String| Err(SettingsError::field("distribution", reason));
         match self {
             Self::Zipfian(exponent) if !(0.01..=10.0).contains(&exponent) => {
-                invalid(format!("an exponent of {exponent}; use 0.01 to 10, such as 0.99"))
+                invalid(format!("invalid Zipf exponent {exponent}; use 0.01 to 10, such as 0.99"))
             }
             Self::Hotspot { keys, operations }
                 if !(0.0..=1.0).contains(&keys) || !(0.0..=1.0).contains(&operations) =>
             {
-                invalid(format!("shares of {keys} and {operations}; use 0 to 1, such as hotspot:0.2:0.8"))
+                invalid(format!(
+                    "invalid hotspot fractions {keys} and {operations}; use 0 to 1, such as hotspot:0.2:0.8"
+                ))
             }
             Self::Uniform | Self::Zipfian(_) | Self::Latest | Self::Hotspot { .. } => Ok(()),
         }
@@ -286,9 +294,10 @@ impl Pacing {
 
     fn check(self) -> Result<(), SettingsError> {
         match self.rate() {
-            Some(rate) if !(0.001..=RATE_MAX).contains(&rate) => {
-                Err(SettingsError::field("rate", format!("{rate} requests a second; use 0.001 to {RATE_MAX}")))
-            }
+            Some(rate) if !(0.001..=RATE_MAX).contains(&rate) => Err(SettingsError::field(
+                "rate",
+                format!("{rate} is out of range; use 0.001 to {RATE_MAX} requests per second"),
+            )),
             Some(_) | None => Ok(()),
         }
     }

@@ -22,6 +22,8 @@
 //! Means are compared by Welch's t-test with the Welch-Satterthwaite degrees of freedom. [`holm`] corrects for testing
 //! many metrics (Holm, 1979).
 
+use statrs::function::beta::checked_beta_reg;
+
 /// Lower bound on the standard deviation of repeated runs, relative to their mean.
 ///
 /// Three runs can agree within 0.1% by chance: on a shared machine, the same runs differed by 10% a minute later.
@@ -129,56 +131,8 @@ pub(crate) fn holm(p_values: &[f64]) -> Vec<f64> {
 
 /// Returns the two-sided p-value of `t` under Student's t-distribution.
 fn two_sided_p_value(t: f64, degrees: f64) -> f64 {
-    incomplete_beta(degrees / (degrees + t * t), degrees / 2.0, 0.5).clamp(0.0, 1.0)
-}
-
-/// The regularised incomplete beta function (DLMF 8.17.22). Not that of `statrs` 0.19, which would add 30,000 lines and
-/// two more crates to every first build for these 60.
-fn incomplete_beta(x: f64, a: f64, b: f64) -> f64 {
-    if x <= 0.0 {
-        return 0.0;
-    }
-    if x >= 1.0 {
-        return 1.0;
-    }
-    // The fraction converges quickly only below the mean of the distribution; beyond it, by symmetry.
-    if x > (a + 1.0) / (a + b + 2.0) {
-        return 1.0 - incomplete_beta(1.0 - x, b, a);
-    }
-    let front = ln_gamma(a + b) - ln_gamma(a) - ln_gamma(b) + a * x.ln() + b * (1.0 - x).ln();
-    front.exp() * continued_fraction(x, a, b) / a
-}
-
-/// The continued fraction of the incomplete beta function, by Lentz's method from the front.
-fn continued_fraction(x: f64, a: f64, b: f64) -> f64 {
-    let nonzero = |value: f64| if value.abs() < TINY { TINY } else { value };
-    let mut upper = 1.0;
-    let mut lower = 1.0 / nonzero(1.0 - (a + b) * x / (a + 1.0));
-    let mut value = lower;
-    for m in (1..FRACTION_STEPS_MAX).map(f64::from) {
-        let even = m * (b - m) * x / ((a + 2.0 * m - 1.0) * (a + 2.0 * m));
-        let odd = -(a + m) * (a + b + m) * x / ((a + 2.0 * m) * (a + 2.0 * m + 1.0));
-        let mut factor = 1.0;
-        for numerator in [even, odd] {
-            lower = 1.0 / nonzero(1.0 + numerator * lower);
-            upper = nonzero(1.0 + numerator / upper);
-            factor = upper * lower;
-            value *= factor;
-        }
-        if (factor - 1.0).abs() < 1e-14 {
-            break;
-        }
-    }
-    value
-}
-
-/// The logarithm of the gamma function of a positive number (Lanczos with Godfrey's coefficients).
-fn ln_gamma(x: f64) -> f64 {
-    let x = x - 1.0;
-    let terms = (1_u32..).map(f64::from).zip(GODFREY);
-    let sum = GODFREY_FIRST + terms.map(|(at, coefficient)| coefficient / (x + at)).sum::<f64>();
-    let t = x + 7.5;
-    0.5 * std::f64::consts::TAU.ln() + (x + 0.5) * t.ln() - t + sum.ln()
+    // The tail probability is a regularized incomplete beta function. An undefined statistic is not significant.
+    checked_beta_reg(degrees / 2.0, 0.5, degrees / (degrees + t * t)).unwrap_or(1.0)
 }
 
 /// Maximum effective sample size of a time series, as a fraction of its length.
@@ -190,21 +144,6 @@ const EFFECTIVE_FRACTION_MAX: f64 = 0.5;
 const AUTOCORRELATION_MAX: f64 = 0.95;
 /// Exponent that gives the largest lag of the long-run variance as `n^BANDWIDTH`, as in `latte`.
 const BANDWIDTH: f64 = 0.66;
-/// In place of a zero in a denominator.
-const TINY: f64 = 1e-300;
-/// The fraction converges within some 30 steps for all degrees of freedom that occur.
-const FRACTION_STEPS_MAX: u32 = 1000;
-const GODFREY_FIRST: f64 = 0.999_999_999_999_809_9;
-const GODFREY: [f64; 8] = [
-    676.520_368_121_885_1,
-    -1_259.139_216_722_402_8,
-    771.323_428_777_653_1,
-    -176.615_029_162_140_6,
-    12.507_343_278_686_905,
-    -0.138_571_095_265_720_12,
-    9.984_369_578_019_572e-6,
-    1.505_632_735_149_311_6e-7,
-];
 
 #[cfg(test)]
 pub(super) mod tests;

@@ -171,7 +171,7 @@ mod tests {
             }
             assert_eq!(names.len(), suite.count(), "{names:?}");
         }
-        assert_eq!(Suite::full().open_loop_runs(1024, &[]), [], "of nothing there is no half");
+        assert_eq!(Suite::full().open_loop_runs(1024, &[]), [], "open-loop runs need closed-loop results");
     }
 
     #[test]
@@ -180,6 +180,6 @@ mod tests {
         let each = suite.duration + suite.warmup;
         let baseline = suite.baseline_time.mul_f64(1.5) * u32::try_from(suite.sizes.len() * 10).unwrap();
         let total = each * u32::try_from(suite.count()).unwrap() + baseline;
-        assert!((120..=190).contains(&total.as_secs()), "{total:?} without the starts");
+        assert!((120..=190).contains(&total.as_secs()), "{total:?} excluding cluster startup");
     }
 }

@@ -39,7 +39,7 @@ mod kernel {
         /// Creates a timer. Must be called on a tokio runtime with I/O enabled.
         #[expect(
             deprecated,
-            reason = "its successor is unsafe, for a type that changes its descriptor; an OwnedFd never does"
+            reason = "the replacement is unsafe because a type could change its descriptor; OwnedFd never does"
         )]
         pub(crate) fn new() -> io::Result<Self> {
             let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;

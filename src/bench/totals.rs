@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::types::plural;
 use serde::{Deserialize, Serialize};
 
 use crate::background_load;
@@ -34,14 +35,12 @@ pub(crate) struct RunTotals {
     pub(crate) versions: VersionStats,
     pub(crate) verification: Option<VerificationStats>,
     /// Descriptions of the first verification failures.
-    #[serde(rename = "findings")]
     pub(crate) violations: Vec<String>,
     pub(crate) schedule: Option<ScheduleStats>,
     /// Resource usage of this client process and of any servers that it monitors.
     pub(crate) processes: Vec<ProcessStats>,
     /// Busy CPU time of the machine during the measurement, in microseconds. Only the parent's value is used.
     pub(crate) busy_us: Option<u64>,
-    #[serde(rename = "notes")]
     pub(crate) counters: WriteCounters,
     pub(crate) warnings: Vec<String>,
 }
@@ -53,7 +52,7 @@ impl RunTotals {
             self.operations.entry(kind.clone()).or_default().merge(operations);
         }
         self.merge_seconds(&other.distributions, &other.seconds);
-        self.versions.answers += other.versions.answers;
+        self.versions.samples += other.versions.samples;
         self.versions.sum += other.versions.sum;
         self.versions.max = self.versions.max.max(other.versions.max);
         merge_option(&mut self.verification, other.verification.as_ref(), VerificationStats::merge);
@@ -61,9 +60,9 @@ impl RunTotals {
         self.violations.extend(other.violations);
         self.processes.extend(other.processes);
         self.counters.writes += other.counters.writes;
-        self.counters.redrawn += other.counters.redrawn;
+        self.counters.resampled += other.counters.resampled;
         self.counters.read_first += other.counters.read_first;
-        self.counters.unread += other.counters.unread;
+        self.counters.unreadable += other.counters.unreadable;
         self.warnings.extend(other.warnings);
     }
 
@@ -139,22 +138,22 @@ fn invalid_reasons(run: &RunReport, violations: &[String], counters: WriteCounte
     let mut reasons = Vec::new();
     let all = run.operations.get(ALL_OPERATIONS).cloned().unwrap_or_default();
     if all.count == all.errors.values().sum::<u64>() {
-        let first = all.errors.keys().next().map_or("none was answered", String::as_str);
+        let first = all.errors.keys().next().map_or("none completed", String::as_str);
         reasons.push(format!("no request succeeded ({first})"));
     }
     let mean = run.versions.mean();
     if !run.settings.blind && mean > VERSIONS_MEAN_MAX {
         reasons.push(format!(
-            "{mean:.2} versions per item on average, more than {VERSIONS_MEAN_MAX}: others write the same keys, or \
-             writes without an answer surfaced; what was measured is the merging of siblings"
+            "items had {mean:.2} versions on average (the limit is {VERSIONS_MEAN_MAX}), so the run measured \
+             sibling merging; other clients wrote the same keys, or unacknowledged writes took effect"
         ));
     }
     if let Some(VerificationStats { wrong, stale, lost, .. }) = run.verification.filter(|stats| !stats.is_clean()) {
-        reasons.push(format!("values are not what was acknowledged: {wrong} wrong, {stale} stale, {lost} lost"));
+        reasons.push(format!("reads did not match the acknowledged writes: {wrong} wrong, {stale} stale, {lost} lost"));
         reasons.extend(violations.iter().cloned());
     }
-    if counters.unread > 0 {
-        reasons.push(format!("{} keys could not be read at the end, so nobody knows what is in them", counters.unread));
+    if counters.unreadable > 0 {
+        reasons.push(format!("{} could not be read for the final verification", plural(counters.unreadable, "key")));
     }
     reasons
 }
@@ -168,9 +167,9 @@ fn collect_warnings(run: &RunReport, counters: WriteCounters, cores: usize) -> V
         if behind > LATE_FRACTION_MAX {
             let longest = late_max_us as f64 / 1000.0;
             warnings.push(format!(
-                "the generator was behind its schedule of {offered:.0}/s with {:.1} % of the requests (the longest by \
-                 {longest:.0} ms, {unsent} never sent): the rate is above what this cluster and this generator do \
-                 together; latencies have the delay in them",
+                "the load generator was behind its schedule of {offered:.0}/s for {:.1} % of the requests (by up \
+                 to {longest:.0} ms, {unsent} never sent): the cluster or the generator cannot sustain this rate; \
+                 the latencies include the delay",
                 behind * 100.0
             ));
         }
@@ -181,29 +180,32 @@ fn collect_warnings(run: &RunReport, counters: WriteCounters, cores: usize) -> V
     let share = used / (seconds * cores.max(1) as f64);
     if share > CLIENT_CPU_FRACTION_MAX {
         warnings.push(format!(
-            "the generator used {:.0} % of all CPU of this machine: servers beside it had the less; to know what they \
-             can do alone, run it elsewhere",
+            "the load generator used {:.0} % of all CPU on this machine, leaving less for local servers; run it on \
+             another machine to measure their full capacity",
             share * 100.0
         ));
     }
     for process in own().filter(|process| process.cpu_us as f64 / 1e6 > CORE_FRACTION_MAX * seconds) {
         let percent = process.cpu_us as f64 / 1e4 / seconds;
-        warnings.push(format!("{} used {percent:.0} % of one core, all it can: use more --processes", process.name));
+        warnings.push(format!(
+            "{} is single-threaded and used {percent:.0} % of one core; increase --processes",
+            process.name
+        ));
     }
     let writes = (counters.writes as f64).max(1.0);
-    let redrawn = counters.redrawn as f64 / writes;
+    let resampled = counters.resampled as f64 / writes;
     // Resampling does not distort a uniform distribution.
-    if redrawn > WRITES_FRACTION_MAX && run.settings.keys != KeyDistribution::Uniform {
+    if resampled > WRITES_FRACTION_MAX && run.settings.keys != KeyDistribution::Uniform {
         warnings.push(format!(
-            "{:.1} % of the writes took another key, for theirs was being written: popular keys had fewer writes than \
-             their law says",
-            redrawn * 100.0
+            "{:.1} % of the writes used another key because theirs had a write in flight, so popular keys got \
+             fewer writes than the distribution specifies",
+            resampled * 100.0
         ));
     }
     if counters.read_first > 0 && counters.read_first as f64 / writes > WRITES_FRACTION_MAX {
         warnings.push(format!(
-            "{:.1} % of the writes had to read their context first, which is in their latency: too many keys to \
-             remember the contexts of all, or errors before",
+            "{:.1} % of the writes had to read their context first, which adds to their latency; the keys exceed \
+             the context cache, or earlier writes failed",
             counters.read_first as f64 * 100.0 / writes
         ));
     }
@@ -225,7 +227,7 @@ impl VersionStats {
     /// Returns the mean number of versions per item, or 0 if no item was observed.
     #[must_use]
     pub fn mean(&self) -> f64 {
-        self.sum as f64 / (self.answers as f64).max(1.0)
+        self.sum as f64 / (self.samples as f64).max(1.0)
     }
 }
 

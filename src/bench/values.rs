@@ -73,10 +73,10 @@ impl ValueGenerator {
             out.put_u32(u32::try_from(size).expect("values have at most 8 MiB"));
             out.put_u64(tag.key);
             out.put_u64(tag.sequence);
-            let checksum = xxh3_64(out.get(start..).expect("that was just laid"));
+            let checksum = xxh3_64(out.get(start..).expect("the header was just written"));
             out.put_u64(checksum);
             out.put_slice(
-                self.fill(checksum, size - VALUE_TAG_BYTES).expect("the pool was made for the longest value"),
+                self.fill(checksum, size - VALUE_TAG_BYTES).expect("the pool is large enough for the largest value"),
             );
         })
     }
@@ -135,7 +135,7 @@ mod tests {
             for at in 0..size {
                 let mut bad = value.to_vec();
                 bad[at] ^= 1;
-                assert_eq!(values.decode_tag(&bad), None, "byte {at} of {size} was changed and nobody saw it");
+                assert_eq!(values.decode_tag(&bad), None, "corruption of byte {at} of {size} was not detected");
             }
             assert_eq!(values.decode_tag(&value[..size - 1]), None);
             assert_eq!(values.decode_tag(&[&value[..], b"x"].concat()), None);

@@ -32,7 +32,7 @@ use std::collections::BTreeMap;
 use crate::report::VerificationStats;
 use crate::worker_share::WorkerShare;
 
-pub use crate::settings::CHECKED_KEYS_MAX;
+pub use crate::settings::VERIFIED_KEYS_MAX;
 
 /// Maximum number of verification failures that are described individually. Further failures are only counted.
 const VIOLATIONS_MAX: usize = 5;
@@ -136,7 +136,7 @@ impl Verifier {
             ReadVerdict::Valid => {}
             ReadVerdict::Wrong => {
                 self.counts.wrong += 1;
-                self.record_violation(key, min_acked, observed, "wrong at the end");
+                self.record_violation(key, min_acked, observed, "wrong in the final read");
             }
             ReadVerdict::Stale => {
                 self.counts.lost += 1;
@@ -198,13 +198,14 @@ impl Verifier {
         let versions: Vec<String> = observed
             .iter()
             .map(|version| {
-                version.map_or_else(|| "a value of nobody's".to_owned(), |sequence| format!("write {sequence}"))
+                version.map_or_else(|| "an unrecognized value".to_owned(), |sequence| format!("write {sequence}"))
             })
             .collect();
         let versions = if versions.is_empty() { "nothing".to_owned() } else { versions.join(" and ") };
         let issued = self.entry(key).issued;
         self.violations.push(format!(
-            "{label}: key {key} showed {versions}; write {min_acked} was acknowledged before, {issued} were begun"
+            "{label}: key {key} returned {versions}; last write acknowledged before the read: {min_acked}, last \
+             write started: {issued}"
         ));
     }
 
@@ -218,7 +219,7 @@ impl Verifier {
         if self.entries.len() <= at {
             self.entries.resize(at + 1, KeyHistory::default());
         }
-        self.entries.get_mut(at).expect("there is a place for it now")
+        self.entries.get_mut(at).expect("the entries were resized to include the key")
     }
 }
 

@@ -1,8 +1,8 @@
 //! Interleaved benchmark of Quorate and Redis on one machine.
 //!
 //! For each value size, both stores are loaded once and keep running. Each round has one short run, a *slice*, for each
-//! [`Contender`] in random order: Redis put, Quorate put with and without a context, Redis get and Quorate get. A slice
-//! measures the CPU time of all three servers per completed request.
+//! [`StoreRequest`] in random order: Redis put, Quorate put with and without a context, Redis get and Quorate get. A
+//! slice measures the CPU time of all three servers per completed request.
 //!
 //! On a shared machine, the CPU cost of the same build can double from one minute to the next. Ratios are therefore
 //! computed only between slices of the same round, and reported as a median with quartiles.
@@ -48,29 +48,29 @@ pub struct ComparisonConfig {
 /// A combination of store and request type in the Quorate-versus-Redis benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Contender {
+pub enum StoreRequest {
     /// A Redis `SET`, followed by a `WAIT` for one replica.
     RedisPut,
     /// A Quorate put that carries the causal context of the value it replaces.
     Put,
     /// A Quorate put without a context, for which the coordinator performs a quorum read first.
-    PutUnread,
+    PutWithoutContext,
     /// A Redis `GET` from the primary.
     RedisGet,
     /// A Quorate quorum read.
     Get,
 }
 
-impl Contender {
+impl StoreRequest {
     /// All combinations of store and request type, in display order.
-    pub const ALL: [Self; 5] = [Self::RedisPut, Self::Put, Self::PutUnread, Self::RedisGet, Self::Get];
+    pub const ALL: [Self; 5] = [Self::RedisPut, Self::Put, Self::PutWithoutContext, Self::RedisGet, Self::Get];
 
     /// Returns the Redis request with which a Quorate request is compared, or `None` for a Redis request.
     #[must_use]
     pub const fn redis_counterpart(self) -> Option<Self> {
         match self {
             Self::RedisPut | Self::RedisGet => None,
-            Self::Put | Self::PutUnread => Some(Self::RedisPut),
+            Self::Put | Self::PutWithoutContext => Some(Self::RedisPut),
             Self::Get => Some(Self::RedisGet),
         }
     }
@@ -91,7 +91,7 @@ pub struct SliceStats {
 
 /// The per-round results of the benchmark against Redis, by store and request type.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct VersusResults(pub BTreeMap<Contender, Vec<SliceStats>>);
+pub struct VersusResults(pub BTreeMap<StoreRequest, Vec<SliceStats>>);
 
 /// An error that aborted the benchmark against Redis.
 ///
@@ -105,10 +105,10 @@ pub enum VersusError {
     #[error(transparent)]
     Redis(#[from] RedisError),
     /// A measurement is invalid, for example because requests failed or none completed.
-    #[error("a slice of {contender:?} says nothing: {reason}")]
+    #[error("the measurement of {store_request:?} is invalid: {reason}")]
     Slice {
         /// The store and request type whose measurement is invalid.
-        contender: Contender,
+        store_request: StoreRequest,
         /// The errors or warnings that invalidated the measurement.
         reason: String,
     },
@@ -129,23 +129,23 @@ pub async fn compare(
     redis: &RedisCluster,
     mut on_progress: impl FnMut(usize),
 ) -> Result<VersusResults, VersusError> {
-    let mut items = prepare(client, &config.settings(Contender::Put), Preparation::Load, &mut NoopObserver).await?;
+    let mut items = prepare(client, &config.settings(StoreRequest::Put), Preparation::Load, &mut NoopObserver).await?;
     let target = RedisTarget::load(config, redis).await?;
     let (mut rng, mut results, mut done) = (WorkloadRng::new(config.seed, 0), VersusResults::default(), 0);
     for round in 0..config.rounds {
-        let mut order = Contender::ALL.to_vec();
+        let mut order = StoreRequest::ALL.to_vec();
         while !order.is_empty() {
-            let contender = order.swap_remove(rng.range_inclusive(0, order.len() - 1));
+            let store_request = order.swap_remove(rng.range_inclusive(0, order.len() - 1));
             let seed = config.seed.wrapping_add(u64::from(round));
-            let slice = match contender {
-                Contender::RedisPut | Contender::RedisGet => target.run_slice(contender, seed).await?,
-                Contender::Put | Contender::PutUnread | Contender::Get => {
-                    let settings = RunSettings { seed, ..config.settings(contender) };
+            let slice = match store_request {
+                StoreRequest::RedisPut | StoreRequest::RedisGet => target.run_slice(store_request, seed).await?,
+                StoreRequest::Put | StoreRequest::PutWithoutContext | StoreRequest::Get => {
+                    let settings = RunSettings { seed, ..config.settings(store_request) };
                     let run = run(client, &settings, &mut items, servers, &mut NoopObserver).await?;
-                    SliceStats::from_run(&run).map_err(|reason| VersusError::Slice { contender, reason })?
+                    SliceStats::from_run(&run).map_err(|reason| VersusError::Slice { store_request, reason })?
                 }
             };
-            results.0.entry(contender).or_default().push(slice);
+            results.0.entry(store_request).or_default().push(slice);
             done += 1;
             on_progress(done);
         }
@@ -159,14 +159,16 @@ impl ComparisonConfig {
     /// # Errors
     /// Returns the first invalid field, with its limit and a remedy.
     pub fn check(&self) -> Result<(), SettingsError> {
-        Contender::ALL.iter().try_for_each(|contender| self.settings(*contender).check())
+        StoreRequest::ALL.iter().try_for_each(|store_request| self.settings(*store_request).check())
     }
 
     /// Returns the run settings for measuring one request type.
-    pub(crate) fn settings(&self, contender: Contender) -> RunSettings {
-        let mix = match contender {
-            Contender::Get | Contender::RedisGet => OpMix { get: 1, ..OpMix::default() },
-            Contender::Put | Contender::PutUnread | Contender::RedisPut => OpMix { put: 1, ..OpMix::default() },
+    pub(crate) fn settings(&self, store_request: StoreRequest) -> RunSettings {
+        let mix = match store_request {
+            StoreRequest::Get | StoreRequest::RedisGet => OpMix { get: 1, ..OpMix::default() },
+            StoreRequest::Put | StoreRequest::PutWithoutContext | StoreRequest::RedisPut => {
+                OpMix { put: 1, ..OpMix::default() }
+            }
         };
         RunSettings {
             mix,
@@ -179,7 +181,7 @@ impl ComparisonConfig {
             duration: self.duration,
             warmup: WARMUP,
             blind: false,
-            replace: contender == Contender::PutUnread,
+            replace: store_request == StoreRequest::PutWithoutContext,
             verify: false,
             timeout: REQUEST_TIMEOUT,
             seed: self.seed,
@@ -196,7 +198,7 @@ impl SliceStats {
         // Failed requests have a different cost than successful ones and would distort the result.
         let errors: Vec<&String> = all.errors.keys().chain(&run.invalid).collect();
         if !errors.is_empty() || all.count == 0 {
-            return Err(format!("{} answers, errors: {errors:?}", all.count));
+            return Err(format!("completed requests: {}, errors: {errors:?}", all.count));
         }
         let (p50_us, p99_us) = (all.latency.quantile(0.5), all.latency.quantile(0.99));
         Ok(Self { cpu_us: run.cpu_us(true), rate: run.rate(), p50_us, p99_us })
@@ -206,14 +208,14 @@ impl SliceStats {
 impl VersusResults {
     /// Returns the median over all rounds of the statistic selected by `of`, for one store and request type.
     #[must_use]
-    pub fn median(&self, contender: Contender, of: impl Fn(&SliceStats) -> f64) -> f64 {
-        quartiles(self.0.get(&contender).into_iter().flatten().map(of).collect())[1]
+    pub fn median(&self, store_request: StoreRequest, of: impl Fn(&SliceStats) -> f64) -> f64 {
+        quartiles(self.0.get(&store_request).into_iter().flatten().map(of).collect())[1]
     }
 
     /// Returns the quartiles of the per-round ratio of Quorate's to Redis's CPU time per request.
     #[must_use]
-    pub fn ratio(&self, contender: Contender) -> Option<[f64; 3]> {
-        let (ours, theirs) = (self.0.get(&contender)?, self.0.get(&contender.redis_counterpart()?)?);
+    pub fn ratio(&self, store_request: StoreRequest) -> Option<[f64; 3]> {
+        let (ours, theirs) = (self.0.get(&store_request)?, self.0.get(&store_request.redis_counterpart()?)?);
         Some(quartiles(ours.iter().zip(theirs).map(|(ours, theirs)| ours.cpu_us / theirs.cpu_us.max(0.001)).collect()))
     }
 }
@@ -268,10 +270,10 @@ impl<'a> RedisTarget<'a> {
         Ok(target)
     }
 
-    async fn run_slice(&self, contender: Contender, seed: u64) -> Result<SliceStats, VersusError> {
+    async fn run_slice(&self, store_request: StoreRequest, seed: u64) -> Result<SliceStats, VersusError> {
         let started_at = Instant::now();
         let measured_from = started_at + WARMUP;
-        let latency = Histogram::new_with_max(LATENCY_MAX_US, 3).expect("a minute, to three digits");
+        let latency = Histogram::new_with_max(LATENCY_MAX_US, 3).expect("the histogram bounds are valid");
         let recorder = Rc::new(SliceRecorder {
             latency: RefCell::new(latency),
             measured_from,
@@ -288,10 +290,10 @@ impl<'a> RedisTarget<'a> {
                         return Ok(connection);
                     }
                     let key = redis_key(size, rng.below(keys));
-                    match contender {
-                        Contender::RedisGet if connection.get(&key).await? == Some(size) => {}
-                        Contender::RedisGet => {
-                            return Err(std::io::Error::other("a key has not the value that it was given"));
+                    match store_request {
+                        StoreRequest::RedisGet if connection.get(&key).await? == Some(size) => {}
+                        StoreRequest::RedisGet => {
+                            return Err(std::io::Error::other("GET returned no value or a value of the wrong size"));
                         }
                         _ => check_replicated(connection.set(&key, &values.plain(size, &mut rng), 1).await?)?,
                     }
@@ -315,7 +317,10 @@ impl<'a> RedisTarget<'a> {
         let latency = LatencyDistribution::from_histogram(&recorder.latency.borrow());
         let count = latency.count();
         if count == 0 || !warnings.is_empty() {
-            return Err(VersusError::Slice { contender, reason: format!("{count} answers; {}", warnings.join("; ")) });
+            return Err(VersusError::Slice {
+                store_request,
+                reason: format!("completed requests: {count}; {}", warnings.join("; ")),
+            });
         }
         let used: u64 = processes.iter().filter(|process| process.is_server).map(|process| process.cpu_us).sum();
         Ok(SliceStats {
@@ -355,7 +360,7 @@ fn redis_key(size: usize, key: u64) -> Vec<u8> {
 
 fn check_replicated(replicas: u64) -> std::io::Result<()> {
     match replicas {
-        0 => Err(std::io::Error::other("no replica had a write within five seconds")),
+        0 => Err(std::io::Error::other("no Redis replica acknowledged the write within 5 seconds")),
         _ => Ok(()),
     }
 }
@@ -369,11 +374,11 @@ mod tests {
         let slice = |cpu_us: f64| SliceStats { cpu_us, rate: 1.0, p50_us: 1, p99_us: 2 };
         // The machine's speed halves with each round.
         let slices = |first: f64| [first, first * 2.0, first * 4.0].map(slice).to_vec();
-        let results = VersusResults([(Contender::RedisPut, slices(10.0)), (Contender::Put, slices(8.0))].into());
-        let [low, median, high] = results.ratio(Contender::Put).expect("both are there");
+        let results = VersusResults([(StoreRequest::RedisPut, slices(10.0)), (StoreRequest::Put, slices(8.0))].into());
+        let [low, median, high] = results.ratio(StoreRequest::Put).expect("both stores have results");
         assert!([low, median, high].iter().all(|ratio| (ratio - 0.8).abs() < 1e-9));
-        assert!((results.median(Contender::Put, |slice| slice.cpu_us) - 16.0).abs() < 1e-9);
-        assert_eq!((results.ratio(Contender::RedisPut), results.ratio(Contender::Get)), (None, None));
+        assert!((results.median(StoreRequest::Put, |slice| slice.cpu_us) - 16.0).abs() < 1e-9);
+        assert_eq!((results.ratio(StoreRequest::RedisPut), results.ratio(StoreRequest::Get)), (None, None));
     }
 
     #[test]

@@ -64,12 +64,11 @@ pub(crate) struct WriteCounters {
     /// Number of writes during the measurement.
     pub(crate) writes: u64,
     /// Number of measured writes that resampled their key because it had a write in flight.
-    #[serde(rename = "moved")]
-    pub(crate) redrawn: u64,
+    pub(crate) resampled: u64,
     /// Number of measured writes that first had to read the item's context.
     pub(crate) read_first: u64,
     /// Number of keys that could not be read for the final verification.
-    pub(crate) unread: u64,
+    pub(crate) unreadable: u64,
 }
 
 /// The actual send time and the outcome of a benchmark operation.
@@ -207,10 +206,10 @@ impl WorkerContext {
     /// Samples a key to write and marks it busy.
     fn claim_key(&self, slot: SendSlot) -> (u64, Address) {
         let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
-        let SampledKey { key, is_redrawn } = items.sample_free(&generator.sampler, &mut generator.rng, self.is_blind);
+        let SampledKey { key, is_resampled } = items.sample_free(&generator.sampler, &mut generator.rng, self.is_blind);
         self.update_counters(slot, |counters| {
             counters.writes += 1;
-            counters.redrawn += u64::from(is_redrawn);
+            counters.resampled += u64::from(is_resampled);
         });
         (key, items.address(key))
     }
@@ -272,7 +271,7 @@ fn sample_scan_length(rng: &mut WorkloadRng) -> u16 {
 pub(crate) fn error_name(error: &ClientError) -> &'static str {
     match error {
         ClientError::Rejected { failure, .. } => failure.code.as_str(),
-        ClientError::NoResponse { .. } => "unanswered",
+        ClientError::NoResponse { .. } => "no_response",
         ClientError::Corrupt { .. } => "corrupt",
         ClientError::Malformed { .. } => "malformed",
         ClientError::TooLarge { .. } => "too_large",

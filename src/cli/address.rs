@@ -45,7 +45,7 @@ impl AddressArgs {
 }
 
 fn invalid_base64(argument: &str, text: &str) -> UsageError {
-    UsageError(format!("{argument}: {text:?} is not base64, which --base64 says it is"))
+    UsageError(format!("{argument}: {text:?} is not valid base64; encode it or omit --base64"))
 }
 
 /// Decodes standard or URL-safe base64, with or without padding.

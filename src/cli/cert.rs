@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use files::{load_authority, write_leaf};
+use files::{load_ca, write_leaf};
 use lifetime::ValidityArgs;
 use quorate_pki::authority::{
     AUTHORITY_LIFETIME, Authority, CERTIFICATE_FILE, KEY_FILE, LEAF_LIFETIME, random_cluster, random_node,
@@ -30,6 +30,7 @@ pub(crate) struct CertArgs {
     command: CertCommand,
 }
 
+/// The subcommands of `quorate cert`.
 #[derive(Debug, Subcommand)]
 enum CertCommand {
     /// Create a certificate authority (CA): the public ca.crt and the secret ca.key.
@@ -93,6 +94,7 @@ enum CertCommand {
     },
 }
 
+/// The arguments for issuing a certificate: its validity and whether to overwrite files.
 #[derive(Debug, Args)]
 struct IssueArgs {
     #[command(flatten)]
@@ -111,7 +113,7 @@ pub(crate) fn run(args: CertArgs) -> anyhow::Result<()> {
     match io::stdout().lock().write_all(report.as_bytes()) {
         // The files are written, so a closed pipe (`quorate cert ... | head -1`) is not a failure.
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        written => written.context("the files are made, but the report cannot be printed"),
+        written => written.context("the files were written, but printing the report failed"),
     }
 }
 
@@ -119,29 +121,29 @@ pub(crate) fn run(args: CertArgs) -> anyhow::Result<()> {
 fn execute(args: CertArgs, now: CertTime) -> anyhow::Result<String> {
     let dir = args.dir;
     match args.command {
-        CertCommand::Ca { cluster, options } => create_authority(&dir, cluster, &options, now),
+        CertCommand::Ca { cluster, options } => create_ca(&dir, cluster, &options, now),
         CertCommand::Node { name, id, hosts, options } => {
             let existing = if options.force { renew::existing_node_id(&dir, &name)? } else { None };
             let id = id.or(existing).map_or_else(random_node, Ok)?;
             let files = format!("{name}.crt, {name}.key and {CERTIFICATE_FILE}");
             let next = format!(
-                "bring {files} to the node and name them under [tls] in its quorate.toml\n      \
-                 to renew later: quorate cert renew {name}{}",
+                "copy {files} to the node and set their paths under [tls] in its quorate.toml\n      to renew \
+                 later: quorate cert renew {name}{}",
                 dir_option(&dir),
             );
-            let authority = load_authority(&dir)?;
+            let authority = load_ca(&dir)?;
             let lifetime = options.lifetime.duration_or(LEAF_LIFETIME);
             let leaf = authority.issue_for_hosts(&name, Role::Node(id), &hosts, lifetime, now)?;
             write_leaf(&leaf, &dir, &name, options.force, &next)
         }
         CertCommand::Client { name, options } => {
             let lifetime = options.lifetime.duration_or(LEAF_LIFETIME);
-            let leaf = load_authority(&dir)?.issue(&name, Role::client(&name)?, lifetime, now)?;
+            let leaf = load_ca(&dir)?.issue(&name, Role::client(&name)?, lifetime, now)?;
             write_leaf(&leaf, &dir, &name, options.force, &profile_instructions(&name))
         }
         CertCommand::Admin { name, options } => {
             let lifetime = options.lifetime.duration_or(LEAF_LIFETIME);
-            let leaf = load_authority(&dir)?.issue(&name, Role::admin(&name)?, lifetime, now)?;
+            let leaf = load_ca(&dir)?.issue(&name, Role::admin(&name)?, lifetime, now)?;
             write_leaf(&leaf, &dir, &name, options.force, &profile_instructions(&name))
         }
         CertCommand::Renew { name, from, lifetime } => renew::renew(&dir, &name, from, &lifetime, now),
@@ -150,12 +152,7 @@ fn execute(args: CertArgs, now: CertTime) -> anyhow::Result<String> {
     }
 }
 
-fn create_authority(
-    dir: &Path,
-    cluster: Option<ClusterId>,
-    options: &IssueArgs,
-    now: CertTime,
-) -> anyhow::Result<String> {
+fn create_ca(dir: &Path, cluster: Option<ClusterId>, options: &IssueArgs, now: CertTime) -> anyhow::Result<String> {
     let cluster = cluster.map_or_else(random_cluster, Ok)?;
     let authority = Authority::generate(cluster, options.lifetime.duration_or(AUTHORITY_LIFETIME), now)?;
     match options.force {
@@ -163,11 +160,9 @@ fn create_authority(
         false => authority.write(dir)?,
     }
     Ok(format!(
-        "made the authority of cluster {cluster}\n\
-         \x20 certificate  {}  (for every node and client)\n\
-         \x20 key          {}  (makes any identity: keep it off the nodes, and keep a copy)\n\
-         \x20 valid until  {}\n\
-         next: quorate cert node n1{}\n",
+        "created the CA of cluster {cluster}\n\x20 certificate  {}  (copy to every node and client)\n\x20 \
+         key          {}  (can issue any identity: back it up and keep it off the nodes)\n\x20 valid until  \
+         {}\nnext: quorate cert node n1{}\n",
         dir.join(CERTIFICATE_FILE).display(),
         dir.join(KEY_FILE).display(),
         authority.validity().not_after,
@@ -176,7 +171,7 @@ fn create_authority(
 }
 
 fn profile_instructions(name: &str) -> String {
-    format!("name {name}.crt, {name}.key and {CERTIFICATE_FILE} in a client.toml, and pass it as --profile")
+    format!("list {name}.crt, {name}.key and {CERTIFICATE_FILE} in a client.toml, and pass that file as --profile")
 }
 
 /// Returns the `--dir` option for a suggested command, or an empty string for the default directory.

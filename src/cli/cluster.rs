@@ -21,12 +21,14 @@ use name_value::{NameValue, last_value};
 use progress::ProgressArgs;
 use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, RingParameters, Roster, partitions_for};
+use quorate_protocol::ring::{
+    ClusterMetadata, DEFAULT_WEIGHT, Layout, LayoutId, Member, RingParameters, Roster, partitions_for,
+};
 use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, TableName};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{ClusterSpec, NodeState, TableRecord};
-use tokens::RotateArgs;
+use tokens::RotateTokensArgs;
 use tokio::task::JoinSet;
 
 use super::connection::{Connector, block_on};
@@ -55,6 +57,7 @@ pub(crate) struct ClusterArgs {
     command: ClusterCommand,
 }
 
+/// The subcommands of `quorate cluster`.
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
     Create(CreateArgs),
@@ -63,7 +66,7 @@ enum ClusterCommand {
     Pause(PauseArgs),
     Resume(ResumeArgs),
     Undo(UndoArgs),
-    RotateTokens(RotateArgs),
+    RotateTokens(RotateTokensArgs),
 }
 
 /// The lower bound of the default partition count. It is enough for twelve nodes with three replicas.
@@ -116,7 +119,7 @@ impl FromStr for ConflictPolicyArg {
         match text {
             "lww" => Ok(Self(ConflictPolicy::LastWriterWins)),
             "siblings" => Ok(Self(ConflictPolicy::Siblings)),
-            _ => Err("use lww or siblings"),
+            _ => Err("expected lww or siblings"),
         }
     }
 }
@@ -125,7 +128,7 @@ fn parse_partitions(text: &str) -> Result<u32, String> {
     let max = u32::try_from(PARTITIONS_MAX).unwrap_or(u32::MAX);
     match text.parse::<u32>() {
         Ok(count) if count.is_power_of_two() && count <= max => Ok(count),
-        _ => Err(format!("use a power of two from 1 to {max}")),
+        _ => Err(format!("expected a power of two from 1 to {max}")),
     }
 }
 
@@ -140,6 +143,7 @@ struct CreatePlan {
     tables: Vec<TableRecord>,
 }
 
+/// A node listed in `cluster create`, with its address, zone and weight.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PlannedMember {
     name: String,
@@ -154,7 +158,7 @@ impl CreateArgs {
             let found = self.nodes.iter().any(|node| node.name == name);
             found
                 .then_some(())
-                .ok_or_else(|| UsageError(format!("{argument} {name}=..: the command has no node {name}")))
+                .ok_or_else(|| UsageError(format!("{argument} {name}=...: {name} is not one of the listed nodes")))
         };
         self.zones.iter().try_for_each(|zone| require_node("--zone", &zone.name))?;
         self.weights.iter().try_for_each(|weight| require_node("--weight", &weight.name))?;
@@ -162,14 +166,14 @@ impl CreateArgs {
         for NameValue { name, value } in &self.tables {
             TableName::new(name.clone().into()).map_err(|error| UsageError::for_argument("--table", &error))?;
             if tables.insert(name.clone(), value.0).is_some_and(|before| before != value.0) {
-                return Err(UsageError(format!("--table {name}=.. is given twice, and differently")));
+                return Err(UsageError(format!("--table {name}=... is given twice with different policies")));
             }
         }
         let planned = |node: &NameValue<SocketAddr>| PlannedMember {
             name: node.name.clone(),
             address: node.value,
             zone: last_value(&self.zones, &node.name).cloned().unwrap_or_default(),
-            weight: last_value(&self.weights, &node.name).copied().unwrap_or(1),
+            weight: last_value(&self.weights, &node.name).copied().unwrap_or(DEFAULT_WEIGHT),
         };
         let nodes = self.grow_to.map_or(2 * self.nodes.len(), usize::from).max(self.nodes.len());
         Ok(CreatePlan {
@@ -207,8 +211,9 @@ impl CreatePlan {
             // Token keys may differ during a rotation. The next rotation makes them equal again.
             ensure!(
                 *first == ClusterSpec { token_keys: first.token_keys, ..other.clone() },
-                "the nodes belong to two clusters: {holder} to cluster {} with layout {}, {name} to cluster {} with \
-                 layout {}; nothing was changed; leave out the nodes that are in use, or empty their data directories",
+                "the nodes belong to two clusters: {holder} to cluster {} with layout {}, {name} to cluster {} \
+                 with layout {}; nothing was changed; omit the nodes that are in use, or empty their data \
+                 directories",
                 first.cluster,
                 first.layout,
                 other.cluster,
@@ -220,9 +225,9 @@ impl CreatePlan {
             let wanted =
                 layout_id(&roster, RingParameters { hash_seed: first.parameters.hash_seed, ..self.parameters(0) })?;
             bail!(
-                "{holder} belongs to cluster {} with layout {} already; this command asks for cluster {cluster} with \
-                 layout {wanted}, which differs in {}; nothing was changed; repeat the command that made the cluster, \
-                 or empty the data directory of a node that is not in use",
+                "{holder} already belongs to cluster {} with layout {}; the requested cluster {cluster} with \
+                 layout {wanted} differs in {}; nothing was changed; repeat the command that created the cluster, \
+                 or empty the node's data directory if it is not in use",
                 first.cluster,
                 first.layout,
                 differences.join(", ")
@@ -239,13 +244,13 @@ impl CreatePlan {
         let mut out = Vec::new();
         let (actual, wanted) = (existing.parameters, self.parameters(0));
         if existing.cluster != cluster {
-            out.push("the cluster id".to_owned());
+            out.push("the cluster ID".to_owned());
         }
         if self.partitions_explicit && actual.partitions != wanted.partitions {
-            out.push(format!("partitions ({} there)", actual.partitions));
+            out.push(format!("partitions (currently {})", actual.partitions));
         }
         if actual.replicas != wanted.replicas {
-            out.push(format!("replicas ({} there)", actual.replicas));
+            out.push(format!("replicas (currently {})", actual.replicas));
         }
         // After a layout change, the members, weights and zones may differ from the initial ones.
         let same = match existing.layout.number() {
@@ -258,7 +263,7 @@ impl CreatePlan {
         if !same {
             let members = existing.roster.members().iter();
             let formatted = members.map(|member| format!("{}={}", member.name, member.address)).collect::<Vec<_>>();
-            out.push(format!("members, zones or weights ({} there)", formatted.join(" ")));
+            out.push(format!("members, zones or weights (currently {})", formatted.join(" ")));
         }
         if !self.tables.is_empty() && existing.tables != self.tables {
             out.push("tables".to_owned());
@@ -268,16 +273,16 @@ impl CreatePlan {
 
     fn new_spec(&self, cluster: ClusterId, roster: Roster) -> anyhow::Result<ClusterSpec> {
         let (mut seed, mut secret) = ([0; 8], [0; 16]);
-        getrandom::fill(&mut seed).context("the operating system gives no random bytes")?;
-        getrandom::fill(&mut secret).context("the operating system gives no random bytes")?;
+        getrandom::fill(&mut seed).context("failed to generate a random hash seed")?;
+        getrandom::fill(&mut secret).context("failed to generate a random token key")?;
         let parameters = self.parameters(u64::from_be_bytes(seed));
         let first = ClusterSpec::initial(cluster, roster, parameters, secret);
-        Ok(ClusterSpec { tables: self.tables.clone(), ..first.context("no layout can be made of these nodes")? })
+        Ok(ClusterSpec { tables: self.tables.clone(), ..first.context("cannot compute a layout for the given nodes")? })
     }
 }
 
 fn layout_id(roster: &Roster, parameters: RingParameters) -> anyhow::Result<LayoutId> {
-    Ok(Layout::initial(roster, parameters).context("no layout can be made of these nodes")?.id())
+    Ok(Layout::initial(roster, parameters).context("cannot compute a layout for the given nodes")?.id())
 }
 
 /// Runs `quorate cluster`.
@@ -312,21 +317,22 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
     let mut outcome = CommandOutcome::Success;
     for ((control, state), planned) in controls.iter().zip(&states).zip(&plan.members) {
         let result = match &state.spec {
-            Some(_) => "was a member already".to_owned(),
+            Some(_) => "already a member".to_owned(),
             None => match bootstrap_node(control, &spec, metadata.as_ref()).await {
-                Ok(_) => "is a member now".to_owned(),
+                Ok(_) => "joined".to_owned(),
                 Err(error) => {
                     outcome = CommandOutcome::Failed;
                     format!("failed: {error}")
                 }
             },
         };
-        let label = if state.name == planned.name { String::new() } else { format!(", calls itself {}", state.name) };
+        let label =
+            if state.name == planned.name { String::new() } else { format!(", configured name {}", state.name) };
         writeln!(report, "  {} ({}, node {}{label}): {result}", planned.name, planned.address, state.node)?;
     }
     report.push_str(&match outcome {
         CommandOutcome::Success => next_steps(plan),
-        _ => "run the same command again for the rest; nodes that are members keep what they have\n".to_owned(),
+        _ => "run the same command again to add the remaining nodes; existing members are not affected\n".to_owned(),
     });
     output::print(report.as_bytes())?;
     for control in controls {
@@ -376,7 +382,7 @@ async fn connect_all(
             Err(error) => failures.push(format!("{}: {error}", planned.name)),
         }
     }
-    ensure!(failures.is_empty(), "nothing was changed, because not every node answers:\n  {}", failures.join("\n  "));
+    ensure!(failures.is_empty(), "cannot reach all nodes; nothing was changed:\n  {}", failures.join("\n  "));
     Ok((controls, states))
 }
 
@@ -386,18 +392,16 @@ fn next_steps(plan: &CreatePlan) -> String {
     let copies = plan.members.len();
     let under_replicated_note = match copies < usize::from(plan.replicas) {
         true => format!(
-            "everything has {copies} of {} copies until there are more nodes: quorate cluster change --add NAME=ADDR\n",
+            "each partition has only {copies} of {} replicas until you add nodes: quorate cluster change --add \
+             NAME=ADDR\n",
             plan.replicas
         ),
         false => String::new(),
     };
     format!(
-        "{under_replicated_note}next: quorate cert client app, and a client.toml beside its files, to name with \
-         --profile or QUORATE_PROFILE:\n\
-         \x20 nodes = [{}]\n\
-         \x20 certificate = \"app.crt\"\n\
-         \x20 key = \"app.key\"\n\
-         \x20 ca = \"ca.crt\"\n",
+        "{under_replicated_note}next: run `quorate cert client app`, save this as client.toml next to app.crt, and \
+         pass it with --profile or QUORATE_PROFILE:\n\x20 nodes = [{}]\n\x20 certificate = \"app.crt\"\n\x20 key = \
+         \"app.key\"\n\x20 ca = \"ca.crt\"\n",
         nodes.join(", ")
     )
 }

@@ -18,6 +18,7 @@ pub(crate) struct ConfigArgs {
     command: ConfigCommand,
 }
 
+/// The subcommands of `quorate config`.
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
     /// Print a configuration with the description, limits and default of every field.
@@ -55,7 +56,7 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
                     writeln!(report, "{field} = {value}")?;
                 }
             }
-            output::print(format!("{} is a configuration\n{report}", file.display()).as_bytes())
+            output::print(format!("{} is valid\n{report}", file.display()).as_bytes())
         }
     }
 }
@@ -64,7 +65,7 @@ fn summary(loaded: &LoadedConfig, identity: Option<&str>) -> String {
     let LoadedConfig { config, overridden, ignored } = loaded;
     let last = config.shard_address(config.shards - 1).map_or(0, |address| address.port());
     let mut lines = vec![format!(
-        "  node {}, data in {}, ports {} to {last}/udp of {}, http on {}",
+        "  node {}, data in {}, ports {} to {last}/udp on {}, http on {}",
         config.name,
         config.data_dir.display(),
         config.listen.port(),
@@ -76,7 +77,7 @@ fn summary(loaded: &LoadedConfig, identity: Option<&str>) -> String {
         lines.push(format!("  overridden by {}", overridden.join(", ")));
     }
     if !ignored.is_empty() {
-        lines.push(format!("  these variables mean nothing: {}", ignored.join(", ")));
+        lines.push(format!("  ignored unknown environment variables: {}", ignored.join(", ")));
     }
     lines.join("\n") + "\n"
 }
@@ -87,7 +88,7 @@ fn describe_identity(config: &ServerConfig) -> anyhow::Result<String> {
     let role = &credentials.identity().role;
     if !matches!(role, Role::Node(_)) {
         bail!(
-            "[tls]: {} is the certificate of {role}, not of a node; make one with `quorate cert node`",
+            "[tls]: {} is the certificate of {role}, not of a node; issue one with `quorate cert node`",
             config.tls.certificate.display()
         );
     }

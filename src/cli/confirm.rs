@@ -13,10 +13,13 @@ pub(super) fn confirm(prompt: &str, yes: bool) -> anyhow::Result<bool> {
         return Ok(true);
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        bail!("{prompt}; nothing was changed, for there is nobody to ask: add --yes if that is what you want");
+        bail!(
+            "{prompt}; cannot prompt for confirmation without a terminal, so nothing was changed; pass --yes to \
+             proceed"
+        );
     }
     let mut out = io::stderr().lock();
-    write!(out, "{prompt}. Go on? [y/N] ")?;
+    write!(out, "{prompt}. Continue? [y/N] ")?;
     out.flush()?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;

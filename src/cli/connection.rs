@@ -33,8 +33,8 @@ impl Connector {
     /// Loads the profile and its certificate, and returns the client options. `timeout` overrides the profile's.
     pub(super) fn options(&self, timeout: Option<Duration>) -> anyhow::Result<ClientOptions> {
         let profile = Profile::discover(self.profile.as_deref())?;
-        let credentials =
-            Credentials::load_at(&profile.tls, CertTime::now()).context("the profile's certificate cannot be used")?;
+        let credentials = Credentials::load_at(&profile.tls, CertTime::now())
+            .context("cannot load the certificate of the client profile")?;
         let mut options = ClientOptions::new(profile.nodes, credentials);
         options.timeouts.request = timeout.unwrap_or(profile.timeout);
         options.quorums.read = profile.read_quorum;
@@ -65,5 +65,5 @@ pub(super) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyh
     // Keep the existing subscriber if one is already installed.
     log.try_init().unwrap_or_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.context("cannot start the runtime")?.block_on(work)
+    runtime.context("cannot start the async runtime")?.block_on(work)
 }

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use clap::Args;
 use quorate_client::{BatchResponse, Client, ClientError, Cursor, Page};
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, plural};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 use serde_json::json;
 
@@ -26,7 +26,7 @@ pub(crate) struct DeleteArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Delete the items of all sort keys, one by one. Items that are written concurrently may remain.
-    #[arg(long, conflicts_with_all = ["sort", "context", "write_id"])]
+    #[arg(long, conflicts_with_all = ["sort", "context", "write_id", "print_context"])]
     all: bool,
     #[command(flatten)]
     write: WriteArgs,
@@ -57,13 +57,13 @@ async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> a
         output::print_json(&json)?;
     } else {
         let summary = match (existed, written.versions) {
-            (_, 1..) => format!("{address:?} keeps a value that this delete has not seen; tombstone stored"),
+            (_, 1..) => format!("{address:?} still has a concurrent value; tombstone stored"),
             (Some(true), 0) => format!("deleted {address:?}"),
             (Some(false), 0) => format!("{address:?} had no value; tombstone stored"),
             (None, 0) => format!("tombstone for {address:?} stored"),
         };
         output::print(output::write_result_text(&summary, &written, &roster).as_bytes())?;
-        output::print_stderr(&format!("context: {}", written.context));
+        args.write.report_context(&written.context);
     }
     match before {
         Ok(KeyState { has_item, has_sort_keys: true }) => {
@@ -71,7 +71,7 @@ async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> a
             return Ok(if has_item { CommandOutcome::Success } else { CommandOutcome::NotFound });
         }
         Ok(_) => {}
-        Err(error) => output::print_stderr(&format!("warning: cannot tell which items the key had: {error}")),
+        Err(error) => output::print_stderr(&format!("warning: cannot determine which items the key had: {error}")),
     }
     Ok(CommandOutcome::Success)
 }
@@ -102,7 +102,8 @@ async fn read_key_state(args: &DeleteArgs, client: &Client, address: &Address) -
 }
 
 async fn delete_key(args: &DeleteArgs, client: &Client, key: &Address) -> anyhow::Result<CommandOutcome> {
-    let incomplete = |deleted| format!("deleted {deleted} items of {key:?}, but not all; run the command again");
+    let incomplete =
+        |deleted| format!("delete of {key:?} failed after {}; run the command again", plural(deleted, "item"));
     let (mut deleted, mut kept, mut after) = (0_u64, 0_u64, None);
     loop {
         let page = read_page(args, client, key, after.as_ref(), RANGE_ITEMS_MAX).await;
@@ -130,11 +131,10 @@ async fn delete_key(args: &DeleteArgs, client: &Client, key: &Address) -> anyhow
     if args.request.json {
         output::print_json(&json!({ "deleted": deleted }))?;
     } else {
-        let plural = if deleted == 1 { "" } else { "s" };
-        output::print(format!("deleted {deleted} item{plural} of {key:?}\n").as_bytes())?;
+        output::print(format!("deleted {} of {key:?}\n", plural(deleted, "item")).as_bytes())?;
     }
     if kept > 0 {
-        output::print_stderr(&format!("{kept} items were written meanwhile and keep their new values"));
+        output::print_stderr(&format!("kept {}", plural(kept, "concurrently written item")));
     }
     Ok(CommandOutcome::Success)
 }

@@ -35,7 +35,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     shards: u16,
     /// Durability mode. sync acknowledges a write after its fsync; interval and os do not wait for the fsync.
-    #[arg(long, value_name = "WHEN", default_value = "sync", value_parser = ["sync", "interval", "os"])]
+    #[arg(long, value_name = "MODE", default_value = "sync", value_parser = ["sync", "interval", "os"])]
     durability: String,
     /// Minimum time to keep tombstones, 1s to 30days.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_purge_after)]
@@ -93,10 +93,10 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     let DevArgs { nodes, base_port, shards, durability, purge_after, .. } = args;
     let options =
         DevOptions { dir: dir.clone(), nodes, base_port, shards, durability, purge_after, commit: crate::COMMIT };
-    print(&format!("starting a cluster in {} ..\n", dir.display()));
+    print(&format!("starting a cluster in {} ...\n", dir.display()));
     let ephemeral = temporary.is_some();
     dev::run(&options, |cluster| print(&banner(cluster, &dir, ephemeral)))?;
-    print("stopped; everything that was acknowledged is on the disk\n");
+    print("stopped; all acknowledged writes are on disk\n");
     Ok(())
 }
 
@@ -105,7 +105,7 @@ fn admin_connector(dir: &Path) -> anyhow::Result<Connector> {
     let profile = dir.join("admin.toml");
     anyhow::ensure!(
         profile.exists(),
-        "no cluster is kept in {}: start one with `quorate dev`, or name its directory with --dir",
+        "no development cluster found in {}; start one with `quorate dev`, or pass its directory with --dir",
         dir.display()
     );
     Ok(Connector::new(Some(profile)))
@@ -126,7 +126,7 @@ fn add(dir: &Path) -> anyhow::Result<()> {
         }
         anyhow::ensure!(
             started.elapsed() < NODE_START_TIMEOUT,
-            "{name} was not started within {} s; the terminal of `quorate dev` says why",
+            "node {name} did not start within {} s; check the output of `quorate dev`",
             NODE_START_TIMEOUT.as_secs()
         );
         std::thread::sleep(Duration::from_millis(50));
@@ -140,7 +140,8 @@ struct EphemeralDir(PathBuf);
 impl EphemeralDir {
     fn new() -> anyhow::Result<Self> {
         let mut name = [0; 8];
-        getrandom::fill(&mut name).map_err(|error| anyhow::anyhow!("no entropy for a directory name: {error}"))?;
+        getrandom::fill(&mut name)
+            .map_err(|error| anyhow::anyhow!("failed to generate a random directory name: {error}"))?;
         let path = std::env::temp_dir().join(format!("quorate-dev-{:016x}", u64::from_be_bytes(name)));
         std::fs::create_dir(&path)?;
         Ok(Self(path))
@@ -150,7 +151,7 @@ impl EphemeralDir {
 impl Drop for EphemeralDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(path = %self.0.display(), %error, "the temporary directory was not removed");
+            tracing::warn!(path = %self.0.display(), %error, "failed to remove the temporary directory");
         }
     }
 }
@@ -158,11 +159,11 @@ impl Drop for EphemeralDir {
 fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
     let mut text = String::new();
     let kept = match (ephemeral, cluster.reused) {
-        (true, _) => "removed at the end",
-        (false, true) => "kept from an earlier run",
+        (true, _) => "removed on exit",
+        (false, true) => "reused from an earlier run",
         (false, false) => "new",
     };
-    let mut line = |line: String| writeln!(text, "{line}").expect("text is written to memory");
+    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     let count = match cluster.names.len() {
         1 => "one node".to_owned(),
         3 => "three nodes".to_owned(),
@@ -184,7 +185,7 @@ fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
     };
     let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
     let http = cluster.http.first().map(ToString::to_string).unwrap_or_default();
-    line("\n  try, in another terminal:\n".to_owned());
+    line("\n  try these in another terminal:\n".to_owned());
     line(format!("    {program}{profile} put greeting 'hello, world'"));
     line(format!("    {program}{profile} get greeting"));
     line(format!("    {program}{profile} status"));
@@ -192,9 +193,9 @@ fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
     line(format!("    curl -X PUT --data-binary 'from curl' http://{http}/v1/kv/default/greeting"));
     let dir_option = if dir == Path::new(DEFAULT_DIR) { String::new() } else { format!(" --dir {}", dir.display()) };
     line(format!(
-        "    {program} dev add{dir_option}            # a fourth node takes its share; `dev remove n4` undoes it"
+        "    {program} dev add{dir_option}            # add a node and rebalance; undo with `dev remove NAME`"
     ));
-    line("\n  Ctrl-C stops it".to_owned());
+    line("\n  press Ctrl-C to stop".to_owned());
     text
 }
 
@@ -202,6 +203,6 @@ fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
 fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     if write!(out, "{text}").and_then(|()| out.flush()).is_err() {
-        tracing::debug!("nobody reads standard output");
+        tracing::debug!("failed to write to standard output");
     }
 }

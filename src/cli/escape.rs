@@ -5,11 +5,6 @@
 
 use std::fmt::Write as _;
 
-/// Returns whether a value can be printed to a terminal without escaping.
-pub(super) fn is_plain(bytes: &[u8]) -> bool {
-    std::str::from_utf8(bytes).is_ok_and(|text| text.chars().all(is_printable))
-}
-
 /// Converts a value to text, escaping control characters and invalid UTF-8 in the form `\x1b` or `\u{202e}`.
 pub(super) fn escape_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
@@ -27,7 +22,7 @@ pub(super) fn escape_bytes(bytes: &[u8]) -> String {
 }
 
 fn push_hex_escape(out: &mut String, byte: u32) {
-    write!(out, "\\x{byte:02x}").expect("a string takes all that is written");
+    write!(out, "\\x{byte:02x}").expect("writing to a String cannot fail");
 }
 
 /// Returns whether a terminal displays `c` without side effects. Bidirectional controls are excluded because they can
@@ -44,7 +39,6 @@ mod tests {
     #[test]
     fn control_characters_are_escaped_and_text_is_unchanged() {
         for plain in ["bread\n", "\ta \\ b", "gr\u{fc}n \u{1f35e}", ""] {
-            assert!(is_plain(plain.as_bytes()));
             assert_eq!(escape_bytes(plain.as_bytes()), plain);
         }
         for (value, expected) in [
@@ -54,7 +48,6 @@ mod tests {
             ("\u{9b}2J".as_bytes(), "\\u{9b}2J"),
             ("a\u{202e}b".as_bytes(), "a\\u{202e}b"),
         ] {
-            assert!(!is_plain(value));
             assert_eq!(escape_bytes(value), expected);
         }
     }

@@ -15,110 +15,132 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     (
         "dev",
         &[
-            ("quorate dev", "three nodes on this machine, data and certificates in .quorate"),
-            ("quorate dev --ephemeral --log warn", "the same, leaving nothing behind"),
+            ("quorate dev", "Run three local nodes, with data and certificates in .quorate"),
+            ("quorate dev --ephemeral --log warn", "Run a temporary cluster and log warnings"),
         ],
     ),
-    ("dev add", &[("quorate dev add", "one more node in the cluster that runs in another terminal")]),
-    ("dev remove", &[("quorate dev remove n4", "it gives away what it holds, and ends")]),
+    ("dev add", &[("quorate dev add", "Add a node to the cluster that is running in another terminal")]),
+    ("dev remove", &[("quorate dev remove n4", "Move the data of n4 to the other nodes, then stop it")]),
     (
         "server",
         &[
-            ("quorate server --config /etc/quorate/quorate.toml", "as the systemd unit runs it"),
+            ("quorate server --config /etc/quorate/quorate.toml", "Run a node as the systemd unit does"),
             (
                 "quorate server --config n1.toml --accept-loss",
-                "once, when no other copy can be waited for; an installed node needs a drop-in (deploy/README.md)",
+                "Start once without waiting for other replicas; under systemd, use a drop-in (see deploy/README.md)",
             ),
         ],
     ),
     (
         "sim",
         &[
-            ("quorate sim --seed 17", "one world: all that it draws, and how it ended"),
-            ("quorate sim --seeds 0..1000", "a thousand; the first that breaks a promise ends it"),
-            ("quorate sim --soak --minutes 30", "fresh seeds for half an hour"),
+            ("quorate sim --seed 17", "Run one seed and print its options and result"),
+            ("quorate sim --seeds 0..1000", "Run 1000 seeds and stop at the first violation"),
+            ("quorate sim --soak --minutes 30", "Run new seeds for 30 minutes"),
         ],
     ),
     (
         "put",
         &[
-            ("quorate put greeting 'hello, world'", "in place of what is there"),
-            ("quorate put cart @cart.json --table carts --context AQF5", "in place of what a get showed, and no more"),
-            ("quorate put 5f1c alice --table sessions --ttl 1h", "gone in an hour"),
-            ("quorate put visitors ann --beside", "beside what is there, as a sibling"),
-            ("quorate put log - --sort 2026-11-25 -w 3", "from standard input, on three nodes"),
+            ("quorate put greeting 'hello, world'", "Write a value, replacing the current one"),
+            (
+                "quorate put cart @cart.json --table carts --context AQF5",
+                "Replace only the versions that an earlier get returned",
+            ),
+            ("quorate put 5f1c alice --table sessions --ttl 1h", "Write a value that expires in an hour"),
+            ("quorate put cart milk --sibling", "Add a sibling and keep the existing values"),
+            (
+                "quorate put log - --sort 2026-11-25 -w 3",
+                "Read the value from standard input and wait for three replicas",
+            ),
         ],
     ),
     (
         "get",
         &[
-            ("quorate get greeting", "the value; exit code 3 with siblings, 4 when there is none"),
-            ("quorate get cart --table carts --json", "all versions with dots, times and context"),
-            ("quorate get cart --table carts --strict -r 3", "from all three owners"),
+            ("quorate get greeting", "Print the value"),
+            ("quorate get cart --table carts --print-context", "Also print the context for a later put"),
+            ("quorate get cart --table carts --json", "Print all versions with their dots, timestamps and context"),
+            ("quorate get cart --table carts --strict -r 3", "Read from all three owners"),
         ],
     ),
     (
         "range",
         &[
-            ("quorate range app --table log", "the first 100 items of the key, by their sort keys"),
-            ("quorate range app --table log --prefix 2026-11 --reverse --limit 10", "the last ten of a month"),
-            ("quorate range app --table log --from a --until b --json", "lines as `quorate import` takes them"),
+            ("quorate range app --table log", "Print the first 100 items of the key"),
+            (
+                "quorate range app --table log --prefix 2026-11 --reverse --limit 10",
+                "Print the last ten items of a month",
+            ),
+            (
+                "quorate range app --table log --from a --until b --json",
+                "Print a range in the format of `quorate import`",
+            ),
         ],
     ),
     (
         "keys",
         &[
-            ("quorate keys --table log", "which keys there are, in the order of their hashes"),
-            ("quorate keys --table log --limit 100 --after AmxvZwBhcHA", "a hundred more, behind an earlier list"),
-            ("quorate keys --table packages --prefix lib", "only those that begin so"),
+            ("quorate keys --table log", "List the keys in hash order"),
+            ("quorate keys --table log --limit 100 --after AmxvZwBhcHA", "List the next 100 keys after a cursor"),
+            ("quorate keys --table packages --prefix lib", "List the keys that start with lib"),
         ],
     ),
-    ("values add", &[("quorate values add ann bob --table friends", "ann has one more friend, or the same as before")]),
-    ("values remove", &[("quorate values remove ann bob --table friends", "one less, if he was there")]),
+    ("set add", &[("quorate set add ann bob --table friends", "Add bob to the set ann")]),
+    ("set remove", &[("quorate set remove ann bob --table friends", "Remove bob from the set ann")]),
     (
-        "values list",
+        "set list",
         &[
-            ("quorate values list ann --table friends", "all of them, in their order"),
-            ("quorate values list ann --table friends --limit 10 --after AXZib2I", "ten more, behind an earlier list"),
+            ("quorate set list ann --table friends", "List the values in sorted order"),
+            (
+                "quorate set list ann --table friends --limit 10 --after AXZib2I",
+                "List the next ten values after a cursor",
+            ),
         ],
     ),
-    (
-        "record get",
-        &[("quorate record get ann --table carts", "NAME=VALUE lines, merged from all that was written at once")],
-    ),
-    ("record put", &[("quorate record put ann bread=1 --table carts", "the cart has nothing but one bread")]),
+    ("record get", &[("quorate record get ann --table carts", "Print the attributes, with concurrent updates merged")]),
+    ("record put", &[("quorate record put ann bread=1 --table carts", "Replace the record with a single attribute")]),
     (
         "record set",
-        &[("quorate record set ann bread=2 'milk=1 l' --table carts", "whatever else is in the cart stays in it")],
+        &[("quorate record set ann bread=2 'milk=1 l' --table carts", "Set two attributes and keep the others")],
     ),
-    ("record unset", &[("quorate record unset ann milk --table carts", "the rest stays")]),
+    ("record unset", &[("quorate record unset ann milk --table carts", "Remove one attribute")]),
     (
-        "cells put",
+        "row put",
         &[
-            ("quorate cells put curl about:version=8.14.1 depends:libc6='>= 2.34' --table packages", "two cells"),
-            ("quorate cells put roof heat:celsius=21.5 --versions 24 --ttl 7d --table sensors", "beside the last 23"),
+            ("quorate row put curl about:version=8.14.1 depends:libc6='>= 2.34' --table packages", "Write two cells"),
+            (
+                "quorate row put roof heat:celsius=21.5 --versions 24 --ttl 7d --table sensors",
+                "Write a cell that expires in a week, and keep up to 24 versions",
+            ),
         ],
     ),
     (
-        "cells get",
+        "row get",
         &[
-            ("quorate cells get curl --table packages", "the newest version of each column"),
-            ("quorate cells get curl depends:lib --prefix --table packages", "columns of one family that begin so"),
-            ("quorate cells get roof heat:celsius --versions 3 --table sensors", "the last three of one column"),
+            ("quorate row get curl --table packages", "Print the newest version of each column"),
+            (
+                "quorate row get curl depends:lib --prefix --table packages",
+                "Print the columns of one family that start with lib",
+            ),
+            (
+                "quorate row get roof heat:celsius --versions 3 --table sensors",
+                "Print the three newest versions of one column",
+            ),
         ],
     ),
     (
-        "cells scan",
+        "row scan",
         &[(
-            "quorate cells scan lib about:version --table packages",
-            "one column of all rows whose keys begin with lib",
+            "quorate row scan lib about:version --table packages",
+            "Print one column of every row whose key starts with lib",
         )],
     ),
     (
-        "cells delete",
+        "row delete",
         &[
-            ("quorate cells delete curl depends --table packages", "a family"),
-            ("quorate cells delete curl --all --table packages", "a row"),
+            ("quorate row delete curl depends --table packages", "Delete a column family"),
+            ("quorate row delete curl --all --table packages", "Delete the entire row"),
         ],
     ),
     (
@@ -126,99 +148,114 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[
             (
                 "quorate object put photos/2026/cat.jpg cat.jpg --content-type image/jpeg",
-                "in the place of what is there",
+                "Upload a file, replacing any existing object",
             ),
-            ("quorate object put backup/src.tar", "whatever comes on standard input, up to 5 TiB"),
+            ("quorate object put backup/src.tar", "Upload standard input, up to 5 TiB"),
         ],
     ),
     (
         "object get",
         &[
-            ("quorate object get photos/2026/cat.jpg cat.jpg", "into a file; again, to go on after an interruption"),
-            ("quorate object get backup/src.tar", "to standard output, for another program"),
+            ("quorate object get photos/2026/cat.jpg cat.jpg", "Download to a file, or resume an interrupted download"),
+            ("quorate object get backup/src.tar", "Download to standard output"),
         ],
     ),
     (
         "object ls",
         &[
-            ("quorate object ls", "the buckets"),
-            ("quorate object ls photos/2026/", "as a directory would be listed"),
-            ("quorate object ls photos --recursive --json", "every object, for a program"),
+            ("quorate object ls", "List the buckets"),
+            ("quorate object ls photos/2026/", "List a prefix like a directory"),
+            ("quorate object ls photos --recursive --json", "List every object of a bucket as JSON"),
         ],
     ),
     (
         "object rm",
-        &[("quorate object rm photos/2026/cat.jpg", "one object"), ("quorate object rm photos", "an empty bucket")],
+        &[
+            ("quorate object rm photos/2026/cat.jpg", "Delete an object"),
+            ("quorate object rm photos", "Delete an empty bucket"),
+        ],
     ),
-    ("object info", &[("quorate object info photos/2026/cat.jpg", "size, ETag, type and what was noted with it")]),
+    ("object info", &[("quorate object info photos/2026/cat.jpg", "Show the size, ETag, content type and metadata")]),
     (
         "s3 key add",
         &[
-            ("quorate s3 key add backup --profile admin.toml", "for restic, rclone, aws and so on"),
-            ("quorate s3 key add web --bucket photos --read-only --profile admin.toml", "for who may look, there only"),
+            (
+                "quorate s3 key add backup --profile admin.toml",
+                "Create a key for an S3 client such as restic or rclone",
+            ),
+            (
+                "quorate s3 key add web --bucket photos --read-only --profile admin.toml",
+                "Create a read-only key for one bucket",
+            ),
         ],
     ),
-    ("s3 key list", &[("quorate s3 key list --profile admin.toml", "who may use the S3 doors")]),
-    ("s3 key revoke", &[("quorate s3 key revoke backup --profile admin.toml", "from now on it opens nothing")]),
+    ("s3 key list", &[("quorate s3 key list --profile admin.toml", "List the access keys")]),
+    ("s3 key revoke", &[("quorate s3 key revoke backup --profile admin.toml", "Revoke the key named backup")]),
     (
         "delete",
         &[
-            ("quorate delete greeting", "what a quorum holds now"),
-            ("quorate delete cart --table carts --context AQF5", "only what a get showed"),
-            ("quorate delete ann --table friends --all", "a whole set, row or log: the items of all sort keys"),
+            ("quorate delete greeting", "Delete the current value"),
+            (
+                "quorate delete cart --table carts --context AQF5",
+                "Delete only the versions that an earlier get returned",
+            ),
+            ("quorate delete ann --table friends --all", "Delete an entire set, row or log"),
         ],
     ),
     (
         "status",
         &[
-            ("quorate status", "every node: its state, what it stores, what it keeps for others, since when in sync"),
-            ("quorate status --json", "the same for scripts, and more"),
+            ("quorate status", "Show the state, stored data, hints and repair age of every node"),
+            ("quorate status --json", "Print all details as JSON"),
         ],
     ),
     (
         "top",
         &[
-            ("quorate top", "requests and latencies of every node, each second, until q"),
-            ("quorate top --once", "one frame in plain text, after one interval"),
-            ("quorate top --once --interval 10s --json", "the rates of ten seconds, for a script"),
+            ("quorate top", "Refresh every second; press q to quit"),
+            ("quorate top --once", "Measure one interval and print it as plain text"),
+            ("quorate top --once --interval 10s --json", "Print the rates over ten seconds as JSON"),
         ],
     ),
     (
         "key inspect",
         &[
-            ("quorate key inspect cart --table carts", "its partition, its owners, and what each of them holds"),
-            ("quorate key inspect cart --table carts --node n2 --json", "one node's copy, for a script"),
+            ("quorate key inspect cart --table carts", "Show the item's partition and the copy on each replica"),
+            ("quorate key inspect cart --table carts --node n2 --json", "Print one node's copy as JSON"),
         ],
     ),
     (
         "bench run",
         &[
-            ("quorate bench run", "half reads, half writes of 1 KiB, 64 in flight: how much, and what it costs"),
+            ("quorate bench run", "Measure 50% reads and 50% writes of 1 KiB, with 64 requests in flight"),
             (
                 "quorate bench run --local --durability sync --html run.html",
-                "on three processes that are started for it and removed; a page with plots",
+                "Measure a temporary three-node cluster and write an HTML report",
             ),
             (
                 "quorate bench run --workload b --keys 1000000 --rate 5000 --poisson --duration 60s",
-                "YCSB's workload B at a rate that users might have: what they would wait",
+                "Measure the latency of YCSB workload B at 5000 requests per second",
             ),
             (
                 "quorate bench run --mix get=60,put=30,delete=10 --distribution zipfian --verify",
-                "every value that is read is checked against what was acknowledged",
+                "Verify every read against the acknowledged writes",
             ),
             (
                 "quorate bench run --mix put --processes 2 --in-flight 256 --out put.json",
-                "more load than one thread makes; the report as JSON too",
+                "Generate load from two processes and save a JSON report",
             ),
         ],
     ),
     (
         "bench search",
         &[
-            ("quorate bench search --local --p99 5ms", "the most that three processes on this machine serve in time"),
+            (
+                "quorate bench search --local --p99 5ms",
+                "Find the highest rate at which a local cluster keeps p99 within 5 ms",
+            ),
             (
                 "quorate bench search --p99 20ms --workload b --value-size 100-2000 --out search.json",
-                "YCSB's workload B on the cluster of the profile; every step in the report",
+                "Search with YCSB workload B on the profile's cluster and save every step",
             ),
         ],
     ),
@@ -227,34 +264,43 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[
             (
                 "quorate bench timeline --kill n2@20s --restart n2@40s --html timeline.html",
-                "a minute in which a node dies and comes back, and what users notice of it",
+                "Measure the effect of a node crash and restart on clients",
             ),
             (
                 "quorate bench timeline --stop n1@5s --cont n1@15s --duration 30s --rate 500",
-                "a node that stands still with its connections open",
+                "Suspend a node for ten seconds while its connections stay open",
             ),
         ],
     ),
     (
         "bench suite",
         &[
-            ("quorate bench suite", "three minutes: target/bench/report.json and report.html"),
-            ("quorate bench suite --repeat 3 --out-dir before", "as one side of a comparison"),
-            ("quorate bench suite --server ./quorate-old --out-dir old", "the nodes run another version"),
+            ("quorate bench suite", "Write report.json and report.html to target/bench (about three minutes)"),
+            ("quorate bench suite --repeat 3 --out-dir before", "Record one side of a comparison"),
+            ("quorate bench suite --server ./quorate-old --out-dir old", "Run the nodes from another binary"),
         ],
     ),
     (
         "bench versus redis",
         &[
-            ("quorate bench versus redis", "eight minutes, of which nothing else should run on the machine"),
-            ("quorate bench versus redis --durability os --value-size 1024 --rounds 10", "one size, more certain"),
+            (
+                "quorate bench versus redis",
+                "Run the full comparison (about eight minutes on an otherwise idle machine)",
+            ),
+            (
+                "quorate bench versus redis --durability os --value-size 1024 --rounds 10",
+                "Compare one value size, with more rounds for higher confidence",
+            ),
         ],
     ),
     (
-        "bench floor",
+        "bench baseline",
         &[
-            ("quorate bench floor", "what QUIC and RocksDB alone cost on this machine"),
-            ("quorate bench floor --value-size 4096 --in-flight 512,32 --time 3s", "for larger values, more exactly"),
+            ("quorate bench baseline", "Measure QUIC and RocksDB alone on this machine"),
+            (
+                "quorate bench baseline --value-size 4096 --in-flight 512,32 --time 3s",
+                "Measure larger values for a longer time",
+            ),
         ],
     ),
     (
@@ -262,160 +308,178 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[
             (
                 "quorate bench compare before/report.json after/report.json",
-                "better, worse, or no difference beyond noise",
+                "Check whether two reports differ by more than noise",
             ),
-            ("quorate bench compare ./quorate-old ./quorate", "two builds, asked in turn for five minutes"),
+            ("quorate bench compare ./quorate-old ./quorate", "Measure two builds alternately (about five minutes)"),
         ],
     ),
-    (
-        "bench page",
-        &[("quorate bench page put.json --out put.html", "a report that was written with --out, with plots")],
-    ),
+    ("bench page", &[("quorate bench page put.json --out put.html", "Convert a JSON report to HTML with plots")]),
     (
         "cluster create",
         &[
             (
                 "quorate cluster create n1=10.0.0.1:7400 n2=10.0.0.2:7400 n3=10.0.0.3:7400 --admin alice",
-                "with certs/alice.crt and its key; the same command again completes what was begun",
+                "Create a three-node cluster using certs/alice.crt and its key",
             ),
             (
                 "quorate cluster create n1=10.0.0.1:7400 n2=10.0.1.1:7400 n3=10.0.2.1:7400 --admin alice \
                  --zone n1=a --zone n2=b --zone n3=c --table sessions=lww",
-                "each copy in another zone, and one table that keeps the last write only",
+                "Spread the replicas over three zones and define a last-writer-wins table",
             ),
         ],
     ),
     (
         "cluster change",
         &[
-            ("quorate cluster change --add n4=10.0.0.4:7400", "what would move, and where; nothing is changed"),
+            ("quorate cluster change --add n4=10.0.0.4:7400", "Print the plan for adding a node, without applying it"),
             (
                 "quorate cluster change --add n4=10.0.0.4:7400 --commit 2-9f3c01aa00000000",
-                "the same, done: the plan's name is the consent",
+                "Apply the plan with the ID that the previous command printed",
             ),
-            ("quorate cluster change --remove n2", "it gives away what it holds, and ends by itself"),
+            ("quorate cluster change --remove n2", "Plan to drain and stop a node"),
             (
                 "quorate cluster change --remove n2 --dead --add n5=10.0.0.5:7400",
-                "in place of a machine that burned down",
+                "Plan to replace a node that is permanently lost",
             ),
             (
                 "quorate cluster change --remove n1 --remove n2 --dead --accept-loss",
-                "most owners of some partitions have burned down: what only they had is given up, and the rest goes on",
+                "Plan to remove most owners of some partitions, giving up the writes that only they stored",
             ),
-            ("quorate cluster change --address n2=10.0.0.9:7400", "a machine that has moved; no data does"),
+            (
+                "quorate cluster change --address n2=10.0.0.9:7400",
+                "Plan to change a node's address, which moves no data",
+            ),
         ],
     ),
     (
         "cluster progress",
         &[
-            ("quorate cluster progress", "what has moved, what waits, and for whom; exit code 1 until all is done"),
-            ("quorate cluster progress --watch", "the same, live, until all is done"),
+            (
+                "quorate cluster progress",
+                "Show completed, running and blocked moves; exit code 1 until all are complete",
+            ),
+            ("quorate cluster progress --watch", "Follow the rebalance until it is complete"),
         ],
     ),
-    ("cluster pause", &[("quorate cluster pause", "what is being taken over is finished, and nothing else begins")]),
-    ("cluster resume", &[("quorate cluster resume", "after a pause")]),
-    ("cluster undo", &[("quorate cluster undo", "back to the owners of before the last change")]),
+    ("cluster pause", &[("quorate cluster pause", "Finish the running moves and start no new ones")]),
+    ("cluster resume", &[("quorate cluster resume", "Continue a paused rebalance")]),
+    ("cluster undo", &[("quorate cluster undo", "Return to the owners from before the last change")]),
     (
         "cluster rotate-tokens",
-        &[("quorate cluster rotate-tokens 10.0.0.1:7400 --admin alice", "on all members; twice when a key has leaked")],
+        &[(
+            "quorate cluster rotate-tokens 10.0.0.1:7400 --admin alice",
+            "Rotate the key on all members; run twice if a key has leaked",
+        )],
     ),
     (
         "table create",
         &[
-            ("quorate table create sessions --conflicts lww --ttl 12h", "the last write wins, and is over in 12 hours"),
-            ("quorate table create metrics --versions 5", "five versions of a cell, where its family names no number"),
+            (
+                "quorate table create sessions --conflicts lww --ttl 12h",
+                "Create a last-writer-wins table whose values expire after 12 hours",
+            ),
+            ("quorate table create metrics --versions 5", "Keep five versions of each cell by default"),
         ],
     ),
     (
         "table set",
         &[
-            ("quorate table set carts --conflicts lww", "says how many values that would drop, and asks"),
-            ("quorate table set sessions --ttl 30d", "for what is written from now on"),
+            (
+                "quorate table set carts --conflicts lww",
+                "Switch to last writer wins, with a prompt if siblings would be discarded",
+            ),
+            ("quorate table set sessions --ttl 30d", "Set the default TTL for future writes"),
         ],
     ),
     (
         "table list",
         &[
-            ("quorate table list", "those that have settings"),
-            ("quorate table list --json", "the same for scripts, with who changed them and when"),
+            ("quorate table list", "List the tables that have settings"),
+            ("quorate table list --json", "Print JSON, including the author and time of the last change"),
         ],
     ),
     (
         "table drop",
         &[
-            ("quorate table drop carts", "says how many items it has, and asks"),
-            ("quorate table drop carts --yes", "for scripts"),
+            ("quorate table drop carts", "Show the item count and prompt for confirmation"),
+            ("quorate table drop carts --yes", "Drop the table without a prompt"),
         ],
     ),
     (
         "import",
         &[
-            ("quorate import items.jsonl", "repeat it after a failure: it goes on, and doubles nothing"),
-            ("quorate import items.jsonl --table carts --existing replace", "over what is there"),
-            ("quorate import - --profile admin.toml", "an export from standard input, with its table settings"),
+            ("quorate import items.jsonl", "Import a file, or resume an interrupted import"),
+            ("quorate import items.jsonl --table carts --existing replace", "Overwrite existing items"),
+            ("quorate import - --profile admin.toml", "Restore an export and its table settings from standard input"),
         ],
     ),
     (
         "export",
         &[
-            ("quorate export --output items.jsonl", "everything"),
-            ("quorate export --table carts | gzip > carts.jsonl.gz", "one table, compressed"),
+            ("quorate export --output items.jsonl", "Export all tables"),
+            ("quorate export --table carts | gzip > carts.jsonl.gz", "Export and compress one table"),
         ],
     ),
-    ("cert ca", &[("quorate cert ca", "certs/ca.crt for everyone, certs/ca.key for nobody but you")]),
+    ("cert ca", &[("quorate cert ca", "Create the public certs/ca.crt and the secret certs/ca.key")]),
     (
         "cert node",
         &[
-            ("quorate cert node n1", "certs/n1.crt and n1.key"),
-            ("quorate cert node n1 --host kv1.example.org --days 90", "for HTTP over TLS under that name, for 90 days"),
+            ("quorate cert node n1", "Create certs/n1.crt and certs/n1.key"),
+            (
+                "quorate cert node n1 --host kv1.example.org --days 90",
+                "Issue a 90-day certificate that is also valid for HTTPS",
+            ),
         ],
     ),
-    ("cert client", &[("quorate cert client app", "for a program that reads and writes items")]),
-    ("cert admin", &[("quorate cert admin alice", "for a person who changes the cluster")]),
+    ("cert client", &[("quorate cert client app", "Create certs/app.crt and certs/app.key")]),
+    ("cert admin", &[("quorate cert admin alice", "Create certs/alice.crt and certs/alice.key")]),
     (
         "cert renew",
         &[
-            ("quorate cert renew n1", "the same identity and hosts, a new key, in place of the files that are there"),
-            (
-                "quorate cert renew n1 --dir certs-new --from certs/n1.crt",
-                "under the authority that replaces the old one",
-            ),
+            ("quorate cert renew n1", "Replace the certificate and key, keeping the identity and hosts"),
+            ("quorate cert renew n1 --dir certs-new --from certs/n1.crt", "Reissue a certificate under a new CA"),
         ],
     ),
     (
         "cert show",
         &[
-            ("quorate cert show", "everything in ./certs: who, by whom, until when"),
+            ("quorate cert show", "Show all certificates in ./certs"),
             (
                 "quorate cert show /etc/quorate/node.crt --within 30d",
-                "fails when it ends within a month: for a cron job",
+                "Fail if the certificate expires within 30 days, for example in a cron job",
             ),
         ],
     ),
-    ("cert revoke", &[("quorate cert revoke certs/app.crt", "puts it on certs/ca.crl, which every node is to have")]),
+    (
+        "cert revoke",
+        &[("quorate cert revoke certs/app.crt", "Update certs/ca.crl, which must then be copied to every node")],
+    ),
     (
         "config reference",
-        &[("quorate config reference > quorate.toml", "every field with its meaning and its default")],
+        &[("quorate config reference > quorate.toml", "Write a commented configuration with all defaults")],
     ),
     (
         "config check",
         &[
-            ("quorate config check /etc/quorate/quorate.toml", "before a start or a reload"),
+            ("quorate config check /etc/quorate/quorate.toml", "Check the file before a start or reload"),
             (
                 "quorate config check /etc/quorate/quorate.toml --tls --show",
-                "certificates too, and all that is in effect",
+                "Also check the certificates and print the effective settings",
             ),
         ],
     ),
-    ("man", &[("quorate man /usr/local/share/man/man1", "quorate.1, quorate-put.1 and so on")]),
+    ("man", &[("quorate man /usr/local/share/man/man1", "Install quorate.1 and one page per subcommand")]),
     (
         "completions",
         &[
-            ("quorate completions bash > ~/.local/share/bash-completion/completions/quorate", "for bash"),
-            ("quorate completions fish > ~/.config/fish/completions/quorate.fish", "for fish"),
+            (
+                "quorate completions bash > ~/.local/share/bash-completion/completions/quorate",
+                "Install completions for bash",
+            ),
+            ("quorate completions fish > ~/.config/fish/completions/quorate.fish", "Install completions for fish"),
         ],
     ),
-    ("openapi", &[("quorate openapi > quorate.json", "for a generator of clients, or a tester such as schemathesis")]),
+    ("openapi", &[("quorate openapi > quorate.json", "Save the document for a client generator or an API tester")]),
 ];
 
 /// Adds the examples to the long help of every subcommand.
@@ -438,7 +502,7 @@ fn attach_to(command: Command, names: &[&str], text: &str) -> Command {
 fn format_examples(examples: &[Example]) -> String {
     let mut text = "Examples:".to_owned();
     for (line, description) in examples {
-        write!(text, "\n  {line}\n      {description}").expect("a String takes all that is written to it");
+        write!(text, "\n  {line}\n      {description}").expect("writing to a String cannot fail");
     }
     text
 }

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::future::join_all;
 use quorate_client::{Client, Cursor, Scan, Versions};
-use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::types::{Address, TableName, plural};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -85,11 +85,16 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
                 stats
             }
         };
-        output::print_stderr(&format!("exported {} items, {} of them with siblings", stats.items, stats.with_siblings));
+        output::print_stderr(&format!(
+            "exported {} ({} with siblings)",
+            plural(stats.items, "item"),
+            stats.with_siblings
+        ));
         if let hints @ 1.. = hints.await? {
             output::print_stderr(&format!(
-                "warning: stand-ins kept {hints} hints when this began, and writes that have not reached their owners \
-                 may be missing; export again when `quorate status` shows none"
+                "warning: fallback nodes held {} when the export started, so writes that had not reached \
+                 their owners may be missing; export again when `quorate status` shows no hints",
+                plural(hints, "hint")
             ));
         }
         Ok(CommandOutcome::Success)
@@ -122,6 +127,7 @@ fn partial_path(path: &Path) -> PathBuf {
     name.into()
 }
 
+/// The number of exported items, in total and with siblings.
 #[derive(Debug, Default)]
 struct ExportStats {
     items: u64,
@@ -273,7 +279,7 @@ mod tests {
             ExportRead::Range { first, until, limit, after: None } => {
                 format!("{} {}..{} {limit}", text(first.key()), text(first.sort()), text(&until))
             }
-            ExportRead::Range { after: Some(_), .. } => unreachable!("nothing was read"),
+            ExportRead::Range { after: Some(_), .. } => unreachable!("a first read has no cursor"),
         });
         reads.collect()
     }

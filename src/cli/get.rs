@@ -30,6 +30,9 @@ pub(crate) struct GetArgs {
     /// Read quorum (R), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
+    /// Print the causal context to standard error, for use with --context in a later write.
+    #[arg(long)]
+    print_context: bool,
     #[command(flatten)]
     request: RequestArgs,
 }
@@ -51,16 +54,10 @@ pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<Comma
     if args.request.json {
         output::print_json(&output::versions_json(&read))?;
     } else {
-        if !read.is_absent() {
-            let is_terminal = io::stdout().is_terminal();
-            output::print(&format_values(&read.values, is_terminal))?;
-            if is_terminal && read.values.iter().any(|value| !escape::is_plain(&value.bytes)) {
-                output::print_stderr(
-                    "control characters are shown escaped; `quorate get .. > FILE` gives the bytes as they are",
-                );
-            }
+        output::print(&format_values(&read.values, io::stdout().is_terminal()))?;
+        for line in diagnostics(args, &read, &label) {
+            output::print_stderr(&line);
         }
-        print_notes(&read, &label);
     }
     Ok(match read.values.len() {
         0 => CommandOutcome::NotFound,
@@ -69,23 +66,18 @@ pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<Comma
     })
 }
 
-/// What stands on standard error.
-fn print_notes(read: &Versions, address: &str) {
-    match (read.values.len(), read.context.has_seen_nothing()) {
-        (0, true) => output::print_stderr(&format!("{address} is absent")),
-        (0, false) => output::print_stderr(&format!("{address} is deleted, or its time is over")),
-        (1, _) => {
-            if let Some(expiry) = read.single().and_then(|only| only.expires_at) {
-                output::print_stderr(&format!("expires: {}", output::format_time(expiry)));
-            }
-        }
-        (count, _) => output::print_stderr(&format!(
-            "{address} has {count} concurrent versions; merge them and `quorate put` the result with --context"
+/// Returns the lines for standard error. A single value has none unless `--print-context` was given.
+fn diagnostics(args: &GetArgs, read: &Versions, address: &str) -> Vec<String> {
+    let notice = match (read.values.len(), read.context.has_seen_nothing()) {
+        (0, true) => Some(format!("{address} not found")),
+        (0, false) => Some(format!("{address} not found (deleted or expired)")),
+        (1, _) => None,
+        (count, _) => Some(format!(
+            "{address} has {count} siblings; merge them and write the result with `quorate put --context`"
         )),
-    }
-    if !read.context.is_none() {
-        output::print_stderr(&format!("context: {}", read.context));
-    }
+    };
+    let with_context = (args.print_context || read.values.len() > 1) && !read.context.is_none();
+    notice.into_iter().chain(with_context.then(|| output::context_line(&read.context))).collect()
 }
 
 /// Formats a single value alone, or each sibling under a header. A single value is passed to a file or pipe unchanged.

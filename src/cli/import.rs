@@ -29,7 +29,7 @@ use clap::Args;
 use progress::{ImportCheckpoint, LineTracker};
 use quorate_client::{Client, ClientError, wall_clock_now};
 use quorate_model::item_store::Attempt;
-use quorate_protocol::types::{Address, TableName, WriteId};
+use quorate_protocol::types::{Address, TableName, WriteId, plural};
 use source::{ImportEntry, ImportItem, ImportReader};
 use store::{ExistingPolicy, WriteCounts, WriteOptions, store};
 use tokio::task::JoinSet;
@@ -68,7 +68,7 @@ pub(crate) struct ImportArgs {
     #[arg(long, default_value = super::address::DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
     /// Action to take when an item already exists.
-    #[arg(long, value_enum, default_value_t = ExistingPolicy::Skip, value_name = "WHAT")]
+    #[arg(long, value_enum, default_value_t = ExistingPolicy::Skip, value_name = "ACTION")]
     existing: ExistingPolicy,
     /// Also write to the internal tables of the object store (quorate.*). Use only with an unmodified export: one wrong
     /// line can destroy an object.
@@ -109,11 +109,11 @@ impl ImportStats {
     /// Formats the counts, as in `12 stored, 3 skipped (existing), 0 stored by an earlier run, 1 error`.
     fn summary(&self) -> String {
         let WriteCounts { written, skipped, already_stored, expired } = self.stored;
-        let expired = if expired > 0 { format!(", {expired} over by now") } else { String::new() };
+        let expired = if expired > 0 { format!(", {expired} expired") } else { String::new() };
         format!(
-            "{written} stored, {skipped} skipped (existing), {already_stored} stored by an earlier run{expired}, {} \
-             errors",
-            self.errors()
+            "{written} stored, {skipped} skipped (existing), {already_stored} stored by an earlier run{expired}, \
+             {}",
+            plural(self.errors(), "error")
         )
     }
 }
@@ -151,12 +151,12 @@ fn resume_or_start(path: &Path, digest: u128) -> anyhow::Result<(ImportCheckpoin
     match ImportCheckpoint::load(path)? {
         Some(checkpoint) if checkpoint.digest == digest => return Ok((checkpoint, Attempt::Repeat)),
         Some(_) => output::print_stderr(&format!(
-            "the input has changed since {} was written; beginning at line 1",
+            "the input has changed since {} was written; restarting at line 1",
             path.display()
         )),
         None => {}
     }
-    let random = getrandom::u64().map_err(|error| anyhow::anyhow!("no random number for the import: {error}"))?;
+    let random = getrandom::u64().map_err(|error| anyhow::anyhow!("failed to generate a random import ID: {error}"))?;
     // The top bit stays clear, so that adding a line number does not carry into the rest of the ID.
     let checkpoint = ImportCheckpoint::new(digest, WriteId::generate(wall_clock_now(), random >> 1));
     // Saved before the first write, because a resumed run has to use the same write IDs.
@@ -175,14 +175,14 @@ struct Importer<'a> {
     progress: ProgressReporter,
     stats: ImportStats,
     lines_seen: u64,
-    tasks: JoinSet<TaskResult>,
+    tasks: JoinSet<ImportTaskResult>,
     /// The addresses of the items that are being written.
     in_flight: HashSet<Address>,
     bytes_in_flight: usize,
 }
 
 /// The result of the task that imported one item.
-struct TaskResult {
+struct ImportTaskResult {
     address: Address,
     lines: std::ops::RangeInclusive<u64>,
     bytes: usize,
@@ -218,7 +218,7 @@ impl<'a> Importer<'a> {
 
     async fn run(&mut self, mut source: ImportReader<BufReader<File>>) -> anyhow::Result<CommandOutcome> {
         if self.lines_seen > 0 {
-            self.progress.println(&format!("going on after line {}", self.lines_seen));
+            self.progress.println(&format!("resuming after line {}", self.lines_seen));
         }
         while self.stats.errors() < self.args.max_errors {
             match source.next().with_context(|| format!("cannot read {}", self.args.file.display()))? {
@@ -265,13 +265,13 @@ impl<'a> Importer<'a> {
         self.bytes_in_flight += bytes;
         self.tasks.spawn(async move {
             let result = store(&client, options, item).await;
-            TaskResult { address, lines, bytes, result }
+            ImportTaskResult { address, lines, bytes, result }
         });
     }
 
     async fn join_next(&mut self) -> anyhow::Result<()> {
         let Some(finished) = self.tasks.join_next().await else { return Ok(()) };
-        let TaskResult { address, lines, bytes, result } = finished.context("a task of the import has panicked")?;
+        let ImportTaskResult { address, lines, bytes, result } = finished.context("an import task panicked")?;
         self.in_flight.remove(&address);
         self.bytes_in_flight -= bytes;
         match result {
@@ -310,12 +310,12 @@ impl<'a> Importer<'a> {
         let mut report = format!("imported {}: {}", self.args.file.display(), self.stats.summary());
         if !is_complete {
             let max = self.args.max_errors;
-            write!(report, "; stopped at {max} errors (--max-errors)")?;
+            write!(report, "; stopped after {} (--max-errors)", plural(max, "error"))?;
         }
         if self.stats.failed > 0 || !is_complete {
             write!(
                 report,
-                "; repeat the command to go on after line {} ({checkpoint_path})",
+                "; repeat the command to resume after line {} ({checkpoint_path})",
                 self.tracker.checkpoint().line
             )?;
         }

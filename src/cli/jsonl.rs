@@ -115,10 +115,10 @@ impl ItemLine {
             // Each line is parsed separately, so the parser's line number is always 1.
             error.to_string().replace("line 1 column", "column")
         })?;
-        let key = decode_field("key", raw.key, raw.key_base64)?.ok_or("there is no \"key\" or \"key_base64\"")?;
+        let key = decode_field("key", raw.key, raw.key_base64)?.ok_or("missing field \"key\" or \"key_base64\"")?;
         let sort = decode_field("sort", raw.sort, raw.sort_base64)?.unwrap_or_default();
         let value =
-            decode_field("value", raw.value, raw.value_base64)?.ok_or("there is no \"value\" or \"value_base64\"")?;
+            decode_field("value", raw.value, raw.value_base64)?.ok_or("missing field \"value\" or \"value_base64\"")?;
         if value.len() > VALUE_BYTES_MAX {
             return Err(format!("the value has {} bytes; the limit is {VALUE_BYTES_MAX}", value.len()));
         }
@@ -131,7 +131,7 @@ impl ItemLine {
         };
         let write_time = match (raw.written_at, raw.write_counter) {
             (Some(text), counter) => Some(parse_write_time(&text, counter.unwrap_or(0))?),
-            (None, Some(_)) => return Err("\"write_counter\" needs \"written_at\"".to_owned()),
+            (None, Some(_)) => return Err("\"write_counter\" requires \"written_at\"".to_owned()),
             (None, None) => None,
         };
         Ok(Self { address, value, context: raw.context.map(Cow::into_owned), expiry, write_time })
@@ -152,7 +152,7 @@ fn parse_write_time(text: &str, counter: u16) -> Result<Hlc, String> {
 
 /// Parses the RFC 3339 timestamp in the field `name`.
 fn parse_time(name: &str, text: &str) -> Result<WallTime, String> {
-    let parse_error = || format!("\"{name}\" is no time: {text:?}; write it as 2026-11-25T09:00:00Z");
+    let parse_error = || format!("invalid time {text:?} in \"{name}\"; use the format 2026-11-25T09:00:00Z");
     let at = humantime::parse_rfc3339(text).map_err(|_| parse_error())?;
     let since = at.duration_since(UNIX_EPOCH).map_err(|_| parse_error())?;
     u64::try_from(since.as_millis()).map(WallTime::from_millis).map_err(|_| parse_error())
@@ -161,9 +161,11 @@ fn parse_time(name: &str, text: &str) -> Result<WallTime, String> {
 /// Returns the bytes of a text field or of its `_base64` variant. Fails if both are present.
 fn decode_field(name: &str, text: TextField<'_>, base64: TextField<'_>) -> Result<Option<Bytes>, String> {
     match (text, base64) {
-        (Some(_), Some(_)) => Err(format!("there are both \"{name}\" and \"{name}_base64\"; keep one")),
+        (Some(_), Some(_)) => Err(format!("cannot use both \"{name}\" and \"{name}_base64\"; remove one")),
         (Some(text), None) => Ok(Some(text.into_owned().into())),
-        (None, Some(text)) => from_base64(&text).map(Some).ok_or_else(|| format!("\"{name}_base64\" is not base64")),
+        (None, Some(text)) => {
+            from_base64(&text).map(Some).ok_or_else(|| format!("\"{name}_base64\" is not valid base64"))
+        }
         (None, None) => Ok(None),
     }
 }

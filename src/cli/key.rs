@@ -23,6 +23,7 @@ pub(crate) struct KeyArgs {
     command: KeyCommand,
 }
 
+/// The subcommands of `quorate key`.
 #[derive(Debug, Subcommand)]
 enum KeyCommand {
     Inspect(InspectArgs),
@@ -69,8 +70,8 @@ fn inspect(args: &InspectArgs, connector: &Connector) -> anyhow::Result<CommandO
         let text = report::to_text(&address, &inspection, partitions, now, width, colors);
         output::print(text.as_bytes())?;
     }
-    let answered = inspection.replicas.iter().any(|replica| replica.report.is_ok());
-    Ok(if answered { CommandOutcome::Success } else { CommandOutcome::Failed })
+    let responding = inspection.replicas.iter().any(|replica| replica.report.is_ok());
+    Ok(if responding { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
 async fn fetch_inspection(client: &Client, address: &Address, only: Option<&str>) -> anyhow::Result<Inspection> {
@@ -79,7 +80,7 @@ async fn fetch_inspection(client: &Client, address: &Address, only: Option<&str>
             let view = client.view();
             let mut names: Vec<&str> = view.roster.members().iter().map(|member| member.name.as_str()).collect();
             names.sort_unstable();
-            UsageError(format!("--node {name}: no member has this name or id; the members are {}", names.join(", ")))
+            UsageError(format!("--node {name}: no member has this name or ID; the members are {}", names.join(", ")))
                 .into()
         }
         error => error.into(),

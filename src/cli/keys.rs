@@ -43,7 +43,7 @@ pub(crate) fn run(args: &KeysArgs, connector: &Connector) -> anyhow::Result<Comm
     })?;
     output::print_lines(page.keys.iter(), args.json.then_some("key"))?;
     if let Some(next) = &page.next {
-        output::print_stderr(&format!("there is more: --after {next}"));
+        output::print_stderr(&format!("more results: continue with --after {next}"));
     }
     Ok(if page.keys.is_empty() && page.next.is_none() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }

@@ -1,9 +1,9 @@
 //! Logging to standard error, with one line per event in one of three formats.
 //!
 //! ```text
-//!   text      2026-11-28T15:04:05.123Z  WARN n1 slow request kind=put outcome=ok took_ms=612.3
+//!   text      2026-11-28T15:04:05.123Z  WARN n1 slow request kind=put outcome=ok elapsed_ms=612.3
 //!   json      {"timestamp":"2026-..","level":"WARN","node":"n1","message":"slow request","kind":"put", ..}
-//!   journal   <4>n1 slow request kind=put outcome=ok took_ms=612.3
+//!   journal   <4>n1 slow request kind=put outcome=ok elapsed_ms=612.3
 //! ```
 //!
 //! The systemd journal adds its own timestamp and reads the priority from the line prefix (sd-daemon(3)), so that
@@ -40,7 +40,7 @@ impl LogHandle {
     /// Sets the log level. Fails if `RUST_LOG` overrides it.
     pub(super) fn set_level(&self, level: &str) -> Result<(), String> {
         match &self.0 {
-            None => Err(format!("{FILTER_VARIABLE} decides it")),
+            None => Err(format!("the log level is overridden by {FILTER_VARIABLE}")),
             Some(change) => change(default_filter(level)),
         }
     }
@@ -80,10 +80,10 @@ pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHan
         .with_filter_reloading();
     let handle = log.reload_handle();
     if let Err(error) = log.try_init() {
-        tracing::debug!(%error, "the log was started before");
+        tracing::debug!(%error, "logging is already initialized");
     }
     if let Some(error) = parse_error {
-        tracing::warn!(%error, "{FILTER_VARIABLE} is no filter and has no effect; write it as quorate=debug,warn");
+        tracing::warn!(%error, "ignoring invalid {FILTER_VARIABLE}; use a filter such as quorate=debug,warn");
     }
     LogHandle(
         is_reloadable.then(|| Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string())) as _),
@@ -158,7 +158,7 @@ impl EventFormatter {
                 Json::String(text) if is_plain(text) => text.clone(),
                 value => value.to_string(),
             };
-            write!(line, " {name}={value}").expect("a String takes all that is written to it");
+            write!(line, " {name}={value}").expect("writing to a String cannot fail");
         }
         line
     }
@@ -276,8 +276,8 @@ mod tests {
     fn line(format: LineFormat, node: Option<&str>) -> String {
         let fields = vec![
             ("kind", Json::from("put")),
-            ("took_ms", Json::from(612.3)),
-            ("peers", Json::from("n2 asked at 0.2, n3 \"silent\"")),
+            ("elapsed_ms", Json::from(612.3)),
+            ("peers", Json::from("n2 sent at 0.2, n3 \"silent\"")),
             ("node", Json::from("n9")),
         ];
         let event_fields = EventFields { message: "slow\nrequest".to_owned(), fields };
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn text_and_journal_formats_keep_an_event_on_one_line() {
-        let expected = "slow\\nrequest kind=put took_ms=612.3 peers=\"n2 asked at 0.2, n3 \\\"silent\\\"\" node=n9";
+        let expected = "slow\\nrequest kind=put elapsed_ms=612.3 peers=\"n2 sent at 0.2, n3 \\\"silent\\\"\" node=n9";
         let text = line(LineFormat::Text { colors: false }, Some("n1"));
         assert_eq!(text, format!("2023-11-14T22:13:20.123Z  WARN n1 {expected}"));
         assert_eq!(line(LineFormat::Journal, Some("n1")), format!("<4>n1 {expected}"));
@@ -301,6 +301,6 @@ mod tests {
         assert_eq!(json["timestamp"], "2023-11-14T22:13:20.123Z");
         assert_eq!((json["level"].as_str(), json["node"].as_str()), (Some("WARN"), Some("n1")));
         assert_eq!((json["message"].as_str(), json["node_"].as_str()), (Some("slow\nrequest"), Some("n9")));
-        assert_eq!((json["took_ms"].as_f64(), json["kind"].as_str()), (Some(612.3), Some("put")));
+        assert_eq!((json["elapsed_ms"].as_f64(), json["kind"].as_str()), (Some(612.3), Some("put")));
     }
 }

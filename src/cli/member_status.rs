@@ -11,9 +11,9 @@ use super::text_table::TableCell;
 use super::units;
 
 /// The repair age that is shown as a warning. Owners normally run an exchange about every ten seconds.
-const SYNC_AGE_WARNING: Duration = Duration::from_secs(2 * 60);
+const REPAIR_AGE_WARNING: Duration = Duration::from_secs(2 * 60);
 /// The repair age at which an alert fires (`grafana/alerts.yml`).
-const SYNC_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
+const REPAIR_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
 
 /// The identity and reported status of a cluster member, or of a node that has not joined yet.
 #[derive(Debug)]
@@ -72,10 +72,10 @@ impl MemberStatus {
             return match peer_view {
                 // Its peers still reach the member, which suggests a fault between it and this client.
                 Some(liveness @ (MemberLiveness::Alive | MemberLiveness::Suspect)) => {
-                    TableCell::styled(format!("{}, no answer", liveness.as_str()), TextStyle::Bad)
+                    TableCell::styled(format!("{}, no response", liveness.as_str()), TextStyle::Bad)
                 }
                 Some(MemberLiveness::Unreachable) => TableCell::styled("unreachable", TextStyle::Bad),
-                None => TableCell::styled("no answer", TextStyle::Bad),
+                None => TableCell::styled("no response", TextStyle::Bad),
             };
         };
         if status.cluster.is_none() {
@@ -94,7 +94,7 @@ impl MemberStatus {
             append("unverified", TextStyle::Warn);
         }
         match &*status.disk_level {
-            "" | "plenty" => {}
+            "" | "normal" => {}
             "reserve" => append("disk nearly full", TextStyle::Warn),
             _ => append("disk full", TextStyle::Bad),
         }
@@ -108,19 +108,19 @@ impl MemberStatus {
 }
 
 /// Returns the REPAIR AGE cell: the time since all of a node's partitions last matched the other owners' copies.
-pub(super) fn sync_age_cell(status: &NodeStatus) -> TableCell {
-    let Some(age) = status.in_sync_ms.map(Duration::from_millis) else {
-        return match status.never_in_sync {
+pub(super) fn repair_age_cell(status: &NodeStatus) -> TableCell {
+    let Some(age) = status.repair_age_ms.map(Duration::from_millis) else {
+        return match status.unrepaired_partitions {
             0 => TableCell::none(),
-            partitions => TableCell::styled(format!("{partitions} never"), TextStyle::Warn),
+            partitions => TableCell::styled(format!("{partitions} unrepaired"), TextStyle::Warn),
         };
     };
     let style = match age {
-        age if age >= SYNC_AGE_CRITICAL => TextStyle::Bad,
-        age if age >= SYNC_AGE_WARNING => TextStyle::Warn,
+        age if age >= REPAIR_AGE_CRITICAL => TextStyle::Bad,
+        age if age >= REPAIR_AGE_WARNING => TextStyle::Warn,
         _ => TextStyle::Good,
     };
-    TableCell::styled(format!("{} ago", units::age(age)), style)
+    TableCell::styled(units::age(age), style)
 }
 
 /// Returns the HINTS cell: the number and size of the hints that a node stores.
@@ -166,15 +166,15 @@ pub(super) mod tests {
             shards: 1,
             durability: "sync".to_owned(),
             unverified: false,
-            disk_level: "plenty".to_owned(),
+            disk_level: "normal".to_owned(),
             disk_free: 1 << 40,
             disk_reserve: 1 << 30,
             stored_bytes: 1_288_490_189,
             hints: 0,
             hint_bytes: 0,
-            in_sync_ms: Some(6_000),
-            never_in_sync: 0,
-            clock_error_ms: 0,
+            repair_age_ms: Some(6_000),
+            unrepaired_partitions: 0,
+            clock_skew_ms: 0,
             uptime_s: 7_200,
             purge: None,
             generation: BootGeneration::new(1),
@@ -210,12 +210,12 @@ pub(super) mod tests {
             let cell = all[0].state(&all);
             (cell.text, cell.style.unwrap())
         };
-        let unresponsive = || Err("no answer".to_owned());
+        let unresponsive = || Err("no response".to_owned());
         assert_eq!(of(&["alive"], Ok(plain.clone())), ("alive".to_owned(), TextStyle::Good));
         assert_eq!(of(&["alive", "suspect"], Ok(plain.clone())), ("suspect".to_owned(), TextStyle::Warn));
         assert_eq!(of(&["unreachable"], unresponsive()), ("unreachable".to_owned(), TextStyle::Bad));
-        assert_eq!(of(&["alive"], unresponsive()), ("alive, no answer".to_owned(), TextStyle::Bad));
-        assert_eq!(of(&[], unresponsive()), ("no answer".to_owned(), TextStyle::Bad));
+        assert_eq!(of(&["alive"], unresponsive()), ("alive, no response".to_owned(), TextStyle::Bad));
+        assert_eq!(of(&[], unresponsive()), ("no response".to_owned(), TextStyle::Bad));
         let unhealthy = NodeStatus { unverified: true, disk_level: "emergency".to_owned(), ..plain.clone() };
         assert_eq!(of(&["alive"], Ok(unhealthy)), ("alive, unverified, disk full".to_owned(), TextStyle::Bad));
         let nearly = NodeStatus { disk_level: "reserve".to_owned(), ..plain.clone() };
@@ -226,14 +226,14 @@ pub(super) mod tests {
 
     #[test]
     fn repair_age_and_hints_are_colored_by_severity() {
-        let of = |in_sync_ms, never_in_sync| {
-            let cell = sync_age_cell(&NodeStatus { in_sync_ms, never_in_sync, ..status() });
+        let of = |repair_age_ms, unrepaired_partitions| {
+            let cell = repair_age_cell(&NodeStatus { repair_age_ms, unrepaired_partitions, ..status() });
             (cell.text, cell.style)
         };
-        assert_eq!(of(Some(9_000), 0), ("9s ago".to_owned(), Some(TextStyle::Good)));
-        assert_eq!(of(Some(180_000), 0), ("3m ago".to_owned(), Some(TextStyle::Warn)));
-        assert_eq!(of(Some(7 * 3_600_000), 0), ("7h ago".to_owned(), Some(TextStyle::Bad)));
-        assert_eq!(of(None, 5), ("5 never".to_owned(), Some(TextStyle::Warn)));
+        assert_eq!(of(Some(9_000), 0), ("9s".to_owned(), Some(TextStyle::Good)));
+        assert_eq!(of(Some(180_000), 0), ("3m".to_owned(), Some(TextStyle::Warn)));
+        assert_eq!(of(Some(7 * 3_600_000), 0), ("7h".to_owned(), Some(TextStyle::Bad)));
+        assert_eq!(of(None, 5), ("5 unrepaired".to_owned(), Some(TextStyle::Warn)));
         let kept = hints_cell(&NodeStatus { hints: 1_234, hint_bytes: 5_000, ..status() });
         assert_eq!((&*kept.text, kept.style), ("1.2k (4.9 KiB)", Some(TextStyle::Warn)));
     }

@@ -54,6 +54,7 @@ mod connection;
 mod escape;
 mod examples;
 mod exit_code;
+mod help;
 mod jsonl;
 mod log;
 mod member_status;
@@ -69,8 +70,10 @@ use exit_code::CommandOutcome;
 /// A leaderless, replicated key-value store with encrypted connections.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, arg_required_else_help = true, propagate_version = true)]
-#[command(after_help = "Exit codes: 0 done, 1 failed, 2 usage, 3 get found siblings, 4 get found nothing, \
-                        5 quorum not met (a write may still surface), 6 stale data directory.")]
+#[command(
+    after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 siblings found, 4 not found, 5 quorum not met \
+                  (a write may still take effect), 6 stale data directory."
+)]
 struct Cli {
     /// Client profile with the node addresses and your certificate. Default: `QUORATE_PROFILE`, then
     /// `./.quorate/client.toml`.
@@ -81,6 +84,7 @@ struct Cli {
     command: Command,
 }
 
+/// The top-level commands of `quorate`.
 #[derive(Debug, Subcommand)]
 enum Command {
     Dev(dev::DevArgs),
@@ -90,9 +94,9 @@ enum Command {
     Get(get::GetArgs),
     Range(range::RangeArgs),
     Keys(keys::KeysArgs),
-    Values(set::ValuesArgs),
+    Set(set::SetArgs),
     Record(record::RecordArgs),
-    Cells(row::CellsArgs),
+    Row(row::RowArgs),
     Object(object::ObjectArgs),
     S3(s3::S3Args),
     Delete(delete::DeleteArgs),
@@ -135,7 +139,7 @@ pub(crate) fn run() -> ExitCode {
 
 /// Returns the clap definition of all commands, including the examples and the grouped command list.
 fn command() -> clap::Command {
-    examples::attach(Cli::command())
+    help::group_commands(examples::attach(Cli::command()))
 }
 
 fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
@@ -145,9 +149,9 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Get(args) => get::run(&args, &connector),
         Command::Range(args) => range::run(&args, &connector),
         Command::Keys(args) => keys::run(&args, &connector),
-        Command::Values(args) => set::run(&args, &connector),
+        Command::Set(args) => set::run(&args, &connector),
         Command::Record(args) => record::run(&args, &connector),
-        Command::Cells(args) => row::run(&args, &connector),
+        Command::Row(args) => row::run(&args, &connector),
         Command::Object(args) => object::run(&args, &connector),
         Command::S3(args) => s3::run(&args, &connector),
         Command::Delete(args) => delete::run(&args, &connector),

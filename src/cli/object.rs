@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use futures_util::TryStreamExt as _;
 use quorate_client::{Client, ClientError, read_all};
 use quorate_model::objects::{ListOptions, ObjectError, ObjectInfo, ObjectLabels, ObjectListing};
+use quorate_protocol::types::plural;
 use serde_json::json;
 use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
@@ -29,6 +30,7 @@ pub(crate) struct ObjectArgs {
     command: ObjectCommand,
 }
 
+/// The subcommands of `quorate object`.
 #[derive(Debug, Subcommand)]
 enum ObjectCommand {
     /// Upload a file or standard input, creating the bucket if needed.
@@ -49,6 +51,7 @@ enum ObjectCommand {
     Info(ObjectInfoArgs),
 }
 
+/// The arguments of `quorate object put`.
 #[derive(Debug, Args)]
 struct ObjectPutArgs {
     /// Destination bucket and object name.
@@ -65,6 +68,7 @@ struct ObjectPutArgs {
     metadata: Vec<(String, String)>,
 }
 
+/// The arguments of `quorate object get`.
 #[derive(Debug, Args)]
 struct ObjectGetArgs {
     /// Object to download.
@@ -75,11 +79,12 @@ struct ObjectGetArgs {
     file: PathBuf,
 }
 
+/// The arguments of `quorate object ls`.
 #[derive(Debug, Args)]
 struct ObjectListArgs {
     /// Bucket to list, with an optional name prefix. Default: list the buckets.
     #[arg(value_name = "BUCKET[/PREFIX]")]
-    of: Option<String>,
+    location: Option<String>,
     /// List every object instead of grouping names at the next slash.
     #[arg(long, short)]
     recursive: bool,
@@ -88,6 +93,7 @@ struct ObjectListArgs {
     json: bool,
 }
 
+/// The arguments of `quorate object rm`.
 #[derive(Debug, Args)]
 struct ObjectRemoveArgs {
     /// Object or empty bucket to delete.
@@ -95,6 +101,7 @@ struct ObjectRemoveArgs {
     object: String,
 }
 
+/// The arguments of `quorate object info`.
 #[derive(Debug, Args)]
 struct ObjectInfoArgs {
     /// Object to describe.
@@ -111,14 +118,14 @@ const LIST_PAGE_SIZE: usize = 1000;
 const PARTIAL_SUFFIX: &str = "quorate-partial";
 
 fn parse_metadata_entry(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("it has no =; write NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.to_lowercase(), value.to_owned()))
 }
 
 /// Splits `BUCKET/NAME` into the bucket and the object name.
 fn split_object_path(object: &str) -> Result<(&str, &str), UsageError> {
     let parts = object.split_once('/').filter(|(_, name)| !name.is_empty());
-    parts.ok_or_else(|| UsageError(format!("{object:?} names no object; write BUCKET/NAME")))
+    parts.ok_or_else(|| UsageError(format!("invalid object path {object:?}; expected BUCKET/NAME")))
 }
 
 /// Runs `quorate object`.
@@ -150,13 +157,13 @@ async fn put(client: &Client, args: &ObjectPutArgs) -> anyhow::Result<CommandOut
     } else {
         let path = &args.file;
         let file_metadata = fs::metadata(path).await.with_context(|| format!("cannot read {}", path.display()))?;
-        let progress = SharedProgress::new("storing", file_metadata.len(), 0);
+        let progress = SharedProgress::new("uploading", file_metadata.len(), 0);
         let reporter = progress.clone();
         let info = bucket.put_file(name, labels, path, move |bytes| reporter.update(bytes)).await;
         progress.finish();
         info?
     };
-    output::print(format!("stored {} bytes as {}, ETag {}\n", info.size, args.object, info.etag).as_bytes())?;
+    output::print(format!("stored {} as {}, ETag {}\n", plural(info.size, "byte"), args.object, info.etag).as_bytes())?;
     Ok(CommandOutcome::Success)
 }
 
@@ -178,16 +185,19 @@ async fn get(client: &Client, args: &ObjectGetArgs) -> anyhow::Result<CommandOut
     // The partial file's name includes the ETag, so that a download never resumes from another version.
     let size = object.info().size;
     let target = &args.file;
-    let file_name = target.file_name().ok_or_else(|| UsageError(format!("{} is no file", target.display())))?;
+    let file_name = target
+        .file_name()
+        .ok_or_else(|| UsageError(format!("invalid destination {}: the path has no file name", target.display())))?;
     let etag: String = object.info().etag.chars().filter(char::is_ascii_alphanumeric).collect();
     let partial = target.with_file_name(format!(".{}.{etag}.{PARTIAL_SUFFIX}", file_name.to_string_lossy()));
     let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&partial).await;
     let mut file = opened.with_context(|| format!("cannot write {}", partial.display()))?;
     let offset = file.seek(SeekFrom::End(0)).await?.min(size);
-    let progress = SharedProgress::new("fetching", size, offset);
+    let progress = SharedProgress::new("downloading", size, offset);
     let fetched = fetch(Box::pin(object.read(offset..u64::MAX)), &mut file, offset, &progress).await;
     progress.finish();
-    fetched.with_context(|| format!("what has come is in {}; run the command again to go on", partial.display()))?;
+    fetched
+        .with_context(|| format!("download interrupted; run the command again to resume from {}", partial.display()))?;
     fs::rename(&partial, target).await.with_context(|| format!("cannot write {}", target.display()))?;
     Ok(CommandOutcome::Success)
 }
@@ -207,7 +217,7 @@ async fn fetch(
 }
 
 async fn list(client: &Client, args: &ObjectListArgs) -> anyhow::Result<CommandOutcome> {
-    let Some(location) = &args.of else {
+    let Some(location) = &args.location else {
         let buckets = client.objects().buckets().await?;
         for bucket in &buckets {
             match args.json {
@@ -310,7 +320,7 @@ fn info_json(info: &ObjectInfo) -> serde_json::Value {
 }
 
 fn report_absent(object: &str) -> CommandOutcome {
-    output::print_stderr(&format!("there is no object {object}"));
+    output::print_stderr(&format!("object {object} not found"));
     CommandOutcome::NotFound
 }
 

@@ -5,9 +5,10 @@ use std::io::{self, IsTerminal as _, Write as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_client::{Versions, WriteResult};
+use quorate_client::{Context, Versions, WriteResult};
 pub(super) use quorate_model::json::format_time;
 use quorate_protocol::ring::Roster;
+use quorate_protocol::types::plural;
 use serde_json::{Value as Json, json};
 
 use super::escape;
@@ -106,6 +107,11 @@ pub(super) fn print_stderr(text: &str) {
     writeln!(io::stderr(), "{text}").unwrap_or_default();
 }
 
+/// Formats the line that `--print-context` writes to standard error.
+pub(super) fn context_line(context: &Context) -> String {
+    format!("context: {context}")
+}
+
 pub(super) fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
@@ -150,11 +156,11 @@ pub(super) fn write_result_text(verb: &str, written: &WriteResult, roster: &Rost
     let nodes: Vec<String> = stored.copies.iter().map(|copy| roster.name_of(copy.node)).collect();
     let fallbacks = match stored.fallbacks() {
         0 => String::new(),
-        count => format!(", {count} of them fallbacks"),
+        count => format!(", {}", plural(count, "fallback")),
     };
     let siblings_note = match written.versions {
         0 | 1 => String::new(),
-        count => format!("; the item has {count} versions now, `quorate get` shows them"),
+        count => format!("; the item now has {count} siblings (see `quorate get`)"),
     };
     format!("{verb} on {} ({} fsynced{fallbacks}){siblings_note}\n", nodes.join(", "), stored.fsynced())
 }

@@ -92,7 +92,7 @@ impl ProgressReporter {
             }
             _ => String::new(),
         };
-        format!("{verb}: {done} of {total} {unit} ({percent} %), {rate:.0}/s{remaining}{suffix}")
+        format!("{verb}: {done} of {total} {unit} ({percent}%), {rate:.0}/s{remaining}{suffix}")
     }
 }
 
@@ -105,11 +105,11 @@ mod tests {
         let mut progress = ProgressReporter::new("importing", "lines", 5000, 1000);
         progress.bar = None;
         let line = progress.plain_line(2000, Duration::from_secs(10), "3 errors");
-        assert_eq!(line, "importing: 2000 of 5000 lines (40 %), 100/s, 30s left; 3 errors");
+        assert_eq!(line, "importing: 2000 of 5000 lines (40%), 100/s, 30s left; 3 errors");
         let line = progress.plain_line(1000, Duration::ZERO, "-");
-        assert_eq!(line, "importing: 1000 of 5000 lines (20 %), 0/s; -");
+        assert_eq!(line, "importing: 1000 of 5000 lines (20%), 0/s; -");
         let line = ProgressReporter::for_seconds("measuring", 10).plain_line(5, Duration::from_secs(5), "900/s");
         assert_eq!(line, "measuring: 5 of 10 s; 900/s");
-        assert!(ProgressReporter::new("x", "y", 0, 0).plain_line(0, Duration::ZERO, "").contains("(100 %)"));
+        assert!(ProgressReporter::new("x", "y", 0, 0).plain_line(0, Duration::ZERO, "").contains("(100%)"));
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct PutArgs {
     ttl: Option<Duration>,
     /// Add the value as a sibling instead of replacing the existing values.
     #[arg(long, conflicts_with = "context")]
-    beside: bool,
+    sibling: bool,
     #[command(flatten)]
     write: WriteArgs,
     #[command(flatten)]
@@ -49,11 +49,14 @@ pub(super) struct WriteArgs {
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
     context: Option<Context>,
     /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
-    #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
+    #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     w: Option<u8>,
     /// Write ID, 32 hexadecimal digits. Reuse it to safely retry a write whose outcome is unknown.
     #[arg(long, value_name = "ID")]
     write_id: Option<WriteId>,
+    /// Print the resulting causal context to standard error, for use with --context in a later write.
+    #[arg(long)]
+    print_context: bool,
 }
 
 impl WriteArgs {
@@ -70,6 +73,13 @@ impl WriteArgs {
         }
         if strict { put.strict() } else { put }
     }
+
+    /// Prints the context of a completed write to standard error if `--print-context` was given.
+    pub(super) fn report_context(&self, context: &Context) {
+        if self.print_context {
+            output::print_stderr(&output::context_line(context));
+        }
+    }
 }
 
 /// Runs `quorate put`.
@@ -82,7 +92,7 @@ pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<Comma
     let written = connector.with_client(args.request.timeout, async |client| {
         let put = client.put(address, value);
         let put = if let Some(ttl) = args.ttl { put.ttl(ttl) } else { put };
-        let put = args.write.apply(if args.beside { put.sibling() } else { put }, args.request.strict);
+        let put = args.write.apply(if args.sibling { put.sibling() } else { put }, args.request.strict);
         Ok((put.send().await?, client.view().roster))
     });
     let (written, roster) = written?;
@@ -90,15 +100,15 @@ pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<Comma
         output::print_json(&output::write_result_json(&written, &roster))?;
     } else {
         output::print(output::write_result_text("stored", &written, &roster).as_bytes())?;
-        output::print_stderr(&format!("context: {}", written.context));
+        args.write.report_context(&written.context);
     }
     Ok(CommandOutcome::Success)
 }
 
 /// Parses a TTL for clap and checks its range.
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl =
-        humantime::parse_duration(text).map_err(|error| format!("{error}; write a time such as 90s, 1h or 30d"))?;
+    let ttl = humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; expected a duration such as 90s, 1h or 30d"))?;
     Expiry::relative(ttl).map_err(|error| error.to_string()).map(|_| ttl)
 }
 
@@ -110,7 +120,7 @@ fn read_value(argument: &str) -> anyhow::Result<Bytes> {
     match argument.strip_prefix('@') {
         Some(path) => {
             let file = File::open(path).with_context(|| {
-                format!("cannot read {path}; to store a value that begins with @, give it on standard input with -")
+                format!("cannot read {path}; to store a value that starts with @, pass it on standard input with -")
             })?;
             read_bounded(file, path)
         }
@@ -124,8 +134,8 @@ fn read_bounded(source: impl Read, name: &str) -> anyhow::Result<Bytes> {
     source.take(limit.saturating_add(1)).read_to_end(&mut value).with_context(|| format!("cannot read {name}"))?;
     if value.len() > VALUE_BYTES_MAX {
         return Err(UsageError(format!(
-            "{name} has more than {VALUE_BYTES_MAX} bytes, the most that a value may have; split it over several sort \
-             keys"
+            "{name} exceeds the maximum value size of {VALUE_BYTES_MAX} bytes; split it over several sort keys or \
+             use `quorate object put`"
         ))
         .into());
     }

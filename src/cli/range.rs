@@ -93,7 +93,7 @@ pub(crate) fn run(args: &RangeArgs, connector: &Connector) -> anyhow::Result<Com
     };
     output::print(&text)?;
     if let Some(next) = next {
-        output::print_stderr(&format!("there is more: --after {next}"));
+        output::print_stderr(&format!("more results: continue with --after {next}"));
     }
     Ok(match items.iter().map(|item| item.versions.values.len()).max() {
         None => CommandOutcome::NotFound,
@@ -106,7 +106,8 @@ impl RangeArgs {
     /// Returns the address with the requested table and key and the given sort key.
     fn address(&self, sort: Option<&String>) -> Result<Address, UsageError> {
         let bytes = |text: &str| match self.base64 {
-            true => from_base64(text).ok_or_else(|| UsageError(format!("{text:?} is not base64, which --base64 says"))),
+            true => from_base64(text)
+                .ok_or_else(|| UsageError(format!("{text:?} is not valid base64; encode it or omit --base64"))),
             false => Ok(text.to_owned().into()),
         };
         let (key, sort) = (bytes(&self.key)?, bytes(sort.map_or("", String::as_str))?);

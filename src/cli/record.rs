@@ -23,6 +23,7 @@ pub(crate) struct RecordArgs {
     command: RecordCommand,
 }
 
+/// The subcommands of `quorate record`.
 #[derive(Debug, Subcommand)]
 enum RecordCommand {
     /// Print a record as NAME=VALUE lines.
@@ -37,6 +38,7 @@ enum RecordCommand {
     Unset(RecordUnsetArgs),
 }
 
+/// The arguments of `quorate record get`.
 #[derive(Debug, Args)]
 struct RecordGetArgs {
     #[command(flatten)]
@@ -48,6 +50,7 @@ struct RecordGetArgs {
     request: RequestArgs,
 }
 
+/// The arguments of `quorate record put` and `quorate record set`.
 #[derive(Debug, Args)]
 struct RecordSetArgs {
     #[command(flatten)]
@@ -59,6 +62,7 @@ struct RecordSetArgs {
     change: RecordWriteArgs,
 }
 
+/// The arguments of `quorate record unset`.
 #[derive(Debug, Args)]
 struct RecordUnsetArgs {
     #[command(flatten)]
@@ -70,13 +74,14 @@ struct RecordUnsetArgs {
     change: RecordWriteArgs,
 }
 
+/// The arguments that record updates share: TTL, write quorum and request options.
 #[derive(Debug, Args)]
 struct RecordWriteArgs {
     /// Time to live of the record, such as 90s, 1h or 30d. The previous TTL is not inherited. Default: the table's TTL.
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
-    #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
+    #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     w: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
@@ -106,7 +111,7 @@ fn get(args: &RecordGetArgs, connector: &Connector) -> anyhow::Result<CommandOut
         Ok(if args.request.strict { record.strict() } else { record }.get().await?)
     });
     let Some(attributes) = read? else {
-        output::print_stderr(&format!("{output} is absent"));
+        output::print_stderr(&format!("{output} not found"));
         return Ok(CommandOutcome::NotFound);
     };
     if args.request.json {
@@ -118,16 +123,14 @@ fn get(args: &RecordGetArgs, connector: &Connector) -> anyhow::Result<CommandOut
     } else {
         let lines: Vec<_> = attributes.iter().map(|(name, value)| [name.as_bytes(), b"=", value].concat()).collect();
         output::print_lines(lines.into_iter().map(Into::into).collect::<Vec<_>>().iter(), None)?;
-        if let Some(expiry) = attributes.expires_at() {
-            output::print_stderr(&format!("expires: {}", output::format_time(expiry)));
-        }
     }
     Ok(CommandOutcome::Success)
 }
 
 fn set(args: &RecordSetArgs, connector: &Connector, replace: bool) -> anyhow::Result<CommandOutcome> {
     let split = |text: &'_ String| {
-        let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} has no value; write NAME=VALUE"))?;
+        let (name, value) =
+            text.split_once('=').ok_or_else(|| format!("invalid attribute {text:?}; expected NAME=VALUE"))?;
         Ok((name.to_owned(), value.to_owned()))
     };
     let attributes = args.attributes.iter().map(split).collect::<Result<Vec<_>, _>>().map_err(UsageError)?;

@@ -24,8 +24,8 @@ pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
     let max = Duration::from_millis(u64::from(BUDGET_MS_MAX));
     match humantime::parse_duration(text) {
         Ok(time) if (Duration::from_millis(1)..=max).contains(&time) => Ok(time),
-        Ok(_) => Err(format!("use 1ms to {}s", max.as_secs())),
-        Err(error) => Err(format!("{error}; write a time such as 500ms or 2s")),
+        Ok(_) => Err(format!("expected a timeout from 1ms to {}s", max.as_secs())),
+        Err(error) => Err(format!("{error}; expected a duration such as 500ms or 2s")),
     }
 }
 

@@ -9,7 +9,7 @@ use quorate_client::{
     Cell, CellSelection, CellsPage, Client, Column, ColumnFamily, Cursor, KeysCursor, Row, Timestamp, WriteResult,
 };
 use quorate_model::json;
-use quorate_protocol::types::TableName;
+use quorate_protocol::types::{TableName, plural};
 use serde_json::json;
 
 use super::address::{DEFAULT_TABLE, parse_table_name};
@@ -28,31 +28,33 @@ const SCAN_CONCURRENCY: usize = 16;
 /// created by the first write to it. Cells are written one at a time; use `quorate record` for fields that must change
 /// atomically.
 #[derive(Debug, Args)]
-pub(crate) struct CellsArgs {
+pub(crate) struct RowArgs {
     #[command(subcommand)]
-    command: CellsCommand,
+    command: RowCommand,
 }
 
+/// The subcommands of `quorate row`.
 #[derive(Debug, Subcommand)]
-enum CellsCommand {
+enum RowCommand {
     /// Write cells of a row.
-    Put(CellsPutArgs),
+    Put(RowPutArgs),
     /// Print cells of a row.
     ///
     /// Each line has the column, timestamp and value, separated by tabs and sorted by family and column. The exit code
     /// is 4 if no cell matches.
-    Get(CellsGetArgs),
+    Get(RowGetArgs),
     /// Print cells of all rows with a key prefix.
     ///
     /// Each line has the key, column, timestamp and value. Rows are printed in hash order, which is stable. All keys of
     /// the table are scanned.
-    Scan(CellsScanArgs),
+    Scan(RowScanArgs),
     /// Delete cells of a row with all their versions.
-    Delete(CellsDeleteArgs),
+    Delete(RowDeleteArgs),
 }
 
+/// The arguments that identify a row: key and table.
 #[derive(Debug, Args)]
-struct RowArgs {
+struct RowKeyArgs {
     /// Key of the row, 1 to 1024 bytes.
     #[arg(value_name = "ROW", allow_hyphen_values = true)]
     key: String,
@@ -61,10 +63,11 @@ struct RowArgs {
     table: TableName,
 }
 
+/// The arguments of `quorate row put`.
 #[derive(Debug, Args)]
-struct CellsPutArgs {
+struct RowPutArgs {
     #[command(flatten)]
-    row: RowArgs,
+    row: RowKeyArgs,
     /// Cells to write.
     #[arg(value_name = "FAMILY:COLUMN=VALUE", required = true)]
     cells: Vec<String>,
@@ -78,12 +81,13 @@ struct CellsPutArgs {
     #[arg(long, value_name = "TIME")]
     time: Option<Timestamp>,
     /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
-    #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
+    #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     w: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
 }
 
+/// The arguments that select the columns and versions to read from a row.
 #[derive(Debug, Args)]
 struct CellSelectionArgs {
     /// Family or column to read. Default: all.
@@ -97,7 +101,7 @@ struct CellSelectionArgs {
     versions: u16,
     /// Print each cell's expiry time, or "never", before its value. JSON output does not need this flag.
     #[arg(long)]
-    ends: bool,
+    print_expiry: bool,
     /// Read quorum (R), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
@@ -105,10 +109,11 @@ struct CellSelectionArgs {
     request: RequestArgs,
 }
 
+/// The arguments of `quorate row get`.
 #[derive(Debug, Args)]
-struct CellsGetArgs {
+struct RowGetArgs {
     #[command(flatten)]
-    row: RowArgs,
+    row: RowKeyArgs,
     #[command(flatten)]
     select: CellSelectionArgs,
     /// Maximum number of columns.
@@ -119,8 +124,9 @@ struct CellsGetArgs {
     after: Option<Cursor>,
 }
 
+/// The arguments of `quorate row scan`.
 #[derive(Debug, Args)]
-struct CellsScanArgs {
+struct RowScanArgs {
     /// Prefix of the row keys, or '' for all rows.
     #[arg(value_name = "PREFIX", allow_hyphen_values = true)]
     key: String,
@@ -137,10 +143,11 @@ struct CellsScanArgs {
     after: Option<KeysCursor>,
 }
 
+/// The arguments of `quorate row delete`.
 #[derive(Debug, Args)]
-struct CellsDeleteArgs {
+struct RowDeleteArgs {
     #[command(flatten)]
-    row: RowArgs,
+    row: RowKeyArgs,
     /// Family or column to delete.
     #[arg(value_name = "FAMILY[:COLUMN]", required_unless_present = "all")]
     columns: Option<String>,
@@ -153,16 +160,16 @@ struct CellsDeleteArgs {
 ///
 /// # Errors
 /// Fails if a row key or cell is invalid, or a request fails.
-pub(crate) fn run(args: &CellsArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+pub(crate) fn run(args: &RowArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
-        CellsCommand::Put(args) => put(args, connector),
-        CellsCommand::Get(args) => get(args, connector),
-        CellsCommand::Scan(args) => scan(args, connector),
-        CellsCommand::Delete(args) => delete(args, connector),
+        RowCommand::Put(args) => put(args, connector),
+        RowCommand::Get(args) => get(args, connector),
+        RowCommand::Scan(args) => scan(args, connector),
+        RowCommand::Delete(args) => delete(args, connector),
     }
 }
 
-impl RowArgs {
+impl RowKeyArgs {
     fn to_row(&self, client: &Client) -> Result<Row, UsageError> {
         let row = client.row(self.table.as_bytes().clone(), self.key.clone().into());
         row.map_err(|error| UsageError(error.to_string()))
@@ -194,12 +201,12 @@ fn parse_selection(columns: Option<&str>, is_prefix: bool) -> CellSelection {
     }
 }
 
-fn put(args: &CellsPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn put(args: &RowPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let mut cells = Vec::with_capacity(args.cells.len());
     for text in &args.cells {
         let parts = text.split_once('=').and_then(|(name, value)| Some((name.split_once(':')?, value)));
         let Some(((family, column), value)) = parts else {
-            return Err(UsageError(format!("{text:?} is no cell; write FAMILY:COLUMN=VALUE")).into());
+            return Err(UsageError(format!("invalid cell {text:?}; expected FAMILY:COLUMN=VALUE")).into());
         };
         // Validate the family before sending any request.
         ColumnFamily::new(family, args.versions.unwrap_or(1)).map_err(|error| UsageError(error.to_string()))?;
@@ -233,7 +240,7 @@ fn put(args: &CellsPutArgs, connector: &Connector) -> anyhow::Result<CommandOutc
     Ok(CommandOutcome::Success)
 }
 
-fn get(args: &CellsGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn get(args: &RowGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let page = connector.with_client(args.select.request.timeout, async |client| {
         args.select.read(&args.row.to_row(client)?, args.limit, args.after.as_ref()).await
     });
@@ -242,15 +249,15 @@ fn get(args: &CellsGetArgs, connector: &Connector) -> anyhow::Result<CommandOutc
     if args.select.request.json {
         output::print_json(&json!({ "cells": cells.iter().map(Cell::to_json).collect::<Vec<_>>(), "next": next }))?;
     } else {
-        print_cells(cells.iter().map(|cell| (None, cell)), args.select.ends)?;
+        print_cells(cells.iter().map(|cell| (None, cell)), args.select.print_expiry)?;
         if let Some(next) = next {
-            output::print_stderr(&format!("there is more: --after {next}"));
+            output::print_stderr(&format!("more results: continue with --after {next}"));
         }
     }
     Ok(if cells.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }
 
-fn scan(args: &CellsScanArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn scan(args: &RowScanArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
     let result = connector.with_client(args.select.request.timeout, async |client| {
         let page = client.keys_with_prefix(&args.table, args.key.as_bytes(), args.after.as_ref(), limit).await?;
@@ -278,20 +285,20 @@ fn scan(args: &CellsScanArgs, connector: &Connector) -> anyhow::Result<CommandOu
         }
     } else {
         let cells = rows.iter().flat_map(|(key, cells)| cells.iter().map(move |cell| (Some(key), cell)));
-        print_cells(cells, args.select.ends)?;
+        print_cells(cells, args.select.print_expiry)?;
     }
     if let Some(next) = next {
-        output::print_stderr(&format!("there is more: --after {next}"));
+        output::print_stderr(&format!("more results: continue with --after {next}"));
     }
     Ok(if rows.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }
 
-fn delete(args: &CellsDeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn delete(args: &RowDeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let deleted = connector.with_client(None, async |client| {
         Ok(args.row.to_row(client)?.delete(&parse_selection(args.columns.as_deref(), false)).await?)
     });
     let deleted = deleted?;
-    output::print(format!("deleted {deleted} cell{}\n", if deleted == 1 { "" } else { "s" }).as_bytes())?;
+    output::print(format!("deleted {}\n", plural(deleted, "cell")).as_bytes())?;
     Ok(CommandOutcome::Success)
 }
 

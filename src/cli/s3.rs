@@ -20,6 +20,7 @@ pub(crate) struct S3Args {
     command: S3Command,
 }
 
+/// The subcommands of `quorate s3`.
 #[derive(Debug, Subcommand)]
 enum S3Command {
     /// Create, list and revoke access keys.
@@ -28,12 +29,14 @@ enum S3Command {
     Key(S3KeyArgs),
 }
 
+/// The arguments of `quorate s3 key`.
 #[derive(Debug, Args)]
 struct S3KeyArgs {
     #[command(subcommand)]
     command: S3KeyCommand,
 }
 
+/// The subcommands of `quorate s3 key`.
 #[derive(Debug, Subcommand)]
 enum S3KeyCommand {
     /// Create an access key and print its secret, which cannot be shown again.
@@ -44,6 +47,7 @@ enum S3KeyCommand {
     Revoke(S3KeyRevokeArgs),
 }
 
+/// The arguments of `quorate s3 key add`.
 #[derive(Debug, Args)]
 struct S3KeyAddArgs {
     /// Name of the access key, such as its user or application.
@@ -60,6 +64,7 @@ struct S3KeyAddArgs {
     json: bool,
 }
 
+/// The arguments of `quorate s3 key list`.
 #[derive(Debug, Args)]
 struct S3KeyListArgs {
     /// Print one JSON line per access key.
@@ -67,6 +72,7 @@ struct S3KeyListArgs {
     json: bool,
 }
 
+/// The arguments of `quorate s3 key revoke`.
 #[derive(Debug, Args)]
 struct S3KeyRevokeArgs {
     /// Name or ID of the access key.
@@ -92,7 +98,11 @@ pub(crate) fn run(args: &S3Args, connector: &Connector) -> anyhow::Result<Comman
 
 async fn add(client: &Client, args: &S3KeyAddArgs) -> anyhow::Result<CommandOutcome> {
     if args.name.is_empty() || args.name.len() > NAME_BYTES_MAX || args.name.chars().any(char::is_control) {
-        return Err(UsageError(format!("{:?}: use 1 to {NAME_BYTES_MAX} letters", args.name)).into());
+        return Err(UsageError(format!(
+            "invalid access key name {:?}; use 1 to {NAME_BYTES_MAX} bytes without control characters",
+            args.name
+        ))
+        .into());
     }
     if let Some(bucket) = &args.bucket {
         BucketName::new(bucket).map_err(|error| UsageError(error.to_string()))?;
@@ -100,7 +110,7 @@ async fn add(client: &Client, args: &S3KeyAddArgs) -> anyhow::Result<CommandOutc
     let existing = sync_keys(client, &AccessKeys::default()).await?;
     if existing.iter().any(|(_, key)| key.name == args.name) {
         return Err(
-            UsageError(format!("there is a key {:?} already; revoke it, or take another name", args.name)).into()
+            UsageError(format!("access key {:?} already exists; revoke it or choose another name", args.name)).into()
         );
     }
     let (id, key) = generate_key(&args.name, args.bucket.clone(), args.read_only);
@@ -110,7 +120,7 @@ async fn add(client: &Client, args: &S3KeyAddArgs) -> anyhow::Result<CommandOutc
         true => output::print_json(&json!({ "name": args.name, "access_key": id, "secret_key": secret }))?,
         false => output::print(format!("access key  {id}\nsecret key  {secret}\n").as_bytes())?,
     }
-    output::print_stderr("the secret is not shown again");
+    output::print_stderr("save the secret key now; it cannot be shown again");
     Ok(CommandOutcome::Success)
 }
 
@@ -125,8 +135,8 @@ async fn list(client: &Client, args: &S3KeyListArgs) -> anyhow::Result<CommandOu
             return format!("{key}\n");
         }
         let bucket = bucket.as_deref().unwrap_or("all buckets");
-        let access = if *read_only { "reads" } else { "reads and writes" };
-        format!("{id}  {name}  {access} {bucket}  since {created}\n")
+        let access = if *read_only { "read-only" } else { "read-write" };
+        format!("{id}  {name}  {access}  {bucket}  created {created}\n")
     };
     let lines: Vec<String> = keys.iter().map(line).collect();
     output::print(lines.concat().as_bytes())?;
@@ -136,7 +146,7 @@ async fn list(client: &Client, args: &S3KeyListArgs) -> anyhow::Result<CommandOu
 async fn revoke(client: &Client, args: &S3KeyRevokeArgs) -> anyhow::Result<CommandOutcome> {
     let revoked = sync_keys(client, &AccessKeys::default()).await?.revoked(&args.name);
     if revoked.is_empty() {
-        output::print_stderr(&format!("there is no key {:?}", args.name));
+        output::print_stderr(&format!("access key {:?} not found", args.name));
         return Ok(CommandOutcome::NotFound);
     }
     sync_keys(client, &revoked).await?;
@@ -158,7 +168,7 @@ async fn sync_keys(client: &Client, updates: &AccessKeys) -> anyhow::Result<Acce
             Err(error) => {
                 if !updates.is_empty() {
                     output::print_stderr(&format!(
-                        "{} did not hear of it yet ({error}); the others will tell it",
+                        "warning: cannot update {} ({error}); it will receive the change from the other members",
                         member.name
                     ));
                 }

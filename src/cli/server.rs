@@ -31,10 +31,10 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     let LoadedConfig { config, overridden, ignored } = ServerConfig::load(&args.config, std::env::vars_os())?;
     let log = log::init(Some(&config.name), config.log.level.as_str(), config.log.format);
     if !overridden.is_empty() {
-        tracing::info!(variables = overridden.join(", "), "the environment overrides the configuration");
+        tracing::info!(variables = overridden.join(", "), "environment variables override the configuration file");
     }
     if !ignored.is_empty() {
-        tracing::warn!(variables = ignored.join(", "), "these environment variables mean nothing here");
+        tracing::warn!(variables = ignored.join(", "), "ignoring unknown environment variables");
     }
     let (name, listen, http) = (config.name.clone(), config.listen, config.http.listen);
     quorate_storage::set_private_umask();
@@ -44,11 +44,11 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
         NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, commit: crate::COMMIT };
     let ready = |node: &Node| {
         let state =
-            if node.is_member() { "member" } else { "waits for `quorate cluster create` with an admin certificate" };
-        print_line(&format!("{name} ({}) listens on {listen}/udp, http on {http}: {state}", node.id()));
+            if node.is_member() { "member" } else { "waiting for `quorate cluster create` with an admin certificate" };
+        print_line(&format!("{name} ({}) listening on {listen}/udp, http on {http}: {state}", node.id()));
     };
     quorate_server::node::run::run(options, reloads, ready)
-        .with_context(|| format!("node of {}", args.config.display()))?;
+        .with_context(|| format!("cannot run the node configured in {}", args.config.display()))?;
     print_line("stopped");
     Ok(())
 }
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
 fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
-        tracing::debug!("nobody reads standard output");
+        tracing::debug!("failed to write to standard output");
     }
 }
 

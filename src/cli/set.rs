@@ -15,23 +15,25 @@ use super::request::RequestArgs;
 ///
 /// A set holds distinct values under one key, in sorted order. Values that are added concurrently are all kept.
 #[derive(Debug, Args)]
-pub(crate) struct ValuesArgs {
+pub(crate) struct SetArgs {
     #[command(subcommand)]
-    command: ValuesCommand,
+    command: SetCommand,
 }
 
+/// The subcommands of `quorate set`.
 #[derive(Debug, Subcommand)]
-enum ValuesCommand {
+enum SetCommand {
     /// Add a value to a set, if it is not already present.
-    Add(ValuesChangeArgs),
+    Add(SetUpdateArgs),
     /// Remove a value from a set, if it is present.
-    Remove(ValuesChangeArgs),
+    Remove(SetUpdateArgs),
     /// List the values of a set, one per line.
     ///
     /// The exit code is 4 if the set is empty.
-    List(ValuesListArgs),
+    List(SetListArgs),
 }
 
+/// The arguments that identify a set: key and table.
 #[derive(Debug, Args)]
 struct SetKeyArgs {
     /// Key of the set, 1 to 1024 bytes.
@@ -42,8 +44,9 @@ struct SetKeyArgs {
     table: TableName,
 }
 
+/// The arguments of `quorate set add` and `quorate set remove`.
 #[derive(Debug, Args)]
-struct ValuesChangeArgs {
+struct SetUpdateArgs {
     #[command(flatten)]
     key: SetKeyArgs,
     /// Value to add or remove.
@@ -55,8 +58,9 @@ struct ValuesChangeArgs {
     request: RequestArgs,
 }
 
+/// The arguments of `quorate set list`.
 #[derive(Debug, Args)]
-struct ValuesListArgs {
+struct SetListArgs {
     #[command(flatten)]
     key: SetKeyArgs,
     /// Maximum number of values.
@@ -74,11 +78,11 @@ struct ValuesListArgs {
 ///
 /// # Errors
 /// Fails if the key is invalid or a request fails.
-pub(crate) fn run(args: &ValuesArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+pub(crate) fn run(args: &SetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
-        ValuesCommand::Add(args) => change(args, connector, "added", ValueSet::add),
-        ValuesCommand::Remove(args) => change(args, connector, "removed", ValueSet::remove),
-        ValuesCommand::List(args) => list(args, connector),
+        SetCommand::Add(args) => change(args, connector, "added", ValueSet::add),
+        SetCommand::Remove(args) => change(args, connector, "removed", ValueSet::remove),
+        SetCommand::List(args) => list(args, connector),
     }
 }
 
@@ -90,7 +94,7 @@ impl SetKeyArgs {
 }
 
 fn change(
-    args: &ValuesChangeArgs,
+    args: &SetUpdateArgs,
     connector: &Connector,
     verb: &str,
     put: impl for<'a> Fn(&'a ValueSet, String) -> Put<'a>,
@@ -101,14 +105,16 @@ fn change(
         Ok((put.send().await?, client.view().roster))
     });
     let (written, roster) = written?;
-    match args.request.json {
-        true => output::print_json(&output::write_result_json(&written, &roster))?,
-        false => output::print(output::write_result_text(verb, &written, &roster).as_bytes())?,
+    if args.request.json {
+        output::print_json(&output::write_result_json(&written, &roster))?;
+    } else {
+        output::print(output::write_result_text(verb, &written, &roster).as_bytes())?;
+        args.write.report_context(&written.context);
     }
     Ok(CommandOutcome::Success)
 }
 
-fn list(args: &ValuesListArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn list(args: &SetListArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let found = connector.with_client(None, async |client| {
         let values = args.key.to_set(client)?;
         let mut found = Vec::new();
@@ -125,7 +131,7 @@ fn list(args: &ValuesListArgs, connector: &Connector) -> anyhow::Result<CommandO
     let (found, more) = found?;
     output::print_lines(found.iter().map(|(value, _)| value), args.json.then_some("value"))?;
     if let Some((_, last)) = found.last().filter(|_| more) {
-        output::print_stderr(&format!("there is more: --after {last}"));
+        output::print_stderr(&format!("more results: continue with --after {last}"));
     }
     Ok(if found.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }

@@ -7,6 +7,7 @@ use clap::Args;
 use quorate_client::{AdminClient, ClientError, ClientOptions};
 use quorate_http::{NodeCondition, PurgeCondition};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::plural;
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
@@ -55,8 +56,8 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
     } else {
         output::print(to_text(view.as_ref(), &rows, output::terminal_width(), Colors::for_stdout()).as_bytes())?;
     }
-    let answered = rows.iter().any(|row| row.status.is_ok());
-    Ok(if answered { CommandOutcome::Success } else { CommandOutcome::Failed })
+    let responding = rows.iter().any(|row| row.status.is_ok());
+    Ok(if responding { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
 /// Queries the nodes in the profile, and then the remaining members of the roster that one of them returned.
@@ -120,7 +121,7 @@ const COLUMNS: [TableColumn; 13] = [
     TableColumn::number("PARTITIONS", 3),
     TableColumn::number("STORED", 1),
     TableColumn::number("HINTS", 2),
-    TableColumn::number("IN SYNC", 1),
+    TableColumn::number("REPAIR AGE", 1),
     TableColumn::number("UPTIME", 6),
     TableColumn::number("PEERS", 5),
     TableColumn::text("VERSION", 7),
@@ -142,7 +143,7 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
     let (table, omitted) = table.render(width, colors);
     lines.extend(table);
     if !omitted.is_empty() {
-        let text = format!("a wider terminal shows {}; --json has all", omitted.join(", ").to_lowercase());
+        let text = format!("hidden columns: {}; widen the terminal or use --json", omitted.join(", ").to_lowercase());
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(TextStyle::Dim, line)));
     }
     for (style, text) in horizon_line(members).into_iter().chain(problems(view, members)) {
@@ -158,7 +159,7 @@ fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>
     let parts = [
         format!("cluster {}", view.cluster),
         format!("layout {}", view.layout),
-        format!("{partitions} partitions, {replicas} replicas, r={r} w={w}"),
+        format!("{}, {}, r={r} w={w}", plural(partitions, "partition"), plural(replicas, "replica")),
     ];
     let mut lines: Vec<String> = Vec::new();
     for part in parts {
@@ -170,13 +171,13 @@ fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>
         }
     }
     let count = members.iter().filter(|member| is_member(member, Some(view))).count();
-    let answered = members.iter().filter(|member| member.status.is_ok()).count();
-    let style = match count - answered {
+    let responding = members.iter().filter(|member| member.status.is_ok()).count();
+    let style = match count - responding {
         0 => TextStyle::Good,
-        _ if answered == 0 => TextStyle::Bad,
+        _ if responding == 0 => TextStyle::Bad,
         _ => TextStyle::Warn,
     };
-    lines.push(colors.paint(style, &format!("{answered} of {count} nodes answer")));
+    lines.push(colors.paint(style, &format!("{responding} of {} responding", plural(count, "node"))));
     lines
 }
 
@@ -195,7 +196,7 @@ fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
         member.status_cell(|status| TableCell::new(format!("{}/{}", status.partitions, status.partitions_total))),
         member.status_cell(|status| TableCell::new(units::bytes(status.stored_bytes))),
         member.status_cell(member_status::hints_cell),
-        member.status_cell(member_status::sync_age_cell),
+        member.status_cell(member_status::repair_age_cell),
         member.status_cell(|status| TableCell::new(units::age(Duration::from_secs(status.uptime_s)))),
         member.status_cell(member_status::peers_cell),
         member.status_cell(|status| TableCell::new(status.version.clone())),
@@ -216,7 +217,7 @@ fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let cause = match &purge.slowest_clock {
         _ if !blockers.is_empty() => format!("; held back because {}", blockers.join(", ")),
         _ if purge.epochs_to_go > 1 => {
-            format!("; advances after {} epochs without a restart, repair or ring change", purge.epochs_to_go)
+            format!("; advances after {} epochs without a restart, repair or layout change", purge.epochs_to_go)
         }
         Some(node) if is_late => format!("; catching up, unless the clock of {node} is behind"),
         _ => String::new(),
@@ -231,13 +232,13 @@ fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyl
     for member in members {
         match &member.status {
             Err(_) if !is_member(member, view) => {
-                let text = format!("the profile names {}, where no member is any more", member.address);
+                let text = format!("the profile lists {}, which is no longer a member", member.address);
                 messages.push((TextStyle::Dim, text));
             }
             Ok(status) => add_node_problems(status, member.address, &mut messages),
             Err(reason) => {
                 let (name, address) = (member.label(), member.address);
-                messages.push((TextStyle::Bad, format!("{name} ({address}) does not answer: {reason}")));
+                messages.push((TextStyle::Bad, format!("{name} ({address}) is not responding: {reason}")));
             }
         }
     }
@@ -247,19 +248,18 @@ fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyl
 fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Vec<(TextStyle, String)>) {
     let name = &status.name;
     for peer in status.peers.iter().filter(|peer| !peer.connected) {
-        let reason = peer.error.as_deref().unwrap_or("no reason is known yet");
-        messages.push((TextStyle::Bad, format!("{name} does not reach {} ({}): {reason}", peer.name, peer.address)));
+        let reason = peer.error.as_deref().unwrap_or("reason unknown");
+        messages.push((TextStyle::Bad, format!("{name} cannot reach {} ({}): {reason}", peer.name, peer.address)));
     }
     // The failure detector can consider a peer suspect or unreachable while its connection is still open.
     for peer in status.peers.iter().filter(|peer| peer.connected && !matches!(&*peer.liveness, "" | "alive")) {
-        let text = format!("{name} believes that {} ({}) is {}", peer.name, peer.address, peer.liveness);
+        let text = format!("{name} reports {} ({}) as {}", peer.name, peer.address, peer.liveness);
         messages.push((TextStyle::Bad, text));
     }
-    if !matches!(&*status.disk_level, "" | "plenty") {
+    if !matches!(&*status.disk_level, "" | "normal") {
         let (free, reserve) = (units::bytes(status.disk_free), units::bytes(status.disk_reserve));
-        let text = format!(
-            "the disk of {name} is nearly full: {free} are free, {reserve} are its reserve; it takes no new values"
-        );
+        let text =
+            format!("the disk of {name} is nearly full ({free} free, {reserve} reserved); the node rejects new values");
         messages.push((TextStyle::Bad, text));
     }
     if status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
@@ -271,17 +271,17 @@ fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Ve
     }
     if status.unverified {
         let text = format!(
-            "{name} may lack acknowledged writes: its answers do not count toward R until exchanges with all other \
-             owners are done"
+            "{name} may be missing acknowledged writes: it does not count toward read quorums until anti-entropy \
+             with all other owners has completed"
         );
         messages.push((TextStyle::Warn, text));
     }
-    let error = Duration::from_millis(status.clock_error_ms.unsigned_abs());
+    let error = Duration::from_millis(status.clock_skew_ms.unsigned_abs());
     if error > HLC_AHEAD_MAX {
-        let direction = if status.clock_error_ms > 0 { "ahead of" } else { "behind" };
+        let direction = if status.clock_skew_ms > 0 { "ahead of" } else { "behind" };
         let text = format!(
-            "the clock of {name} is {} {direction} those of most members: correct it; until then other owners \
-             coordinate the writes of last-writer-wins tables and requests with a TTL",
+            "the clock of {name} is {} {direction} most members; until it is corrected, other owners coordinate \
+             writes to last-writer-wins tables and requests with a TTL",
             units::age(error)
         );
         messages.push((TextStyle::Bad, text));
@@ -292,7 +292,7 @@ fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Ve
             .push((TextStyle::Bad, format!("{name} disagrees with {} ({}): {difference}", peer.name, peer.address)));
     }
     if status.cluster.is_none() {
-        let text = format!("{name} waits for a cluster: quorate cluster create {name}={address} ..");
+        let text = format!("{name} is waiting to join a cluster: quorate cluster create {name}={address} ...");
         messages.push((TextStyle::Good, text));
     }
 }
@@ -323,7 +323,7 @@ fn to_json(view: Option<&ViewReply>, rows: &[MemberStatus]) -> Json {
             "zone": row.zone,
             "reachable": row.status.is_ok(),
             "state": row.state(rows).text,
-            "standing": row.liveness(rows).map(MemberLiveness::as_str),
+            "liveness": row.liveness(rows).map(MemberLiveness::as_str),
         });
         let details = match &row.status {
             Ok(status) => status_json(status),
@@ -353,7 +353,7 @@ fn status_json(status: &NodeStatus) -> Json {
             "address": peer.address.to_string(),
             "connected": peer.connected,
             "error": peer.error,
-            "standing": peer.liveness,
+            "liveness": peer.liveness,
         })
     };
     let mut json = json!(NodeCondition::from(status.clone()));
@@ -398,7 +398,7 @@ mod tests {
         };
         vec![
             MemberStatus { zone: "a".to_owned(), ..member(1, Ok(own("n1", 0))) },
-            member(2, Ok(NodeStatus { in_sync_ms: None, never_in_sync: 3, ..own("n2", 12) })),
+            member(2, Ok(NodeStatus { repair_age_ms: None, unrepaired_partitions: 3, ..own("n2", 12) })),
             member(3, Err("timed out".to_owned())),
         ]
     }
@@ -407,19 +407,18 @@ mod tests {
     fn table_shows_state_size_and_repair_age_of_every_node() {
         let text = to_text(Some(&view()), &members(), None, Colors::NONE);
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines[1], "2 of 3 nodes answer");
+        assert_eq!(lines[1], "2 of 3 nodes responding");
         let columns = |line: &str| {
             line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).map(str::to_owned).collect::<Vec<_>>()
         };
         let headers = COLUMNS.map(|column| column.header.to_owned()).to_vec();
         assert_eq!(columns(lines[3]), headers, "{text}");
-        let row =
-            ["n1", "a", "alive", "64/64", "1.2 GiB", "0", "6s ago", "2h", "0/1", "0.1.0", "sync", "1", "127.0.0.1:1"];
+        let row = ["n1", "a", "alive", "64/64", "1.2 GiB", "0", "6s", "2h", "0/1", "0.1.0", "sync", "1", "127.0.0.1:1"];
         assert_eq!(columns(lines[4]), row, "{text}");
-        assert!(lines[5].contains("12 (4.7 KiB)") && lines[5].contains("3 never"), "{text}");
+        assert!(lines[5].contains("12 (4.7 KiB)") && lines[5].contains("3 unrepaired"), "{text}");
         assert_eq!(columns(lines[6])[2], "unreachable");
-        assert!(text.contains("\nn1 does not reach n3 (127.0.0.1:1): no reason is known yet\n"), "{text}");
-        assert!(text.ends_with("\nn3 (127.0.0.1:1) does not answer: timed out\n"), "{text}");
+        assert!(text.contains("\nn1 cannot reach n3 (127.0.0.1:1): reason unknown\n"), "{text}");
+        assert!(text.ends_with("\nn3 (127.0.0.1:1) is not responding: timed out\n"), "{text}");
     }
 
     #[test]
@@ -432,22 +431,19 @@ mod tests {
                 assert!(!has_spaces || line.chars().count() <= width, "{width}: {line:?}\n{text}");
             }
             assert!(text.contains("NODE") && text.contains("STATE") && text.contains("unreachable"), "{width}\n{text}");
-            let has_notice = text.contains("a wider terminal shows") && text.contains("address");
+            let has_notice = text.contains("hidden columns") && text.contains("address");
             assert_eq!(has_notice, width < 130, "{width}\n{text}");
         }
     }
 
     #[test]
     fn clock_skew_warning_names_the_node() {
-        let hours = |name: &str, hours: i64| NodeStatus {
-            name: name.to_owned(),
-            clock_error_ms: hours * 3_600_000,
-            ..status()
-        };
+        let hours =
+            |name: &str, hours: i64| NodeStatus { name: name.to_owned(), clock_skew_ms: hours * 3_600_000, ..status() };
         let members = [member(1, Ok(hours("n1", 0))), member(2, Ok(hours("n2", -48))), member(3, Ok(hours("n3", 3)))];
         let text = to_text(None, &members, None, Colors::NONE);
-        assert!(text.contains("\nthe clock of n2 is 2d behind those of most members: correct it"), "{text}");
-        assert!(text.contains("\nthe clock of n3 is 3h ahead of those of most members"), "{text}");
+        assert!(text.contains("\nthe clock of n2 is 2d behind most members; until it is corrected"), "{text}");
+        assert!(text.contains("\nthe clock of n3 is 3h ahead of most members"), "{text}");
         assert!(!text.contains("the clock of n1"), "{text}");
     }
 
@@ -480,10 +476,13 @@ mod tests {
         let json = to_json(Some(&view()), &members());
         let nodes = json["nodes"].as_array().unwrap();
         assert_eq!((&nodes[0]["state"], &nodes[0]["reachable"]), (&json!("alive"), &json!(true)));
-        assert_eq!((&nodes[2]["state"], &nodes[2]["standing"]), (&json!("unreachable"), &json!("unreachable")));
+        assert_eq!((&nodes[2]["state"], &nodes[2]["liveness"]), (&json!("unreachable"), &json!("unreachable")));
         assert_eq!((&nodes[1]["hints"], &nodes[1]["hint_bytes"]), (&json!(12), &json!(4800)));
-        assert_eq!((&nodes[0]["in_sync_age_ms"], &nodes[1]["in_sync_age_ms"]), (&json!(6000), &Json::Null));
-        assert_eq!((&nodes[1]["never_in_sync"], &nodes[0]["stored_bytes"]), (&json!(3), &json!(1_288_490_189_u64)));
+        assert_eq!((&nodes[0]["repair_age_ms"], &nodes[1]["repair_age_ms"]), (&json!(6000), &Json::Null));
+        assert_eq!(
+            (&nodes[1]["unrepaired_partitions"], &nodes[0]["stored_bytes"]),
+            (&json!(3), &json!(1_288_490_189_u64))
+        );
         assert_eq!(nodes[2]["error"], "timed out");
     }
 }

@@ -15,7 +15,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use quorate_client::{Client, ClientOptions, TableAdmin, TableChangeResult, TableSize};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
-use quorate_protocol::types::{ConflictPolicy, TableName};
+use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 use serde_json::json;
 
 use super::address::parse_table_name;
@@ -37,6 +37,7 @@ pub(crate) struct TableArgs {
     command: TableCommand,
 }
 
+/// The subcommands of `quorate table`.
 #[derive(Debug, Subcommand)]
 enum TableCommand {
     Create(TableCreateArgs),
@@ -131,7 +132,8 @@ impl FromStr for TtlArg {
             return Ok(Self(None));
         }
         let time = humantime::parse_duration(text);
-        time.map(|time| Self(Some(time))).map_err(|error| format!("{error}; write it as in 12h, 30d or never"))
+        time.map(|time| Self(Some(time)))
+            .map_err(|error| format!("{error}; expected a duration such as 12h or 30d, or never"))
     }
 }
 
@@ -181,7 +183,7 @@ impl TableCommand {
 pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (action, member) = args.command.split();
     if matches!(&action, TableAction::Set(_, requested, _) if requested.is_empty()) {
-        return Err(UsageError("name what is to change: --conflicts, --ttl or --versions".to_owned()).into());
+        return Err(UsageError("no setting to change; pass --conflicts, --ttl or --versions".to_owned()).into());
     }
     let (nodes, credentials, timeout) = member.resolve(connector)?;
     let mut options = ClientOptions::new(nodes, credentials);
@@ -208,7 +210,7 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
         // The command may be a retry after a lost reply.
         Some(existing) if existing == settings => {}
         Some(existing) => bail!(
-            "the table {} is there, with {}; nothing was changed: `quorate table set` changes it",
+            "table {} already exists ({}); nothing was changed; use `quorate table set` to change it",
             name.as_str(),
             describe_settings(&existing)
         ),
@@ -223,12 +225,12 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
 
 /// Fails if the table has siblings, which the last-writer-wins policy would hide.
 pub(super) async fn ensure_no_siblings(tables: &TableAdmin, name: &TableName) -> anyhow::Result<()> {
-    let size = tables.measure(name).await.context("its values could not be counted; nothing was changed")?;
+    let size = tables.measure(name).await.context("cannot count the values of the table; nothing was changed")?;
     if !size.with_siblings.is_empty() {
         bail!(
-            "{} items of the table {} have several values, of which lww keeps the latest; nothing was changed: \
-             `quorate table create` without --conflicts, then `quorate table set`, which asks",
-            size.with_siblings.len(),
+            "lww would discard the siblings of {} in table {}; nothing was changed; run `quorate table \
+             create` without --conflicts, then `quorate table set --conflicts lww`",
+            plural(size.with_siblings.len(), "item"),
             name.as_str()
         );
     }
@@ -245,17 +247,19 @@ async fn set(
     let all = tables.all().await?;
     let current = all.entry(name.as_str());
     let Some(before) = current.and_then(|entry| entry.settings) else {
-        bail!("the table {} has no settings; nothing was changed: `quorate table create` gives it some", name.as_str());
+        bail!("table {} has no settings; nothing was changed; use `quorate table create` first", name.as_str());
     };
     let settings = requested.apply_to(before);
     let mut siblings = Vec::new();
     if (before.conflicts, settings.conflicts) == (ConflictPolicy::Siblings, ConflictPolicy::LastWriterWins) {
         let TableSize { items, values, with_siblings } =
-            tables.measure(name).await.context("its values could not be counted; nothing was changed")?;
+            tables.measure(name).await.context("cannot count the values of the table; nothing was changed")?;
         let prompt = format!(
-            "{} has {items} items with {values} values; of each the latest stays, and {} values are dropped",
+            "table {} has {} with {}; switching to lww discards {}",
             name.as_str(),
-            values.saturating_sub(items)
+            plural(items, "item"),
+            plural(values, "value"),
+            plural(values.saturating_sub(items), "older value")
         );
         if !with_siblings.is_empty() && !confirm(&prompt, yes)? {
             output::print_stderr("nothing was changed");
@@ -267,34 +271,34 @@ async fn set(
     if !siblings.is_empty() {
         let count = siblings.len();
         tables.keep_latest(siblings).await.context(
-            "the table shows the latest value of each item now, but some of the others are still there until their \
-             item is written again: should the table keep siblings again, it would show them",
+            "the table now uses lww, but discarding some older siblings failed; they stay hidden until their item \
+             is rewritten, and would reappear if the table is switched back to siblings",
         )?;
-        output::print_stderr(&format!("siblings of {count} items are dropped"));
+        output::print_stderr(&format!("discarded the older siblings of {}", plural(count, "item")));
     }
     print_change(name, &settings, &changed)
 }
 
 async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Result<CommandOutcome> {
     if name.is_model_table() {
-        bail!("{} belongs to the buckets of objects; nothing was changed: use `quorate object rm`", name.as_str());
+        bail!("cannot drop {}: it is an internal table of the object store; use `quorate object rm`", name.as_str());
     }
     let tables = client.tables();
-    let TableSize { items, .. } = tables.measure(name).await.context("its items could not be counted")?;
+    let TableSize { items, .. } = tables.measure(name).await.context("cannot count the items of the table")?;
     let all = tables.all().await?;
     let current = all.entry(name.as_str());
     let has_settings = current.is_some_and(|entry| entry.settings.is_some());
     if items == 0 && !has_settings {
-        output::print(format!("there is no table {}: no items, and no settings\n", name.as_str()).as_bytes())?;
+        output::print(format!("table {} has no items or settings; nothing to drop\n", name.as_str()).as_bytes())?;
         return Ok(CommandOutcome::Success);
     }
-    let prompt = format!("{} has {items} items, and all of them are deleted", name.as_str());
+    let prompt = format!("dropping table {} deletes {}", name.as_str(), plural(items, "item"));
     if items > 0 && !confirm(&prompt, yes)? {
         output::print_stderr("nothing was changed");
         return Ok(CommandOutcome::Failed);
     }
     let deleted = delete_all(&tables, name).await?;
-    let mut text = format!("{deleted} items are deleted; the name {} can be used again\n", name.as_str());
+    let mut text = format!("dropped table {} ({} deleted)\n", name.as_str(), plural(deleted, "item"));
     if has_settings {
         let changed = tables.change(name, current, None).await?;
         text.push_str(&unreached_note(&changed));
@@ -306,7 +310,9 @@ async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Res
 async fn delete_all(tables: &TableAdmin, name: &TableName) -> anyhow::Result<u64> {
     let mut deleted = 0;
     let result = tables.delete_all(name, &mut deleted).await;
-    result.with_context(|| format!("{deleted} items are deleted, not all: run the same command again"))?;
+    result.with_context(|| {
+        format!("failed to drop the table after deleting {}; run the command again", plural(deleted, "item"))
+    })?;
     Ok(deleted)
 }
 
@@ -331,7 +337,7 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     });
     let rows: Vec<_> = rows.collect();
     if rows.is_empty() {
-        output::print_stderr("no table has settings: all keep siblings, and everything for ever");
+        output::print_stderr("no table has settings; by default, tables keep siblings and have no TTL");
         return Ok(CommandOutcome::Success);
     }
     let (lines, _) = TextTable::new(&columns, rows).render(output::terminal_width(), Colors::for_stdout());
@@ -368,21 +374,21 @@ fn print_change(
 pub(super) fn unreached_note(changed: &TableChangeResult) -> String {
     match changed.lagging.as_slice() {
         [] => String::new(),
-        names => format!("{} does not answer, and hears of it when it does\n", names.join(" and ")),
+        names => format!("{} did not respond and will receive the change when reachable\n", names.join(" and ")),
     }
 }
 
 /// Formats table settings, as in `conflicts lww, ttl 12h, versions 5`.
 pub(super) fn describe_settings(settings: &TableSettings) -> String {
     let mut text = match settings.conflicts {
-        ConflictPolicy::Siblings => "it keeps siblings".to_owned(),
-        ConflictPolicy::LastWriterWins => "the last write wins".to_owned(),
+        ConflictPolicy::Siblings => "conflicts siblings".to_owned(),
+        ConflictPolicy::LastWriterWins => "conflicts lww".to_owned(),
     };
     if let Some(ttl) = settings.ttl() {
-        write!(text, ", values live for {}", humantime::format_duration(ttl)).expect("text is written to memory");
+        write!(text, ", ttl {}", humantime::format_duration(ttl)).expect("writing to a String cannot fail");
     }
     if let Some(versions) = settings.versions {
-        write!(text, ", {versions} versions of a cell").expect("text is written to memory");
+        write!(text, ", versions {versions}").expect("writing to a String cannot fail");
     }
     text
 }
@@ -402,7 +408,7 @@ mod tests {
         assert_eq!(requested(None, Some(7)).apply_to(existing), TableSettings { versions: Some(7), ..existing });
         assert_eq!(requested(Some("never"), None).apply_to(existing), TableSettings { ttl_ms: None, ..existing });
         assert_eq!(requested(Some("2h"), None).apply_to(existing).ttl(), Some(Duration::from_secs(7_200)));
-        assert!("soon".parse::<TtlArg>().unwrap_err().contains("30d or never"));
-        assert_eq!(describe_settings(&existing), "the last write wins, values live for 5ms, 3 versions of a cell");
+        assert!("soon".parse::<TtlArg>().unwrap_err().contains("30d, or never"));
+        assert_eq!(describe_settings(&existing), "conflicts lww, ttl 5ms, versions 3");
     }
 }

@@ -51,7 +51,7 @@ fn every_subcommand_has_examples_and_every_example_parses() {
         assert!(help.contains(&example), "`quorate {path} --help` has no example; add one to cli/examples.rs:\n{help}");
     }
     for (path, examples) in examples::EXAMPLES {
-        assert!(commands.iter().any(|(leaf, _)| leaf == path), "examples.rs has `{path}`, which is no subcommand");
+        assert!(commands.iter().any(|(leaf, _)| leaf == path), "examples.rs lists unknown subcommand `{path}`");
         for (line, description) in *examples {
             assert!(line.starts_with(&format!("quorate {path}")) && !description.is_empty(), "{line}");
             command().try_get_matches_from(shell_words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
@@ -74,8 +74,11 @@ fn typical_command_lines_parse() {
         "get k -r 2 --profile p.toml",
         "--profile p.toml get k --json",
         "delete k --context AQE",
-        "put k v --beside -w 3",
+        "put k v --sibling -w 3",
         "range k --from a --until b --reverse --limit 1000 --after AWE",
+        "delete k --print-context",
+        "set add k v --print-context",
+        "row get k --print-expiry",
         "status --json",
         "top --once --interval 2s --json",
         "key inspect k --table carts --sort 2024 --node n1 --json --timeout 500ms",
@@ -99,14 +102,15 @@ fn typical_command_lines_parse() {
 fn invalid_arguments_are_rejected_with_a_remedy() {
     for (line, words) in [
         ("put k", "VALUE"),
+        ("delete k --all --print-context", "cannot be used with"),
         ("get k -r 0", "1..=7"),
         ("put k v -w 9", "1..=7"),
         ("get k --timeout 2h", "1ms to 60s"),
         ("get k --timeout soon", "500ms"),
         ("put k v --context %%", "base64url"),
-        ("put k v --context AQE --beside", "cannot be used with"),
+        ("put k v --context AQE --sibling", "cannot be used with"),
         ("range k --limit 1001", "1..=1000"),
-        ("range k --after %", "the cursor is none"),
+        ("range k --after %", "invalid cursor"),
         ("range k --prefix a --from b", "cannot be used with"),
         ("put k v --write-id 12", "32 hexadecimal digits"),
         ("cluster create", "NAME=ADDR"),
@@ -122,11 +126,11 @@ fn invalid_arguments_are_rejected_with_a_remedy() {
         ("key look k", "look"),
         ("import f.jsonl --existing drop", "replace"),
         ("import f.jsonl --table Up", "a-z 0-9"),
-        ("bench run --mix read=5", "there is get, put"),
-        ("bench run --workload g", "a, b, c, d, e and f"),
+        ("bench run --mix read=5", "use one of get, put"),
+        ("bench run --workload g", "a, b, c, d, e or f"),
         ("bench run --workload a --mix get", "cannot be used with"),
         ("bench run --distribution pareto", "hotspot:0.2:0.8"),
-        ("bench run --distribution zipfian:x", "no number"),
+        ("bench run --distribution zipfian:x", "not a number"),
         ("bench run --value-size 1k", "100-2000"),
         ("bench run --poisson", "--rate"),
         ("bench run --duration soon", "10s"),
@@ -214,8 +218,8 @@ fn put_get_and_delete_return_expected_outcomes() {
     assert_eq!(cluster.quorate("put k first -w 2 --strict"), CommandOutcome::Success);
     assert_eq!(cluster.quorate("get k -r 2"), CommandOutcome::Success);
     assert_eq!(cluster.quorate("put k second"), CommandOutcome::Success);
-    assert_eq!(cluster.quorate("get k"), CommandOutcome::Success, "in place of the first");
-    assert_eq!(cluster.quorate("put k third --beside --json"), CommandOutcome::Success);
+    assert_eq!(cluster.quorate("get k"), CommandOutcome::Success, "the second put replaces the first");
+    assert_eq!(cluster.quorate("put k third --sibling --json"), CommandOutcome::Success);
     assert_eq!(cluster.quorate("get k"), CommandOutcome::Siblings);
     assert_eq!(cluster.quorate("get k --json"), CommandOutcome::Siblings);
     assert_eq!(cluster.quorate("delete k"), CommandOutcome::Success);
@@ -237,7 +241,7 @@ fn put_get_and_delete_return_expected_outcomes() {
 #[test]
 fn import_of_an_export_restores_all_items_and_siblings() {
     let cluster = TestCluster::new();
-    for line in ["put a 1", "put a 2 --beside", "put b 3 --sort x", "put c 4 --table other", "put d 5", "delete d"] {
+    for line in ["put a 1", "put a 2 --sibling", "put b 3 --sort x", "put c 4 --table other", "put d 5", "delete d"] {
         cluster.quorate(line);
     }
     let exported = cluster.export();
@@ -340,7 +344,7 @@ fn key_inspect_and_top_succeed_while_any_node_responds() {
     }
     let (code, text) = cluster.try_quorate("key inspect k --node n9").unwrap_err();
     assert_eq!(code, 2);
-    assert!(text.contains("no member has this name or id; the members are n1, n2, n3"), "{text}");
+    assert!(text.contains("no member has this name or ID; the members are n1, n2, n3"), "{text}");
     cluster.fake.nodes[0].stop();
     cluster.fake.nodes[1].stop();
     assert_eq!(cluster.quorate("key inspect k --timeout 300ms"), CommandOutcome::Success);

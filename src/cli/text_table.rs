@@ -15,6 +15,7 @@ const COLUMN_GAP: usize = 2;
 /// The minimum width to which a column is truncated.
 const COLUMN_WIDTH_MIN: usize = 4;
 
+/// The header, alignment and drop priority of a column in a text table.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TableColumn {
     pub(super) header: &'static str,
@@ -58,6 +59,7 @@ impl TableCell {
     }
 }
 
+/// A table that renders as aligned text for a terminal.
 #[derive(Debug)]
 pub(super) struct TextTable {
     columns: Vec<TableColumn>,
@@ -191,11 +193,11 @@ mod tests {
 
     #[test]
     fn narrow_terminal_drops_the_least_important_columns_first() {
-        for (width, gone) in
+        for (width, dropped) in
             [(47, vec!["VERSION"]), (35, vec!["ZONE", "VERSION"]), (24, vec!["STORED", "ZONE", "VERSION"])]
         {
             let (lines, omitted) = render(Some(width));
-            assert_eq!(omitted, gone, "{lines:?}");
+            assert_eq!(omitted, dropped, "{lines:?}");
             assert!(lines.iter().all(|line| line.chars().count() <= width), "{lines:?}");
         }
     }

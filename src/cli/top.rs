@@ -53,8 +53,8 @@ pub(crate) struct TopArgs {
 fn parse_interval(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(time) if (INTERVAL_MIN..=INTERVAL_MAX).contains(&time) => Ok(time),
-        Ok(_) => Err("use 250ms to 60s".to_owned()),
-        Err(error) => Err(format!("{error}; write a time such as 500ms or 2s")),
+        Ok(_) => Err("expected an interval from 250ms to 60s".to_owned()),
+        Err(error) => Err(format!("{error}; expected a duration such as 500ms or 2s")),
     }
 }
 

@@ -105,7 +105,7 @@ impl AdminClient {
 
     /// Returns the counters that the node's shards have accumulated since they started.
     pub async fn stats(&self) -> Result<NodeStatsReply, ClientError> {
-        self.call_decoded(Kind::Counts, Bytes::new(), Kind::CountsReply, "counts").await
+        self.call_decoded(Kind::Stats, Bytes::new(), Kind::StatsReply, "stats").await
     }
 
     /// Returns the node's bootstrap state, including cluster secrets. Requires an admin certificate.
@@ -225,7 +225,7 @@ impl AdminClient {
         if frame.kind() == Some(expected) {
             return Ok(frame.body);
         }
-        Err(self.malformed(WireError::Field { what: "kind of an answer", found: u64::from(frame.header.kind) }))
+        Err(self.malformed(WireError::Field { what: "reply kind", found: u64::from(frame.header.kind) }))
     }
 
     fn malformed(&self, source: WireError) -> ClientError {
@@ -236,23 +236,23 @@ impl AdminClient {
 /// Returns the name of a request kind for use in error messages.
 pub(crate) const fn request_name(kind: Kind) -> &'static str {
     match kind {
-        Kind::Get => "the get",
-        Kind::Put => "the put",
-        Kind::Scan => "the scan",
-        Kind::View => "the view",
-        Kind::Status => "the status",
-        Kind::Counts => "the counts",
-        Kind::State => "the state",
-        Kind::Create => "the create",
-        Kind::Rekey => "the rekey",
-        Kind::Metadata => "the charter",
-        Kind::Change => "the change",
-        Kind::Join => "the join",
-        Kind::Moves => "the moves",
-        Kind::Tables => "the tables",
-        Kind::ChangeTable => "the change of a table",
+        Kind::Get => "the get request",
+        Kind::Put => "the put request",
+        Kind::Scan => "the scan request",
+        Kind::View => "the cluster view request",
+        Kind::Status => "the status request",
+        Kind::Stats => "the stats request",
+        Kind::State => "the node state request",
+        Kind::Create => "the cluster creation request",
+        Kind::Rekey => "the rekey request",
+        Kind::Metadata => "the cluster metadata request",
+        Kind::Change => "the cluster metadata change",
+        Kind::Join => "the join request",
+        Kind::Moves => "the rebalance progress request",
+        Kind::Tables => "the table settings request",
+        Kind::ChangeTable => "the table settings change",
         Kind::Ping => "the ping",
-        Kind::AccessKeys => "the access keys",
+        Kind::AccessKeys => "the access key request",
         _ => "the request",
     }
 }

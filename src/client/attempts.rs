@@ -29,6 +29,7 @@ const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 #[derive(Default)]
 pub(crate) struct Attempts(Vec<Attempt>);
 
+/// One in-flight attempt of a request, with the state of its liveness check.
 struct Attempt {
     candidate: Candidate,
     pending: PendingRequest,

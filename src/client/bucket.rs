@@ -53,6 +53,7 @@ const PART_BYTES: u64 = 64 << 20;
 /// One mebibyte. Part sizes are rounded up to a multiple of it.
 const MIB: u64 = 1 << 20;
 
+/// The result of an object storage operation through the client.
 type ObjectResult<T> = Result<T, ObjectError<ClientError>>;
 
 impl Bucket {

@@ -39,7 +39,7 @@ const FORWARDING_PENALTY: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct OwnerSet(u8);
 
-const _: () = assert!(REPLICAS_MAX <= 8, "a slot is a bit of a byte");
+const _: () = assert!(REPLICAS_MAX <= 8, "every owner slot must fit in the 8 bits of OwnerSet");
 
 impl OwnerSet {
     pub(crate) const fn insert(&mut self, slot: usize) {
@@ -129,7 +129,7 @@ impl ClusterMap {
         let nodes: Vec<_> = view.roster.members().iter().map(node).collect();
         let in_layout = |node: &&Arc<RemoteNode>| layout.nodes().binary_search(&node.id).is_ok();
         let layout_nodes: Vec<_> = nodes.iter().filter(in_layout).cloned().collect();
-        assert!(layout_nodes.len() == layout.nodes().len(), "a layout is refused that names a node which is no member");
+        assert!(layout_nodes.len() == layout.nodes().len(), "a validated layout contains only roster members");
         let forwarding = layout.partitions().map(|_| AtomicU64::new(0)).collect();
         Self { view, layout, nodes, layout_nodes, forwarding, created_at: Instant::now() }
     }

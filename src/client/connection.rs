@@ -171,7 +171,7 @@ impl NodeConnection {
     pub(crate) fn send_probe(&self) {
         let header = Header::new(Kind::Ping, PROBE_CORRELATION, 0, LayoutId::default());
         if let Err(error) = self.link.send(StreamClass::Normal, Frame::new(header, Bytes::new()).to_bytes()) {
-            tracing::trace!(%error, "a line is down, or so full that it needs no prodding");
+            tracing::trace!(%error, "skipped a liveness probe because the connection is down or its queue is full");
         }
     }
 
@@ -196,7 +196,7 @@ impl NodeConnection {
 
     /// Returns the reason that the connection is down.
     pub(crate) fn down_reason(&self) -> String {
-        self.link.status().last_error.unwrap_or_else(|| "it is being connected".to_owned())
+        self.link.status().last_error.unwrap_or_else(|| "still connecting".to_owned())
     }
 
     /// Sends a request whose reply is due by `deadline`, without waiting for the reply.
@@ -247,7 +247,7 @@ impl NodeConnection {
 
 /// Returns the number of packets received on a connection. The count may wrap, since callers only check for a change.
 fn packet_count(stats: &quinn::ConnectionStats) -> u32 {
-    u32::try_from(stats.udp_rx.datagrams & u64::from(u32::MAX)).expect("a masked number")
+    u32::try_from(stats.udp_rx.datagrams & u64::from(u32::MAX)).expect("the value is masked to 32 bits")
 }
 
 /// The link event handler of a `NodeConnection`, which completes or fails its pending calls.

@@ -8,14 +8,14 @@ use quorate_model::row::CellError;
 use quorate_pki::TlsError;
 use quorate_protocol::ring::{LayoutError, MetadataError};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
-use quorate_protocol::types::{ExpiryError, WriteId};
+use quorate_protocol::types::{ExpiryError, WriteId, plural};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{CursorError, Failure, FailureCode, WireError};
 use quorate_transport::{BindError, SessionError};
 
 /// An error from a client request. The client has already retried any retryable failure.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum ClientError {
     /// The credentials cannot be used for TLS. Nothing was sent.
     #[error(transparent)]
@@ -24,19 +24,19 @@ pub enum ClientError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// [`ClientOptions::nodes`](crate::ClientOptions::nodes) is empty. Nothing was sent.
-    #[error("there is no node to connect to; name the control address of at least one")]
+    #[error("no nodes to connect to; specify the control address of at least one node")]
     NoNodes,
     /// None of the given nodes returned a cluster view. Nothing changed; retry when one of the nodes is running.
-    #[error("no node answers: {}", format_attempts(.tried))]
+    #[error("cannot connect to any node: {}", format_attempts(.tried))]
     Unreachable { tried: Vec<(SocketAddr, String)> },
     /// A node could not be reached or authenticated. Nothing was sent.
     #[error("cannot reach {address}: {source}")]
     Session { address: SocketAddr, source: SessionError },
     /// A node's layout does not match its cluster view. The node may be running a newer version.
-    #[error("the node at {address} has a layout that this program cannot follow: {source}")]
+    #[error("the node at {address} has an invalid or unsupported partition layout: {source}")]
     Layout { address: SocketAddr, source: LayoutError },
     /// A node's cluster metadata cannot be decoded. The node may be running a newer version.
-    #[error("the node at {address} has a charter that this program cannot follow: {source}")]
+    #[error("the node at {address} has invalid or unsupported cluster metadata: {source}")]
     Metadata { address: SocketAddr, source: MetadataError },
     /// A node rejected the request or could not complete it.
     ///
@@ -46,8 +46,9 @@ pub enum ClientError {
     Rejected { node: String, failure: Failure },
     /// No node responded before the timeout. A write may have been applied; retry it with the same write ID.
     #[error(
-        "no answer to {what} within {} ms, in {attempts} attempts: {last}{}",
+        "no response to {what} within {} ms after {}: {last}{}",
         timeout.as_millis(),
+        plural(.attempts, "attempt"),
         retry_advice(*write_id)
     )]
     NoResponse {
@@ -59,10 +60,10 @@ pub enum ClientError {
         write_id: Option<WriteId>,
     },
     /// A value was corrupted in transit or on disk, and no reachable owner returned an intact copy.
-    #[error("{node} answered a damaged version ({dot}): its checksum does not match; other owners gave none better")]
+    #[error("{node} returned a corrupt version ({dot}): checksum mismatch; no other owner returned an intact copy")]
     Corrupt { node: String, dot: Dot },
     /// A node's response cannot be decoded. The node may be running a different version.
-    #[error("{node} sent an answer that cannot be understood: {source}")]
+    #[error("{node} sent a malformed response: {source}")]
     Malformed { node: String, source: WireError },
     /// The pagination cursor belongs to a different range or table. Nothing was sent.
     #[error(transparent)]
@@ -78,12 +79,12 @@ pub enum ClientError {
     Expiry(#[from] ExpiryError),
     /// The request exceeds the maximum frame size. Nothing was sent.
     #[error(
-        "the request has {found} bytes of value and context; the limit is {limit}, and a value may have at most \
-         {VALUE_BYTES_MAX}; split it over several sort keys"
+        "request too large: {found} bytes including value and context; the limit is {limit} bytes per request and \
+         {VALUE_BYTES_MAX} per value; split the value across several sort keys"
     )]
     TooLarge { found: usize, limit: usize },
     /// No cluster member has the given name or ID. Nothing was sent.
-    #[error("{0} is no member of the cluster")]
+    #[error("{0} is not a member of the cluster")]
     NoSuchNode(String),
 }
 
@@ -110,5 +111,5 @@ fn format_attempts(tried: &[(SocketAddr, String)]) -> String {
 }
 
 fn retry_advice(write_id: Option<WriteId>) -> String {
-    write_id.map_or_else(String::new, |id| format!("; the write may still surface; retry it with write id {id}"))
+    write_id.map_or_else(String::new, |id| format!("; the write may still be applied; retry it with write ID {id}"))
 }

@@ -160,6 +160,7 @@ impl Client {
     }
 }
 
+/// The nodes to inspect, each with a flag for owners, and the names of the fallbacks that are skipped.
 type Candidates = (Vec<(Arc<RemoteNode>, bool)>, Vec<String>);
 
 /// Returns the nodes to query, each with a flag for owners, and the names of the remaining fallbacks.
@@ -190,9 +191,9 @@ async fn query_replica(
     let connection = wait_for_connection(node, changed, partition, deadline).await?;
     let frame = connection.call(Kind::Inspect, map.layout_id(), request, deadline).await;
     let frame = frame.map_err(|error| error.to_string())?;
-    let malformed = |error: &dyn std::fmt::Display| format!("its answer cannot be understood: {error}");
+    let malformed = |error: &dyn std::fmt::Display| format!("malformed response: {error}");
     if frame.kind() != Some(Kind::InspectReply) {
-        return Err(malformed(&format_args!("a frame of kind {}", frame.header.kind)));
+        return Err(malformed(&format_args!("unexpected frame kind {}", frame.header.kind)));
     }
     let InspectReply { result: found, unverified, hinted } =
         InspectReply::decode(frame.body).map_err(|error| malformed(&error))?;
@@ -280,7 +281,7 @@ mod tests {
             replica(true, contents_of(&newest)),
             replica(true, contents_of(&both)),
             replica(true, ReplicaContents::Absent),
-            replica(true, ReplicaContents::Unreadable("rot".to_owned())),
+            replica(true, ReplicaContents::Unreadable("corrupt".to_owned())),
             replica(false, contents_of(&old)),
         ];
         let hash = KeyHash::from_bits(1);

@@ -97,7 +97,7 @@ impl ItemStore for ClientItemStore {
 
     fn random_id(&self) -> u128 {
         let mut bytes = [0; 16];
-        getrandom::fill(&mut bytes).expect("a kernel that has booted has entropy");
+        getrandom::fill(&mut bytes).expect("the OS random number generator is available after boot");
         u128::from_be_bytes(bytes)
     }
 }

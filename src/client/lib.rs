@@ -62,7 +62,7 @@
 //! | `batch` | Concurrent requests with individual results |
 //! | `retry`, `attempts` | The retry loop of one request, and its attempts in flight |
 //! | `cluster_map` | The view, the layout and the nodes; selection of a node for a request |
-//! | `node`, `connection` | The ports of a node, and a link with its pending calls |
+//! | `node`, `connection` | The ports of a node, and a connection with its pending calls |
 //! | `dialer` | Credentials, UDP endpoints and the hello message, shared by all connections |
 //! | `liveness` | Detection of connections on which no packets arrive |
 //! | `range` | Paginated reads of the items of one key |

@@ -23,7 +23,8 @@ impl Liveness {
     /// Returns a recent sample of the received-packet count. `now_ms` can come from any monotonic clock.
     pub(crate) fn packets(&self, now_ms: u64, packet_count: impl FnOnce() -> Option<u32>) -> u32 {
         let sample = self.sample.load(Ordering::Relaxed);
-        let (at, packets) = (sample >> 32, u32::try_from(sample & LOW_32_BITS).expect("a masked number"));
+        let (at, packets) =
+            (sample >> 32, u32::try_from(sample & LOW_32_BITS).expect("the value is masked to 32 bits"));
         // The truncated clock wraps every 49 days, so an old sample can appear fresh. That affects only one request.
         if sample != 0 && (now_ms & LOW_32_BITS).wrapping_sub(at) < SAMPLE_INTERVAL_MS {
             return packets;
@@ -65,17 +66,17 @@ mod tests {
         liveness.mark_unresponsive(7);
         assert!(liveness.is_unresponsive(|| Some(7)));
         assert!(liveness.is_unresponsive(|| Some(7)));
-        assert!(!liveness.is_unresponsive(|| Some(8)), "a packet came");
-        assert!(!liveness.is_unresponsive(|| Some(7)), "which is remembered");
+        assert!(!liveness.is_unresponsive(|| Some(8)), "a packet arrived");
+        assert!(!liveness.is_unresponsive(|| Some(7)), "the unresponsive mark stays cleared");
         liveness.mark_unresponsive(0);
-        assert!(!liveness.is_unresponsive(|| None), "a line that is down is not deaf, it is down");
+        assert!(!liveness.is_unresponsive(|| None), "a closed connection does not count as unresponsive");
     }
 
     #[test]
     fn packet_count_is_cached_for_the_sample_interval() {
         let liveness = Liveness::default();
         assert_eq!(liveness.packets(100, || Some(1)), 1);
-        assert_eq!(liveness.packets(100 + SAMPLE_INTERVAL_MS - 1, || panic!("looked again")), 1);
+        assert_eq!(liveness.packets(100 + SAMPLE_INTERVAL_MS - 1, || panic!("sampled too early")), 1);
         assert_eq!(liveness.packets(100 + SAMPLE_INTERVAL_MS, || Some(2)), 2);
         assert_eq!(liveness.packets(LOW_32_BITS + 200, || Some(3)), 3);
     }

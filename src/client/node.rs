@@ -44,6 +44,7 @@ pub(crate) enum Reachability {
     Down,
 }
 
+/// The client's control connection and shard connections to one node.
 #[derive(Default)]
 struct NodeConnections {
     control: Option<NodeConnection>,
@@ -173,6 +174,6 @@ impl RemoteNode {
             Some(connection) => Some(connection.down_reason()),
             None => connections.error.clone().or_else(control),
         };
-        format!("{}: {}", self.name, reason.unwrap_or_else(|| "it is being connected".to_owned()))
+        format!("{}: {}", self.name, reason.unwrap_or_else(|| "still connecting".to_owned()))
     }
 }

@@ -103,7 +103,7 @@ pub(crate) fn verify_checksums(reply: GetReply, address: &Address) -> Result<Get
 pub struct Put<'a> {
     shared: &'a Arc<ClientInner>,
     address: Address,
-    want: WriteMode,
+    mode: WriteMode,
     value: Bytes,
     token: Bytes,
     w: u8,
@@ -141,12 +141,12 @@ impl Ttl {
 }
 
 impl<'a> Put<'a> {
-    pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address, want: WriteMode, value: Bytes) -> Self {
+    pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address, mode: WriteMode, value: Bytes) -> Self {
         let quorums = shared.quorums;
         Self {
             shared,
             address,
-            want,
+            mode,
             value,
             token: Bytes::new(),
             w: quorums.write.unwrap_or(0),
@@ -165,7 +165,7 @@ impl<'a> Put<'a> {
     pub fn context(mut self, context: &Context) -> Self {
         self.token = context.as_token().clone();
         if !context.is_none() {
-            self.want = if self.want.is_delete() { WriteMode::Delete } else { WriteMode::Put };
+            self.mode = if self.mode.is_delete() { WriteMode::Delete } else { WriteMode::Put };
         }
         self
     }
@@ -175,8 +175,8 @@ impl<'a> Put<'a> {
     /// Clears the context. A delete remains a delete.
     pub fn sibling(mut self) -> Self {
         self.token = Bytes::new();
-        if !self.want.is_delete() {
-            self.want = WriteMode::Put;
+        if !self.mode.is_delete() {
+            self.mode = WriteMode::Put;
         }
         self
     }
@@ -270,10 +270,10 @@ impl<'a> Put<'a> {
         let expires_at = self.ttl.expiry()?;
         let write_id = self.write_id.unwrap_or_else(|| self.shared.next_write_id());
         Ok(PutRequest {
-            checksum: checksum(&self.address, write_id, self.want.is_delete(), &self.value),
+            checksum: checksum(&self.address, write_id, self.mode.is_delete(), &self.value),
             address: self.address,
             write_id,
-            mode: self.want,
+            mode: self.mode,
             w: self.w,
             strictness: self.strictness,
             token: self.token,

@@ -176,7 +176,7 @@ impl<'a> RetryingRequest<'a> {
                 (spec.decode)(frame.body)
             } else {
                 let found = u64::from(frame.header.kind);
-                Err(RetryableFailure::Malformed(WireError::Field { what: "kind of an answer", found }))
+                Err(RetryableFailure::Malformed(WireError::Field { what: "reply kind", found }))
             };
             match decoded {
                 Ok(reply) => return Ok(reply),
@@ -335,7 +335,7 @@ impl<'a> RetryingRequest<'a> {
             what: request_name(self.request_kind.kind),
             timeout: self.timeout,
             attempts: self.attempts,
-            last: self.last_failure.take().unwrap_or_else(|| "nobody was asked".to_owned()),
+            last: self.last_failure.take().unwrap_or_else(|| "no node was contacted".to_owned()),
             write_id: self.write_id,
         })
     }
@@ -351,6 +351,6 @@ pub(crate) fn retry_delay(rounds: u32, retry_after: Duration) -> Duration {
     let retry_after = retry_after.min(RETRY_AFTER_MAX);
     let min_delay = (full_delay / 2).max(retry_after);
     let span =
-        u64::try_from((full_delay / 2).max(retry_after / 2).as_nanos()).expect("half of the longest hint is 5 s");
+        u64::try_from((full_delay / 2).max(retry_after / 2).as_nanos()).expect("the jitter range is at most 5 s");
     min_delay + Duration::from_nanos(Xoshiro256PlusPlus::seed_from_u64(random_seed()).next_u64() % (span + 1))
 }

@@ -100,7 +100,7 @@ impl ClientInner {
             return Ok(());
         }
         let fresh = ClusterMap::new(fetched.view, fetched.layout, Some(&map), &self.dialer, &self.changed);
-        tracing::debug!(old = %map.layout_id(), new = %fresh.layout_id(), "a new view");
+        tracing::debug!(old = %map.layout_id(), new = %fresh.layout_id(), "refreshed the cluster view");
         *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(fresh);
         Ok(())
     }
@@ -115,7 +115,7 @@ impl ClientInner {
             if let Some(shared) = shared.upgrade()
                 && let Err(error) = shared.refresh().await
             {
-                tracing::debug!(%error, "no new view");
+                tracing::debug!(%error, "failed to refresh the cluster view");
             }
             tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
             if let Some(shared) = shared.upgrade() {

@@ -253,7 +253,7 @@ async fn for_each_item_of_key(
         };
         let address = |item: &RangeItem| {
             let (table, key) = (first.table().as_bytes().clone(), first.key().clone());
-            Address::new(table, key, item.sort.clone()).expect("a range has items of its key, within the limits")
+            Address::new(table, key, item.sort.clone()).expect("a range returns only valid sort keys")
         };
         for chunk in page.items.chunks(ITEM_CONCURRENCY) {
             let work = chunk.iter().map(|item| {

@@ -45,7 +45,7 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// Awaits `future`, and panics with the description `what` if it exceeds the test deadline.
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(DEADLINE, future).await;
-    output.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
+    output.unwrap_or_else(|_| panic!("timed out after {DEADLINE:?} waiting for: {what}"))
 }
 
 /// Waits until the condition holds.
@@ -88,6 +88,7 @@ pub struct LoggedRequest {
     pub layout_hash: u64,
 }
 
+/// A test node with in-memory storage and configurable faults.
 pub struct FakeNode {
     pub id: NodeId,
     pub name: String,
@@ -127,6 +128,7 @@ impl FakeNode {
 #[derive(Default)]
 pub struct PauseHandle(Arc<PauseGate>);
 
+/// The run state of a fake node's pausable thread.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum ThreadState {
     #[default]
@@ -137,6 +139,7 @@ enum ThreadState {
     ExitRequested,
 }
 
+/// The shared state through which a test pauses a fake node's thread.
 #[derive(Default)]
 struct PauseGate(Mutex<ThreadState>, std::sync::Condvar);
 
@@ -148,7 +151,7 @@ impl PauseGate {
 
     fn wait_for(&self, state: ThreadState) {
         let waited = self.1.wait_timeout_while(self.0.lock().unwrap(), DEADLINE, |now| *now != state).unwrap();
-        assert!(!waited.1.timed_out(), "the node's thread is not at {state:?} but at {:?}", *waited.0);
+        assert!(!waited.1.timed_out(), "expected the node's thread to be {state:?}, found {:?}", *waited.0);
     }
 
     /// Blocks while the node is paused. Returns `false` if the thread should exit.
@@ -183,6 +186,7 @@ impl Drop for PauseHandle {
     }
 }
 
+/// A cluster of in-memory fake nodes for client tests.
 pub struct FakeCluster {
     pub authority: Authority,
     pub nodes: Vec<Arc<FakeNode>>,
@@ -329,7 +333,7 @@ impl FakeCluster {
             });
         });
         // Do not block: the node's old endpoints need this runtime to release their ports.
-        wait_until("the node runs apart", || *pause.0.0.lock().unwrap() == ThreadState::Running).await;
+        wait_until("the node's thread to start", || *pause.0.0.lock().unwrap() == ThreadState::Running).await;
         pause
     }
 
@@ -373,7 +377,7 @@ impl FakeCluster {
                 (Kind::ViewReply, encode_with_layout(&*view, &layout))
             }
             Kind::Status => (Kind::StatusReply, encode_control(&status_of(node))),
-            Kind::Counts => (Kind::CountsReply, encode_control(&NodeStatsReply::default())),
+            Kind::Stats => (Kind::StatsReply, encode_control(&NodeStatsReply::default())),
             Kind::State => (Kind::StateReply, encode_control(&state(node.spec.lock().unwrap().clone()))),
             Kind::Tables => (Kind::TablesReply, Tables::default().to_record()),
             Kind::Metadata => {
@@ -421,7 +425,7 @@ impl FakeCluster {
         {
             return reject(FailureCode::Stale).unwrap();
         }
-        let answer = |kind, body| {
+        let reply_frame = |kind, body| {
             let header = Header::new(kind, frame.header.correlation, 0, layout);
             let header = if behavior == Behavior::Forwards { header.as_forwarded() } else { header };
             let header = if is_repeat { header.as_repeat() } else { header };
@@ -434,23 +438,23 @@ impl FakeCluster {
                     node.set_behavior(Behavior::Healthy);
                     return peer.close(CloseCode::Done, "lost for a test");
                 }
-                answer(Kind::PutReply, reply.to_body())
+                reply_frame(Kind::PutReply, reply.to_body())
             }
             None if kind == Kind::Get => {
                 let request = GetRequest::decode(frame.body.clone()).unwrap();
                 let reply = self.read(node, &request.address, &behavior);
-                answer(Kind::GetReply, reply.to_body())
+                reply_frame(Kind::GetReply, reply.to_body())
             }
             None if kind == Kind::Range => {
-                answer(Kind::RangeReply, range(node, &RangeRequest::decode(frame.body.clone()).unwrap()).to_body())
+                reply_frame(Kind::RangeReply, range(node, &RangeRequest::decode(frame.body.clone()).unwrap()).to_body())
             }
             None if kind == Kind::Inspect => {
                 let reply = inspect(node, &InspectRequest::decode(frame.body.clone()).unwrap());
-                answer(Kind::InspectReply, reply.to_body())
+                reply_frame(Kind::InspectReply, reply.to_body())
             }
             None => {
                 let reply = list(node, &ScanRequest::decode(frame.body.clone()).unwrap());
-                answer(Kind::ScanReply, reply.to_body())
+                reply_frame(Kind::ScanReply, reply.to_body())
             }
         };
         // Like a real node, drop the reply if the stream's queue is full.
@@ -497,7 +501,7 @@ impl FakeCluster {
                 checksum,
                 value,
             };
-            assert!(version.has_valid_checksum(&put.address), "the client's checksum is right");
+            assert!(version.has_valid_checksum(&put.address), "the client sent an invalid checksum");
             item.put(&seen, version, ConflictPolicy::Siblings);
             dot
         };
@@ -539,15 +543,15 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         shards: 2,
         durability: "os".to_owned(),
         unverified: false,
-        disk_level: "plenty".to_owned(),
+        disk_level: "normal".to_owned(),
         disk_free: 1 << 40,
         disk_reserve: 1 << 30,
         stored_bytes: 3 << 20,
         hints: 4,
         hint_bytes: 5_000,
-        in_sync_ms: Some(6_000),
-        never_in_sync: 0,
-        clock_error_ms: 0,
+        repair_age_ms: Some(6_000),
+        unrepaired_partitions: 0,
+        clock_skew_ms: 0,
         uptime_s: 1,
         purge: None,
         generation: BootGeneration::new(1),

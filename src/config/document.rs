@@ -50,7 +50,9 @@ impl ConfigDocument {
         let syntax_error =
             |reason: &str| ConfigError::Syntax { path: path.to_owned(), line: 1, reason: reason.to_owned() };
         if u64::try_from(read).map_or(true, |read| read > FILE_BYTES_MAX) {
-            return Err(syntax_error("the file has more than 1 MiB, so it is no configuration; check the path"));
+            return Err(syntax_error(
+                "the file is larger than 1 MiB, the limit for a configuration file; check the path",
+            ));
         }
         let text = String::from_utf8(bytes).map_err(|_| syntax_error("the file is not UTF-8 text; check the path"))?;
         Ok(Self::new(path, text))
@@ -130,7 +132,7 @@ impl ConfigDocument {
         let Some(value) = value else { return Ok(default) };
         match T::try_from(*value.get_ref()) {
             Ok(number) if limits.contains(&number) => Ok(number),
-            _ => Err(self.reject(value.span(), format!("use {} to {}", limits.start(), limits.end()))),
+            _ => Err(self.reject(value.span(), format!("must be between {} and {}", limits.start(), limits.end()))),
         }
     }
 
@@ -206,14 +208,14 @@ fn parse_backticked(text: &str) -> (String, Vec<String>) {
 fn field_hint(field: &str, known: &[String]) -> String {
     match nearest(field, known.iter().map(String::as_str)) {
         Some(word) => format!("did you mean \"{word}\"?"),
-        None => format!("the fields here are {}", known.join(", ")),
+        None => format!("expected one of {}", known.join(", ")),
     }
 }
 
 /// Replaces Rust type names in a serde error message with TOML terms.
 fn simplify_serde_message(message: &str) -> String {
     if let Some((found, _)) = message.split_once(", expected struct ") {
-        return format!("{found}, expected a section with fields of its own");
+        return format!("{found}, expected a section");
     }
-    message.replace("expected i64", "expected a whole number").replace("expected a sequence", "expected a list [..]")
+    message.replace("expected i64", "expected an integer").replace("expected a sequence", "expected a list [..]")
 }

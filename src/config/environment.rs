@@ -49,7 +49,7 @@ impl EnvOverrides {
             let value = value.into_string().map_err(|_| ConfigError::Variable {
                 variable: name.to_owned(),
                 found: "..".to_owned(),
-                reason: "its value is not UTF-8 text".to_owned(),
+                reason: "the value is not valid UTF-8".to_owned(),
             })?;
             found.push((at, value));
         }
@@ -79,12 +79,12 @@ impl EnvOverrides {
 
     fn write(&mut self, field: &FieldSpec, value: &str, current_section: &mut &'static str) {
         if *current_section != field.section {
-            writeln!(self.text, "[{}]", field.section).expect("a String takes all that is written to it");
+            writeln!(self.text, "[{}]", field.section).expect("writing to a String cannot fail");
             *current_section = field.section;
         }
         let start = self.text.len();
         writeln!(self.text, "{} = {}", field.name, toml_literal(field.kind, value))
-            .expect("a String takes all that is written to it");
+            .expect("writing to a String cannot fail");
         self.spans.push((start..self.text.len(), field.variable()));
     }
 }

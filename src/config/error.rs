@@ -6,10 +6,10 @@ use std::path::PathBuf;
 /// An error in reading, validating or writing a configuration. Nothing was started, and the user must fix the cause
 /// before retrying.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages document the fields")]
 pub enum ConfigError {
     /// The configuration file does not exist.
-    #[error("there is no file {}; check the path, or write the file", .0.display())]
+    #[error("configuration file {} does not exist; check the path or create the file", .0.display())]
     Missing(PathBuf),
     /// The configuration file exists but cannot be read.
     #[error("cannot read {}: {source}", path.display())]

@@ -101,5 +101,5 @@ fn write_comment(text: &mut String, lines: &[&str]) {
 }
 
 fn write_line(text: &mut String, content: &str) {
-    writeln!(text, "{content}").expect("a String takes all that is written to it");
+    writeln!(text, "{content}").expect("writing to a String cannot fail");
 }

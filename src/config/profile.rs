@@ -55,24 +55,25 @@ pub struct Profile {
 
 /// An error in finding or loading the client profile. No node was contacted.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages document the fields")]
 pub enum ProfileError {
     /// No profile was specified, and none exists at the default path.
     #[error(
-        "no client profile: pass --profile PATH, set {PROFILE_VARIABLE}=PATH, or run where {PROFILE_PATH} is \
-         (`quorate dev` writes it); looked for {}", .0.display()
+        "no client profile found at {}; pass --profile PATH, set {PROFILE_VARIABLE}=PATH, or run in a directory \
+         that contains {PROFILE_PATH} (written by `quorate dev`)", .0.display()
     )]
     None(PathBuf),
     /// The explicitly specified profile does not exist.
-    #[error("{place} names {}, but there is no such file", path.display())]
+    #[error("client profile {} (from {origin}) does not exist", path.display())]
     Named {
         /// The source of the path: `--profile` or `QUORATE_PROFILE`.
-        place: &'static str,
+        origin: &'static str,
         path: PathBuf,
     },
     /// The profile at the default path could have been written by another user.
     #[error(
-        "{} is not used: {reason}, and a profile says where your data goes; if you mean it, pass --profile {}",
+        "refusing to use the client profile at {}: {reason}, so another user could redirect your requests; to use \
+         it anyway, pass --profile {}",
         path.display(), path.display()
     )]
     Untrusted { path: PathBuf, reason: String },
@@ -81,6 +82,7 @@ pub enum ProfileError {
     Config(#[from] ConfigError),
 }
 
+/// A client profile as parsed from TOML, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawProfile {
@@ -108,7 +110,7 @@ impl Profile {
     fn discover_in(explicit: Option<&Path>, variable: Option<OsString>, cwd: &Path) -> Result<Self, ProfileError> {
         // An empty value is the usual way to unset a variable for a single command.
         let variable = variable.filter(|value| !value.is_empty()).map(PathBuf::from);
-        let (place, path) = match (explicit, variable) {
+        let (origin, path) = match (explicit, variable) {
             (Some(path), _) => (Some("--profile"), path.to_owned()),
             (None, Some(path)) => (Some(PROFILE_VARIABLE), path),
             (None, None) => {
@@ -117,9 +119,9 @@ impl Profile {
                 (None, path)
             }
         };
-        match (Self::load(&path), place) {
+        match (Self::load(&path), origin) {
             (Ok(profile), _) => Ok(profile),
-            (Err(ConfigError::Missing(path)), Some(place)) => Err(ProfileError::Named { place, path }),
+            (Err(ConfigError::Missing(path)), Some(origin)) => Err(ProfileError::Named { origin, path }),
             (Err(ConfigError::Missing(path)), None) => Err(ProfileError::None(path)),
             (Err(error), _) => Err(error.into()),
         }
@@ -192,7 +194,7 @@ impl Profile {
             timeout: humantime::format_duration(self.timeout).to_string(),
             http: &self.http,
         })?;
-        Ok(format!("# How clients reach this cluster: `quorate --profile THIS_FILE ..`.\n{body}"))
+        Ok(format!("# Quorate client profile. Use it with `quorate --profile THIS_FILE COMMAND`.\n{body}"))
     }
 }
 
@@ -218,12 +220,13 @@ fn untrusted_reason(owner: u32, mode: u32, uid: u32) -> Option<String> {
     /// The user ID of root, which is trusted because it can modify any file anyway.
     const ROOT: u32 = 0;
     if owner != uid && owner != ROOT {
-        return Some(format!("belongs to user {owner}, and you are user {uid}"));
+        return Some(format!("is owned by user {owner} and you are user {uid}"));
     }
     let mode = mode & 0o777;
-    (mode & 0o022 != 0).then(|| format!("can be written by others (mode {mode:04o}; `chmod go-w` ends that)"))
+    (mode & 0o022 != 0).then(|| format!("is writable by other users (mode {mode:04o}; fix with `chmod go-w`)"))
 }
 
+/// A client profile in the form in which it is written to a TOML file.
 #[derive(Serialize)]
 struct SerializedProfile<'a> {
     nodes: Vec<String>,
@@ -245,14 +248,14 @@ fn parse_addresses(
 ) -> Result<Vec<SocketAddr>, ConfigError> {
     let count = nodes.get_ref().len();
     if !(1..=NODES_MAX).contains(&count) {
-        let reason = format!("it has {count} addresses; write 1 to {NODES_MAX}, such as [\"127.0.0.1:7400\"]");
+        let reason = format!("expected 1 to {NODES_MAX} addresses, such as [\"127.0.0.1:7400\"], but found {count}");
         return Err(document.reject(nodes.span(), reason));
     }
     let parse = |text: &Spanned<String>| match text.get_ref().parse::<SocketAddr>() {
         Ok(address) if address.port() != 0 && !address.ip().is_unspecified() => Ok(address),
         _ => {
             let reason =
-                format!("{:?} is no address to dial; write IP:PORT, such as \"127.0.0.1:7400\"", text.get_ref());
+                format!("invalid node address {:?}; expected IP:PORT, such as \"127.0.0.1:7400\"", text.get_ref());
             Err(document.reject(text.span(), reason))
         }
     };
@@ -264,7 +267,7 @@ fn parse_url(document: &ConfigDocument, text: &Spanned<String>) -> Result<String
     let rest = value.strip_prefix("http://").or_else(|| value.strip_prefix("https://"));
     match rest {
         Some(rest) if !rest.is_empty() && !rest.starts_with('/') => Ok(value.trim_end_matches('/').to_owned()),
-        _ => Err(document.reject(text.span(), "write a base URL, such as \"http://127.0.0.1:7480\"")),
+        _ => Err(document.reject(text.span(), "expected a base URL, such as \"http://127.0.0.1:7480\"")),
     }
 }
 

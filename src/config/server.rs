@@ -26,8 +26,8 @@ use crate::error::ConfigError;
 use crate::field;
 
 pub use checked::{
-    ALWAYS_ALLOWED_HOSTS, BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LABEL_BYTES_MAX,
-    LogConfig, LogFormat, LogLevel, MEMORY_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig,
+    ALWAYS_ALLOWED_HOSTS, BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LogConfig, LogFormat,
+    LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig,
     StorageConfig, WRITE_BUFFERS_MIN,
 };
 

@@ -22,8 +22,8 @@ pub(crate) fn nearest<'a>(input: &str, candidates: impl IntoIterator<Item = &'a 
 pub(crate) fn unknown_value_message(input: &str, candidates: &[&str]) -> String {
     let quoted: Vec<String> = candidates.iter().map(|word| format!("\"{word}\"")).collect();
     match nearest(input, candidates.iter().copied()) {
-        Some(word) => format!("did you mean \"{word}\"? it is one of {}", quoted.join(", ")),
-        None => format!("use one of {}", quoted.join(", ")),
+        Some(word) => format!("did you mean \"{word}\"? expected one of {}", quoted.join(", ")),
+        None => format!("expected one of {}", quoted.join(", ")),
     }
 }
 

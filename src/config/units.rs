@@ -17,10 +17,10 @@ pub struct ByteSize(u64);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ByteSizeError {
     /// The size has no integer part or has an unknown unit.
-    #[error("write whole bytes, or a whole number with B, KiB, MiB or GiB, such as \"4 MiB\"")]
+    #[error("invalid size; expected an integer with an optional unit (B, KiB, MiB or GiB), such as \"4 MiB\"")]
     InvalidFormat,
     /// The size is negative or does not fit in 64 bits.
-    #[error("it is no possible number of bytes; use 0 to 17179869183 GiB")]
+    #[error("size must be between 0 and 17179869183 GiB")]
     OutOfRange,
 }
 
@@ -72,13 +72,14 @@ impl FromStr for ByteSize {
 
 impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        /// The serde parser for a size given as an integer or a string.
         struct ByteSizeVisitor;
 
         impl Visitor<'_> for ByteSizeVisitor {
             type Value = ByteSize;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("whole bytes, or a text such as \"4 MiB\"")
+                f.write_str("a number of bytes or a string such as \"4 MiB\"")
             }
 
             fn visit_i64<E: de::Error>(self, value: i64) -> Result<ByteSize, E> {
@@ -104,20 +105,21 @@ pub(crate) struct ConfigDuration(pub(crate) Duration);
 
 impl<'de> Deserialize<'de> for ConfigDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        /// The serde parser for a duration given as a string.
         struct DurationVisitor;
 
         impl Visitor<'_> for DurationVisitor {
             type Value = ConfigDuration;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a time with its unit in quotes, such as \"500ms\" or \"2s\"")
+                f.write_str("a quoted duration, such as \"500ms\" or \"2s\"")
             }
 
             fn visit_str<E: de::Error>(self, value: &str) -> Result<ConfigDuration, E> {
                 let parsed = humantime::parse_duration(value);
                 parsed
                     .map(ConfigDuration)
-                    .map_err(|e| E::custom(format!("{e}; write a time such as \"500ms\" or \"2s\"")))
+                    .map_err(|e| E::custom(format!("{e}; use a duration such as \"500ms\" or \"2s\"")))
             }
         }
 

@@ -1,6 +1,6 @@
 //! A black-box checker of client histories, shared by the simulator and the chaos tests.
 //!
-//! The checker sees only what clients sent and what they were told. It knows nothing of dots, replicas or
+//! The checker sees only what clients sent and what they received. It knows nothing of dots, replicas or
 //! faults, so none of those can excuse a result. For strict requests, it checks two rules:
 //!
 //! 1. **A replaced value does not return.** If A was acknowledged before B began, and B is a put or delete without a
@@ -14,7 +14,7 @@
 //! never acknowledged may take effect at any later time, or never. The same goes for any sloppy write.
 //!
 //! If the reply to a write says that it was retried, a read that began before that reply may have shown an earlier
-//! attempt, and its context need not cover the acknowledged one. The README states this limit.
+//! attempt, and its context need not cover the acknowledged one. See `src/docs/consistency.md`.
 //!
 //! # Usage
 //!
@@ -25,7 +25,7 @@
 //! # Limitations
 //!
 //! - After a context-free delete of unknown outcome or a sloppy context-free write, any later value of the item may
-//!   have been replaced, so only rule 1 has any force. A workload should move on to new items from time to time.
+//!   have been replaced, so only the first rule applies. A workload should move on to new items from time to time.
 //! - A reply takes time linear in the number of writes to its item.
 
 #[cfg(test)]
@@ -130,6 +130,7 @@ pub enum Anomaly {
     Duplicate(u64),
 }
 
+/// A write in an item's history, with its known outcome.
 #[derive(Debug)]
 struct Entry {
     write: Write,

@@ -63,7 +63,7 @@ impl Authorizer {
     pub(crate) fn check_origin(&self, request: &Parts) -> Result<(), ApiError> {
         let host = single_header(&request.headers, HOST.as_str())?;
         if host.is_none() && request.version > Version::HTTP_10 {
-            return Err(bad_input("the request has no Host header; HTTP/1.1 needs one, such as Host: localhost"));
+            return Err(bad_input("missing Host header; HTTP/1.1 requires one, such as Host: localhost"));
         }
         for authority in [host, request.uri.authority().map(Authority::as_str)].into_iter().flatten() {
             self.check_host(authority)?;
@@ -72,8 +72,7 @@ impl Authorizer {
             && !self.is_same_origin(origin, host)
         {
             let text = format!(
-                "the request comes from a page of {:?}; pages of other origins may not use this door: call it from a \
-                 program, without an Origin header",
+                "cross-origin request from {:?} is not allowed; call the API from a program, without an Origin header",
                 truncate(origin)
             );
             return Err(not_allowed(text));
@@ -81,22 +80,22 @@ impl Authorizer {
         match single_header(&request.headers, SEC_FETCH_SITE)? {
             None | Some("same-origin" | "none") => Ok(()),
             Some(_) => Err(not_allowed(
-                "a browser sent this request for a page of another site or port (Sec-Fetch-Site); such pages may not \
-                 use this door: open the address itself, or call it from a program",
+                "browser requests from a page of another site or port (Sec-Fetch-Site) are not allowed; open the \
+                 URL directly, or call the API from a program",
             )),
         }
     }
 
     fn check_host(&self, authority: &str) -> Result<(), ApiError> {
         let Some(name) = host_name(authority) else {
-            return Err(bad_input(format!("the Host {:?} is malformed; send NAME or NAME:PORT", truncate(authority))));
+            return Err(bad_input(format!("invalid Host header {:?}; send NAME or NAME:PORT", truncate(authority))));
         };
         let name = name.to_ascii_lowercase();
         if self.hosts.contains(&name) {
             return Ok(());
         }
         let text = format!(
-            "the Host {:?} is not a name of this node; use one of {}, or add it to hosts under [http] of its \
+            "the Host {:?} is not a name of this node; use one of {}, or add it to http.hosts in the node's \
              configuration",
             truncate(&name),
             self.hosts.join(", ")

@@ -69,13 +69,16 @@ pub(crate) async fn read(
 
 /// Returns the error for a value that exceeds the node's size limit. `found` describes the value's size.
 pub(crate) fn too_large(found: &str, limit: usize) -> ApiError {
-    let text =
-        format!("the value has {found}; the limit here is {limit} (value_bytes_max); split it over several sort keys");
+    let text = format!(
+        "the value has {found}, but this node's limit is {limit} (value_bytes_max); split it across several \
+             sort keys"
+    );
     ApiError::failed(FailureCode::TooLarge, text)
 }
 
 fn body_error(error: &axum::Error) -> ApiError {
-    let text = format!("the body ended early or its chunks are malformed ({error}); nothing was written");
+    let text =
+        format!("the request body is truncated or its chunked encoding is invalid ({error}); nothing was written");
     ApiError::failed(FailureCode::BadInput, text)
 }
 

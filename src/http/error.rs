@@ -103,7 +103,7 @@ impl ErrorCode {
             Self::Failed(
                 FailureCode::QuorumNotMet
                 | FailureCode::Stale
-                | FailureCode::Uninitialised
+                | FailureCode::Uninitialized
                 | FailureCode::Unreadable
                 | FailureCode::Stopping,
             )
@@ -152,15 +152,18 @@ impl ApiError {
 
     /// Returns the error for a method that `route` does not support. `resource` names the route in the message.
     pub(crate) fn no_such_method(route: Route, resource: &str) -> Self {
-        Self::new(ErrorCode::NoSuchMethod(route.methods()), format!("{resource} knows {}", route.methods()))
+        Self::new(
+            ErrorCode::NoSuchMethod(route.methods()),
+            format!("method not allowed; {resource} supports {}", route.methods()),
+        )
     }
 
     /// Returns the error for a missing item. A non-empty context in `token` means that the item once existed.
     pub(crate) fn not_found(token: Bytes) -> Self {
         let message = if token.is_empty() || CausalContext::is_empty_token(&token) {
-            "there is no such item"
+            "the item does not exist"
         } else {
-            "the item was deleted; to write it anew hand in the context of this answer"
+            "the item was deleted; to write it again, pass the context from this response"
         };
         let mut error = Self::new(ErrorCode::NotFound, message);
         error.details.token = token;
@@ -256,6 +259,7 @@ impl From<ExpiryError> for ApiError {
     }
 }
 
+/// The JSON body of an error response.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Error")]
 pub(crate) struct ErrorBody {

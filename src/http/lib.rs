@@ -53,14 +53,12 @@
 //! | `path`, `body` | Parsing of item addresses, and reading of bodies within size and time limits |
 //! | `parameter_names`, `parameters` | Names and values of query parameters and custom headers |
 //! | `reply`, `error`, `response` | Success responses, error responses, and their common bodies and headers |
-//! | `bare` | Error bodies for the responses that hyper generates itself |
 //! | `item_store` | The `ItemStore` implementation that the data models use |
 //! | [`openapi`] | The `OpenAPI` 3.1 description |
 //! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
 //! | `system` | The wall clock and operating system entropy |
 
 mod auth;
-mod bare;
 mod body;
 mod config;
 mod error;
@@ -82,12 +80,12 @@ mod stats;
 mod system;
 mod token;
 
-pub use bare::s3_error;
 pub use config::{DataAccess, HttpTimeouts, ListenerConfig, TlsSource, tls_config};
 pub use identity::ClientIdentity;
 pub use limits::{CONNECTIONS_MAX, HEADER_BYTES_MAX, LISTENERS_MAX};
 pub use listener::bind_error::BindError;
 pub use listener::memory_budget::{HttpMemoryBudget, MemoryCharge, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
+pub use listener::rejection::S3ErrorEncoder;
 pub use listener::unix_socket::SOCKET_MODE;
 pub use listener::{Listeners, bind};
 pub use routes::status::{BlockingMember, NodeCondition, PurgeCondition};

@@ -27,28 +27,26 @@ use crate::routes::batch::{BatchResultJson, Operation as BatchOperation};
 use crate::routes::keys::KeysJson;
 use crate::routes::range::PageJson;
 use crate::routes::record::RecordJson;
-use crate::routes::row::{CellsJson, DeletedJson};
+use crate::routes::row::{CellsJson, DeleteResultJson};
 use crate::routes::set::ValuesJson;
 use crate::routes::status::StatusJson;
 
 /// The introduction of the `OpenAPI` document, written for readers who have no other documentation.
-const API_DESCRIPTION: &str = "\
-Items are addressed by a table, a key and, where a key has many items, a sort key. A read hands out a context; a write \
-that hands it in replaces what that read has shown. A write without one replaces what a quorum shows. Two writes that \
-race leave two versions, side by side.
-
-The parts of a path are bytes, percent-encoded: a slash within a key is %2F. A name that a query does not know is \
-refused. Where a bearer token is asked for is up to the node's configuration ([http.data]); elsewhere a client \
-certificate of the cluster, or being on the same machine, is enough.
-
-Conditional requests are not supported. A request for data with If-Match, If-None-Match or another precondition is \
-rejected with status 400 and the code `unsupported`.";
+const API_DESCRIPTION: &str = "An item is addressed by a table, a key and an optional sort key. A read returns a \
+    causal context. A write that passes this context replaces exactly the versions that the read returned. A write \
+    without a context replaces the versions that a quorum read finds. Concurrent writes are kept as siblings, unless \
+    the table uses last-writer-wins.\n\nPath segments are percent-encoded bytes: write a slash within a key as %2F. \
+    Unknown query parameters are rejected. Depending on the node's configuration ([http.data]), data requests need a \
+    bearer token, a client certificate of the cluster, or only local access.\n\nConditional requests are not \
+    supported. A request for data with If-Match, If-None-Match or another precondition is rejected with status 400 \
+    and the code `unsupported`.";
 
 /// Returns the `OpenAPI` document as pretty-printed JSON.
 #[must_use]
 pub fn document() -> &'static str {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
-        let mut text = serde_json::to_string_pretty(&OpenApiDocument::new()).expect("text keys and no floats");
+        let mut text = serde_json::to_string_pretty(&OpenApiDocument::new())
+            .expect("the document has only string keys and no floats");
         text.push('\n');
         text
     });
@@ -91,8 +89,8 @@ impl OpenApiDocument {
             paths,
             components: json!({
                 "schemas": definitions,
-                "responses": {"Refusal": {
-                    "description": "What was wrong, and the way out",
+                "responses": {"Error": {
+                    "description": "The request failed. The message gives the cause and the remedy.",
                     "content": {JSON: {"schema": {"$ref": "#/components/schemas/Error"}}},
                 }},
                 "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
@@ -127,8 +125,8 @@ impl Schemas {
     }
 
     /// Returns the definitions of all schemas referenced so far, plus that of the error body `E`.
-    fn definitions<Refused: JsonSchema>(mut self) -> Json {
-        self.response.subschema_for::<Refused>();
+    fn definitions<E: JsonSchema>(mut self) -> Json {
+        self.response.subschema_for::<E>();
         let mut all = self.request.take_definitions(true);
         all.extend(self.response.take_definitions(true));
         all.into()
@@ -196,19 +194,19 @@ impl OperationSpec {
             }
             (Route::Items, _) => Self::read(schemas),
             (Route::Range, _) => Self {
-                summary: "Read the items of a key, by their sort keys",
+                summary: "Read the items of a key in sort key order",
                 query: Some(&parameter_names::RANGE),
                 ..Self::json_operation(
-                    "A page. It may be empty and not the end: only a `next` of null is.",
+                    "One page of items. It can be empty even if more follow; continue until `next` is null.",
                     schemas.json_content::<PageJson>(),
                     data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
             },
             (Route::Keys, _) => Self {
-                summary: "List the keys of a table, in the order of their hashes",
+                summary: "List the keys of a table in hash order",
                 query: Some(&parameter_names::KEYS),
                 ..Self::json_operation(
-                    "A page. It may be short and not the end: only a `next` of null is.",
+                    "One page of keys. It can be short even if more follow; continue until `next` is null.",
                     schemas.json_content::<KeysJson>(),
                     data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
@@ -218,7 +216,7 @@ impl OperationSpec {
                 summary: "Read the attributes of a record",
                 query: Some(&parameter_names::READ),
                 ..Self::json_operation(
-                    "Its attributes, merged from all that was written at once.",
+                    "The record's attributes, with concurrent updates merged.",
                     schemas.json_content::<RecordJson>(),
                     // `conflict` means here that the item is not a record.
                     data_errors(&[FailureCode::DiskFull], &[ErrorCode::NotFound]),
@@ -226,8 +224,8 @@ impl OperationSpec {
             },
             (Route::Record, method) => Self {
                 summary: match method {
-                    "PUT" => "Write a record as a whole: it has these attributes from then on, and no others",
-                    _ => "Change attributes of a record; null takes one away, and what is not named stays",
+                    "PUT" => "Replace all attributes of a record",
+                    _ => "Update attributes of a record; null removes an attribute, and omitted ones are unchanged",
                 },
                 query: Some(&parameter_names::RECORD_UPDATE),
                 headers: parameter_names::MODEL_HEADERS,
@@ -238,8 +236,8 @@ impl OperationSpec {
                 summary: "Delete cells with all their versions",
                 query: Some(&parameter_names::DELETE),
                 ..Self::json_operation(
-                    "How many there were.",
-                    schemas.json_content::<DeletedJson>(),
+                    "The number of deleted cells.",
+                    schemas.json_content::<DeleteResultJson>(),
                     data_errors(&[], &[]),
                 )
             },
@@ -251,38 +249,34 @@ impl OperationSpec {
                 ..Self::write(schemas)
             },
             (Route::Row | Route::Cell, _) => Self {
-                summary: "Read cells, by family and column, the newest first",
+                summary: "Read cells, ordered by family and column, newest version first",
                 query: Some(match route {
                     Route::Cell => &parameter_names::CELL,
                     _ if path.contains("{family}") => &parameter_names::FAMILY,
                     _ => &parameter_names::ROW,
                 }),
                 ..Self::json_operation(
-                    "A page. A row without cells is an empty one.",
+                    "One page of cells. A row without cells returns an empty page.",
                     schemas.json_content::<CellsJson>(),
                     data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
             },
             (Route::Batch, _) => Self {
-                summary: "Carry out up to 100 reads and writes, each by itself",
+                summary: "Execute up to 100 independent reads and writes",
                 query: Some(&parameter_names::BATCH),
                 body: Some(json!({JSON: {"schema": schemas.request.subschema_for::<Vec<BatchOperation<'_>>>()}})),
                 ..Self::json_operation(
-                    "An answer for each, in their order.",
+                    "One result per operation, in request order.",
                     schemas.json_content::<Vec<BatchResultJson>>(),
                     data_errors(&[], &[ErrorCode::BodyTimedOut]),
                 )
             },
-            (Route::Status, _) => {
-                Self::info_operation("The cluster as this node sees it", schemas.json_content::<StatusJson>())
-            }
-            (Route::OpenApi, _) => Self::info_operation("This description", vec![(JSON, json!({"type": "object"}))]),
-            (Route::Health, _) => Self::info_operation("Whether the process answers", text_content()),
-            (Route::Metrics, _) => {
-                Self::info_operation("The node's numbers, in Prometheus' text format", text_content())
-            }
+            (Route::Status, _) => Self::info_operation("Get the cluster status", schemas.json_content::<StatusJson>()),
+            (Route::OpenApi, _) => Self::info_operation("Get this document", vec![(JSON, json!({"type": "object"}))]),
+            (Route::Health, _) => Self::info_operation("Check that the process is alive", text_content()),
+            (Route::Metrics, _) => Self::info_operation("Get the Prometheus metrics", text_content()),
             (Route::Readiness, _) => {
-                let base = Self::info_operation("Whether the node should be sent requests", text_content());
+                let base = Self::info_operation("Check that the node is ready for requests", text_content());
                 Self { errors: [&base.errors[..], &[ErrorCode::NotReady]].concat(), ..base }
             }
         }
@@ -291,17 +285,17 @@ impl OperationSpec {
     fn for_values(method: &str, schemas: &mut Schemas) -> Self {
         match method {
             "POST" => Self {
-                summary: "Add a value to those of a key, or remove it",
+                summary: "Add a value to a set, or remove one",
                 query: Some(&parameter_names::VALUE_WRITE),
                 headers: parameter_names::MODEL_HEADERS,
                 body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
                 ..Self::write(schemas)
             },
             _ => Self {
-                summary: "Read the values of a key, in their order",
+                summary: "Read the values of a set in sorted order",
                 query: Some(&parameter_names::VALUES),
                 ..Self::json_operation(
-                    "A page. It may be empty and not the end: only a `next` of null is.",
+                    "One page of values. It can be empty even if more follow; continue until `next` is null.",
                     schemas.json_content::<ValuesJson>(),
                     data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
@@ -331,14 +325,14 @@ impl OperationSpec {
             query: Some(&parameter_names::READ),
             successes: vec![
                 ResponseSpec::ok(
-                    "Its value; all its versions for who accepts only JSON.",
+                    "The item's value, or all of its versions if the request accepts application/json.",
                     one,
                     &[CONTEXT, VERSIONS, EXPIRES],
                 ),
                 ResponseSpec {
                     status: StatusCode::MULTIPLE_CHOICES,
-                    description: "It has several versions. Write a merged value with this context, and they are one \
-                        again.",
+                    description: "The item has siblings. To resolve them, write a merged value with the returned \
+                        context.",
                     content: several,
                     headers: &[CONTEXT, VERSIONS],
                 },
@@ -354,7 +348,7 @@ impl OperationSpec {
             query: Some(&parameter_names::WRITE),
             headers: parameter_names::WRITE_HEADERS,
             successes: vec![ResponseSpec::ok(
-                "It is stored, and where.",
+                "The write succeeded. The body lists the nodes that stored it.",
                 schemas.json_content::<WriteResultJson>(),
                 &[CONTEXT, WRITE_ID],
             )],
@@ -433,7 +427,7 @@ fn responses(successes: &[ResponseSpec], errors: &[ErrorCode], omit_body: bool) 
     for (status, codes) in statuses {
         let mut json = json!({"description": codes.join(", ")});
         if !omit_body {
-            json["$ref"] = json!("#/components/responses/Refusal");
+            json["$ref"] = json!("#/components/responses/Error");
         }
         all.insert(status.as_str().to_owned(), json);
     }

@@ -62,38 +62,42 @@ pub(crate) struct QuerySpec {
     pub(crate) params: &'static [ParamSpec],
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "seven")]
+#[expect(clippy::cast_possible_truncation, reason = "`REPLICAS_MAX` is 7")]
 const REPLICAS: ParamType = ParamType::Number(1, REPLICAS_MAX as u32);
 const R: ParamSpec = ParamSpec {
     name: "r",
-    description: "Replicas that must answer, 1 to N of the cluster. Its default is the cluster's.",
+    description: "Number of replicas that must reply, from 1 to N (the replication factor). Defaults to the \
+        cluster's setting.",
     value_type: REPLICAS,
 };
 const W: ParamSpec = ParamSpec {
     name: "w",
-    description: "Copies that must be stored, 1 to N of the cluster. Its default is the cluster's.",
+    description: "Number of copies that must be stored, from 1 to N (the replication factor). Defaults to the \
+        cluster's setting.",
     value_type: REPLICAS,
 };
 const QUORUM: ParamSpec = ParamSpec {
     name: "quorum",
-    description: "strict: only owners of the key count. sloppy, the default: others stand in for owners that are away.",
+    description: "strict: only the key's owners count toward the quorum. sloppy (default): fallback nodes may replace \
+         unreachable owners.",
     value_type: ParamType::Enum(&["sloppy", "strict"]),
 };
 const TIMEOUT: ParamSpec = ParamSpec {
     name: "timeout_ms",
-    description: "Time for the request. Its default is the node's.",
+    description: "Request timeout in milliseconds. Defaults to the node's setting.",
     value_type: ParamType::Number(1, BUDGET_MS_MAX),
 };
 const SIBLING: ParamSpec = ParamSpec {
-    name: "beside",
-    description: "true: the value becomes a sibling of what is there, and replaces nothing. Not with a context.",
+    name: "sibling",
+    description: "If true, adds the value as a sibling and replaces no existing version. Cannot be combined with a \
+        context.",
     value_type: ParamType::Bool,
 };
 
 const TTL: ParamSpec = ParamSpec {
     name: "ttl_ms",
-    description: "The value is over after this time: no read shows it any more. Without it, it lives as its table \
-            says, whatever the value before had.",
+    description: "Time to live in milliseconds, after which reads no longer return the value. Defaults to the \
+        table's TTL, regardless of the TTL of the previous value.",
     value_type: ParamType::Millis(TTL_MAX.as_secs() * 1_000),
 };
 
@@ -101,36 +105,44 @@ pub(crate) const READ: QuerySpec = QuerySpec { request_kind: "a read", params: &
 pub(crate) const WRITE: QuerySpec = QuerySpec { request_kind: "a write", params: &[SIBLING, TTL, W, QUORUM, TIMEOUT] };
 pub(crate) const DELETE: QuerySpec = QuerySpec { request_kind: "a delete", params: &[W, QUORUM, TIMEOUT] };
 pub(crate) const RECORD_UPDATE: QuerySpec =
-    QuerySpec { request_kind: "a change of a record", params: &[TTL, W, QUORUM, TIMEOUT] };
+    QuerySpec { request_kind: "a record update", params: &[TTL, W, QUORUM, TIMEOUT] };
 pub(crate) const BATCH: QuerySpec = QuerySpec { request_kind: "a batch", params: &[TIMEOUT] };
 pub(crate) const RANGE: QuerySpec = QuerySpec {
-    request_kind: "a range",
+    request_kind: "a range read",
     params: &[
-        ParamSpec { name: "prefix", description: "Only sort keys that begin with this.", value_type: ParamType::Bytes },
+        ParamSpec {
+            name: "prefix",
+            description: "Returns only sort keys with this prefix.",
+            value_type: ParamType::Bytes,
+        },
         ParamSpec {
             name: "from",
-            description: "Only sort keys from this one on. Not with a prefix.",
+            description: "Inclusive lower bound of the sort keys. Cannot be combined with `prefix`.",
             value_type: ParamType::Bytes,
         },
         ParamSpec {
             name: "until",
-            description: "Only sort keys below this one. Not with a prefix.",
+            description: "Exclusive upper bound of the sort keys. Cannot be combined with `prefix`.",
             value_type: ParamType::Bytes,
         },
         ParamSpec {
             name: "limit",
-            description: "Items of a page at most; 100 when nothing is said.",
+            description: "Maximum number of items per page. Defaults to 100.",
             value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
         },
-        ParamSpec { name: "reverse", description: "true: from the upper end down.", value_type: ParamType::Bool },
+        ParamSpec {
+            name: "reverse",
+            description: "If true, returns the items in descending order.",
+            value_type: ParamType::Bool,
+        },
         ParamSpec {
             name: "after",
-            description: "The `next` of an earlier page of the same range.",
+            description: "The `next` cursor from the previous page of the same range.",
             value_type: ParamType::Token,
         },
         ParamSpec {
             name: "values",
-            description: "false: the items without their values.",
+            description: "If false, omits the values of the items.",
             value_type: ParamType::Bool,
         },
         R,
@@ -140,16 +152,16 @@ pub(crate) const RANGE: QuerySpec = QuerySpec {
 };
 
 pub(crate) const VALUES: QuerySpec = QuerySpec {
-    request_kind: "a set of values",
+    request_kind: "a set read",
     params: &[
         ParamSpec {
             name: "limit",
-            description: "Values of a page at most; 100 when nothing is said.",
+            description: "Maximum number of values per page. Defaults to 100.",
             value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
         },
         ParamSpec {
             name: "after",
-            description: "The `next` of an earlier page of the same key.",
+            description: "The `next` cursor from the previous page of the same set.",
             value_type: ParamType::Token,
         },
         R,
@@ -158,9 +170,13 @@ pub(crate) const VALUES: QuerySpec = QuerySpec {
     ],
 };
 pub(crate) const VALUE_WRITE: QuerySpec = QuerySpec {
-    request_kind: "a change of a set of values",
+    request_kind: "a set update",
     params: &[
-        ParamSpec { name: "remove", description: "true: the value is removed.", value_type: ParamType::Bool },
+        ParamSpec {
+            name: "remove",
+            description: "If true, removes the value from the set.",
+            value_type: ParamType::Bool,
+        },
         W,
         QUORUM,
         TIMEOUT,
@@ -169,16 +185,16 @@ pub(crate) const VALUE_WRITE: QuerySpec = QuerySpec {
 
 /// The query parameters for listing the keys of a table.
 pub(crate) const KEYS: QuerySpec = QuerySpec {
-    request_kind: "a list of keys",
+    request_kind: "a key listing",
     params: &[
         ParamSpec {
             name: "limit",
-            description: "Keys of a page at most; 100 when nothing is said.",
+            description: "Maximum number of keys per page. Defaults to 100.",
             value_type: ParamType::Number(1, KEYS_MAX as u32),
         },
         ParamSpec {
             name: "after",
-            description: "The `next` of an earlier page of the same table.",
+            description: "The `next` cursor from the previous page of the same table.",
             value_type: ParamType::Token,
         },
         TIMEOUT,
@@ -187,27 +203,27 @@ pub(crate) const KEYS: QuerySpec = QuerySpec {
 
 const VERSIONS: ParamSpec = ParamSpec {
     name: "versions",
-    description: "The newest so many versions of each column; 1 when nothing is said.",
+    description: "Maximum number of versions to return per column, newest first. Defaults to 1.",
     value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
 };
 pub(crate) const FAMILY: QuerySpec = QuerySpec {
-    request_kind: "a family of a row",
+    request_kind: "a column family read",
     params: &[
         ParamSpec {
             name: "columns",
-            description: "Only columns whose names begin with this.",
+            description: "Returns only columns whose names have this prefix.",
             value_type: ParamType::Bytes,
         },
         VERSIONS,
         ParamSpec {
             name: "limit",
-            description: "Columns of a page at most; 1,000 when nothing is said. A page of more than 4 MiB ends \
-                earlier.",
+            description: "Maximum number of columns per page. Defaults to 1,000. A page ends early once it exceeds 4 \
+                MiB.",
             value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
         },
         ParamSpec {
             name: "after",
-            description: "The `next` of an earlier page of the same cells.",
+            description: "The `next` cursor from the previous page of the same query.",
             value_type: ParamType::Token,
         },
         R,
@@ -217,26 +233,26 @@ pub(crate) const FAMILY: QuerySpec = QuerySpec {
 };
 /// The query parameters for reading a row: those of `FAMILY` except `columns`, which requires a family.
 pub(crate) const ROW: QuerySpec = QuerySpec {
-    request_kind: "a row",
+    request_kind: "a row read",
     params: match FAMILY.params {
         [_columns, rest @ ..] => rest,
         [] => &[],
     },
 };
-pub(crate) const CELL: QuerySpec = QuerySpec { request_kind: "a cell", params: &[VERSIONS, R, QUORUM, TIMEOUT] };
+pub(crate) const CELL: QuerySpec = QuerySpec { request_kind: "a cell read", params: &[VERSIONS, R, QUORUM, TIMEOUT] };
 pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
-    request_kind: "a write of a cell",
+    request_kind: "a cell write",
     params: &[
         ParamSpec {
             name: "versions",
-            description: "How many versions the column keeps; older ones are deleted. When nothing is said as many as \
-                    its table says, else 1.",
+            description: "Number of versions that the column keeps; older ones are deleted. Defaults to the table's \
+                 setting, or 1.",
             value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
         },
         ParamSpec {
             name: "time",
-            description: "The cell's time, in place of now, where more than one version is kept. Name it to be able to \
-                    repeat the write: without it each repetition is a cell of its own.",
+            description: "Timestamp of the cell, if the column keeps more than one version. Defaults to the current \
+                time. Set it to make retries idempotent; otherwise each retry creates another cell.",
             value_type: ParamType::Time,
         },
         TTL,
@@ -248,7 +264,7 @@ pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
 
 const WRITE_ID_PARAM: ParamSpec = ParamSpec {
     name: WRITE_ID,
-    description: "The client's own name for the write. Repeated with the same name it is the same write.",
+    description: "Client-chosen ID of the write. A retry with the same ID counts as the same write.",
     value_type: ParamType::WriteId,
 };
 
@@ -259,8 +275,8 @@ pub(crate) const MODEL_HEADERS: &[ParamSpec] = &[WRITE_ID_PARAM];
 pub(crate) const WRITE_HEADERS: &[ParamSpec] = &[
     ParamSpec {
         name: CONTEXT,
-        description: "The context of a read: the write replaces what that read has shown, and nothing that came since. \
-                Without it a write replaces what a quorum shows.",
+        description: "The context from an earlier read. The write replaces the versions that the read returned, but no \
+             later ones. Without a context, it replaces the versions that a quorum read finds.",
         value_type: ParamType::Token,
     },
     WRITE_ID_PARAM,
@@ -279,7 +295,7 @@ impl QuerySpec {
             };
             if pairs.iter().any(|(seen, _)| seen == name) {
                 return Err(bad_input(format!(
-                    "the query names {name} twice; {}, each at most once",
+                    "duplicate query parameter {name}; {}, each at most once",
                     self.describe_params()
                 )));
             }
@@ -290,15 +306,15 @@ impl QuerySpec {
 
     /// Returns the error for an unknown query parameter, with a list of the accepted ones.
     pub(crate) fn unknown_param(&self, name: &str) -> ApiError {
-        bad_input(format!("the query has the unknown name {:?}; {}", truncate(name), self.describe_params()))
+        bad_input(format!("unknown query parameter {:?}; {}", truncate(name), self.describe_params()))
     }
 
     fn describe_params(&self) -> String {
         let names: Vec<_> = self.params.iter().map(|spec| spec.name).collect();
         match names.split_last() {
-            Some((last, [])) => format!("{} knows {last}", self.request_kind),
-            Some((last, rest)) => format!("{} knows {} and {last}", self.request_kind, rest.join(", ")),
-            None => format!("{} knows none", self.request_kind),
+            Some((last, [])) => format!("{} accepts {last}", self.request_kind),
+            Some((last, rest)) => format!("{} accepts {} and {last}", self.request_kind, rest.join(", ")),
+            None => format!("{} accepts no parameters", self.request_kind),
         }
     }
 }
@@ -309,7 +325,7 @@ pub(crate) fn decode(text: &str) -> Result<String, ApiError> {
         return Err(bad_input(format!("the query has invalid percent-encoding at {found:?}")));
     }
     let decoded = percent_decode_str(text).decode_utf8();
-    decoded.map(Into::into).map_err(|_| bad_input("the query is not UTF-8".to_owned()))
+    decoded.map(Into::into).map_err(|_| bad_input("the query is not valid UTF-8".to_owned()))
 }
 
 /// The maximum number of characters of client input that an error message echoes.

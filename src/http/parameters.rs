@@ -73,7 +73,7 @@ impl QueryParams {
                 "r" | "w" => params.quorum = parse_quorum(kind, &value)?,
                 "quorum" => params.strictness = parse_strictness(&value)?,
                 "timeout_ms" => params.timeout = parse_timeout(&value)?,
-                "beside" => params.sibling = parse_bool(name, &value)?,
+                "sibling" => params.sibling = parse_bool(name, &value)?,
                 "ttl_ms" => params.ttl = Some(parse_ttl(&value)?),
                 unknown => return Err(kind.query().unknown_param(unknown)),
             }
@@ -85,7 +85,7 @@ impl QueryParams {
 pub(crate) fn parse_quorum(kind: RequestKind, value: &str) -> Result<u8, ApiError> {
     let name = kind.quorum_param();
     let minimum_text = match kind {
-        RequestKind::Read => "a read asks at least 1 replica",
+        RequestKind::Read => "a read needs at least 1 replica",
         RequestKind::Write | RequestKind::Delete | RequestKind::Update => "a write needs at least 1 copy",
     };
     match value.parse::<u8>() {
@@ -93,8 +93,7 @@ pub(crate) fn parse_quorum(kind: RequestKind, value: &str) -> Result<u8, ApiErro
         // The node rejects values between the cluster's actual N and `REPLICAS_MAX`.
         Ok(number) if usize::from(number) <= REPLICAS_MAX => Ok(number),
         _ => Err(bad_input(format!(
-            "{name} = {:?} is out of range; use 1 to N, the cluster's replicas, of which there are at most \
-             {REPLICAS_MAX}",
+            "{name} = {:?} is out of range; use 1 to N, the cluster's replication factor (at most {REPLICAS_MAX})",
             truncate(value)
         ))),
     }
@@ -104,7 +103,7 @@ pub(crate) fn parse_strictness(value: &str) -> Result<Strictness, ApiError> {
     match value {
         "strict" => Ok(Strictness::Strict),
         "sloppy" => Ok(Strictness::Sloppy),
-        _ => Err(bad_input(format!("quorum = {:?} is not known; use strict or sloppy", truncate(value)))),
+        _ => Err(bad_input(format!("quorum = {:?} is invalid; use strict or sloppy", truncate(value)))),
     }
 }
 
@@ -113,7 +112,7 @@ pub(crate) fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
     match value {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err(bad_input(format!("{name} = {:?} is not known; use true or false", truncate(value)))),
+        _ => Err(bad_input(format!("{name} = {:?} is invalid; use true or false", truncate(value)))),
     }
 }
 
@@ -134,8 +133,12 @@ pub(crate) fn parse_timeout(value: &str) -> Result<Duration, ApiError> {
 
 /// Parses the `ttl_ms` parameter. Its range is validated later, when the expiry is computed.
 pub(crate) fn parse_ttl(value: &str) -> Result<Duration, ApiError> {
-    let invalid =
-        || bad_input(format!("ttl_ms = {:?} is no number of milliseconds; an hour is 3600000", truncate(value)));
+    let invalid = || {
+        bad_input(format!(
+            "ttl_ms = {:?} is invalid; use a number of milliseconds, such as 3600000 for one hour",
+            truncate(value)
+        ))
+    };
     value.parse().map(Duration::from_millis).map_err(|_| invalid())
 }
 
@@ -156,9 +159,9 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
             (CONTEXT | WRITE_ID, Route::Batch) => {
                 bad_input(format!("the header {name} does not apply to a batch; set it as a field of each operation"))
             }
-            (CONTEXT, _) => bad_input("only a write to /v1/kv takes a context; leave out Quorate-Context".to_owned()),
+            (CONTEXT, _) => bad_input("only writes to /v1/kv accept a context; omit Quorate-Context".to_owned()),
             (WRITE_ID, _) if parts.method != Method::DELETE => continue,
-            (WRITE_ID, _) => bad_input("deleting cells takes several writes; leave out Quorate-Write-Id".to_owned()),
+            (WRITE_ID, _) => bad_input("deleting cells takes several writes; omit Quorate-Write-Id".to_owned()),
             _ => ApiError::failed(
                 FailureCode::Unsupported,
                 format!(
@@ -183,7 +186,7 @@ pub(crate) fn context_header(headers: &HeaderMap) -> Result<Bytes, ApiError> {
 pub(crate) fn parse_token(source: &str, text: &str) -> Result<Bytes, ApiError> {
     if text.is_empty() {
         return Err(bad_input(format!(
-            "{source} is empty; hand in that of a read, or leave it out to replace what is there"
+            "{source} is empty; pass the context from a read, or omit it to replace the current versions"
         )));
     }
     CausalContext::token_from_text(text).map_err(|error| bad_input(error.to_string()))
@@ -192,7 +195,7 @@ pub(crate) fn parse_token(source: &str, text: &str) -> Result<Bytes, ApiError> {
 /// Parses the `Quorate-Write-Id` header, if present.
 pub(crate) fn write_id_header(headers: &HeaderMap) -> Result<Option<WriteId>, ApiError> {
     let Some(text) = single_header(headers, WRITE_ID)? else { return Ok(None) };
-    text.parse().map(Some).map_err(|error| bad_input(format!("the header Quorate-Write-Id is wrong: {error}")))
+    text.parse().map(Some).map_err(|error| bad_input(format!("invalid Quorate-Write-Id header: {error}")))
 }
 
 /// Returns whether the `Accept` header lists `application/json`.
@@ -209,10 +212,10 @@ pub(crate) fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> R
     let mut values = headers.get_all(name).iter();
     let (first, second) = (values.next(), values.next());
     if second.is_some() {
-        return Err(bad_input(format!("the header {name} is there more than once; send it once")));
+        return Err(bad_input(format!("the header {name} appears more than once; send it once")));
     }
     let text = first.map(|value| value.to_str()).transpose();
-    text.map_err(|_| bad_input(format!("the header {name} is not visible ASCII")))
+    text.map_err(|_| bad_input(format!("the header {name} must contain only visible ASCII characters")))
 }
 
 fn bad_input(message: String) -> ApiError {

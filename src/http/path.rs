@@ -30,8 +30,11 @@ pub(crate) fn parse_address(path: &str) -> Result<Address, ApiError> {
 
 /// Parses an item address from a path under the prefix `root`.
 pub(crate) fn parse_address_under(root: &str, path: &str) -> Result<Address, ApiError> {
-    let usage =
-        || format!("write {root}/{{table}}/{{key}} or {root}/{{table}}/{{key}}/{{sort}}, a slash within a part as %2F");
+    let usage = || {
+        format!(
+            "use {root}/{{table}}/{{key}} or {root}/{{table}}/{{key}}/{{sort}}, with %2F for a slash within a segment"
+        )
+    };
     let rest = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
     let mut parts = rest.split('/');
     let table = decode(parts.next().unwrap_or_default(), "table")?;
@@ -42,7 +45,7 @@ pub(crate) fn parse_address_under(root: &str, path: &str) -> Result<Address, Api
     let sort = decode(parts.next().unwrap_or_default(), "sort key")?;
     let extra = parts.count();
     if extra > 0 {
-        return Err(bad_input(format!("the path has {extra} parts too many; {}", usage())));
+        return Err(bad_input(format!("the path has too many segments ({extra} extra); {}", usage())));
     }
     address(table, key, sort)
 }
@@ -52,7 +55,7 @@ pub(crate) fn parse_key(root: &str, path: &str) -> Result<Address, ApiError> {
     let rest = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
     match rest.split('/').collect::<Vec<_>>().as_slice() {
         [table, key] => address(decode(table, "table")?, decode(key, "key")?, Bytes::new()),
-        _ => Err(bad_input(format!("the path {path:?} names no key; write {root}/{{table}}/{{key}}, and no more"))),
+        _ => Err(bad_input(format!("invalid path {path:?}; use exactly {root}/{{table}}/{{key}}"))),
     }
 }
 
@@ -60,7 +63,7 @@ pub(crate) fn parse_key(root: &str, path: &str) -> Result<Address, ApiError> {
 pub(crate) fn parse_table(path: &str) -> Result<TableName, ApiError> {
     let rest = path.strip_prefix(TABLES).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
     if rest.contains('/') {
-        return Err(bad_input(format!("the path {path:?} names more than a table; write /v1/keys/{{table}}")));
+        return Err(bad_input(format!("the path {path:?} has too many segments; use /v1/keys/{{table}}")));
     }
     TableName::new(decode(rest, "table")?).map_err(address_error)
 }
@@ -75,7 +78,7 @@ pub(crate) fn parse_row(path: &str) -> Result<(Address, Option<String>, Option<B
         (true, [table, key, family, column]) => (table, key, Some(family), Some(column)),
         _ => {
             return Err(bad_input(format!(
-                "the path {path:?} names neither a row nor a cell; write /v1/row/{{table}}/{{key}}, \
+                "invalid row or cell path {path:?}; use /v1/row/{{table}}/{{key}}, \
                  /v1/row/{{table}}/{{key}}/{{family}} or {CELLS}/{{table}}/{{key}}/{{family}}/{{column}}"
             )));
         }
@@ -91,7 +94,7 @@ pub(crate) fn address(table: Bytes, key: Bytes, sort: Bytes) -> Result<Address, 
     Address::new(table, key, sort).map_err(address_error)
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is what map_err hands over")]
+#[expect(clippy::needless_pass_by_value, reason = "`map_err` passes the error by value")]
 fn address_error(error: AddressError) -> ApiError {
     match error {
         AddressError::TableTooLong(_) | AddressError::KeyTooLong(_) | AddressError::SortKeyTooLong(_) => {
@@ -108,8 +111,8 @@ pub(crate) fn decode(part: &str, what: &str) -> Result<Bytes, ApiError> {
     match find_invalid_escape(part) {
         None => Ok(Bytes::from(percent_decode_str(part).collect::<Vec<u8>>())),
         Some(found) => Err(bad_input(format!(
-            "the {what} has invalid percent-encoding at {found:?}; write % and two hexadecimal digits, and a percent \
-             sign itself as %25"
+            "the {what} has invalid percent-encoding at {found:?}; % must be followed by two hexadecimal digits, \
+             and a literal percent sign is %25"
         ))),
     }
 }

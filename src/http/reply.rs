@@ -31,11 +31,13 @@ pub(crate) const EXPIRES: &str = "quorate-expires";
 
 /// The result of a successful write.
 #[derive(Serialize, JsonSchema)]
-#[schemars(rename = "Written")]
+#[schemars(rename = "WriteResult")]
 pub(crate) struct WriteResultJson {
     /// The causal context to pass with the next write to this item.
     context: String,
+    /// The unique identifier of the new version: the coordinator's actor ID and a counter.
     dot: String,
+    /// The ID with which the write can be retried.
     write_id: String,
     /// The number of versions that the item now has. More than one means that there were concurrent writes.
     versions: u16,
@@ -63,6 +65,7 @@ pub(crate) fn write_response(reply: &PutReply, view: Option<&View>) -> Response 
     response
 }
 
+/// The versions of an item and the causal context that covers them.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Versions")]
 pub(crate) struct VersionsJson {
@@ -78,6 +81,7 @@ impl VersionsJson {
     }
 }
 
+/// One version of an item: its value, dot, write time and expiry.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Version")]
 struct VersionJson {

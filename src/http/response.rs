@@ -21,7 +21,7 @@ pub(crate) const JSON: &str = "application/json";
 
 /// The nodes that stored a write, and how many of them are owners (primaries), are fallbacks, and have fsynced it.
 #[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "Stored")]
+#[schemars(rename = "StoredCopies")]
 pub(crate) struct StoredJson {
     nodes: Vec<String>,
     primaries: usize,
@@ -62,7 +62,7 @@ pub(crate) fn with_content_type(status: StatusCode, content_type: &'static str, 
 
 /// Serializes `body` as JSON with a trailing newline, for display in a terminal.
 pub(crate) fn encode_json(body: &impl Serialize) -> Bytes {
-    let mut text = serde_json::to_vec(body).expect("our answers have text keys and no floats, which is all it refuses");
+    let mut text = serde_json::to_vec(body).expect("response bodies have only string keys and no floats");
     text.push(b'\n');
     text.into()
 }

@@ -76,8 +76,8 @@ fn check_header_size(parts: &Parts) -> Result<(), ApiError> {
         return Ok(());
     }
     let text = format!(
-        "the request's target and headers have {found} bytes; the limit is {HEADER_BYTES_MAX}, which is enough for \
-         every context: send less beside it"
+        "the request's target and headers have {found} bytes; the limit is {HEADER_BYTES_MAX}, which fits any \
+         context; send fewer or smaller headers"
     );
     Err(ApiError::new(ErrorCode::HeadersTooLarge, text))
 }
@@ -86,7 +86,7 @@ fn check_header_size(parts: &Parts) -> Result<(), ApiError> {
 fn require_get(route: Route, method: &Method) -> Result<(), ApiError> {
     match *method {
         Method::GET | Method::HEAD => Ok(()),
-        _ => Err(ApiError::no_such_method(route, "this place")),
+        _ => Err(ApiError::no_such_method(route, "this path")),
     }
 }
 
@@ -132,6 +132,6 @@ async fn openapi_document(method: Method) -> Response {
 async fn not_found() -> Response {
     into_response(Err(ApiError::new(
         ErrorCode::NoSuchPath,
-        format!("there is no such path; there are {}", Route::all_paths()),
+        format!("unknown path; valid paths are {}", Route::all_paths()),
     )))
 }

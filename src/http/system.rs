@@ -13,6 +13,6 @@ pub(crate) fn wall_clock() -> WallTime {
 /// Returns `N` random bytes. Panics if the operating system cannot provide entropy.
 pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).expect("the operating system gives entropy");
+    getrandom::fill(&mut bytes).expect("the operating system provides entropy");
     bytes
 }

@@ -31,21 +31,21 @@ const CHALLENGE_INVALID_TOKEN: &str = "Bearer realm=\"quorate\", error=\"invalid
 /// An error loading the bearer token file, which the operator must fix. No state changed, and no message contains the
 /// token.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum TokenError {
     /// The token file is missing or cannot be read.
     #[error(
-        "cannot read the token file {0}: {source}; make one with `(umask 077; openssl rand -hex 32 > {0})`",
+        "cannot read the token file {0}: {source}; create one with `(umask 077; openssl rand -hex 32 > {0})`",
         path.display()
     )]
     Unreadable { path: PathBuf, source: io::Error },
     /// Other users can access the token file, and therefore the data.
-    #[error("the token file {0} has mode {mode:04o}, so others can use the data; run `chmod 600 {0}`", path.display())]
+    #[error("the token file {0} has mode {mode:04o}, so others can access it; run `chmod 600 {0}`", path.display())]
     Mode { path: PathBuf, mode: u32 },
     /// The token is too short, too long, or not entirely visible ASCII.
     #[error(
-        "the token file {0} does not have one line of {TOKEN_CHARACTERS_MIN} to {TOKEN_CHARACTERS_MAX} visible ASCII \
-         characters; make one with `(umask 077; openssl rand -hex 32 > {0})`",
+        "the token file {0} must contain one line of {TOKEN_CHARACTERS_MIN} to {TOKEN_CHARACTERS_MAX} visible \
+         ASCII characters; create one with `(umask 077; openssl rand -hex 32 > {0})`",
         path.display()
     )]
     Malformed { path: PathBuf },
@@ -85,16 +85,16 @@ impl BearerToken {
     pub(crate) fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let mut presented = headers.get_all(AUTHORIZATION).iter();
         let (Some(value), None) = (presented.next(), presented.next()) else {
-            let text = "data over HTTP needs the node's token: send one header Authorization: Bearer TOKEN, with the \
-                        content of the token_file of [http.data]";
+            let text = "data access requires the node's token; send exactly one header Authorization: Bearer TOKEN, \
+                with the contents of http.data.token_file";
             return Err(ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE), text));
         };
         let (scheme, token) = value.as_bytes().split_at_checked(7).unwrap_or_default();
         if scheme.eq_ignore_ascii_case(b"bearer ") && self.matches(token.trim_ascii()) {
             return Ok(());
         }
-        let text = "the header Authorization does not have this node's token; send Authorization: Bearer TOKEN, with \
-                    the content of the token_file of [http.data]";
+        let text = "invalid bearer token; send Authorization: Bearer TOKEN, with the contents of this node's \
+             http.data.token_file";
         Err(ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE_INVALID_TOKEN), text))
     }
 

@@ -113,24 +113,13 @@ impl QuorumOptions {
     pub fn put(
         self,
         (address, write_id): (Address, WriteId),
-        want: WriteMode,
+        mode: WriteMode,
         (value, expires_at): (Bytes, Expiry),
         token: Bytes,
     ) -> PutRequest {
-        let checksum = checksum(&address, write_id, want.is_delete(), &value);
+        let checksum = checksum(&address, write_id, mode.is_delete(), &value);
         let Self { w, strictness, .. } = self;
-        PutRequest {
-            address,
-            write_id,
-            mode: want,
-            w,
-            strictness,
-            token,
-            checksum,
-            value,
-            expires_at,
-            preserved_time: None,
-        }
+        PutRequest { address, write_id, mode, w, strictness, token, checksum, value, expires_at, preserved_time: None }
     }
 }
 

@@ -17,7 +17,7 @@ const BASE64: &str = "base64";
 
 /// The error for a JSON value that is neither a string nor a valid `{"base64": ".."}` object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0} is neither text nor {{\"base64\": \"..\"}}; write numbers and all else as text, such as \"7\"")]
+#[error("{0} is neither a string nor {{\"base64\": \"..\"}}; write numbers and other values as strings, such as \"7\"")]
 pub struct JsonBytesError(String);
 
 /// Encodes bytes as a JSON string if they are valid UTF-8, and as `{"base64": ".."}` otherwise.
@@ -60,7 +60,7 @@ mod tests {
         assert_eq!(to_json(b"\xff\x00"), json!({"base64": "/wA="}));
         for invalid in [json!(7), json!(null), json!(["a"]), json!({"base64": "%"}), json!({"base64": "", "x": ""})] {
             let error = from_json(&invalid).unwrap_err().to_string();
-            assert!(error.contains("neither text nor"), "{error}");
+            assert!(error.contains("neither a string nor"), "{error}");
         }
     }
 

@@ -70,7 +70,7 @@ const STAMPED: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// An attribute name is empty or too long. Holds its length in bytes.
-    #[error("the name of an attribute has {0} bytes; use 1 to {NAME_BYTES_MAX}")]
+    #[error("invalid attribute name of {0} bytes; the length must be 1 to {NAME_BYTES_MAX}")]
     InvalidName(usize),
     /// The update adds too many attributes.
     #[error(
@@ -84,8 +84,8 @@ pub enum RecordError {
     Contended(u128),
     /// The item has a version that was written as a plain value instead of a record.
     #[error(
-        "the item is no record: its version {0} was written as a plain value; read it by an ordinary get, and write \
-         records under other keys"
+        "the item is not a record: version {0} was written as a plain value; read it with an ordinary get, and \
+         store records under other keys"
     )]
     NotARecord(Dot),
 }
@@ -181,7 +181,7 @@ impl RecordUpdate {
         let changed = changed.into_iter().map(|(name, value)| (name, (None, value)));
         let kept = kept.into_iter().map(|(name, state)| (name, (Some(&state.stamp), &state.value)));
         for (name, (stamp, value)) in changed.chain(kept).collect::<BTreeMap<_, _>>() {
-            out.put_u8(u8::try_from(name.len()).expect("255 at most"));
+            out.put_u8(u8::try_from(name.len()).expect("attribute names have at most 255 bytes"));
             out.put_slice(name.as_bytes());
             out.put_u8(value.as_ref().map_or(REMOVED, |_| 0) | stamp.map_or(0, |_| STAMPED));
             if let Some(stamp) = stamp {

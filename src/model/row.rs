@@ -50,19 +50,22 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CellError {
     /// The column family name is empty, too long or contains invalid characters.
-    #[error("{0:?} is no name of a family; use 1 to {FAMILY_BYTES_MAX} of a-z, 0-9, _ and -")]
+    #[error("invalid column family name {0:?}; use 1 to {FAMILY_BYTES_MAX} characters from a-z, 0-9, _ and -")]
     InvalidFamily(String),
     /// The number of versions to keep is out of range.
-    #[error("a family keeps 1 to {VERSIONS_MAX} versions of a column, not {0}")]
+    #[error("invalid number of versions {0}; a column family keeps 1 to {VERSIONS_MAX} versions per column")]
     InvalidVersions(u16),
     /// The family and column names together do not fit in a sort key.
-    #[error("family and column need {0} bytes in the sort key; the limit is {SORT_KEY_BYTES_MAX}: shorten the column")]
+    #[error(
+        "family and column need {0} bytes in the sort key; the limit is {SORT_KEY_BYTES_MAX}; use a shorter column \
+         name"
+    )]
     KeyTooLong(usize),
     /// A timestamp was supplied for a cell whose family keeps only one version.
-    #[error("the family keeps one version, whose time is that of its write; leave the time out, or keep more versions")]
+    #[error("cannot set a timestamp in a column family that keeps one version; omit the time or keep more versions")]
     TimestampNotAllowed,
     /// The text cannot be parsed as a timestamp.
-    #[error("{0:?} is no time; write microseconds since 1970, or a time such as 2026-11-25T10:00:04Z")]
+    #[error("invalid timestamp {0:?}; use microseconds since 1970, or a time such as 2026-11-25T10:00:04Z")]
     InvalidTimestamp(String),
 }
 

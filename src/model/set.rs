@@ -53,7 +53,7 @@ pub fn decode_value(sort: &Bytes, content: &Bytes) -> Option<Bytes> {
 pub fn item(key: &Address, value: Bytes) -> (Address, Bytes) {
     let (sort, content) = encode_value(value);
     let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), sort);
-    (address.expect("table and key are an address's, and no sort key of a value is too long"), content)
+    (address.expect("table and key are already valid, and a set's sort keys fit the limit"), content)
 }
 
 /// Reads up to `limit` values of a set. Returns each value with the cursor that follows it, and the cursor of the next

@@ -45,54 +45,52 @@ pub const LEAF_LIFETIME: Duration = DAY.saturating_mul(365);
 
 /// An error from creating or loading a CA, or from issuing or revoking a certificate. No file was changed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum AuthorityError {
     /// A PEM file is missing, corrupt, accessible to other users or already exists.
     #[error(transparent)]
     Pem(#[from] PemError),
     /// No certificate in the CA file matches the private key.
     #[error(
-        "the key {} does not belong to any certificate in {}; use the pair that `quorate cert ca` made",
+        "the key {} does not match any certificate in {}; use the pair created by `quorate cert ca`",
         key.display(), certificate.display()
     )]
     KeyMismatch { certificate: PathBuf, key: PathBuf },
     /// The CA's private key has an unsupported type or format.
-    #[error("the key {} cannot be used: {reason}; make an authority with `quorate cert ca`", path.display())]
+    #[error("cannot use the key {}: {reason}; create a CA with `quorate cert ca`", path.display())]
     Key { path: PathBuf, reason: String },
     /// The certificate is a leaf certificate or belongs to a CA that Quorate did not create.
-    #[error("{} is not a Quorate authority: {source}", path.display())]
+    #[error("{} is not a Quorate CA certificate: {source}", path.display())]
     Identity { path: PathBuf, source: IdentityError },
     /// The certificate is not allowed to sign other certificates.
     #[error(
-        "{} is not an authority's certificate (its basic constraints do not say CA); make one with `quorate cert ca`",
+        "{} is not a CA certificate (its basic constraints lack CA:TRUE); create one with `quorate cert ca`",
         path.display()
     )]
     NotCa { path: PathBuf },
     /// The CA has expired, so any certificate that it issued would be invalid.
     #[error(
-        "the authority of cluster {cluster} expired at {not_after}; make a new one with \
-         `quorate cert ca --cluster {cluster}` in another directory and reissue"
+        "the CA of cluster {cluster} expired at {not_after}; create a new one in another directory with `quorate \
+         cert ca --cluster {cluster}` and reissue the certificates"
     )]
     Expired { cluster: ClusterId, not_after: CertTime },
     /// The certificate to revoke or renew was issued by a different CA.
-    #[error(
-        "the certificate of {identity} was not issued by this authority; use the directory of the one that issued it"
-    )]
+    #[error("the certificate of {identity} was not issued by this CA; use the directory of the issuing CA")]
     WrongIssuer { identity: Identity },
     /// The existing revocation list cannot be extended.
-    #[error("the revocation list {} cannot be used: {reason}; move it away to begin a new one", path.display())]
+    #[error("cannot use the revocation list {}: {reason}; move it elsewhere to start a new list", path.display())]
     InvalidCrl { path: PathBuf, reason: String },
     /// A host for the subject alternative name is neither a DNS name nor an IP address.
-    #[error("{0:?} is no host; use a DNS name such as kv1.example.org or an IP address, without port")]
+    #[error("invalid host {0:?}; use a DNS name such as kv1.example.org or an IP address, without a port")]
     Host(String),
     /// The requested name is not valid in a certificate identity.
     #[error(transparent)]
     Name(#[from] IdentityError),
     /// The operating system's random number generator failed.
-    #[error("the operating system gave no random bytes: {0}")]
+    #[error("failed to get random bytes from the operating system: {0}")]
     Entropy(String),
     /// The certificate library failed unexpectedly. Please report this as a bug.
-    #[error("cannot make the certificate: {0}")]
+    #[error("failed to generate the certificate: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
@@ -115,7 +113,7 @@ impl Authority {
         let key = KeyPair::generate()?;
         // Revocation lists identify their CA by name, and two CAs are trusted during a rotation, so the name must be
         // unique.
-        let label = format!("Quorate authority {:.8} {:08x}", cluster.to_string(), key_fingerprint(&key));
+        let label = format!("Quorate CA {:.8} {:08x}", cluster.to_string(), key_fingerprint(&key));
         let mut params = base_params(&label, authority_uri(cluster), validity)?;
         // A path length of 0 forbids intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -11,7 +11,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use quorate_protocol::types::{ClusterId, NodeId};
+use quorate_protocol::types::{ClusterId, NodeId, plural};
 use rustls_pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::X509Certificate;
@@ -84,10 +84,10 @@ pub struct Identity {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// The data is not a valid X.509 certificate.
-    #[error("it is not an X.509 certificate: {0}")]
+    #[error("invalid X.509 certificate: {0}")]
     Certificate(String),
     /// The certificate has no URI, usually because an unrelated CA issued it.
-    #[error("the certificate has no URI in its subject alternative name; make one with `quorate cert`")]
+    #[error("the certificate has no URI in its subject alternative name; issue one with `quorate cert`")]
     NoUri,
     /// The certificate has several URIs, so its identity is ambiguous.
     #[error("the certificate has {0} URIs in its subject alternative name; it needs exactly one, spiffe://CLUSTER/..")]
@@ -96,7 +96,7 @@ pub enum IdentityError {
     #[error("the identity {0:?} does not begin with spiffe://")]
     Scheme(String),
     /// The trust domain is not a cluster ID.
-    #[error("the trust domain of {0:?} is not a cluster id of 32 lower-case hexadecimal digits")]
+    #[error("the trust domain of {0:?} is not a cluster ID of 32 lower-case hexadecimal digits")]
     TrustDomain(String),
     /// The URI's path has an unknown role or an invalid node ID.
     #[error(
@@ -104,12 +104,12 @@ pub enum IdentityError {
     )]
     Path(String),
     /// A name has an invalid length or invalid characters.
-    #[error("the name {0:?} is not allowed; use 1 to {NAME_BYTES_MAX} of a-z 0-9 . _ - and not . or .. alone")]
+    #[error("invalid name {0:?}; use 1 to {NAME_BYTES_MAX} characters from a-z 0-9 . _ - (but not just . or ..)")]
     Name(String),
     /// A CA certificate was expected, but the URI has a path like that of a leaf certificate.
     #[error(
-        "the certificate's URI {0:?} is not spiffe://CLUSTER, so it is not a Quorate authority; \
-         use the ca.crt of `quorate cert ca`"
+        "the certificate's URI is {0:?}, but a CA must have spiffe://CLUSTER; use the ca.crt created by `quorate \
+         cert ca`"
     )]
     NotAuthority(String),
 }
@@ -216,7 +216,9 @@ pub(crate) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, Identit
 pub(crate) fn parse_certificate<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, IdentityError> {
     match x509_parser::parse_x509_certificate(certificate.as_ref()) {
         Ok(([], parsed)) => Ok(parsed),
-        Ok((rest, _)) => Err(IdentityError::Certificate(format!("{} bytes follow it", rest.len()))),
+        Ok((rest, _)) => {
+            Err(IdentityError::Certificate(format!("{} after the end of the certificate", plural(rest.len(), "byte"))))
+        }
         Err(e) => Err(IdentityError::Certificate(e.to_string())),
     }
 }

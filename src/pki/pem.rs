@@ -21,16 +21,16 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// An error from reading or writing a PEM file. No file was changed unless the variant states otherwise.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum PemError {
     /// The file is missing or cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
     /// The file is too large to be a certificate or a key.
-    #[error("{} has more than {FILE_BYTES_MAX} bytes, so it is no certificate or key; check the path", path.display())]
+    #[error("{} is too large for a certificate or key (over {FILE_BYTES_MAX} bytes); check the path", path.display())]
     TooLarge { path: PathBuf },
     /// The file has no PEM section of the expected type.
-    #[error("{} has no {what} in PEM form; it should have a line -----BEGIN {begin}-----", path.display())]
+    #[error("{} has no {what} in PEM format; expected a line -----BEGIN {begin}-----", path.display())]
     Empty {
         path: PathBuf,
         /// The expected content, such as `certificate` or `private key`.
@@ -38,14 +38,14 @@ pub enum PemError {
         begin: &'static str,
     },
     /// A PEM section is truncated or is not valid base64.
-    #[error("{} is damaged: {reason}; copy it again", path.display())]
+    #[error("the PEM file {} is corrupt: {reason}; copy it again", path.display())]
     Corrupt { path: PathBuf, reason: String },
     /// The key file is accessible to other users, who could use it to impersonate its owner.
     #[error("the key {0} has mode {mode:04o}, so others can read it; run `chmod 600 {0}`", path.display())]
     KeyMode { path: PathBuf, mode: u32 },
     /// The file already exists. It is not overwritten, because it may be the only copy of a key.
     #[error(
-        "{} exists already and is not overwritten; choose another name or directory, or say --force to replace it",
+        "{} already exists; choose another name or directory, or pass --force to replace it",
         path.display()
     )]
     Exists { path: PathBuf },

@@ -26,12 +26,12 @@ pub struct ReloadableCredentials(Arc<watch::Sender<Arc<Credentials>>>);
 /// The error returned when reloaded credentials have a different identity. The old credentials remain in use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the new certificate is of {found}, but this process is {present}; a process keeps its identity: put the files of \
-     {present} back, or stop it first"
+    "cannot reload the certificate: it belongs to {found}, but this process runs as {current}; restore the files \
+     of {current}, or stop the process before changing its identity"
 )]
 pub struct IdentityChanged {
     /// The identity of the running process.
-    pub present: Identity,
+    pub current: Identity,
     /// The identity in the new certificate.
     pub found: Identity,
 }
@@ -60,9 +60,9 @@ impl ReloadableCredentials {
     /// # Errors
     /// Returns [`IdentityChanged`] if the new certificate has a different identity.
     pub fn reload(&self, credentials: Credentials) -> Result<(), IdentityChanged> {
-        let present = self.current().identity().clone();
-        if *credentials.identity() != present {
-            return Err(IdentityChanged { present, found: credentials.identity().clone() });
+        let current = self.current().identity().clone();
+        if *credentials.identity() != current {
+            return Err(IdentityChanged { current, found: credentials.identity().clone() });
         }
         self.0.send_replace(Arc::new(credentials));
         Ok(())

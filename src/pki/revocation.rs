@@ -17,6 +17,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_protocol::types::plural;
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevocationReason, RevokedCertParams, SerialNumber};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::prelude::{CertificateRevocationList, FromDer};
@@ -100,7 +101,7 @@ fn read(path: &Path, root: &CertificateDer<'_>) -> Result<(Vec<CrlEntry>, u64), 
             });
         }
     }
-    let crl = newest.ok_or_else(|| corrupt("it is of another authority".to_owned()))?;
+    let crl = newest.ok_or_else(|| corrupt("it was issued by a different CA".to_owned()))?;
     Ok((entries(&crl), crl_number(&crl)))
 }
 
@@ -119,8 +120,8 @@ fn newer<'a>(
         Ordering::Equal if one.as_raw() == other.as_raw() => Ok(one),
         // Two copies of the CA directory have diverged, so choosing either CRL would lose revocations.
         Ordering::Equal => Err(format!(
-            "it has two lists of {} that differ and are both number {}, so neither is the newest; keep one of them, \
-             and revoke again whom only the other one has",
+            "it contains two different lists from {} that are both number {}; keep one, and revoke again the \
+             certificates that only the other contains",
             one.issuer(),
             crl_number(&one)
         )),
@@ -147,7 +148,7 @@ pub(crate) fn crl_number(crl: &CertificateRevocationList<'_>) -> u64 {
 pub(crate) fn parse<'a>(crl: &'a CertificateRevocationListDer<'_>) -> Result<CertificateRevocationList<'a>, String> {
     match CertificateRevocationList::from_der(crl.as_ref()) {
         Ok(([], crl)) => Ok(crl),
-        Ok((rest, _)) => Err(format!("{} bytes follow it", rest.len())),
+        Ok((rest, _)) => Err(format!("{} after the end of the list", plural(rest.len(), "byte"))),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -45,7 +45,7 @@ pub const SERVER_NAME: &str = "quorate";
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A server was configured with a client or admin certificate.
-    #[error("a server needs the certificate of a node, but this one is of {0}; make one with `quorate cert node NAME`")]
+    #[error("a server needs a node certificate, but this one belongs to {0}; issue one with `quorate cert node NAME`")]
     Role(Role),
     /// rustls rejected the settings or the key pair.
     #[error("cannot set up TLS: {0}")]
@@ -183,7 +183,7 @@ pub fn describe_close(error: &quinn::ConnectionError) -> String {
         quinn::ConnectionError::ConnectionClosed(close) => {
             let reason = String::from_utf8_lossy(&close.reason);
             match peer_error_message(&reason) {
-                Some(message) => format!("the peer refused this end: {message}"),
+                Some(message) => format!("rejected by the peer: {message}"),
                 None => error.to_string(),
             }
         }

@@ -37,42 +37,43 @@ pub enum ExpectedNode {
 ///
 /// This usually indicates a misconfiguration of one side, so retrying with the same certificate fails again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum PeerError {
     /// The peer presented no certificate, or the handshake has not completed.
-    #[error("the peer showed no certificate; mutual TLS is required")]
+    #[error("the peer presented no certificate; mutual TLS is required")]
     NoCertificate,
     /// The certificate has no valid Quorate identity.
     #[error("the peer's certificate has no usable identity: {0}")]
     Identity(#[from] IdentityError),
     /// The peer belongs to another cluster.
-    #[error(
-        "the peer's certificate is of trust domain {found}, ours is {ours}; \
-         it belongs to another cluster: check the address and the ca file"
-    )]
+    #[error("the peer's certificate belongs to cluster {found}, expected {ours}; check the address and the CA file")]
     TrustDomain { found: ClusterId, ours: ClusterId },
     /// The certificate has the right cluster ID but was signed by an untrusted CA.
-    #[error(
-        "the certificate of the peer, which says {0}, is not signed by our authority; both ends need the same ca.crt"
-    )]
+    #[error("the peer's certificate for {0} is not signed by a trusted CA; both ends need the same ca.crt")]
     UnknownIssuer(Identity),
     /// The peer's certificate has expired.
-    #[error("the certificate of the peer {identity} expired at {not_after}, now is {now}; issue a new one there")]
+    #[error(
+        "the certificate of the peer {identity} expired at {not_after} (current time: {now}); renew it with \
+         `quorate cert renew`"
+    )]
     Expired { identity: Identity, not_after: CertTime, now: CertTime },
     /// The peer's certificate is not valid yet.
-    #[error("the certificate of the peer {identity} is not valid before {not_before}, now is {now}; check both clocks")]
+    #[error(
+        "the certificate of the peer {identity} is not valid before {not_before} (current time: {now}); check both \
+         clocks"
+    )]
     NotYetValid { identity: Identity, not_before: CertTime, now: CertTime },
     /// The peer's certificate is on the CA's revocation list.
-    #[error("the certificate of the peer {0} was revoked; issue a new one there, or keep it out")]
+    #[error("the certificate of the peer {0} was revoked; issue a new one if the peer should still have access")]
     Revoked(Identity),
     /// The server presented a client or admin certificate.
-    #[error("the peer is {0}, but only a node may serve; check the certificate that it was started with")]
+    #[error("the peer is {0}, but only a node may accept connections; check the certificate that it was started with")]
     NotNode(Role),
     /// A different node responded, because of swapped addresses or an impersonation attempt.
     #[error("the peer is node {found} but {expected} was expected at this address; check the roster and the addresses")]
     UnexpectedNode { found: NodeId, expected: NodeId },
     /// Chain verification failed for another reason, as reported by rustls.
-    #[error("the certificate of the peer, which says {identity}, is not acceptable: {reason}")]
+    #[error("the peer's certificate for {identity} is invalid: {reason}")]
     Chain { identity: Identity, reason: String },
 }
 

@@ -103,7 +103,7 @@ impl View {
         let members: Vec<NodeId> = self.registry.all_members().map(|member| member.id).collect();
         for node in layout.nodes().iter().copied().chain(members).chain([self.me]) {
             if !self.indexes.contains_key(&node) {
-                let next = u16::try_from(self.nodes.len()).expect("a cluster has fewer nodes than numbers");
+                let next = u16::try_from(self.nodes.len()).expect("the node count fits in a u16");
                 self.indexes.insert(node, PeerIndex::new(next));
                 self.nodes.push(node);
             }
@@ -211,7 +211,7 @@ impl View {
     /// Returns this node's own peer index.
     #[must_use]
     pub fn my_index(&self) -> PeerIndex {
-        self.peer_of(self.me).expect("a view numbers its own node")
+        self.peer_of(self.me).expect("a view contains its own node")
     }
 
     /// Returns the part of the view that is sent to clients.

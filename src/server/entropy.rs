@@ -9,7 +9,7 @@ use quorate_protocol::types::DiskId;
 /// Panics if the operating system's random source fails, because there is no safe alternative.
 pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).expect("the operating system gives entropy");
+    getrandom::fill(&mut bytes).expect("failed to get random bytes from the operating system");
     bytes
 }
 

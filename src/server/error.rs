@@ -11,13 +11,13 @@ use quorate_transport::BindError;
 
 /// An error that prevents a node from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages document the fields")]
 pub enum NodeError {
     /// The node's certificate, private key or CA certificate cannot be loaded.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     /// The configured certificate belongs to a client or an administrator instead of a node.
-    #[error("{path} is the certificate of {role}, not of a node; make one with `quorate cert node`")]
+    #[error("{path} is not a node certificate (it belongs to {role}); create one with `quorate cert node`")]
     NotANode { path: String, role: Role },
     /// The certificate cannot be used for TLS.
     #[error(transparent)]
@@ -32,12 +32,10 @@ pub enum NodeError {
     #[error(transparent)]
     Meta(#[from] MetaError),
     /// The stored cluster metadata cannot be decoded.
-    #[error(
-        "the record of the cluster's creation cannot be used: {0}; it is damaged or was written by another version"
-    )]
+    #[error("invalid cluster metadata in the data directory: {0}; it is corrupt or was written by another version")]
     InvalidMetadata(String),
     /// The node cannot start serving with the cluster definition that it received.
-    #[error("this node cannot take its place in the cluster: {0}")]
+    #[error("this node cannot join the cluster: {0}")]
     JoinFailed(String),
     /// The data directory has missed too many purge epochs. Its items are unchanged, and a restart fails again.
     #[error(
@@ -53,14 +51,14 @@ pub enum NodeError {
     Removed { by: RemovedBy, metadata: Box<ClusterMetadata> },
     /// The open file limit is too low for the node to start. No state changed.
     #[error(
-        "this process may open {limit} files, and needs {needed} at least: raise the limit (LimitNOFILE= in systemd's \
-         unit, `ulimit -n {needed}` in a shell), then start it again"
+        "the open file limit is {limit}, but the node needs at least {needed}; raise the limit (LimitNOFILE= in \
+         the systemd unit, or `ulimit -n {needed}` in a shell) and restart the node"
     )]
     FdLimitTooLow { limit: u64, needed: u64 },
     /// The process ran out of file descriptors. No write that was acknowledged as durable is lost.
     #[error(
-        "this process has all the files open that it may, {limit}: {text}; nothing that was acknowledged as safe is \
-         lost: raise the limit (LimitNOFILE= in systemd's unit, `ulimit -n` in a shell), then start this node again"
+        "reached the open file limit of {limit}: {text}; no durable write was lost; raise the limit (LimitNOFILE= \
+         in the systemd unit, or `ulimit -n` in a shell) and restart the node"
     )]
     OutOfFds { limit: u64, text: String },
     /// A UDP port cannot be bound.
@@ -73,13 +71,13 @@ pub enum NodeError {
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
     /// A disk write or fsync failed. The affected writes were not acknowledged as durable.
-    #[error("the disk failed, so the node has ended: {0}")]
+    #[error("the node stopped because of a disk failure: {0}")]
     Disk(String),
     /// The disk is too full to append to the write-ahead log or to start. No durable write is lost.
     #[error(
-        "the disk of {} is full ({free} bytes are free): {text}; nothing that was acknowledged as safe is lost: free \
-         some hundred megabytes on that disk (`du -x` finds the large files; never remove one of the data directory), \
-         then start this node again", path.display()
+        "the disk of {} is full ({free} bytes free): {text}; no durable write was lost; free a few hundred \
+         megabytes (`du -x` finds large files; never delete files in the data directory) and restart the node",
+        path.display()
     )]
     DiskFull { path: PathBuf, free: u64, text: String },
     /// The data directory was not closed cleanly.

@@ -200,7 +200,7 @@ impl NodeShared {
     pub(crate) fn poll_disk_space(&self) {
         let (before, _) = self.disk_space.last();
         let (level, space) = self.disk_space.measure();
-        if self.view().is_none() || (level, before) == (DiskLevel::Plenty, DiskLevel::Plenty) {
+        if self.view().is_none() || (level, before) == (DiskLevel::Normal, DiskLevel::Normal) {
             return;
         }
         for inbox in &self.inboxes {
@@ -247,7 +247,7 @@ impl NodeShared {
     /// Installs the gossip failure detector. Calls after the first have no effect.
     pub(crate) fn set_gossip(&self, gossip: Gossip) {
         if self.gossip.set(gossip).is_err() {
-            tracing::debug!("the members talk about each other already");
+            tracing::debug!("gossip is already running");
         }
     }
 
@@ -258,7 +258,7 @@ impl NodeShared {
 
     /// Returns the listen address of a shard.
     pub(crate) fn shard_address(&self, shard: u16) -> SocketAddr {
-        self.config.shard_address(shard).expect("the ports of all shards were checked when the configuration was read")
+        self.config.shard_address(shard).expect("shard ports are validated with the configuration")
     }
 
     /// Returns the `Hello` that this node sends at the start of every connection.
@@ -310,7 +310,7 @@ impl NodeShared {
     ) -> Result<Frame, Failure> {
         let view = self.view().ok_or_else(|| {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-            Failure::new(FailureCode::Uninitialised, text)
+            Failure::new(FailureCode::Uninitialized, text)
         })?;
         let shard = shard_of(&view, kind, &body, self.inboxes.len());
         let inbox = self.inboxes.get(shard).or(self.inboxes.first()).expect("a node has at least one shard");
@@ -321,10 +321,10 @@ impl NodeShared {
         inbox.push(ShardInput::Request { reply_to, frame, arrived });
         match tokio::time::timeout(timeout + TIMEOUT_SLACK, rx).await {
             Ok(Ok(frame)) => Ok(frame),
-            Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is stopping; ask another one")),
+            Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node")),
             Err(_) => Err(Failure::new(
                 FailureCode::TimedOut,
-                format!("the shard did not answer in {} ms; a write may still surface", timeout.as_millis()),
+                format!("the shard did not reply within {} ms; a write may still take effect", timeout.as_millis()),
             )),
         }
     }
@@ -374,9 +374,9 @@ impl NodeShared {
             stored_bytes: self.storage_stats.item_bytes(),
             hints: summary.hints,
             hint_bytes: summary.hint_bytes,
-            in_sync_ms: summary.in_sync.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-            never_in_sync: summary.never_in_sync,
-            clock_error_ms: self.peer_clocks.offset_ms(self.clock.now()),
+            repair_age_ms: summary.in_sync.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            unrepaired_partitions: summary.unrepaired_partitions,
+            clock_skew_ms: self.peer_clocks.offset_ms(self.clock.now()),
             uptime_s: self.clock.uptime().as_secs(),
             generation: self.generation,
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
@@ -400,7 +400,7 @@ impl NodeShared {
             summary.hint_bytes += hint_bytes;
             for (_, since) in &report.in_sync {
                 partitions += 1;
-                summary.never_in_sync += u32::from(since.is_none());
+                summary.unrepaired_partitions += u32::from(since.is_none());
                 let age = since.map(|since| now.since(since));
                 summary.in_sync = summary.in_sync.zip(age).map(|(oldest, age)| oldest.max(age));
             }
@@ -449,7 +449,7 @@ impl NodeShared {
             let control_up = link.as_ref().is_some_and(|link| link.up);
             let connected = control_up && self.reachability.is_fully_connected(member.id, self.inboxes.len());
             let error = match control_up {
-                true => Some("the control link is up, the links of the shards are being made".to_owned()),
+                true => Some("the control link is up, but the shard links are still connecting".to_owned()),
                 false => link.and_then(|link| link.last_error),
             };
             PeerStatus {
@@ -480,7 +480,7 @@ struct ReplicaSummary {
     /// The longest time since any partition last matched all its other replicas, or `None` if unknown for any
     /// partition.
     in_sync: Option<Duration>,
-    never_in_sync: u32,
+    unrepaired_partitions: u32,
     /// The number of partitions on this node, or `None` until every shard has reported.
     partitions: Option<usize>,
 }
@@ -490,9 +490,9 @@ pub(crate) const fn role_name(role: ReplicaRole) -> &'static str {
     match role {
         ReplicaRole::Owner => "owner",
         ReplicaRole::Joining => "joining",
-        ReplicaRole::Learner => "guest",
+        ReplicaRole::Learner => "learner",
         ReplicaRole::Leaving => "leaving",
-        ReplicaRole::NotOwner => "stranger",
+        ReplicaRole::NotOwner => "not_owner",
     }
 }
 

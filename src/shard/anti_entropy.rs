@@ -47,7 +47,7 @@ const UNVERIFIED_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The state of an anti-entropy exchange in progress.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "facts of which any may come with any other")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct RunningExchange {
     pair: ExchangePair,
     exchange: Exchange,
@@ -402,7 +402,7 @@ impl AntiEntropy {
     }
 
     /// Merges the peer's copy of an item into the local copy, and sends the result to the peer if its copy differs.
-    #[expect(clippy::too_many_arguments, reason = "an item, and on whose behalf")]
+    #[expect(clippy::too_many_arguments, reason = "needs the exchange, the item's location and both copies")]
     fn merge_and_push(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -585,7 +585,7 @@ impl AntiEntropy {
             self.schedule.expedite(pair, cx.now.instant.after(UNVERIFIED_RETRY_DELAY));
         }
         if !self.waits_for_disk(cx.now, pair, outcome) {
-            let incarnation = peer_incarnation.expect("every exchange begins with a comparison");
+            let incarnation = peer_incarnation.expect("a completed exchange has received a compare reply");
             cx.verify_when_durable(pair, incarnation, peer_unverified);
         }
     }

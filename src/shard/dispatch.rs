@@ -170,7 +170,7 @@ impl Dispatcher {
             Some(Kind::ReplicaConfig) => self.rebalancer.accept_config(cx, source, frame),
             _ => Err(Failure::new(
                 FailureCode::Unsupported,
-                format!("a frame of kind {} is no request to a shard", frame.header.kind),
+                format!("frame kind {} is not supported as a data request", frame.header.kind),
             )),
         }
     }

@@ -111,7 +111,9 @@ impl Shard {
         let mut malformed = None;
         storage.load_replica_configs(&mut |partition, record| match ReplicaConfig::from_record(record) {
             Ok(stored) => drop(configs.insert(partition, stored)),
-            Err(error) => malformed = Some(ReadError(format!("who owns partition {partition}: {error}"))),
+            Err(error) => {
+                malformed = Some(ReadError(format!("invalid replica configuration of partition {partition}: {error}")));
+            }
         })?;
         malformed.map_or(Ok(()), Err)?;
         let mut env = ShardEnv::new(config, view, seed, configs);
@@ -144,7 +146,7 @@ impl Shard {
     /// `view` must be derived from the current view, so that every member keeps its `PeerIndex`.
     pub fn set_view(&mut self, now: Now, view: Arc<View>, storage: &mut dyn Storage) {
         self.env.set_view(view);
-        self.local.remove_gone_peers(&self.env);
+        self.local.forget_removed_peers(&self.env);
         self.with_context(now, storage, |dispatcher, cx| dispatcher.rebalancer.handle_view(cx));
     }
 
@@ -432,9 +434,9 @@ impl Shard {
     pub fn store_trees(&mut self) -> Batch {
         assert!(
             self.local.batch.mutations.is_empty() && self.local.items.dirty_partitions.is_empty(),
-            "trees are stored after the last turn"
+            "Merkle trees must be stored after the last turn"
         );
-        if self.disk_level() != DiskLevel::Plenty {
+        if self.disk_level() != DiskLevel::Normal {
             return Batch::default();
         }
         let (bits, partitions) = (self.env.view.layout.partition_bits(), &self.local.partitions);
@@ -487,7 +489,8 @@ impl Shard {
         let is_empty = self.local.partitions.is_empty() && self.local.hints.count() == 0 && self.moves().is_empty();
         // A node with a replaced disk does not know which partitions it owns.
         let knows_all_configs = || self.env.partitions().all(|partition| self.env.replica_config(partition).is_known());
-        self.env.view.is_leaving() && (is_empty && knows_all_configs() || self.env.has_bug(InjectedBug::LeaveAtOnce))
+        self.env.view.is_leaving()
+            && (is_empty && knows_all_configs() || self.env.has_bug(InjectedBug::LeaveWithoutDrain))
     }
 
     /// Returns the number of partitions that this shard stores on disk.

@@ -217,8 +217,8 @@ fn merge_into(
     theirs: StoredItem,
     copy: LocalCopy,
 ) -> bool {
-    let is_here = key.is_hint() || cx.local.partitions.contains_key(&partition);
-    let Some(ours) = copy.ok().filter(|_| is_here) else { return false };
+    let is_local = key.is_hint() || cx.local.partitions.contains_key(&partition);
+    let Some(ours) = copy.ok().filter(|_| is_local) else { return false };
     let Some(joined) = cx.joined(address, ours.as_ref(), theirs) else { return true };
     let before = ours.as_ref().map_or(0, |stored| stored.record.len());
     let has_space = cx.check_space_for_merge(before, joined.record.len()).is_ok();

@@ -54,7 +54,7 @@ struct MoveState {
     /// The replica configuration that is being persisted.
     next_config: Option<ReplicaConfig>,
     /// The last catch-up status that this node announced, with its configuration ID and the time to resend it.
-    last_claim: Option<(LayoutId, CatchUpStatus, Instant)>,
+    last_announcement: Option<(LayoutId, CatchUpStatus, Instant)>,
     /// The source and correlation ID of each configuration request that still needs a reply.
     requesters: Vec<(Source, u64)>,
     /// Whether the local copy has caught up with the owners since this process started.
@@ -182,7 +182,7 @@ impl Rebalancer {
             MoveState {
                 ownership,
                 next_config: None,
-                last_claim: None,
+                last_announcement: None,
                 requesters,
                 was_ready: false,
                 creating: false,
@@ -210,8 +210,8 @@ impl Rebalancer {
         }
         let state = self.move_state(cx, partition);
         state.ownership.handle_config(&request.config);
-        if let Some(claim) = request.catch_up.filter(|_| is_ours) {
-            state.ownership.handle_catch_up(request.from, claim);
+        if let Some(status) = request.catch_up.filter(|_| is_ours) {
+            state.ownership.handle_catch_up(request.from, status);
         }
         state.requesters.push((source, frame.header.correlation));
         self.step(cx, partition);
@@ -269,12 +269,12 @@ impl Rebalancer {
         Self::send_config(cx, partition, peer, None);
     }
 
-    fn send_config(cx: &mut ShardContext<'_>, partition: PartitionId, peer: PeerIndex, claim: Option<CatchUpStatus>) {
+    fn send_config(cx: &mut ShardContext<'_>, partition: PartitionId, peer: PeerIndex, status: Option<CatchUpStatus>) {
         if !cx.env.peers.is_up(peer) {
             return;
         }
         let config = cx.env.replica_config(partition).clone();
-        let request = ReplicaConfigRequest { partition, from: cx.env.view.me, catch_up: claim, config };
+        let request = ReplicaConfigRequest { partition, from: cx.env.view.me, catch_up: status, config };
         let pair = ExchangePair { partition, peer: peer.as_u16() };
         cx.env.send_rpc(cx.now, pair, Kind::ReplicaConfig, &request);
     }
@@ -308,8 +308,8 @@ impl Rebalancer {
         }
         self.wake_at = None;
         let now = cx.now.instant;
-        let gone = self.down_since.iter().filter(|(_, since)| now.since(**since) >= cx.env.config.absent_after);
-        self.absent = gone.map(|(node, _)| *node).collect();
+        let absent = self.down_since.iter().filter(|(_, since)| now.since(**since) >= cx.env.config.absent_after);
+        self.absent = absent.map(|(node, _)| *node).collect();
         self.stale_peers.retain(|_, stale| stale.attempts < RESENDS_MAX);
         let mut recipients = Vec::new();
         for ((partition, peer), stale) in &mut self.stale_peers {
@@ -343,9 +343,9 @@ impl Rebalancer {
     /// removed. That owner may have been the only node that would have announced the move.
     fn needs_config(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
         let (config, view) = (cx.env.replica_config(partition), &cx.env.view);
-        let is_gone = |node: &NodeId| view.registry.removal(*node).is_some();
+        let is_removed = |node: &NodeId| view.registry.removal(*node).is_some();
         let may_have_moved = || {
-            config.replica_sets().flat_map(ReplicaSet::owners).any(is_gone)
+            config.replica_sets().flat_map(ReplicaSet::owners).any(is_removed)
                 && !matches_layout(config, &ReplicaSet::of(&view.layout, partition))
         };
         !config.is_known() || may_have_moved()
@@ -389,7 +389,7 @@ impl Rebalancer {
             match action {
                 Action::Adopt(config) => self.persist_config(cx, partition, config),
                 Action::Compare(node) => Self::request_exchange(cx, partition, node),
-                Action::Announce(claim, nodes) => self.send_claim(cx, partition, claim, &nodes),
+                Action::Announce(status, nodes) => self.announce_catch_up(cx, partition, status, &nodes),
                 Action::DropReplica => self.drop_partition(cx, partition),
             }
         }
@@ -440,7 +440,7 @@ impl Rebalancer {
         state.ownership.handle_config(&config);
         state.next_config = Some(config.clone());
         let value = Some(config.to_record().into());
-        if !cx.env.has_bug(InjectedBug::ForgetHolding) {
+        if !cx.env.has_bug(InjectedBug::SkipConfigPersist) {
             cx.local.batch.mutations.push(Mutation { partition, key: replica_config_key(partition), value });
         }
         // A node only becomes a current owner after catching up as a joining owner. If the disk has no record of that,
@@ -524,23 +524,23 @@ impl Rebalancer {
     }
 
     /// Announces this node's catch-up status to `nodes`: immediately if it changed, otherwise every `RESEND_INTERVAL`.
-    fn send_claim(
+    fn announce_catch_up(
         &mut self,
         cx: &mut ShardContext<'_>,
         partition: PartitionId,
-        claim: CatchUpStatus,
+        status: CatchUpStatus,
         nodes: &[NodeId],
     ) {
         let Some(state) = self.moves.get_mut(&partition) else { return };
         let (config_id, now) = (cx.env.config_id(partition), cx.now.instant);
-        if state.last_claim.is_some_and(|(claimed_config_id, last_claim, resend_at)| {
-            (claimed_config_id, last_claim) == (config_id, claim) && resend_at > now
+        if state.last_announcement.is_some_and(|(announced_config_id, last_announcement, resend_at)| {
+            (announced_config_id, last_announcement) == (config_id, status) && resend_at > now
         }) {
             return;
         }
-        state.last_claim = Some((config_id, claim, now.after(RESEND_INTERVAL)));
+        state.last_announcement = Some((config_id, status, now.after(RESEND_INTERVAL)));
         for peer in peer_indexes(cx, nodes) {
-            Self::send_config(cx, partition, peer, Some(claim));
+            Self::send_config(cx, partition, peer, Some(status));
         }
     }
 
@@ -583,9 +583,9 @@ fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
     let Some(bug) = cx.env.injected_bug() else { return };
     let (role, config) = (state.ownership.role(), state.ownership.config());
     let skipped = match (bug, role) {
-        (InjectedBug::SettleUncompared, ReplicaRole::Joining | ReplicaRole::Owner)
+        (InjectedBug::ReadyWithoutExchange, ReplicaRole::Joining | ReplicaRole::Owner)
         | (InjectedBug::DropBeforeLastExchange, ReplicaRole::Leaving) => config.owners(),
-        (InjectedBug::CompareSettledCrewOnly, ReplicaRole::Joining) => {
+        (InjectedBug::SyncCurrentSetOnly, ReplicaRole::Joining) => {
             let is_new = |node: &NodeId| !config.current().owners().contains(node);
             config.owners().into_iter().filter(is_new).collect()
         }

@@ -55,7 +55,7 @@ impl Recheck {
         let CompletedExchange { pair, config_id, incarnation } = exchange;
         let partition = pair.partition;
         // A reply that is already in flight may predate this exchange.
-        self.rpcs.retain(|_, (asked, _)| asked.partition != partition);
+        self.rpcs.retain(|_, (queried, _)| queried.partition != partition);
         let partners = self.partitions.entry(partition).or_default();
         if partners.incarnations.insert(pair.peer, incarnation).is_some_and(|earlier| earlier != incarnation) {
             cx.local.events.push(ShardEvent::ExchangeVoided(pair));
@@ -102,7 +102,7 @@ impl Recheck {
     /// Forgets the exchanges of a partition whose owners have changed.
     pub(crate) fn handle_ownership_change(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
-        self.rpcs.retain(|_, (asked, _)| asked.partition != partition);
+        self.rpcs.retain(|_, (queried, _)| queried.partition != partition);
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
@@ -117,7 +117,7 @@ impl Recheck {
 
     fn release_if_rechecked(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         if let Some(partners) = self.partitions.get_mut(&partition)
-            && self.rpcs.values().all(|(asked, _)| asked.partition != partition)
+            && self.rpcs.values().all(|(queried, _)| queried.partition != partition)
         {
             let confirmed =
                 |(peer, config_id)| ShardEvent::ExchangeConfirmed(ExchangePair { partition, peer }, config_id);

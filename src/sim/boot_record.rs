@@ -5,14 +5,14 @@ use quorate_protocol::epoch::EpochRecords;
 use quorate_protocol::types::Durability;
 
 /// The metadata on a simulated disk from which a starting process detects data loss. Every change is fsynced.
-#[expect(clippy::struct_excessive_bools, reason = "things that happened to a disk, each by itself")]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the history of a disk")]
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BootRecord {
     pub(crate) records: EpochRecords,
     /// The latest `PurgeOutput::Persist`.
     pub(crate) purge_record: Option<Bytes>,
     /// Recovery will find that the write-ahead log has lost fsynced batches.
-    pub(crate) log_damaged: bool,
+    pub(crate) wal_corrupt: bool,
     /// The number of disk epoch records written so far.
     pub(crate) records_written: u64,
     /// Whether the node has joined the cluster with this disk.
@@ -20,9 +20,9 @@ pub(crate) struct BootRecord {
     /// Whether the last process closed the store cleanly.
     pub(crate) clean: bool,
     /// Whether an fsync failed in the last process.
-    pub(crate) unsynced: bool,
+    pub(crate) fsync_failed: bool,
     /// A change log is corrupt. The next process rebuilds the partition without it, and starts unverified.
-    pub(crate) lacks_state: bool,
+    pub(crate) change_log_lost: bool,
     /// The file system identity of the data directory. A copy of the directory has a different one.
     pub(crate) dir_identity: u32,
     pub(crate) boot_state: Option<BootState>,

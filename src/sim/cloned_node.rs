@@ -25,16 +25,16 @@
 use crate::cluster::SimCluster;
 use crate::event::{FaultRevert, MS, SimEvent};
 use crate::node::SimNode;
-use crate::{damage, process};
+use crate::{degraded, process};
 
 /// Clones a node's disk, and starts a second process on the copy.
 pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
-    if sim.cloned_node.is_some() || !damage::try_damage(sim, original_idx) {
+    if sim.cloned_node.is_some() || !degraded::try_degrade(sim, original_idx) {
         return;
     }
     let clone_idx = sim.clone_index();
     let keep_clone = sim.nemesis_rng.chance(500_000);
-    sim.log(|| format!("n{} is the second process of n{}, on a copy of its disk", clone_idx + 1, original_idx + 1));
+    sim.log(|| format!("n{} is a clone of n{}, running on a copy of its disk", clone_idx + 1, original_idx + 1));
     let original = &mut sim.nodes[usize::from(original_idx)];
     original.cloned = true;
     let (cluster_state, image, kernel_boot) =
@@ -47,7 +47,7 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
     drop(clone.disk.replace(image));
     clone.disk.boot_record = boot_record;
     clone.kernel_boot = kernel_boot;
-    clone.damaged_at = Some(sim.now);
+    clone.degraded_at = Some(sim.now);
     clone.cloned = true;
     clone.corrupt = original.corrupt;
     clone.incarnation = sim.clone_incarnation;
@@ -63,7 +63,7 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
     sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::ClonedNode { keep_clone }));
 }
 
-/// Returns whether a read at this process can be answered solely by a disk that the purge horizon does not wait for.
+/// Returns whether a read at this process can be served solely by a disk that the purge horizon does not wait for.
 ///
 /// That is a cloned or removed node with R = 1, a limit that `src/docs/deletes.md` states. Such a node cannot tell its
 /// situation from one in which all other members are down, and there it has to serve the read.
@@ -77,15 +77,15 @@ pub(crate) fn may_read_purged(sim: &SimCluster, node_idx: u16) -> bool {
 pub(crate) fn stop(sim: &mut SimCluster, keep_clone: bool) {
     let Some(original_idx) = sim.cloned_node else { return };
     let clone_idx = sim.clone_index();
-    process::stop(sim, clone_idx, "one process of the node is enough");
-    let clone = sim.nodes.pop().expect("the twin is the last of the nodes while there is one");
+    process::stop(sim, clone_idx, "the clone is shut down");
+    let clone = sim.nodes.pop().expect("the clone is the last entry of `nodes`");
     sim.clone_incarnation = clone.incarnation + 1;
     sim.cloned_node = None;
-    sim.nodes[usize::from(original_idx)].damaged_at = Some(sim.now);
+    sim.nodes[usize::from(original_idx)].degraded_at = Some(sim.now);
     if !keep_clone {
         return;
     }
-    process::stop(sim, original_idx, "its second process takes its place");
+    process::stop(sim, original_idx, "its disk is replaced by the clone's");
     let original = &mut sim.nodes[usize::from(original_idx)];
     drop(original.disk.replace(clone.disk.committed_image()));
     original.corrupt |= clone.corrupt;

@@ -16,6 +16,7 @@ use quorate_protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Frame, Header, Kind, PutRequest, TableRecord};
 
+use crate::bugs::SimBug;
 use crate::checkers::black_box::ClientHistory;
 use crate::checkers::history::{ClockRange, ItemHistory};
 use crate::checkers::oracle::Oracle;
@@ -23,7 +24,6 @@ use crate::checkers::violation::{Checker, Violation};
 use crate::event::SimEvent;
 use crate::event_queue::EventQueue;
 use crate::input::{ShardInput, SimShardId};
-use crate::mutation::SimBug;
 use crate::network::{ControlMessage, Delivery, LinkId, SimNetwork};
 use crate::node::{GossipInput, SimNode, WALL_START_MS, node_id, shard_of};
 use crate::options::{Fault, SimOptions};
@@ -55,6 +55,7 @@ pub(crate) enum RunPhase {
 }
 
 #[derive(Debug)]
+/// The state of a simulated cluster: virtual time, pending events, nodes, network, clients and checkers.
 pub(crate) struct SimCluster {
     pub(crate) options: SimOptions,
     pub(crate) now: u64,
@@ -86,6 +87,7 @@ pub(crate) struct SimCluster {
     pub(crate) gossip_rng: SimRng,
     /// The node whose clone is currently running.
     pub(crate) cloned_node: Option<u16>,
+    /// The first incarnation of the next clone, so that events for earlier clones are discarded.
     pub(crate) clone_incarnation: u32,
     /// The highest epoch and horizon of any node.
     pub(crate) purge: PurgeState,
@@ -105,18 +107,19 @@ impl SimCluster {
             .map(|(node_idx, shards)| {
                 let id = NodeId::new(u128::from(node_idx) + 1);
                 let mut view = View::from_layout(id, &spec, layout.clone(), (options.r, options.w));
-                if options.bug == Some(SimBug::PlanTwoOnOne) {
+                if options.bug == Some(SimBug::ColocateReplicas) {
                     let bad_layout = view.layout.clone().with_two_copies_on_one_node();
                     view = view.with_new_layout(bad_layout);
                 }
                 let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
-                let metadata = ClusterMetadata::new(registry, view.layout.clone()).expect("it names members only");
+                let metadata =
+                    ClusterMetadata::new(registry, view.layout.clone()).expect("the layout contains only members");
                 SimNode::new((Arc::new(view), metadata), *shards, &mut clock_rng, options.nemesis.clock_skew_ms_max)
             })
             .collect();
         let is_in_order = |node: &SimNode| node.view.nodes().iter().copied().eq((0..options.nodes).map(node_id));
-        assert!(nodes.iter().all(is_in_order), "the network takes a peer's number for its place among the nodes");
-        let process_slots = options.nodes + u16::from(options.nemesis.kinds.contains(&Fault::Twin));
+        assert!(nodes.iter().all(is_in_order), "peer indices must equal node indices");
+        let process_slots = options.nodes + u16::from(options.nemesis.kinds.contains(&Fault::CloneNode));
         let rebalancing = options.has_rebalancing();
         let remembered_quorum = options.quorums_remember_writes().then_some(usize::from(options.w));
         Self {
@@ -233,7 +236,7 @@ impl SimCluster {
 
     /// Returns the true wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) fn wall_clock(&self) -> u64 {
-        u64::try_from(WALL_START_MS).expect("it is after 1970") + self.now / 1_000_000
+        u64::try_from(WALL_START_MS).expect("the start time is after 1970") + self.now / 1_000_000
     }
 
     /// Returns the range of times that the nodes' wall clocks can currently show.
@@ -290,8 +293,8 @@ impl SimCluster {
 
     /// Returns the index of a member in `nodes`, which is also its address in the simulated network.
     pub(crate) fn index_of(&self, node: NodeId) -> u16 {
-        let peer = self.nodes[0].view.peer_of(node).expect("a detector speaks of members of its roster only");
-        u16::try_from(peer.as_index()).expect("at most 50")
+        let peer = self.nodes[0].view.peer_of(node).expect("the node is in the roster");
+        u16::try_from(peer.as_index()).expect("at most 50 nodes")
     }
 
     /// Updates the clock bounds of all shards, as if every node had just sampled the wall clock of every peer.
@@ -342,10 +345,11 @@ fn cluster_spec(options: &SimOptions) -> (ClusterSpec, Layout) {
         weight: 1,
         address: ([127, 0, 0, 1], 7000 + node_idx).into(),
     };
-    let roster = Roster::new((0..options.nodes).map(member).collect()).expect("ids, names and addresses differ");
+    let roster = Roster::new((0..options.nodes).map(member).collect()).expect("IDs, names and addresses are unique");
     let parameters = RingParameters { partitions: options.partitions, replicas: options.n, hash_seed: options.seed };
-    let initial_nodes = Roster::new((0..options.initial_nodes).map(member).collect()).expect("some of them");
-    let layout = Layout::initial(&initial_nodes, parameters).expect("parameters within their limits are drawn");
+    let initial_nodes =
+        Roster::new((0..options.initial_nodes).map(member).collect()).expect("a subset of a valid roster is valid");
+    let layout = Layout::initial(&initial_nodes, parameters).expect("the generated ring parameters are valid");
     let lww_table = TableRecord {
         name: TABLES[crate::workload::sessions::LWW_TABLE].to_owned(),
         policy: ConflictPolicy::LastWriterWins,

@@ -29,8 +29,8 @@ use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
 use quorate_protocol::version::{Siblings, Version, checksum, has_no_live_value};
 
 use crate::boot_record::BootRecord;
+use crate::bugs::SimBug;
 use crate::input::ShardInput;
-use crate::mutation::SimBug;
 use crate::rng::SimRng;
 
 /// The number of trimmed change log entries that are deleted together.
@@ -68,7 +68,7 @@ pub(crate) struct SimDisk {
     cached: BTreeMap<Bytes, Bytes>,
     /// The sequence number of the newest committed batch.
     pub(crate) sequence: u64,
-    /// A batch that `SimBug::AcknowledgeBeforeCommit` has reported as committed but has not committed yet.
+    /// A batch that `SimBug::AckBeforeCommit` has reported as committed but has not committed yet.
     pub(crate) delayed_batch: Option<Batch>,
     /// The highest sequence number for which an fsync was requested.
     pub(crate) sync_requested: u64,
@@ -331,7 +331,7 @@ impl SimDisk {
         if rng.chance(self.read_errors) {
             return match bug {
                 Some(SimBug::ErrorAsAbsent) => Ok(None),
-                _ => Err(ReadError("the simulated disk failed the lookup".to_owned())),
+                _ => Err(ReadError("simulated read error".to_owned())),
             };
         }
         Ok(self.stored(partition, key.as_bytes()).cloned())
@@ -459,7 +459,7 @@ impl SimDisk {
         let (partition, key) = rows[rng.index(rows.len())].clone();
         if key[0] == KeyKind::Change as u8 {
             self.retain(partition, |key| key[0] == KeyKind::Hint as u8 || !kinds.contains(&key[0]));
-            self.boot_record.lacks_state = true;
+            self.boot_record.change_log_lost = true;
             return true;
         }
         let Some(record) = self.stored(partition, &key) else { return false };
@@ -477,14 +477,14 @@ impl SimDisk {
     }
 
     /// Corrupts a batch in the middle of the write-ahead log. Recovery stops there and drops all later batches.
-    pub(crate) fn damage_log(&mut self, rng: &mut SimRng) {
+    pub(crate) fn corrupt_wal(&mut self, rng: &mut SimRng) {
         let intact = rng.index(self.undo_log.len() + 1);
         for (purge_record, undo) in self.undo_log.drain(intact..).rev() {
             apply(&mut self.committed, &undo);
             self.boot_record.purge_record = purge_record;
         }
         self.pending.clear();
-        (self.durable, self.boot_record.log_damaged) = (self.committed.clone(), true);
+        (self.durable, self.boot_record.wal_corrupt) = (self.committed.clone(), true);
     }
 
     /// Returns the keys of an item's hints, including those whose removal is not fsynced yet.
@@ -532,7 +532,7 @@ impl SimDisk {
 fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<SimBug>) -> Option<Bytes> {
     let item = Siblings::decode(record).ok()?;
     let with_value = item.versions().iter().position(|version| !version.value.is_empty());
-    let Some(at) = with_value.filter(|_| bug == Some(SimBug::BlessRot) || rng.chance(700_000)) else {
+    let Some(at) = with_value.filter(|_| bug == Some(SimBug::ChecksumCorruptValue) || rng.chance(700_000)) else {
         return Some(record.slice(..record.len() / 2));
     };
     let mut versions: Vec<Version> = item.versions().to_vec();
@@ -541,7 +541,7 @@ fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Sim
     let byte = rng.index(value.len());
     value[byte] ^= 1 << rng.below(8);
     version.value = value.into();
-    if bug == Some(SimBug::BlessRot) {
+    if bug == Some(SimBug::ChecksumCorruptValue) {
         let (_, address) = ItemKey::from_bytes(key.clone())?.parts()?;
         version.checksum = checksum(&address, version.write_id, false, &version.value);
     }
@@ -586,14 +586,14 @@ impl ShardDisk<'_> {
         self.reads.push(PendingRead { request, early_result });
     }
 
-    /// Returns the record of a stored Merkle tree. With `SimBug::BelieveStaleTree`, the record falsely claims to
+    /// Returns the record of a stored Merkle tree. With `SimBug::UseStaleTree`, the record falsely claims to
     /// include the newest write.
     fn stored_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
-        let stamped = MerkleTree::from_record(record).filter(|_| self.bug == Some(SimBug::BelieveStaleTree));
+        let stamped = MerkleTree::from_record(record).filter(|_| self.bug == Some(SimBug::UseStaleTree));
         let Some((tree, stamp)) = stamped else { return record.clone() };
         let newest = rows_of_kind(map, KeyKind::Change).next_back().and_then(|(key, _)| change_sequence(key));
         let sequence = newest.unwrap_or(stamp.sequence);
-        tree.to_record(TreeMetadata { sequence, ..stamp }).expect("a stored tree is ready")
+        tree.to_record(TreeMetadata { sequence, ..stamp }).expect("a stored tree is complete")
     }
 }
 
@@ -636,7 +636,7 @@ impl Storage for ShardDisk<'_> {
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {
         for (key, record) in self.disk.stored_hints() {
-            let key = ItemKey::from_hint_bytes(key.clone()).ok_or_else(|| ReadError("no hint's key".to_owned()))?;
+            let key = ItemKey::from_hint_bytes(key.clone()).ok_or_else(|| ReadError("invalid hint key".to_owned()))?;
             visit(&key, record.len());
         }
         Ok(())
@@ -659,7 +659,7 @@ impl Storage for ShardDisk<'_> {
         let Some(map) = self.disk.committed.get(&partition) else { return Ok(PartitionImage::default()) };
         let entry = |(key, value): (&Bytes, &Bytes)| {
             let sequence = change_sequence(key);
-            let sequence = sequence.ok_or_else(|| ReadError("a key of the change log has no sequence".to_owned()))?;
+            let sequence = sequence.ok_or_else(|| ReadError("change log key has no sequence number".to_owned()))?;
             Ok((sequence, value.clone()))
         };
         Ok(PartitionImage {
@@ -683,7 +683,7 @@ mod tests {
         let write = |key: &Bytes| Mutation { partition, key: key.clone(), value: Some(Bytes::from_static(b"state")) };
         disk.commit(Batch { mutations: keys.iter().map(write).collect(), coordinated: Vec::new() });
         let mut rng = SimRng::new(0, "rot");
-        while !disk.boot_record.lacks_state {
+        while !disk.boot_record.change_log_lost {
             disk.corrupt_state(&mut rng);
         }
         disk.lose_power(disk.pending());

@@ -24,10 +24,10 @@ use quorate_protocol::wire::{Frame, Header, Kind, decode_control, encode_control
 use quorate_shard::Shard;
 
 use crate::boot_record::BootState;
+use crate::bugs::SimBug;
 use crate::checkers::disk_state;
 use crate::cluster::SimCluster;
 use crate::input::ShardInput;
-use crate::mutation::SimBug;
 use crate::network::ControlMessage;
 use crate::node::{SimNode, node_id};
 
@@ -49,8 +49,8 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
     let others = members.members().iter().map(|member| member.id).filter(|other| *other != node_id(me));
     let (kernel_boot, boot_record) = (node.kernel_boot, &mut node.disk.boot_record);
     let before = boot_record.boot_state;
-    let log_damaged = std::mem::take(&mut boot_record.log_damaged) && bug != Some(SimBug::OverlookLogDamage);
-    if std::mem::take(&mut boot_record.lacks_state) || log_damaged {
+    let wal_corrupt = std::mem::take(&mut boot_record.wal_corrupt) && bug != Some(SimBug::IgnoreWalCorruption);
+    if std::mem::take(&mut boot_record.change_log_lost) || wal_corrupt {
         let lost = Bytes::from_static(Verification::Lost.as_str().as_bytes());
         boot_record.records.put(EpochRecordKind::Verification, lost);
     }
@@ -59,26 +59,26 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
         process: u64::from(node_idx) << 32 | u64::from(node.incarnation),
         clean_shutdown: std::mem::take(&mut boot_record.clean) || !boot_record.created,
         same_kernel_boot: before.is_some_and(|before| before.kernel_boot == kernel_boot),
-        fsync_failed: std::mem::take(&mut boot_record.unsynced),
+        fsync_failed: std::mem::take(&mut boot_record.fsync_failed),
         moved: before.is_some_and(|before| before.dir_identity != boot_record.dir_identity)
-            && bug != Some(SimBug::OverlookCopies),
+            && bug != Some(SimBug::IgnoreCopiedDisk),
         durability: match before {
-            Some(before) if bug != Some(SimBug::JudgeByNewDurability) => before.durability,
+            Some(before) if bug != Some(SimBug::AssumeSyncDurability) => before.durability,
             _ => Durability::Sync,
         },
         accept_loss: false,
     };
     let created = !std::mem::replace(&mut boot_record.created, true);
     let mut epoch_tracker =
-        EpochTracker::new(now, &status, &boot_record.records).expect("the records are this version's own");
+        EpochTracker::new(now, &status, &boot_record.records).expect("the epoch records were written by this build");
     epoch_tracker.join(now, others, created);
     node.epoch_tracker = Some(epoch_tracker);
     drain_outputs(sim, node_idx);
     let boot_record = &mut sim.nodes[usize::from(node_idx)].disk.boot_record;
     boot_record.boot_state = Some(BootState { kernel_boot, durability, dir_identity: boot_record.dir_identity });
     match sim.now {
-        0 => DiskOrigin::Founder,
-        _ if created || status.moved || log_damaged => DiskOrigin::Replaced,
+        0 => DiskOrigin::Bootstrap,
+        _ if created || status.moved || wal_corrupt => DiskOrigin::Replaced,
         _ => DiskOrigin::Resumed,
     }
 }
@@ -96,9 +96,9 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochIn
         match input {
             EpochInput::Link { up, .. } => epoch_tracker.handle_link(now, from, up),
             EpochInput::Frame(control_msg, frame) if frame.kind() == Some(Kind::EpochCheck) => {
-                let Ok(check) = decode_control(&frame.body, "vouch") else { continue };
+                let Ok(check) = decode_control(&frame.body, "epoch check") else { continue };
                 let mut reply = epoch_tracker.handle_check(now, from, &check);
-                if sim.options.bug == Some(SimBug::VouchForAnything) {
+                if sim.options.bug == Some(SimBug::AcceptUnknownEpochs) {
                     reply.unknown.clear();
                 }
                 let header = Header { kind: Kind::EpochCheckReply.as_u8(), ..frame.header };
@@ -112,7 +112,7 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochIn
                 });
             }
             EpochInput::Frame(_, frame) => {
-                if let Ok(reply) = decode_control(&frame.body, "vouched") {
+                if let Ok(reply) = decode_control(&frame.body, "epoch check reply") {
                     epoch_tracker.handle_check_reply(now, from, &reply);
                 }
             }

@@ -63,7 +63,7 @@ pub(crate) enum SimEvent {
 pub(crate) enum FaultRevert {
     /// Restores the network paths with these `(from, to)` node indices.
     Cuts(Vec<(u16, u16)>),
-    Clog(u16, u16),
+    Delay(u16, u16),
     Slow(u16),
     ReadErrors(u16),
     DiskFull(u16),

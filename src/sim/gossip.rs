@@ -28,13 +28,13 @@ use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{BootGeneration, Instant, NodeId};
 use quorate_protocol::wire::{Frame, Header, Kind, decode_control};
 
+use crate::bugs::SimBug;
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
 use crate::epoch::EpochInput;
 use crate::event::SimEvent;
 use crate::event_queue::TurnTimer;
 use crate::input::ShardInput;
-use crate::mutation::SimBug;
 use crate::network::{ControlMessage, LinkId, parse_frame};
 use crate::node::{GossipInput, GossipState, node_id};
 use crate::report::SimStats;
@@ -153,7 +153,8 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
                     }
                     Some(Kind::PurgeGossip) if node.purge_gossip_lost_until <= sim.now => {
                         let from = cloned_node.filter(|_| control_msg.from == clone_idx).unwrap_or(control_msg.from);
-                        let message = decode_control(&frame.body, "purge gossip").expect("a node's gossip decodes");
+                        let message =
+                            decode_control(&frame.body, "purge gossip").expect("purge gossip from a node is valid");
                         purge_tracker.handle_gossip(now, node_id(from), message);
                     }
                     Some(Kind::EpochCheck | Kind::EpochCheckReply) => {
@@ -169,7 +170,7 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
     let next = gossip.membership.next_deadline().as_nanos();
     gossip.immediate_turns = if next <= sim.now { gossip.immediate_turns + 1 } else { 0 };
     if gossip.immediate_turns > IMMEDIATE_TURNS_MAX {
-        let message = format!("the detector of n{} wants a turn at {next} ns, again and again", node_idx + 1);
+        let message = format!("the failure detector of n{} busy-loops on a deadline at {next} ns", node_idx + 1);
         sim.report_violation(Checker::Detector, message);
     }
     sim.schedule_gossip(node_idx, next.max(sim.now + 1));
@@ -195,10 +196,10 @@ fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
     match output {
         GossipOutput::Send { to, bytes } => {
             if bytes.len() > DATAGRAM_BYTES_MAX {
-                let message = format!("n{} sent a datagram of {} bytes", node_idx + 1, bytes.len());
+                let message = format!("n{} sent an oversized datagram of {} bytes", node_idx + 1, bytes.len());
                 sim.report_violation(Checker::Bounds, message);
             }
-            let is_bug_injected = sim.options.bug == Some(SimBug::ForgetUnreachable);
+            let is_bug_injected = sim.options.bug == Some(SimBug::NeverProbeUnreachable);
             if is_bug_injected && member_state(sim, node_idx, to) == Some(MemberState::Unreachable) {
                 return;
             }
@@ -228,7 +229,8 @@ fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
             sim.events.push(sim.now + after, SimEvent::Metadata { from: sim.index_of(from), node: node_idx, metadata });
         }
         GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout } => {
-            let message = format!("n{} asks {from} for a roster or a layout, and all have the same", node_idx + 1);
+            let message =
+                format!("n{} requested the roster or layout from {from}, although neither has changed", node_idx + 1);
             sim.report_violation(Checker::Detector, message);
         }
     }
@@ -240,9 +242,9 @@ fn handle_state_change(sim: &mut SimCluster, node_idx: u16, node: NodeId, state:
     let reachable = state != MemberState::Unreachable;
     if !reachable {
         sim.stats.unreachable_verdicts += 1;
-        sim.log(|| format!("n{} finds n{} unreachable", node_idx + 1, peer + 1));
+        sim.log(|| format!("n{} marks n{} unreachable", node_idx + 1, peer + 1));
     }
-    if reachable && sim.options.bug == Some(SimBug::KeepReturnsFromShards) {
+    if reachable && sim.options.bug == Some(SimBug::HideRecoveredPeers) {
         return;
     }
     sim.push_input_all(node_idx, || ShardInput::Reachability { peer, reachable });
@@ -258,16 +260,16 @@ pub(crate) fn detector_divergence(sim: &SimCluster) -> Option<String> {
     let memberships = || (1..).zip(&sim.nodes).filter_map(|(at, node)| Some((at, &node.gossip.as_ref()?.membership)));
     for (at, membership) in memberships() {
         if let Some((member, state)) = membership.members().find(|(_, state)| *state != MemberState::Alive) {
-            return Some(format!("n{at} holds n{} for {state:?}", sim.index_of(member) + 1));
+            return Some(format!("n{at} considers n{} {state:?}", sim.index_of(member) + 1));
         }
         // In a large cluster, the last broadcasts of a single update use half of the idle rate limit (seed 50007717).
         if membership.counters().broadcasts_now > 0 {
-            return Some(format!("n{at} still tells the others of what has changed"));
+            return Some(format!("n{at} is still broadcasting member updates"));
         }
     }
     let first = memberships().next()?.1;
     let (at, _) = memberships().find(|(_, membership)| membership.table_digest() != first.table_digest())?;
-    Some(format!("n{at} and n1 believe different editions of some member"))
+    Some(format!("n{at} and n1 disagree on the version of a member"))
 }
 
 /// Reports a violation if the failure detectors have not converged in time. `quiet_ns` is the time since all faults
@@ -279,7 +281,7 @@ pub(crate) fn check_detectors(sim: &mut SimCluster, quiet_ns: u64) {
         return;
     }
     let Some(description) = detector_divergence(sim) else { return };
-    let message = format!("{} ms after everything was mended and connected {description}", limit / 1_000_000);
+    let message = format!("{} ms after all faults were healed and all links were up, {description}", limit / 1_000_000);
     sim.report_violation(Checker::Detector, message);
 }
 
@@ -288,7 +290,7 @@ pub(crate) fn check_idle_rate(sim: &mut SimCluster, before: &SimStats) {
     let sent = sim.stats.datagrams - before.datagrams;
     let limit = rate_factor(sim) * IDLE_DATAGRAMS_MAX;
     if sent > limit {
-        let message = format!("{sent} datagrams were sent in a second in which nothing changed; {limit} are enough");
+        let message = format!("an idle cluster sent {sent} datagrams in one second; the limit is {limit}");
         sim.report_violation(Checker::Detector, message);
     }
 }
@@ -298,7 +300,7 @@ pub(crate) fn check_total_rate(sim: &mut SimCluster) {
     let (sent, ms) = (sim.stats.datagrams, sim.now / 1_000_000);
     let limit = rate_factor(sim) * DATAGRAMS_MAX * (ms / 1_000 + 1) + sim.stats.starts * DATAGRAMS_MAX;
     if sent > limit {
-        let message = format!("{sent} datagrams were sent in the first {ms} ms; {limit} are enough");
+        let message = format!("the cluster sent {sent} datagrams in the first {ms} ms; the limit is {limit}");
         sim.report_violation(Checker::Detector, message);
     }
 }

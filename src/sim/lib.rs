@@ -35,7 +35,7 @@
 //! |---|---|
 //! | `run` | The phases of a run, and event dispatch |
 //! | `nemesis`, `cloned_node` | Fault injection, including two processes that run on copies of one disk |
-//! | `damage` | The limit on faults that destroy data, and the detection of their repair |
+//! | `degraded` | The limit on faults that destroy data, and the detection of their repair |
 //! | `workload` | Simulated clients and administrators |
 //! | `process`, `gossip`, `epoch`, `purge`, `links` | Counterparts of the server's shard driver and control thread |
 //! | [`checkers`] | The oracle and the other invariant checkers |
@@ -44,16 +44,17 @@
 //! | `disk`, `boot_record` | The disk model, and the record from which a restarted process detects data loss |
 //! | `event`, `event_queue`, `input` | Events, their queue, and the inputs of a shard |
 //! | `options`, `delayed_attempts`, `rng` | Options derived from the seed, and independent random streams |
-//! | `mutation`, `scenarios`, `recheck_script` | Injected bugs, and the settings that expose each of them |
+//! | `bugs`, `scenarios`, `recheck_script` | Injected bugs, and the settings that expose each of them |
 //! | `report`, `trace` | The result of a run, and its event trace |
 //! | [`detector`] | A separate simulation of failure detectors only, with thousands of nodes |
 //! | [`scale`] | Measurement of the cost of a layout change in a large cluster |
 
 mod boot_record;
+mod bugs;
 pub mod checkers;
 mod cloned_node;
 mod cluster;
-mod damage;
+mod degraded;
 mod delayed_attempts;
 pub mod detector;
 mod disk;
@@ -63,7 +64,6 @@ mod event_queue;
 mod gossip;
 mod input;
 mod links;
-mod mutation;
 mod nemesis;
 mod network;
 mod node;
@@ -79,8 +79,8 @@ mod scenarios;
 mod trace;
 mod workload;
 
+pub use bugs::SimBug;
 pub use checkers::violation::{Checker, Violation};
-pub use mutation::SimBug;
 pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };

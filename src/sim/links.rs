@@ -7,11 +7,11 @@ use quorate_protocol::version::{Dot, Siblings, VersionVector};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, decode_any};
 
+use crate::bugs::SimBug;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::input::{Requester, ShardInput, SimShardId};
-use crate::mutation::SimBug;
 use crate::network::{CLIENT_LATENCY_NS_MAX, Delivery, InFlightFrame, LinkId, LinkKind, NOTICE_NS_MAX, parse_frame};
 use crate::node::{GossipInput, node_id};
 use crate::options::Fault;
@@ -22,7 +22,7 @@ const REPLAYED_FRAMES_MAX: usize = 20;
 
 /// Sends a response to a client. It may be lost during the load phase.
 fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: Bytes) {
-    if sim.phase == RunPhase::Load && sim.workload.rng.chance(sim.options.load.answer_loss) {
+    if sim.phase == RunPhase::Load && sim.workload.rng.chance(sim.options.load.response_loss) {
         return;
     }
     let latency = sim.workload.rng.between(20_000, CLIENT_LATENCY_NS_MAX);
@@ -49,10 +49,10 @@ pub(crate) fn send(
     if sim.network.is_stream_full() {
         return false;
     }
-    let to = u16::try_from(peer.as_index()).expect("a peer of at most 50");
+    let to = u16::try_from(peer.as_index()).expect("at most 50 nodes");
     sim.trace(|| {
         Some(format!(
-            "n{} asks n{} {partition} {}",
+            "n{} sends to n{} {partition} {}",
             shard_id.node + 1,
             to + 1,
             trace::format_frame(&parse_frame(&bytes))
@@ -91,7 +91,7 @@ pub(crate) fn replay(sim: &mut SimCluster, to: u16) {
         // No connection has this epoch.
         let requester = Requester::Peer { node: *from, shard: *from_shard, epoch: u32::MAX };
         let (frame, arrived) = (parse_frame(bytes), Instant::from_nanos(sim.now));
-        sim.trace(|| Some(format!("n{} hears again {}", to + 1, trace::format_frame(&frame))));
+        sim.trace(|| Some(format!("n{} receives a replay of {}", to + 1, trace::format_frame(&frame))));
         sim.push_input(SimShardId { node: to, shard: *to_shard }, ShardInput::Request { requester, frame, arrived });
     }
 }
@@ -123,7 +123,7 @@ fn transmit(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     sim.stats.frames += 1;
     sim.stats.bytes += in_flight.bytes.len() as u64;
     if in_flight.bytes.len() > FRAME_BYTES_MAX {
-        let message = format!("n{} sent a frame of {} bytes", in_flight.from + 1, in_flight.bytes.len());
+        let message = format!("n{} sent an oversized frame of {} bytes", in_flight.from + 1, in_flight.bytes.len());
         sim.report_violation(Checker::Bounds, message);
     }
     let garbage = sim.network.garbage_frame(&in_flight.bytes);
@@ -159,9 +159,11 @@ pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     // A malformed frame closes the connection.
     let Some(frame) = frame else { return break_link(sim, route, MS) };
     if in_flight.garbage && sim.options.bug == Some(SimBug::PanicOnGarbage) {
-        assert!(decode_any(&frame.body) > 0, "a frame that makes no sense ended the process");
+        assert!(decode_any(&frame.body) > 0, "injected panic on a malformed frame");
     }
-    sim.trace(|| Some(format!("n{} hears n{} {}", in_flight.to + 1, in_flight.from + 1, trace::format_frame(&frame))));
+    sim.trace(|| {
+        Some(format!("n{} receives from n{} {}", in_flight.to + 1, in_flight.from + 1, trace::format_frame(&frame)))
+    });
     sim.record_coordinator(in_flight.to, &frame);
     let input = if in_flight.is_response {
         ShardInput::Response { peer: in_flight.from, frame }
@@ -177,7 +179,7 @@ fn decode_split((first, rest): (&[u8], &[u8])) -> Option<Frame> {
     let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     decoder.extend(first);
     if !rest.is_empty() {
-        assert!(matches!(decoder.next_frame(), Ok(None)), "a frame is whole only when all of it is there");
+        assert!(matches!(decoder.next_frame(), Ok(None)), "a partial frame must not decode");
         decoder.extend(rest);
     }
     decoder.next_frame().ok()?
@@ -312,12 +314,12 @@ fn inject_bug(sim: &mut SimCluster, in_flight: &mut InFlightFrame) -> bool {
     let carries_new = item.versions().iter().any(|version| is_new(version.dot));
     let changed = match sim.options.bug {
         Some(SimBug::SkipWriteBack) if !carries_new => None,
-        Some(SimBug::ConfirmUnstored) if sim.bug_rng.chance(300_000) => None,
+        Some(SimBug::AckWithoutStoring) if sim.bug_rng.chance(300_000) => None,
         Some(SimBug::SendNewVersionOnly) if carries_new => {
             let new = item.versions().iter().filter(|version| is_new(version.dot)).cloned().collect();
             Siblings::from_parts(item.vector().clone(), new)
         }
-        Some(SimBug::RemintForwarded) if carries_new && sim.bug_rng.chance(300_000) => {
+        Some(SimBug::ReplicaMintsDot) if carries_new && sim.bug_rng.chance(300_000) => {
             let actor = ActorId::new(sim.bug_rng.next_u64());
             let mut versions = item.versions().to_vec();
             for version in versions.iter_mut().filter(|version| is_new(version.dot)) {

@@ -16,7 +16,7 @@ use crate::options::Fault;
 use crate::rng::SimRng;
 use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
-use crate::{cloned_node, damage, links, process, purge, recheck_script};
+use crate::{cloned_node, degraded, links, process, purge, recheck_script};
 
 /// Injects one random fault and schedules the next.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
@@ -33,14 +33,14 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
         return;
     }
     disk_state::check_hint_usage(sim);
-    damage::clear_repaired(sim);
+    degraded::clear_repaired(sim);
     let kind = sim.nemesis_rng.pick(&sim.options.nemesis.kinds);
-    let node_idx = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50");
+    let node_idx = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50 nodes");
     let duration_ns = sim.nemesis_rng.between(1, duration) * MS;
     // A member that misses more restarts than the epoch history holds considers the directory rolled back. A sole owner
     // has no replica to compare with, so it would stay unverified until an operator accepts the loss.
     let near_epoch_limit = sim.nodes.iter().any(|node| node.incarnation as usize >= EPOCH_HISTORY_MAX * 3 / 4);
-    if !(near_epoch_limit && matches!(kind, Fault::Crash | Fault::PowerLoss | Fault::PowerLossOfAll)) {
+    if !(near_epoch_limit && matches!(kind, Fault::Crash | Fault::PowerLoss | Fault::ClusterPowerLoss)) {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
     }
     let lull_ms = if sim.nemesis_rng.chance(200_000) { sim.options.nemesis.lull_ms } else { 0 };
@@ -56,15 +56,15 @@ pub(crate) fn inject_fault(
     duration_ns: u64,
 ) {
     let at = usize::from(node_idx);
-    let other = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50");
+    let other = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50 nodes");
     sim.log(|| format!("nemesis: {kind:?} at n{} (n{}) for {} ms", node_idx + 1, other + 1, duration_ns / MS));
     match kind {
         Fault::Partition => partition(sim, duration_ns),
         Fault::OneWayCut if other != node_idx => cut_for(sim, vec![(node_idx, other)], duration_ns),
-        Fault::Clog if other != node_idx => {
+        Fault::Delay if other != node_idx => {
             let by = sim.nemesis_rng.between(1, 2_000) * MS;
-            sim.network.clog(node_idx, other, by);
-            schedule_revert(sim, duration_ns, FaultRevert::Clog(node_idx, other));
+            sim.network.set_extra_delay(node_idx, other, by);
+            schedule_revert(sim, duration_ns, FaultRevert::Delay(node_idx, other));
         }
         Fault::Reset if other != node_idx => {
             // Reset the data connection, the control connection, or both.
@@ -75,7 +75,7 @@ pub(crate) fn inject_fault(
                 }
             }
         }
-        Fault::OneWayCut | Fault::Clog | Fault::Reset => {}
+        Fault::OneWayCut | Fault::Delay | Fault::Reset => {}
         Fault::Crash => {
             if sim.clean_stop_rng.chance(500_000) {
                 process::stop_cleanly(sim, node_idx);
@@ -84,7 +84,7 @@ pub(crate) fn inject_fault(
             sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
         }
         Fault::PowerLoss => lose_power(sim, node_idx, duration_ns),
-        Fault::PowerLossOfAll => (0..sim.options.nodes).for_each(|node_idx| lose_power(sim, node_idx, duration_ns)),
+        Fault::ClusterPowerLoss => (0..sim.options.nodes).for_each(|node_idx| lose_power(sim, node_idx, duration_ns)),
         Fault::Pause => sim.nodes[at].paused_until = sim.now + duration_ns,
         Fault::Slow => {
             sim.nodes[at].slowdown = sim.nemesis_rng.between(2, 200);
@@ -108,27 +108,27 @@ pub(crate) fn inject_fault(
             let copy = disk.clone_image.take().unwrap_or_else(|| disk.image());
             disk.clone_image = Some(disk.replace(copy));
         }),
-        Fault::DamageLog => {
+        Fault::CorruptWal => {
             let mut rng = SimRng::new(sim.disk_rng.next_u64(), "log damage");
-            swap_disk(sim, node_idx, duration_ns, |disk| disk.damage_log(&mut rng));
+            swap_disk(sim, node_idx, duration_ns, |disk| disk.corrupt_wal(&mut rng));
         }
         Fault::LosePurgeGossip => sim.nodes[at].purge_gossip_lost_until = sim.now + duration_ns,
         Fault::RestoreLoop => purge::start_restore_loop(sim, node_idx),
-        Fault::LoseRecord => damage::lose_record(sim, node_idx),
+        Fault::LoseRecord => degraded::lose_record(sim, node_idx),
         Fault::Replay => links::replay(sim, node_idx),
-        Fault::Shrink => admins.shrink_layout(sim, node_idx),
+        Fault::ShrinkCluster => admins.shrink_layout(sim, node_idx),
         Fault::AcceptLoss => admins.accept_loss(sim, node_idx),
-        Fault::Change => admins.change_layout(sim, node_idx),
-        Fault::Table => admins.change_table(sim, node_idx),
-        Fault::Twin => cloned_node::start(sim, node_idx, duration_ns),
-        Fault::HeaderRot | Fault::StateRot | Fault::BitRot => corrupt_disk(sim, kind, node_idx),
+        Fault::ChangeLayout => admins.change_layout(sim, node_idx),
+        Fault::ChangeTable => admins.change_table(sim, node_idx),
+        Fault::CloneNode => cloned_node::start(sim, node_idx, duration_ns),
+        Fault::CorruptHeader | Fault::CorruptState | Fault::CorruptValue => corrupt_disk(sim, kind, node_idx),
         Fault::ReadErrors => {
             sim.nodes[at].disk.read_errors = sim.nemesis_rng.pick(&[10_000, 200_000, 1_000_000]);
             schedule_revert(sim, duration_ns, FaultRevert::ReadErrors(node_idx));
         }
         Fault::SyncError => {
             let loses_data = sim.options.durability != Durability::Sync;
-            sim.nodes[at].disk.fail_sync |= !loses_data || damage::try_damage(sim, node_idx);
+            sim.nodes[at].disk.fail_sync |= !loses_data || degraded::try_degrade(sim, node_idx);
         }
         // Half of the time, the node notices the low space early, as the server's disk monitor would, and rejects large
         // writes.
@@ -143,7 +143,7 @@ pub(crate) fn inject_fault(
             sim.nodes[at].disk.slowdown = sim.nemesis_rng.between(2, 100);
             schedule_revert(sim, duration_ns, FaultRevert::SlowDisk(node_idx));
         }
-        Fault::WallJump => {
+        Fault::ClockJump => {
             let limit = sim.options.nemesis.clock_skew_ms_max;
             let by = i64::try_from(sim.nemesis_rng.between(0, limit)).unwrap_or_default();
             sim.nodes[at].wall_offset_ms = by - i64::try_from(limit / 2).unwrap_or_default();
@@ -154,13 +154,13 @@ pub(crate) fn inject_fault(
 
 /// Corrupts data on a node's disk, unless that would exceed the fault tolerance.
 fn corrupt_disk(sim: &mut SimCluster, kind: Fault, node_idx: u16) {
-    if !damage::try_damage(sim, node_idx) {
+    if !degraded::try_degrade(sim, node_idx) {
         return;
     }
     let (bug, node) = (sim.options.bug, &mut sim.nodes[usize::from(node_idx)]);
     let corrupted = match kind {
-        Fault::HeaderRot => node.disk.corrupt_header(&mut sim.disk_rng),
-        Fault::StateRot => node.disk.corrupt_state(&mut sim.disk_rng),
+        Fault::CorruptHeader => node.disk.corrupt_header(&mut sim.disk_rng),
+        Fault::CorruptState => node.disk.corrupt_state(&mut sim.disk_rng),
         _ => node.disk.corrupt_item(&mut sim.disk_rng, bug).is_some(),
     };
     node.corrupt |= corrupted;
@@ -174,12 +174,12 @@ fn schedule_revert(sim: &mut SimCluster, after: u64, revert: FaultRevert) {
 pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
     match revert {
         FaultRevert::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| links::cut(sim, from, to, false)),
-        FaultRevert::Clog(from, to) => sim.network.clog(from, to, 0),
+        FaultRevert::Delay(from, to) => sim.network.set_extra_delay(from, to, 0),
         FaultRevert::Slow(node_idx) => sim.nodes[usize::from(node_idx)].slowdown = 1,
         FaultRevert::ReadErrors(node_idx) => sim.nodes[usize::from(node_idx)].disk.read_errors = 0,
         FaultRevert::DiskFull(node_idx) => {
             sim.nodes[usize::from(node_idx)].disk.full = false;
-            set_disk_level(sim, node_idx, DiskLevel::Plenty);
+            set_disk_level(sim, node_idx, DiskLevel::Normal);
         }
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
         FaultRevert::SlowDisk(node_idx) => sim.nodes[usize::from(node_idx)].disk.slowdown = 1,
@@ -212,10 +212,10 @@ pub(crate) fn cut_for(sim: &mut SimCluster, cuts: Vec<(u16, u16)>, duration_ns: 
 
 /// Stops a node, applies `change` to its disk and schedules a restart, unless that would exceed the fault tolerance.
 fn swap_disk(sim: &mut SimCluster, node_idx: u16, duration_ns: u64, change: impl FnOnce(&mut crate::disk::SimDisk)) {
-    if !damage::try_damage(sim, node_idx) {
+    if !degraded::try_degrade(sim, node_idx) {
         return;
     }
-    process::stop(sim, node_idx, "its disk is changed");
+    process::stop(sim, node_idx, "its disk is replaced or modified");
     let node = &mut sim.nodes[usize::from(node_idx)];
     change(&mut node.disk);
     sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
@@ -223,7 +223,7 @@ fn swap_disk(sim: &mut SimCluster, node_idx: u16, duration_ns: u64, change: impl
 
 /// Cuts a node's power and schedules a restart, unless that would exceed the fault tolerance.
 fn lose_power(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
-    if sim.options.durability != Durability::Sync && !damage::try_damage(sim, node_idx) {
+    if sim.options.durability != Durability::Sync && !degraded::try_degrade(sim, node_idx) {
         return;
     }
     process::stop(sim, node_idx, "power loss");
@@ -234,7 +234,7 @@ fn lose_power(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
 
 /// Ends all faults, restarts stopped nodes and starts a scrub on every shard.
 pub(crate) fn heal(sim: &mut SimCluster) {
-    sim.log(|| "all faults are mended".to_owned());
+    sim.log(|| "all faults are healed".to_owned());
     // The slowest clock sets the cut. Later timestamps may have to wait for longer than a run lasts.
     let clocks = sim.nodes.iter().map(|node| Hlc::at(node.clocks(sim.now).wall_time));
     sim.required_horizon = clocks.min().unwrap_or_default();
@@ -255,7 +255,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
         node.disk.slowdown = 1;
         node.disk.full = false;
         node.shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut()).for_each(|shard| {
-            shard.set_disk_level(DiskLevel::Plenty, DiskSpace::default());
+            shard.set_disk_level(DiskLevel::Normal, DiskSpace::default());
         });
         node.disk.read_errors = 0;
         node.disk.fail_sync = false;
@@ -269,7 +269,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
 
 /// Cuts the power of all nodes simultaneously and schedules their restart.
 pub(crate) fn lose_all_power(sim: &mut SimCluster) {
-    sim.log(|| "the power of all nodes goes".to_owned());
+    sim.log(|| "all nodes lose power".to_owned());
     for node_idx in 0..sim.options.nodes {
         lose_power(sim, node_idx, MS);
     }

@@ -93,7 +93,7 @@ pub(crate) struct SimLink {
 struct NetworkPath {
     latency: u64,
     cuts: u16,
-    clog: u64,
+    extra_delay: u64,
 }
 
 /// The simulated network, which decides whether and when each message between nodes arrives.
@@ -142,7 +142,7 @@ impl SimNetwork {
         let nodes = usize::from(nodes);
         let mut path = || {
             let latency = rng.between(options.latency_us_min, options.latency_us_max) * US;
-            NetworkPath { latency, cuts: 0, clog: 0 }
+            NetworkPath { latency, cuts: 0, extra_delay: 0 }
         };
         let paths = (0..nodes * nodes).map(|_| path()).collect();
         Self {
@@ -176,9 +176,9 @@ impl SimNetwork {
     }
 
     /// Sets the extra delay of all messages from one node to another.
-    pub(crate) fn clog(&mut self, from: u16, to: u16, nanos: u64) {
+    pub(crate) fn set_extra_delay(&mut self, from: u16, to: u16, nanos: u64) {
         let at = self.path_index(from, to);
-        self.paths[at].clog = nanos;
+        self.paths[at].extra_delay = nanos;
     }
 
     /// Returns whether the paths between two nodes are open in both directions, as a connection requires.
@@ -189,7 +189,7 @@ impl SimNetwork {
     /// Ends all network faults for the rest of the run.
     pub(crate) fn disable_faults(&mut self) {
         for path in &mut self.paths {
-            (path.cuts, path.clog) = (0, 0);
+            (path.cuts, path.extra_delay) = (0, 0);
         }
         let options = &mut self.options;
         (options.loss, options.duplicate, options.reorder) = (0, 0, 0);
@@ -249,7 +249,7 @@ impl SimNetwork {
         }
         // Model 1 Gbit/s, up to 25% jitter and an occasional retransmission.
         let mut latency =
-            path.latency + self.rng.below(path.latency / 4 + 1) + in_flight.bytes.len() as u64 * 8 + path.clog;
+            path.latency + self.rng.below(path.latency / 4 + 1) + in_flight.bytes.len() as u64 * 8 + path.extra_delay;
         if self.rng.chance(self.options.tail) {
             latency += path.latency * 10 + 20_000_000;
         }
@@ -286,7 +286,7 @@ impl SimNetwork {
         }
         let rng = &mut self.datagram_rng;
         let mut latency =
-            path.latency + rng.below(path.latency / 4 + 1) + control_msg.bytes.len() as u64 * 8 + path.clog;
+            path.latency + rng.below(path.latency / 4 + 1) + control_msg.bytes.len() as u64 * 8 + path.extra_delay;
         if !control_msg.is_datagram {
             return Delivery::Arrives(now + latency);
         }

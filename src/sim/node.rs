@@ -51,7 +51,7 @@ pub(crate) enum GossipInput {
 }
 
 /// A simulated node: its disk, its clocks and the state of its process.
-#[expect(clippy::struct_excessive_bools, reason = "facts about a process and its disk that do not exclude each other")]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about a process and its disk")]
 #[derive(Debug)]
 pub(crate) struct SimNode {
     /// A counter that increases at every process start and stop. Events for an earlier value are discarded.
@@ -73,7 +73,7 @@ pub(crate) struct SimNode {
     /// The number of power losses so far, which serves as the kernel's boot ID.
     pub(crate) kernel_boot: u32,
     /// The time of the node's latest possible loss of data, until that loss is repaired (see `degraded`).
-    pub(crate) damaged_at: Option<u64>,
+    pub(crate) degraded_at: Option<u64>,
     pub(crate) purge_tracker: Option<PurgeTracker>,
     /// The epoch that the running process has been admitted in, or `PurgeEpoch::NONE`.
     pub(crate) purge_epoch: PurgeEpoch,
@@ -125,7 +125,7 @@ impl SimNode {
             drift_ppm: if wall_ms_max == 0 { 0 } else { drift_ppm },
             epoch_tracker: None,
             kernel_boot: 0,
-            damaged_at: None,
+            degraded_at: None,
             purge_tracker: None,
             purge_gossip_lost_until: 0,
             restore_loop: None,
@@ -138,8 +138,8 @@ impl SimNode {
         }
     }
 
-    pub(crate) const fn is_damaged(&self) -> bool {
-        self.damaged_at.is_some()
+    pub(crate) const fn is_degraded(&self) -> bool {
+        self.degraded_at.is_some()
     }
 
     pub(crate) fn is_admitted(&self) -> bool {

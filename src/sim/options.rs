@@ -10,8 +10,8 @@ use quorate_protocol::membership::MembershipConfig;
 use quorate_protocol::replica::{LOG_BYTES_MAX, RETRY_WINDOW_MS};
 use quorate_protocol::types::Durability;
 
+use crate::bugs::SimBug;
 use crate::delayed_attempts;
-use crate::mutation::SimBug;
 use crate::rng::{MILLION, SimRng};
 
 /// User-supplied settings that override the simulation options derived from the seed.
@@ -22,7 +22,7 @@ pub struct Overrides {
     /// The number of client operations.
     pub operations: Option<u64>,
     /// Whether to disable all faults, for performance measurements.
-    pub calm: bool,
+    pub no_faults: bool,
     /// The only kinds of faults that the nemesis may inject.
     pub faults: Option<FaultSet>,
     /// The bug to inject.
@@ -115,7 +115,7 @@ pub struct LoadOptions {
     /// The maximum number of attempts of a write, all with the same write ID.
     pub attempts_max: u32,
     /// The probability that a response to a client is lost, in parts per million. The client then retries its write.
-    pub answer_loss: u32,
+    pub response_loss: u32,
     /// The maximum size of an ordinary value, in bytes.
     pub value_bytes_max: u64,
     /// The probability that a value is large enough to use the bulk stream, in parts per million.
@@ -250,7 +250,7 @@ pub enum Fault {
     /// All messages from one node to another are lost, in that direction only.
     OneWayCut,
     /// All messages from one node to another are delayed by up to two seconds.
-    Clog,
+    Delay,
     /// A connection is reset, and its in-flight frames are lost.
     Reset,
     /// A process is killed or shut down, and restarted later.
@@ -258,7 +258,7 @@ pub enum Fault {
     /// A machine loses power, which drops a random suffix of the batches that were not fsynced.
     PowerLoss,
     /// All machines lose power simultaneously.
-    PowerLossOfAll,
+    ClusterPowerLoss,
     /// A process is suspended temporarily.
     Pause,
     /// A process is slowed down by a random factor.
@@ -270,7 +270,7 @@ pub enum Fault {
     /// A node runs on a copy of its disk and later on the original, so that their histories diverge.
     CloneDisk,
     /// A bit flips in a stored value, or a record is truncated.
-    BitRot,
+    CorruptValue,
     /// Some or all lookups on a disk fail.
     ReadErrors,
     /// An fsync fails, which must stop the node.
@@ -280,25 +280,25 @@ pub enum Fault {
     /// A disk's reads and fsyncs are slowed down by a random factor.
     SlowDisk,
     /// A node's wall clock jumps forward or backward.
-    WallJump,
+    ClockJump,
     /// A node's disk is cloned, and a process runs on each copy concurrently.
-    Twin,
+    CloneNode,
     /// A bit flips in the causal header of a stored record.
-    HeaderRot,
+    CorruptHeader,
     /// A change log, a stored Merkle tree or a hint is corrupted.
-    StateRot,
+    CorruptState,
     /// An administrator commits a new layout, which moves partitions.
-    Change,
+    ChangeLayout,
     /// An administrator changes a table's conflict policy.
-    Table,
+    ChangeTable,
     /// A record vanishes without any error.
     LoseRecord,
     /// A process is killed, and its write-ahead log is corrupted before its last fsynced batch.
-    DamageLog,
+    CorruptWal,
     /// Old merge requests and hints are delivered again, which real QUIC never does.
     Replay,
     /// An administrator commits a layout with fewer than N nodes, which lowers the replication factor.
-    Shrink,
+    ShrinkCluster,
     /// Up to N nodes are destroyed simultaneously, leaving at least N, and an administrator accepts the data loss.
     AcceptLoss,
     /// Purge gossip to a node is lost, so it falls behind or waits to be admitted.
@@ -312,31 +312,31 @@ impl Fault {
     pub const ALL: [Self; 30] = [
         Self::Partition,
         Self::OneWayCut,
-        Self::Clog,
+        Self::Delay,
         Self::Reset,
         Self::Crash,
         Self::PowerLoss,
-        Self::PowerLossOfAll,
+        Self::ClusterPowerLoss,
         Self::Pause,
         Self::Slow,
         Self::LoseDisk,
         Self::RestoreBackup,
         Self::CloneDisk,
-        Self::BitRot,
+        Self::CorruptValue,
         Self::ReadErrors,
         Self::SyncError,
         Self::DiskFull,
         Self::SlowDisk,
-        Self::WallJump,
-        Self::Twin,
-        Self::HeaderRot,
-        Self::StateRot,
-        Self::Change,
-        Self::Table,
+        Self::ClockJump,
+        Self::CloneNode,
+        Self::CorruptHeader,
+        Self::CorruptState,
+        Self::ChangeLayout,
+        Self::ChangeTable,
         Self::LoseRecord,
-        Self::DamageLog,
+        Self::CorruptWal,
         Self::Replay,
-        Self::Shrink,
+        Self::ShrinkCluster,
         Self::AcceptLoss,
         Self::LosePurgeGossip,
         Self::RestoreLoop,
@@ -376,7 +376,7 @@ impl FromStr for FaultSet {
         let kinds = text.split(',').map(|name| find(name.trim()).map(|(kind, _)| kind).ok_or(name));
         match kinds.collect::<Result<Vec<Fault>, &str>>() {
             Ok(kinds) => Ok(Self::of(&kinds)),
-            Err(name) => Err(format!("{name:?} is no kind of fault; there is {}", known().join(", "))),
+            Err(name) => Err(format!("unknown fault {name:?}; valid faults are {}", known().join(", "))),
         }
     }
 }
@@ -409,12 +409,12 @@ impl SimOptions {
         let mut rng = SimRng::new(seed, "options");
         // Small clusters find most bugs. Large ones check that nothing relies on the cluster being small.
         let span = rng.pick(&[(3, 3), (3, 5), (3, 5), (4, 7), (4, 7), (8, 12), (8, 50)]);
-        let random_nodes = u16::try_from(rng.between(span.0, span.1)).expect("at most 50");
+        let random_nodes = u16::try_from(rng.between(span.0, span.1)).expect("at most 50 nodes");
         let limit = if overrides.bug.is_some() { BUG_NODES_MAX } else { u16::MAX };
         let nodes = overrides.nodes.unwrap_or(random_nodes.min(limit)).max(1);
         let (n, r, w) = random_quorum(&mut rng, nodes);
         let shards_max = rng.pick(&[1, 1, 2, 4]);
-        let shards = (0..nodes).map(|_| u16::try_from(rng.between(1, shards_max)).expect("at most 4")).collect();
+        let shards = (0..nodes).map(|_| u16::try_from(rng.between(1, shards_max)).expect("at most 4 shards")).collect();
         let durability = rng.pick(&[Durability::Sync, Durability::Sync, Durability::Interval, Durability::Os]);
         let mut options = Self {
             seed,
@@ -463,18 +463,18 @@ impl SimOptions {
         if let Some(faults) = overrides.faults {
             options.nemesis.kinds = faults.iter().collect();
             // Acknowledged writes survive a cluster-wide power loss only with `sync` durability.
-            if options.nemesis.kinds.contains(&Fault::PowerLossOfAll) {
+            if options.nemesis.kinds.contains(&Fault::ClusterPowerLoss) {
                 options.durability = Durability::Sync;
             }
         }
-        if overrides.calm {
+        if overrides.no_faults {
             options.disable_faults();
         }
         // If the layout can change, some nodes may start without partitions.
         let mut joiner_rng = SimRng::new(seed, "newcomers");
         if options.has_rebalancing() && joiner_rng.chance(500_000) {
             options.initial_nodes =
-                u16::try_from(joiner_rng.between(n.into(), nodes.into())).expect("some of the nodes");
+                u16::try_from(joiner_rng.between(n.into(), nodes.into())).expect("at most the number of nodes");
         }
         options
     }
@@ -523,13 +523,16 @@ impl SimOptions {
     /// Returns whether partitions can move between nodes during the run.
     #[must_use]
     pub fn has_rebalancing(&self) -> bool {
-        self.nemesis.kinds.iter().any(|kind| matches!(kind, Fault::Change | Fault::Shrink | Fault::AcceptLoss))
+        self.nemesis
+            .kinds
+            .iter()
+            .any(|kind| matches!(kind, Fault::ChangeLayout | Fault::ShrinkCluster | Fault::AcceptLoss))
     }
 
     /// Returns whether the conflict policies of tables can change during the run.
     #[must_use]
     pub fn has_table_changes(&self) -> bool {
-        self.nemesis.kinds.contains(&Fault::Table)
+        self.nemesis.kinds.contains(&Fault::ChangeTable)
     }
 
     /// Returns the number of owners of a partition that may lose their data at the same time. It is at most W - 1, as
@@ -537,7 +540,7 @@ impl SimOptions {
     #[must_use]
     pub fn data_loss_owners_max(&self) -> u8 {
         // A partition may be down to a single copy.
-        if self.nemesis.kinds.contains(&Fault::Shrink) {
+        if self.nemesis.kinds.contains(&Fault::ShrinkCluster) {
             return 0;
         }
         (self.w - 1).min(self.n - self.r).min(self.n - self.w)
@@ -547,7 +550,7 @@ impl SimOptions {
     pub(crate) fn disable_faults(&mut self) {
         self.nemesis.kinds.clear();
         self.nemesis.power_loss_at_end = false;
-        self.load.answer_loss = 0;
+        self.load.response_loss = 0;
         let network = &mut self.network;
         (network.loss, network.duplicate, network.reorder) = (0, 0, 0);
         (network.stream_full, network.garbage, network.tail, network.straggle) = (0, 0, 0, 0);
@@ -568,7 +571,7 @@ fn random_quorum(rng: &mut SimRng, nodes: u16) -> (u8, u8, u8) {
         }
         _ => (majority, majority),
     };
-    let small = |count: u64| u8::try_from(count).expect("at most 5 replicas are drawn");
+    let small = |count: u64| u8::try_from(count).expect("at most 5 replicas");
     (small(n), small(r), small(w))
 }
 
@@ -584,7 +587,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
     let mut retry_rng = SimRng::new(seed, "repeated writes");
     let (late_retries, reused_ids) = (retry_rng.pick(&[0, 0, 20_000, 200_000]), retry_rng.pick(&[0, 0, 0, 50_000]));
     let overwrite = SimRng::new(seed, "replacing writes").pick(&[0, 300_000, 1_000_000]);
-    let mut up_to = |limit: u64| u16::try_from(rng.between(0, limit)).expect("a few sessions");
+    let mut up_to = |limit: u64| u16::try_from(rng.between(0, limit)).expect("the session count fits in u16");
     let (readers, blind_writers, chain_writers, rmw_writers) = (up_to(4), up_to(3), up_to(3), up_to(5));
     let (deleters, scanners) = (up_to(2), up_to(1));
     let budget_ms_min = rng.pick(&[50, 300, 1_000]);
@@ -604,8 +607,8 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         think_us_max: rng.pick(&[500, 10_000, 100_000]),
         budget_ms_min,
         budget_ms_max: budget_ms_min * rng.between(1, 4),
-        attempts_max: u32::try_from(rng.between(1, 4)).expect("at most 4"),
-        answer_loss: rng.pick(&[0, 0, 5_000, 50_000]),
+        attempts_max: u32::try_from(rng.between(1, 4)).expect("at most 4 attempts"),
+        response_loss: rng.pick(&[0, 0, 5_000, 50_000]),
         value_bytes_max: rng.pick(&[16, 100, 1_000]),
         bulk: rng.pick(&[0, 0, 2_000]),
         large,
@@ -647,7 +650,7 @@ fn random_gossip(options: &SimOptions) -> GossipOptions {
     // Limit the datagram rate, which would otherwise dominate the events of a large cluster.
     let by_size = DATAGRAM_RATE_MAX / u64::from(options.nodes);
     GossipOptions {
-        speed: u32::try_from(speed.min(by_latency).min(by_size).max(1)).expect("at most 20"),
+        speed: u32::try_from(speed.min(by_latency).min(by_size).max(1)).expect("the speed is at most 20"),
         loss: rng.pick(&[0, 10_000, 100_000, 300_000]),
         late: rng.pick(&[0, 10_000, 200_000]),
         duplicate: rng.pick(&[0, 0, 20_000]),
@@ -661,21 +664,21 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
     let changes = SimRng::new(seed, "changes").chance(250_000);
     let tables = SimRng::new(seed, "changes of tables").chance(200_000);
     let is_enabled = |kind: &Fault| match kind {
-        Fault::Twin
-        | Fault::HeaderRot
-        | Fault::StateRot
+        Fault::CloneNode
+        | Fault::CorruptHeader
+        | Fault::CorruptState
         | Fault::LoseRecord
-        | Fault::DamageLog
+        | Fault::CorruptWal
         | Fault::Replay
         | Fault::LosePurgeGossip => later_rng.chance(chance),
-        Fault::Shrink | Fault::AcceptLoss => changes && later_rng.chance(150_000),
+        Fault::ShrinkCluster | Fault::AcceptLoss => changes && later_rng.chance(150_000),
         Fault::RestoreLoop => later_rng.chance(30_000),
-        Fault::Change => changes,
-        Fault::Table => tables,
+        Fault::ChangeLayout => changes,
+        Fault::ChangeTable => tables,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();
-    let kinds = kinds.into_iter().filter(|kind| *kind != Fault::PowerLossOfAll || durability == Durability::Sync);
+    let kinds = kinds.into_iter().filter(|kind| *kind != Fault::ClusterPowerLoss || durability == Durability::Sync);
     let days = SimRng::new(seed, "days").chance(100_000);
     let mut options = NemesisOptions {
         interval_ms: rng.pick(&[20, 100, 500]),

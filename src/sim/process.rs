@@ -12,6 +12,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind};
 use quorate_shard::{Now, Output, Shard, ShardConfig, Source, SourceId};
 
+use crate::bugs::SimBug;
 use crate::checkers::violation::{Checker, Violation};
 use crate::checkers::{deletes, disk_state};
 use crate::cluster::{RunPhase, SimCluster};
@@ -19,7 +20,6 @@ use crate::disk::{PendingRead, ShardDisk};
 use crate::event::SimEvent;
 use crate::event_queue::TurnTimer;
 use crate::input::{Requester, ShardInput, SimShardId};
-use crate::mutation::SimBug;
 use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
 use crate::workload::sessions::VALUE_BYTES_LIMIT;
@@ -55,8 +55,8 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let unverified = node.is_unverified() && !trust;
     let generation = node.disk.open();
     // At bootstrap, every node stores the initial layout. A node that loses its disk later must query its peers.
-    let acts_as_founder = sim.options.bug == Some(SimBug::Purge(PurgeBug::SkipAdmission));
-    if sim.now == 0 || acts_as_founder {
+    let skips_admission = sim.options.bug == Some(SimBug::Purge(PurgeBug::SkipAdmission));
+    if sim.now == 0 || skips_admission {
         node.disk.bootstrap(&node.view.layout, node.view.me);
     }
     let clocks = node.clocks(sim.now);
@@ -80,7 +80,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
         };
         let mut reads = Vec::new();
-        let bug = sim.options.bug.filter(|bug| *bug == SimBug::BelieveStaleTree);
+        let bug = sim.options.bug.filter(|bug| *bug == SimBug::UseStaleTree);
         let mut shard_disk =
             ShardDisk { disk: &mut node.disk, rng: &mut sim.disk_rng, reads: &mut reads, async_read_chance, bug };
         match Shard::new(config, node.view.clone(), seed, &mut shard_disk) {
@@ -95,7 +95,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
                 sim_shard.shard = Some(new_shard);
             }
             Err(error) => {
-                let message = format!("n{} cannot start on its own disk: {error}", node_idx + 1);
+                let message = format!("n{} failed to start from its disk: {error}", node_idx + 1);
                 sim.report_violation(Checker::Bounds, message);
                 return;
             }
@@ -117,7 +117,7 @@ pub(crate) fn stop_cleanly(sim: &mut SimCluster, node_idx: u16) {
     if !sim.nodes[usize::from(node_idx)].running {
         return;
     }
-    sim.log(|| format!("n{} leaves its hash trees", node_idx + 1));
+    sim.log(|| format!("n{} stores its Merkle trees", node_idx + 1));
     let mut clean = !sim.nodes[usize::from(node_idx)].disk.fail_sync;
     for shard_idx in 0..sim.nodes[usize::from(node_idx)].shards.len() {
         while let Some(shard) = &mut sim.nodes[usize::from(node_idx)].shards[shard_idx].shard {
@@ -145,7 +145,7 @@ pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     if !sim.nodes[at].running {
         return;
     }
-    sim.log(|| format!("n{} ends: {reason}", node_idx + 1));
+    sim.log(|| format!("n{} stops: {reason}", node_idx + 1));
     let node = &mut sim.nodes[at];
     node.running = false;
     node.stopped_at = sim.now;
@@ -248,7 +248,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                     deadlines.insert((at, id));
                 }
                 // The injected bug ignores the time that the request spent in the inbox.
-                let arrived = if bug == Some(SimBug::ForgetArrival) { now.instant } else { arrived };
+                let arrived = if bug == Some(SimBug::IgnoreQueueTime) { now.instant } else { arrived };
                 let source = Source { id: SourceId::new(id), arrived };
                 shard.handle_request(now, source, frame, &mut shard_disk);
             }
@@ -268,7 +268,9 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
             ShardInput::Unverified(unverified) => shard.set_unverified(unverified),
             ShardInput::Purge(state) => shard.set_purge_state(now, state, &mut shard_disk),
             ShardInput::Created(partition) => {
-                shard.handle_created(now, partition, &mut shard_disk).expect("the simulated disk reads states");
+                shard
+                    .handle_created(now, partition, &mut shard_disk)
+                    .expect("loading a partition from the simulated disk cannot fail");
             }
             ShardInput::View(view) => shard.set_view(now, view, &mut shard_disk),
         }
@@ -284,25 +286,25 @@ fn commit(sim: &mut SimCluster, node_idx: u16, mut batch: Batch) -> Option<u64> 
     }
     let mut stale_cached = None;
     match sim.options.bug {
-        Some(SimBug::BelieveStaleTree) => {
+        Some(SimBug::UseStaleTree) => {
             let outdates = |at: &quorate_protocol::replica::Mutation| {
                 at.value.is_none() && at.key.first() == Some(&(KeyKind::Tree as u8))
             };
             batch.mutations.retain(|mutation| !outdates(mutation));
         }
-        Some(SimBug::KeepOldHead) if sim.bug_rng.chance(100_000) => {
+        Some(SimBug::KeepStaleHeader) if sim.bug_rng.chance(100_000) => {
             let first = &batch.mutations[0];
             stale_cached = disk.stored(first.partition, &first.key).map(|old| (first.key.clone(), old.clone()));
         }
         Some(SimBug::DropCommits) if sim.bug_rng.chance(20_000) => return Some(disk.sequence),
-        Some(SimBug::StoreElsewhere) if sim.bug_rng.chance(20_000) => {
+        Some(SimBug::WriteWrongPartition) if sim.bug_rng.chance(20_000) => {
             let partitions = u16::try_from(sim.options.partitions).unwrap_or(u16::MAX);
             for mutation in &mut batch.mutations {
                 let next = (mutation.partition.as_u16() + 1) % partitions;
                 mutation.partition = quorate_protocol::types::PartitionId::new(next);
             }
         }
-        Some(SimBug::AcknowledgeBeforeCommit) => match disk.delayed_batch.replace(batch) {
+        Some(SimBug::AckBeforeCommit) => match disk.delayed_batch.replace(batch) {
             Some(before) => batch = before,
             None => return Some(disk.reported_sequence()),
         },
@@ -346,7 +348,7 @@ fn commit_now(sim: &mut SimCluster, node_idx: u16, batch: Batch) -> Option<()> {
 
 /// Arranges for a shard to be notified once batch `sequence` is durable, starting an fsync if needed.
 fn request_sync(sim: &mut SimCluster, shard_id: SimShardId, sequence: u64) {
-    if sim.options.bug == Some(SimBug::ReleaseBeforeDurable) {
+    if sim.options.bug == Some(SimBug::AckBeforeFsync) {
         return sim.push_input(shard_id, ShardInput::Durable(sequence));
     }
     let disk = &mut sim.nodes[usize::from(shard_id.node)].disk;
@@ -389,7 +391,7 @@ pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails:
     } else if fails {
         // The dirty pages are dropped from the cache, and an unknown part of them reached the disk. Without `sync`
         // durability, some of those writes were already acknowledged.
-        sim.nodes[usize::from(node_idx)].disk.boot_record.unsynced = true;
+        sim.nodes[usize::from(node_idx)].disk.boot_record.fsync_failed = true;
         sim.log(|| format!("n{}: an fsync failed", node_idx + 1));
         handle_disk_failure(sim, node_idx, "an fsync failed");
         return drop_unsynced(sim, node_idx);
@@ -428,7 +430,7 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     let Some(shard) = &mut sim_shard.shard else { return };
     if shard.counters().corruptions_detected > 0 && !corrupt {
         let message = format!(
-            "shard {} of n{} found that bytes changed without a write, on a disk where none did",
+            "shard {} of n{} detected corruption, although none was injected",
             shard_id.shard,
             shard_id.node + 1
         );
@@ -437,7 +439,7 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     let overdue = sim_shard.deadlines.first().filter(|(at, _)| *at <= sim.now);
     if let Some((at, source)) = overdue {
         let message = format!(
-            "n{} did not answer request {source} ({:?}) of shard {} by its deadline at {} ms",
+            "n{} did not reply to request {source} ({:?}) on shard {} by its deadline at {} ms",
             shard_id.node + 1,
             sim_shard.waiting.get(source).map(|(requester, _)| requester),
             shard_id.shard,
@@ -469,7 +471,7 @@ fn drain_outputs(sim: &mut SimCluster, shard_id: SimShardId) -> Vec<(PeerIndex, 
                 }
             }
             Output::Reply { source, bytes } => {
-                let swallow = sim.options.bug == Some(SimBug::SwallowAnswers);
+                let swallow = sim.options.bug == Some(SimBug::DropReplies);
                 if swallow && sim.bug_rng.chance(5_000) {
                     continue;
                 }
@@ -508,7 +510,7 @@ fn take_requester(sim: &mut SimCluster, shard_id: SimShardId, source: Source) ->
         sim_shard.deadlines.remove(&(at, id));
         return Some(requester);
     }
-    let message = format!("n{} answered request {id} of shard {} twice", shard_id.node + 1, shard_id.shard);
+    let message = format!("n{} replied twice to request {id} on shard {}", shard_id.node + 1, shard_id.shard);
     sim.report_violation(Checker::Termination, message);
     None
 }

@@ -11,15 +11,15 @@ use quorate_protocol::purge::{
 use quorate_protocol::types::{Instant, NodeId};
 use quorate_protocol::wire::{Kind, encode_control};
 
+use crate::bugs::SimBug;
 use crate::checkers::deletes;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
 use crate::disk::DiskImage;
 use crate::event::{MS, SimEvent};
 use crate::input::ShardInput;
-use crate::mutation::SimBug;
 use crate::node::SimNode;
-use crate::{damage, process};
+use crate::{degraded, process};
 
 /// The interval between ticks after the load.
 const HEAL_TICK_NS: u64 = 100 * MS;
@@ -38,7 +38,7 @@ pub(crate) struct RestoreLoop {
 
 /// Starts a [`RestoreLoop`] on a node, unless it is in one or cannot afford to lose data.
 pub(crate) fn start_restore_loop(sim: &mut SimCluster, node_idx: u16) {
-    if sim.nodes[usize::from(node_idx)].restore_loop.is_none() && damage::try_damage(sim, node_idx) {
+    if sim.nodes[usize::from(node_idx)].restore_loop.is_none() && degraded::try_degrade(sim, node_idx) {
         let node = &mut sim.nodes[usize::from(node_idx)];
         let (backup, restores_left) = (node.disk.image(), 2 * QUIET_EPOCHS);
         node.restore_loop = Some(RestoreLoop { backup, restored_in: sim.purge.epoch, restores_left });
@@ -123,7 +123,7 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
 
 /// Empties the data directory of a fenced node and restarts the node, as the operator is instructed to do.
 fn empty_stale_disk(sim: &mut SimCluster, node_idx: u16, stale: &StaleDisk) {
-    if !sim.nodes[usize::from(node_idx)].is_damaged() {
+    if !sim.nodes[usize::from(node_idx)].is_degraded() {
         sim.report_violation(
             Checker::Durability,
             format!("n{} is fenced with an intact disk: {stale:?}", node_idx + 1),
@@ -137,7 +137,7 @@ fn empty_stale_disk(sim: &mut SimCluster, node_idx: u16, stale: &StaleDisk) {
 fn replace_disk(sim: &mut SimCluster, node_idx: u16, image: DiskImage, reason: &str) {
     process::stop(sim, node_idx, reason);
     let node = &mut sim.nodes[usize::from(node_idx)];
-    node.damaged_at = Some(sim.now);
+    node.degraded_at = Some(sim.now);
     drop(node.disk.replace(image));
     sim.events.push(sim.now + MS, SimEvent::Start { node: node_idx });
 }

@@ -139,17 +139,17 @@ impl RunReport {
     /// Returns the shell command that reproduces this run.
     #[must_use]
     pub fn replay_command(&self) -> String {
-        let Overrides { nodes, operations, calm, faults, bug, control, trace: _ } = self.overrides;
+        let Overrides { nodes, operations, no_faults, faults, bug, control, trace: _ } = self.overrides;
         let mut command = format!("cargo run --profile sim -p quorate-sim -- --seed {}", self.options.seed);
         command.push_str(&nodes.map(|count| format!(" --nodes {count}")).unwrap_or_default());
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
-        command.push_str(&bug.map(|bug| format!(" --break {bug}")).unwrap_or_default());
+        command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
         if control {
             command.push_str(" --control");
         }
-        if calm {
-            command.push_str(" --calm");
+        if no_faults {
+            command.push_str(" --no-faults");
         }
         command
     }
@@ -179,12 +179,11 @@ impl RunReport {
             nemesis,
             bug,
         } = &self.options;
-        let mut text = format!("what seed {seed} drew (chances are in a million)\n");
+        let mut text = format!("options of seed {seed} (probabilities in parts per million)\n");
         let cluster = format!(
-            "nodes: {nodes} of which {initial_nodes} begin, n: {n}, r: {r}, w: {w}, durability: {durability:?}, \
+            "nodes: {nodes}, initial_nodes: {initial_nodes}, n: {n}, r: {r}, w: {w}, durability: {durability:?}, \
              partitions: {partitions}, hint_bytes_max: {hint_bytes_max}, log_bytes_max: {log_bytes_max}, \
-             purge_tick_ms: {purge_tick_ms}, absent_ms: {absent_ms}, \
-             shards of each node: {shards:?}"
+             purge_tick_ms: {purge_tick_ms}, absent_ms: {absent_ms}, shards per node: {shards:?}"
         );
         append_wrapped(&mut text, "cluster", &cluster);
         append_wrapped(&mut text, "load", &debug_fields(&format!("{load:?}")));
@@ -193,7 +192,7 @@ impl RunReport {
         append_wrapped(&mut text, "disks", &debug_fields(&format!("{disk:?}")));
         append_wrapped(&mut text, "nemesis", &debug_fields(&format!("{nemesis:?}")));
         if let Some(bug) = bug {
-            append_wrapped(&mut text, "broken", &format!("{bug}, on purpose: a finding is what is wanted"));
+            append_wrapped(&mut text, "bug", &format!("{bug} (injected, so a violation is expected)"));
         }
         text
     }
@@ -206,16 +205,16 @@ impl RunReport {
         let (seed, checker) = (self.options.seed, violation.checker);
         let mut text =
             format!("seed {seed} FAILED: checker {} ({checker:?})\n\n{}", checker.number(), self.format_options());
-        let mut line = |line: String| writeln!(text, "{line}").expect("text is written to memory");
-        line("\nwhat happened last (virtual milliseconds; nodes are n1, n2, ..)".to_owned());
+        let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
+        line("\nrecent events (virtual milliseconds; nodes are n1, n2, ...)".to_owned());
         for (at, description) in &self.recent_events {
             line(format!("  {:>8}.{:03}  {description}", at / 1_000_000, at / 1_000 % 1_000));
         }
-        line(format!("\npromise  {}: {}", checker.number(), checker.guarantee()));
-        line(format!("broken   {}", violation.message));
-        line(format!("seed     {seed}, after {} events, hash {:016x}", self.stats.events, self.hash));
-        line(format!("commit   {commit}"));
-        line(format!("again    {}\n", self.replay_command()));
+        line(format!("\nguarantee  {}: {}", checker.number(), checker.guarantee()));
+        line(format!("violation  {}", violation.message));
+        line(format!("seed       {seed}, at event {}, hash {:016x}", self.stats.events, self.hash));
+        line(format!("commit     {commit}"));
+        line(format!("replay     {}\n", self.replay_command()));
         text
     }
 }

@@ -29,14 +29,14 @@ impl SimRng {
 
     /// Returns a random number in `0..bound`. The multiplication's bias is below 2^-32 for the bounds used here.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "a draw needs at least one outcome");
+        assert!(bound > 0, "the bound must be positive");
         let wide = u128::from(self.next_u64()) * u128::from(bound);
-        u64::try_from(wide >> 64).expect("the upper half of a product of two 64-bit numbers")
+        u64::try_from(wide >> 64).expect("the upper half of a u128 fits in u64")
     }
 
     /// Returns a random number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
-        assert!(low <= high, "a range of draws goes upward");
+        assert!(low <= high, "the lower bound must not exceed the upper bound");
         low + self.below(high - low + 1)
     }
 
@@ -47,7 +47,7 @@ impl SimRng {
 
     /// Returns a random index in `0..length`.
     pub(crate) fn index(&mut self, length: usize) -> usize {
-        usize::try_from(self.below(length as u64)).expect("below a usize")
+        usize::try_from(self.below(length as u64)).expect("an index below `length` fits in usize")
     }
 
     /// Returns a random element of `choices`.

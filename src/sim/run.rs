@@ -76,7 +76,7 @@ impl Simulation {
     /// Processes the next event. Returns `false` if the queue is empty.
     pub(crate) fn step(&mut self) -> bool {
         let Some((at, event)) = self.sim.events.pop() else { return false };
-        assert!(at >= self.sim.now, "time goes forward");
+        assert!(at >= self.sim.now, "virtual time must not go backward");
         self.sim.now = at;
         self.sim.stats.events += 1;
         self.hash = event.mix_into_hash(at, self.hash);

@@ -52,12 +52,12 @@ pub struct GrowthCost {
 /// Panics if the rebalance takes more than two virtual hours or a checker reports a violation.
 #[must_use]
 pub fn measure_growth(from: u16, to: u16, partitions: u32) -> GrowthCost {
-    let overrides = Overrides { nodes: Some(to), operations: Some(0), calm: true, ..Overrides::default() };
+    let overrides = Overrides { nodes: Some(to), operations: Some(0), no_faults: true, ..Overrides::default() };
     let mut options = SimOptions::generate(1, &overrides);
     (options.initial_nodes, options.partitions, options.shards) = (from, partitions, vec![1; usize::from(to)]);
     (options.n, options.r, options.w) = (3, 2, 2);
     // This only enables rebalancing. The nemesis is never scheduled.
-    options.nemesis.kinds = vec![Fault::Change];
+    options.nemesis.kinds = vec![Fault::ChangeLayout];
     let mut run = Simulation::new(options);
     (0..to).for_each(|node_idx| process::start(&mut run.sim, node_idx));
     while run.sim.now < WARMUP && run.step() {}
@@ -68,29 +68,34 @@ pub fn measure_growth(from: u16, to: u16, partitions: u32) -> GrowthCost {
         zone: member.zone.clone(),
         weight: member.weight,
     });
-    let layout = before.layout().next(layout_nodes.collect(), Vec::new(), "ann").expect("they are members");
+    let layout =
+        before.layout().next(layout_nodes.collect(), Vec::new(), "ann").expect("the members form a valid layout");
     let is_new =
         |partition| layout.owners(partition).filter(|owner| !before.layout().is_owner(partition, *owner)).count();
     let copies = layout.partitions().map(is_new).sum();
-    let metadata = before.next(MemberRegistry::default(), layout).expect("it names members only");
+    let metadata = before.next(MemberRegistry::default(), layout).expect("the layout contains only members");
     let (start_time, stats_before) = (run.sim.now, run.sim.stats);
     let metadata_bytes = metadata.to_record().len();
     run.admins.broadcast_metadata(&mut run.sim, 0, &std::sync::Arc::new(metadata));
     let mut next_check = run.sim.now;
     loop {
         assert!(run.sim.violation.is_none(), "{:?}", run.sim.violation);
-        assert!(run.sim.now < start_time + GROWTH_TIMEOUT, "it hangs: {:?}", convergence::pending_rebalance(&run.sim));
+        assert!(
+            run.sim.now < start_time + GROWTH_TIMEOUT,
+            "the rebalance is stuck: {:?}",
+            convergence::pending_rebalance(&run.sim)
+        );
         if run.sim.now >= next_check {
             if convergence::pending_rebalance(&run.sim).is_none() {
                 break;
             }
             next_check = run.sim.now + SECOND;
         }
-        assert!(run.step(), "a cluster always has something to do");
+        assert!(run.step(), "a running cluster always has pending events");
     }
     let seconds = (run.sim.now - start_time).div_ceil(SECOND);
     let per_node_rate = |bytes: u64| bytes / u64::from(to) / seconds;
-    let first_shard = run.sim.nodes[0].shards[0].shard.as_ref().expect("a calm node runs");
+    let first_shard = run.sim.nodes[0].shards[0].shard.as_ref().expect("nodes keep running without faults");
     GrowthCost {
         nodes: (from, to),
         copies,

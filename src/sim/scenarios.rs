@@ -8,7 +8,7 @@ use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::types::Durability;
 use quorate_shard::InjectedBug;
 
-use crate::mutation::SimBug;
+use crate::bugs::SimBug;
 use crate::options::{Fault, SimOptions};
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
@@ -23,13 +23,13 @@ pub(crate) fn apply_scenario(options: &mut SimOptions) {
         }
         // These bugs matter after a disk was rolled back or lost writes, and before anti-entropy has repaired it.
         SimBug::TrustLostDisk => with_faults(options, &[Fault::RestoreBackup, Fault::Partition], Durability::Os),
-        SimBug::JudgeByNewDurability => with_faults(options, &[Fault::PowerLoss, Fault::Partition], Durability::Os),
-        SimBug::OverlookCopies => {
+        SimBug::AssumeSyncDurability => with_faults(options, &[Fault::PowerLoss, Fault::Partition], Durability::Os),
+        SimBug::IgnoreCopiedDisk => {
             with_faults(options, &[Fault::RestoreBackup, Fault::CloneDisk, Fault::Partition], Durability::Os);
         }
         // A reconnect is noticed without gossip, so use faults that can leave the links up.
-        SimBug::ForgetUnreachable => {
-            with_faults(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
+        SimBug::NeverProbeUnreachable => {
+            with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
         }
         // Owners are cut off for longer than the grace period for an abandoned upload.
@@ -38,9 +38,9 @@ pub(crate) fn apply_scenario(options: &mut SimOptions) {
             (options.n, options.r, options.w) = (3, 2, 2);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (4_000, 45_000);
             (options.load.object_clients, options.load.attempts_max, options.nemesis.clock_skew_ms_max) = (6, 1, 50);
-            (options.load.operations, options.load.answer_loss, options.load.sloppy) = (100, 0, 0);
+            (options.load.operations, options.load.response_loss, options.load.sloppy) = (100, 0, 0);
         }
-        SimBug::OverlookLogDamage => with_faults(options, &[Fault::DamageLog, Fault::Partition], Durability::Sync),
+        SimBug::IgnoreWalCorruption => with_faults(options, &[Fault::CorruptWal, Fault::Partition], Durability::Sync),
         SimBug::Purge(PurgeBug::AdmitStaleDisk) => with_purging(options, &[Fault::RestoreBackup]),
         SimBug::Purge(PurgeBug::IgnoreDisturbances) => with_purging(options, &[Fault::RestoreLoop]),
         SimBug::Purge(PurgeBug::SkipAdmission) => {
@@ -55,19 +55,19 @@ pub(crate) fn apply_scenario(options: &mut SimOptions) {
 /// Adjusts the options for a bug in the shard code.
 fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
-        InjectedBug::CompareBeforeFsync => {
+        InjectedBug::VerifyBeforeFsync => {
             with_faults(options, &[Fault::LoseDisk, Fault::PowerLoss], Durability::Sync);
             (options.disk.sync_us_max, options.load.budget_ms_min, options.load.budget_ms_max) =
                 (1_000_000, 2_000, 4_000);
         }
         // A coordinator reads twice for a write whose context it does not know.
-        InjectedBug::PassLatch => {
+        InjectedBug::BypassLatch => {
             with_faults(options, &[Fault::Partition, Fault::Reset], options.durability);
             (options.disk.async_read, options.disk.read_us_max) = (600_000, 20_000);
             (options.load.keys, options.load.blind_writers, options.load.chain_writers) = (3, 4, 4);
         }
         // Some owners miss writes in an otherwise healthy cluster, and retries arrive after their write was replaced.
-        InjectedBug::ReplaceOwnCopy | InjectedBug::ForgetWrites => {
+        InjectedBug::OverwriteWithoutQuorum | InjectedBug::OmitEarlierAttempts => {
             with_faults(options, &[], options.durability);
             options.gossip.disable_faults();
             (options.network.stream_full, options.network.garbage, options.network.loss) = (0, 0, 50_000);
@@ -76,20 +76,20 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.load.overwrite, options.load.sloppy, options.load.retries_need_log) = (1_000_000, 0, true);
         }
         // Conflict policies change frequently during concurrent writes.
-        InjectedBug::JoinByNewPolicy => {
-            with_faults(options, &[Fault::Table, Fault::OneWayCut], options.durability);
+        InjectedBug::MergeByCurrentPolicy => {
+            with_faults(options, &[Fault::ChangeTable, Fault::OneWayCut], options.durability);
             (options.load.keys, options.load.blind_writers, options.load.overwrite) = (10, 4, 0);
         }
-        InjectedBug::TrustOwnPage => {
-            with_faults(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
+        InjectedBug::RangeWithoutQuorum => {
+            with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.range_readers, options.network.loss) = (10, 4, 50_000);
         }
-        InjectedBug::ListByOneOwner => {
-            with_faults(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
+        InjectedBug::ScanWithoutQuorum => {
+            with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.scanners, options.network.loss) = (200, 4, 50_000);
         }
-        InjectedBug::KeepActorOfLostRecord => {
-            with_faults(options, &[Fault::BitRot, Fault::HeaderRot, Fault::Reset], options.durability);
+        InjectedBug::KeepActorAfterRecordLoss => {
+            with_faults(options, &[Fault::CorruptValue, Fault::CorruptHeader, Fault::Reset], options.durability);
             (options.nemesis.interval_ms, options.load.keys, options.load.blind_writers) = (20, 1, 4);
             // The corrupt copy must hold a write that reached no other owner.
             (options.nodes, options.initial_nodes, options.shards, options.network.loss) = (3, 3, vec![1; 3], 300_000);
@@ -104,14 +104,14 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (load.attempts_max, load.late_retries, load.batch_max) = (1, 0, 1);
         }
         // Writes wait for their last acknowledgment long enough to notice that an earlier replica has disconnected.
-        InjectedBug::CountGoneCopies => {
+        InjectedBug::CountDisconnectedAcks => {
             with_stragglers(options, &[Fault::LoseDisk], 500_000);
             (options.nodes, options.initial_nodes, options.shards) = (5, 5, vec![1; 5]);
             (options.n, options.r, options.w) = (5, 3, 3);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (1_000, 3_000);
         }
         // A fallback delivers its hint, and then receives an older one that has only some of its dots.
-        InjectedBug::KeepStandInActor => {
+        InjectedBug::KeepActorAfterHandoff => {
             with_faults(options, &[Fault::Partition, Fault::Crash, Fault::Replay], options.durability);
             (options.nodes, options.initial_nodes, options.shards, options.purge_tick_ms) = (4, 4, vec![1; 4], 60_000);
             (options.n, options.r, options.w, options.hint_bytes_max) = (2, 1, 1, 1_000_000);
@@ -126,13 +126,13 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
 fn purge_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         InjectedBug::StampBelowCut => {
-            with_purging(options, &[Fault::WallJump]);
+            with_purging(options, &[Fault::ClockJump]);
             options.nemesis.clock_skew_ms_max = 20_000;
         }
         InjectedBug::ReportUnrepaired => with_purging(options, &[Fault::ReadErrors]),
         InjectedBug::AcceptOldFrames => with_purging(options, &[Fault::Replay]),
         // With one owner per partition, epochs advance although a fallback cannot reach that owner.
-        InjectedBug::ReportUndrained | InjectedBug::RejuvenateHints | InjectedBug::KeepContextStamps => {
+        InjectedBug::ReportUndrained | InjectedBug::ResetHintEpoch | InjectedBug::KeepContextStamps => {
             with_purging(options, &[Fault::OneWayCut]);
             (options.n, options.r, options.w, options.load.sloppy, options.load.rmw_writers) = (1, 1, 1, 1_000_000, 4);
             options.nemesis.duration_ms_max = 6_000;
@@ -145,40 +145,40 @@ fn purge_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
 fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         // Partitions move constantly while a few items are written and deleted.
-        InjectedBug::AnswerUnderAnyName
-        | InjectedBug::CountOldCrewOnly
-        | InjectedBug::SettleUncompared
+        InjectedBug::IgnoreConfigMismatch
+        | InjectedBug::WriteCurrentSetOnly
+        | InjectedBug::ReadyWithoutExchange
         | InjectedBug::KeepHintsOfFormerOwners => {
-            with_rebalancing(options, &[Fault::Change, Fault::OneWayCut, Fault::Partition]);
+            with_rebalancing(options, &[Fault::ChangeLayout, Fault::OneWayCut, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);
         }
         // A former owner learns late that the new replica set was promoted, and forms a read quorum alone.
-        InjectedBug::ReadOldCrewOnly => {
-            with_rebalancing(options, &[Fault::Change, Fault::Partition, Fault::Clog]);
+        InjectedBug::ReadCurrentSetOnly => {
+            with_rebalancing(options, &[Fault::ChangeLayout, Fault::Partition, Fault::Delay]);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max, options.partitions) = (100, 300, 8);
             (options.n, options.r, options.w) = (2, 1, 2);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (3, 0, 100_000);
         }
         // With N = 1, different replica sets have no common owner that could mask the missing write-back.
-        InjectedBug::StoreMergeOnOldCrewOnly => {
+        InjectedBug::WriteBackCurrentSetOnly => {
             options.disable_faults();
-            with_single_replica_rebalancing(options, &[Fault::Change]);
+            with_single_replica_rebalancing(options, &[Fault::ChangeLayout]);
             (options.nemesis.interval_ms, options.network.loss) = (500, 150_000);
             (options.load.keys, options.load.readers, options.load.blind_writers) = (3, 30, 10);
             (options.load.attempts_max, options.load.late_retries, options.load.operations) = (1, 0, 5_000);
         }
         // A joining owner is cut off while it waits for its fsync, is promoted and accepts writes. The next joining
         // owner does not learn of that.
-        InjectedBug::CompareSettledCrewOnly => {
+        InjectedBug::SyncCurrentSetOnly => {
             options.disable_faults();
-            with_single_replica_rebalancing(options, &[Fault::Change, Fault::Change, Fault::Partition]);
+            with_single_replica_rebalancing(options, &[Fault::ChangeLayout, Fault::ChangeLayout, Fault::Partition]);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (300, 3_000);
             (options.partitions, options.disk.sync_us_max) = (64, 100_000);
             let load = &mut options.load;
             (load.keys, load.blind_writers, load.think_us_max, load.operations) = (40, 20, 300_000, 3_000);
         }
         InjectedBug::KeepActorOnMove => {
-            with_rebalancing(options, &[Fault::Change, Fault::Partition, Fault::OneWayCut, Fault::Crash]);
+            with_rebalancing(options, &[Fault::ChangeLayout, Fault::Partition, Fault::OneWayCut, Fault::Crash]);
             (options.nemesis.interval_ms, options.load.keys, options.load.sloppy) = (200, 3, 1_000_000);
             // A fallback coordinates when no owner is reachable, which is frequent with N = 1.
             (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
@@ -186,24 +186,24 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         }
         // One owner acknowledges writes alone while the others complete the move without it.
         InjectedBug::DropBeforeLastExchange => {
-            with_rebalancing(options, &[Fault::Change, Fault::Partition]);
+            with_rebalancing(options, &[Fault::ChangeLayout, Fault::Partition]);
             (options.r, options.w, options.absent_ms) = (1, 1, 0);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (2_000, 10_000);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (200, 0, 300_000);
         }
         InjectedBug::SkipRecheck => {
-            with_purging(options, &[Fault::Change, Fault::LoseDisk]);
+            with_purging(options, &[Fault::ChangeLayout, Fault::LoseDisk]);
             (options.nodes, options.shards, options.absent_ms, options.nemesis.scripted) = (4, vec![1; 4], 0, true);
             (options.load.sloppy, options.load.operations) = (0, 600);
         }
-        InjectedBug::JoinerJudges => {
+        InjectedBug::CoordinateWhileJoining => {
             options.disable_faults();
-            with_rebalancing(options, &[Fault::Change]);
+            with_rebalancing(options, &[Fault::ChangeLayout]);
             options.load.think_us_max = 100_000;
         }
-        InjectedBug::LeaveAtOnce => with_single_replica_rebalancing(options, &[Fault::Change]),
-        InjectedBug::ForgetHolding => {
-            with_rebalancing(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
+        InjectedBug::LeaveWithoutDrain => with_single_replica_rebalancing(options, &[Fault::ChangeLayout]),
+        InjectedBug::SkipConfigPersist => {
+            with_rebalancing(options, &[Fault::ChangeLayout, Fault::Crash, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys) = (500, 10);
         }
         _ => {}

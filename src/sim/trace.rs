@@ -19,9 +19,9 @@ pub(crate) fn format_write(Mutation { partition, key, value }: &Mutation) -> Opt
             format!("{:?} {} for n{} of epoch {}", item.parts()?.1, copy(), hint.target.as_u128(), hint.epoch)
         }
         kind if kind == KeyKind::ReplicaConfig as u8 => {
-            let format_replica_set = |format_replica_set: &ReplicaSet| {
-                let owners: Vec<u128> = format_replica_set.owners().iter().map(|owner| owner.as_u128()).collect();
-                format!(" {owners:?} of {}", format_replica_set.layout())
+            let format_replica_set = |replica_set: &ReplicaSet| {
+                let owners: Vec<u128> = replica_set.owners().iter().map(|owner| owner.as_u128()).collect();
+                format!(" {owners:?} of {}", replica_set.layout())
             };
             format!(
                 "owners{}",
@@ -54,5 +54,5 @@ fn format_item(item: &Siblings) -> String {
         format!("{kind} {} of {} at {}", it.dot, it.write_id, it.hlc.to_bits())
     });
     let receipts = item.receipts().entries().iter().map(|it| format!("receipt {}", it.dot));
-    versions.chain(receipts).chain([format!("past {:?}", item.vector())]).collect::<Vec<_>>().join(", ")
+    versions.chain(receipts).chain([format!("version vector {:?}", item.vector())]).collect::<Vec<_>>().join(", ")
 }

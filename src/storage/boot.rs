@@ -26,7 +26,7 @@ use crate::meta;
 use crate::meta::{DiskIdentity, MetaError, MetaStore};
 
 /// The state in which this process found its data directory, including how the previous process ended.
-#[expect(clippy::struct_excessive_bools, reason = "things to find out, each of which may be so or not")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BootInfo {
     /// This process's boot generation, which is already persisted.
@@ -49,25 +49,25 @@ pub struct BootInfo {
 
 /// An error from claiming a data directory at startup. The directory is unchanged unless the disk failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum BootError {
     /// The directory belongs to a different node than the one in the certificate.
     #[error(
-        "{} belongs to node {found}, and this is node {expected}; start it with the certificate of {found}, or give \
-         {expected} a directory of its own", path.display()
+        "data directory {} belongs to node {found}, but this is node {expected}; use the certificate of {found}, \
+         or configure a different directory", path.display()
     )]
     ForeignNode { path: PathBuf, found: NodeId, expected: NodeId },
     /// The directory belongs to a different cluster than the one in the certificate.
     #[error(
-        "{} has data of cluster {found}, and this node's certificate is of cluster {expected}; use that cluster's \
-         certificates, or give this node a directory of its own", path.display()
+        "data directory {} belongs to cluster {found}, but this node's certificate is for cluster {expected}; use \
+         the matching certificates, or configure a different directory", path.display()
     )]
     ForeignCluster { path: PathBuf, found: ClusterId, expected: ClusterId },
     /// A startup record in the `meta` column family could not be read or written.
-    #[error("the boot records in {} are out of reach: {source}", path.display())]
+    #[error("cannot access the startup records in {}: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
     /// The directory's file metadata could not be read, or its `unsynced` marker could not be removed.
-    #[error("the files of {} are out of reach: {message}", path.display())]
+    #[error("cannot access the files in {}: {message}", path.display())]
     Directory { path: PathBuf, message: String },
 }
 

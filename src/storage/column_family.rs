@@ -71,7 +71,7 @@ impl ColumnFamily {
     /// Call this *after* the write. Otherwise a flush that does not contain the write could clear the mark, and the
     /// write would pin the write-ahead log forever.
     pub(crate) fn mark_dirty(&self, tick: u32) {
-        assert!(tick > 0, "tick 0 means that nothing is unflushed");
+        assert!(tick > 0, "tick 0 is reserved for a clean column family");
         if self.first_unflushed.load(Ordering::Relaxed) == 0 {
             self.first_unflushed.store(tick, Ordering::Release);
         }
@@ -99,7 +99,7 @@ impl ColumnFamily {
 /// The key of a column family's format version record. It sorts before all other keys.
 pub(crate) const FORMAT_KEY: &[u8] = &[0];
 /// The storage format version that this build writes, and the only one that it reads.
-pub(crate) const FORMAT: u16 = 2;
+pub(crate) const FORMAT: u16 = 3;
 
 /// Decodes a format version record, or returns `None` if it is malformed.
 pub(crate) fn parse_format(record: &[u8]) -> Option<u16> {

@@ -41,7 +41,7 @@ impl CorruptionMonitor {
             return;
         }
         self.errors = errors;
-        tracing::warn!(errors, "a flush or a compaction has failed; looking for a damaged column family");
+        tracing::warn!(errors, "a flush or compaction failed; scanning column families for corruption");
         let corrupt = database.corrupt_families();
         let names = database.families().into_iter().map(|family| family.name());
         self.scan_queue = names.filter(|name| !corrupt.contains(name)).map(|name| (name, Vec::new())).collect();
@@ -54,7 +54,7 @@ impl CorruptionMonitor {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         // Otherwise the iterator would skip trimmed change log entries (see `cf_writer`), which a compaction does read.
-        #[expect(deprecated, reason = "as a means to read faster; there is no other to read every block")]
+        #[expect(deprecated, reason = "deprecated as an optimization, but it is the only way to read every block")]
         options.set_ignore_range_deletions(true);
         let mut iter = database.iter_total_order(&handle, options);
         iter.seek(&from);
@@ -70,7 +70,7 @@ impl CorruptionMonitor {
         if let Err(error) = iter.status() {
             // `read_error` records the column family if the error is corruption.
             let error = database.read_error(name, error);
-            tracing::warn!(family = %name, %error, "cannot be read to its end");
+            tracing::warn!(family = %name, %error, "failed to scan the column family");
         }
     }
 
@@ -81,13 +81,14 @@ impl CorruptionMonitor {
             return;
         }
         if let Err(error) = MetaStore::new(database).apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&corrupt)))]) {
-            tracing::error!(%error, "the damage is not on record, so the next start does not repair it");
+            tracing::error!(%error, "failed to record corrupt column families; the next start will not rebuild them");
             return;
         }
         for name in corrupt.difference(&self.recorded) {
             let Some(handle) = database.cf_handle(*name) else { continue };
             if let Err(error) = database.db().set_options_cf(&handle, &[("disable_auto_compactions", "true")]) {
-                tracing::warn!(family = %name, error = error.into_string(), "its compactions go on, and fail");
+                let error = error.into_string();
+                tracing::warn!(family = %name, error, "failed to disable compactions of a corrupt column family");
             }
         }
         self.recorded = corrupt;

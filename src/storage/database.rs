@@ -275,8 +275,8 @@ impl Database {
             tracing::error!(
                 family = %name,
                 message,
-                "a file is damaged; what is in its damaged blocks is answered as unreadable until this node is \
-                 restarted, which rebuilds the column family from the rest of it"
+                "a table file is corrupt; reads of the affected blocks will fail; restart this node to rebuild the \
+                 column family from its readable data"
             );
         }
     }
@@ -300,7 +300,8 @@ impl Database {
     pub(crate) fn write_formats(&self, names: &[CfName]) -> Result<(), DiskFailure> {
         let mut batch = WriteBatch::default();
         for name in names {
-            let handle = self.cf_handle(*name).ok_or_else(|| DiskFailure(format!("column family {name} is gone")))?;
+            let handle =
+                self.cf_handle(*name).ok_or_else(|| DiskFailure(format!("column family {name} is missing")))?;
             batch.put_cf(&handle, FORMAT_KEY, FORMAT.to_be_bytes());
         }
         self.write(batch, &WriteOptions::default())?;

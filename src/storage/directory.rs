@@ -16,21 +16,21 @@ use rustix::fs::Mode;
 
 /// An error from creating or locking the data directory. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum DirectoryError {
     /// The directory cannot be created, read or locked.
-    #[error("the data directory {} cannot be used: {source}", path.display())]
+    #[error("cannot use the data directory {}: {source}", path.display())]
     Unusable { path: PathBuf, source: std::io::Error },
     /// Other users can access the directory, and it either contains unrelated files or its mode cannot be changed.
     #[error(
-        "the data directory {} is open to others (mode {mode:04o}), and holds everybody's values and keys; give this \
-         node a directory of its own, or close this one: {chown}chmod 700 {}", path.display(), path.display()
+        "the data directory {} is accessible to other users (mode {mode:04o}), which would expose stored values \
+         and secret keys; use a dedicated directory, or run: {chown}chmod 700 {}", path.display(), path.display()
     )]
-    OpenToOthers { path: PathBuf, mode: u32, chown: String },
+    InsecurePermissions { path: PathBuf, mode: u32, chown: String },
     /// Another process holds the directory's lock. A retry is safe once that process has exited.
     #[error(
-        "the data directory {} is in use by {holder}, another quorate; stop that one (`fuser {}/lock` finds it) or \
-         give this one a directory of its own", path.display(), path.display()
+        "the data directory {} is in use by {holder}; stop that quorate process (`fuser {}/lock` finds it) or \
+         configure a different directory", path.display(), path.display()
     )]
     InUse { path: PathBuf, holder: String },
 }
@@ -118,13 +118,17 @@ fn restrict_permissions(path: &Path) -> Result<(), DirectoryError> {
     let user = rustix::process::geteuid().as_raw();
     // Only the owner can change the mode, and mode 0700 under another owner would lock this node out.
     let chown = if metadata.uid() == user { String::new() } else { format!("chown {user} {} && ", path.display()) };
-    let open_to_others = || DirectoryError::OpenToOthers { path: path.to_owned(), mode, chown: chown.clone() };
+    let insecure = || DirectoryError::InsecurePermissions { path: path.to_owned(), mode, chown: chown.clone() };
     if !path.join(LOCK_FILE).exists() && !is_empty(path).map_err(failed)? {
-        return Err(open_to_others());
+        return Err(insecure());
     }
-    fs::set_permissions(path, Permissions::from_mode(mode & DIRECTORY_MODE)).map_err(|_| open_to_others())?;
-    let was = format!("{mode:04o}");
-    tracing::warn!(path = %path.display(), was, "the data directory was open to others; it is not now");
+    fs::set_permissions(path, Permissions::from_mode(mode & DIRECTORY_MODE)).map_err(|_| insecure())?;
+    let previous_mode = format!("{mode:04o}");
+    tracing::warn!(
+        path = %path.display(),
+        previous_mode,
+        "the data directory was accessible to other users; restricted it to its owner"
+    );
     Ok(())
 }
 
@@ -142,7 +146,7 @@ fn is_empty(path: &Path) -> io::Result<bool> {
 /// writes. An error is only logged: a disk that fails this write too will soon fail other checks.
 pub(crate) fn mark_unsynced(path: &Path) {
     if let Err(error) = File::create(path.join(UNSYNCED_FILE)).and_then(|file| file.sync_all()) {
-        tracing::error!(%error, "it could not be noted that an fsync failed");
+        tracing::error!(%error, "failed to create the marker file that records an fsync failure");
     }
 }
 

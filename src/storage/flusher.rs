@@ -107,7 +107,7 @@ impl Flusher {
         // The send fails only if the thread has already exited.
         drop(self.tasks.send(FlusherTask::Stop));
         if let Some(thread) = self.thread.take() {
-            thread.join().expect("the flusher does not panic");
+            thread.join().expect("flusher thread panicked");
         }
     }
 }
@@ -176,7 +176,7 @@ pub(crate) fn flush(database: &Database, family: &ColumnFamily, wait: bool) {
     if let Err(error) = database.db().flush_cf_opt(&handle, &options) {
         // The flush could not start. `mark_stalled_flushes` detects later failures. RocksDB keeps the memtable in both
         // cases.
-        tracing::warn!(family = family.as_str(), error = %error.into_string(), "a flush failed");
+        tracing::warn!(family = family.as_str(), error = %error.into_string(), "failed to flush a memtable");
         family.mark_dirty(database.tick());
     }
 }
@@ -193,7 +193,7 @@ pub(crate) fn flush_all(database: &Database) {
     while unflushed.iter().any(is_flushing) {
         if Instant::now() >= deadline {
             let seconds = FLUSH_TIMEOUT.as_secs();
-            tracing::warn!(seconds, "memtables are not on the disk yet; the next start reads them from the log");
+            tracing::warn!(seconds, "timed out flushing memtables; the next start will replay the write-ahead log");
             return;
         }
         thread::sleep(FLUSH_POLL_INTERVAL);

@@ -25,7 +25,7 @@ pub(crate) fn visit_hints(
 /// Reads a page of hints, and may block on the disk. A corrupt block ends the page early, and is an error only if no
 /// hint precedes it.
 pub(crate) fn read_hint_page(database: &Database, range: &HintRange) -> Result<HintPage, ReadError> {
-    let missing_cf = || ReadError("the column family of hints is gone".to_owned());
+    let missing_cf = || ReadError("the hints column family is missing".to_owned());
     let handle = database.cf_handle(CfName::Hints).ok_or_else(missing_cf)?;
     let prefix = hint_prefix(range.target, range.partition);
     let mut iter = database.iter_total_order(&handle, read_options());
@@ -72,6 +72,6 @@ fn read_options() -> ReadOptions {
 }
 
 fn parse_hint_key(key: &[u8]) -> Result<ItemKey, ReadError> {
-    let malformed = || ReadError(format!("a hint's key of {} bytes cannot be taken apart", key.len()));
+    let malformed = || ReadError(format!("malformed hint key of length {}", key.len()));
     ItemKey::from_hint_bytes(Bytes::copy_from_slice(key)).ok_or_else(malformed)
 }

@@ -77,6 +77,7 @@ struct CacheKey<'a> {
     hash: u64,
 }
 
+/// An item record or item header in the item cache, stored together with its key.
 struct CacheEntry {
     partition: PartitionId,
     key_bytes: usize,
@@ -87,6 +88,7 @@ struct CacheEntry {
     digest: Option<RecordDigest>,
 }
 
+/// The `quick_cache` weighter that charges each item cache entry for its memory use in bytes.
 #[derive(Clone)]
 struct EntryWeighter;
 
@@ -324,11 +326,11 @@ mod tests {
         let mut buffer_after = |bytes: usize| {
             let write = write(1, bytes);
             items.apply(&write, true);
-            items.large.get(CacheKey::new(ZERO, &write.key).unwrap()).expect("it was written").0.as_ptr()
+            items.large.get(CacheKey::new(ZERO, &write.key).unwrap()).expect("record is cached").0.as_ptr()
         };
         let first = buffer_after(2_000);
         assert_eq!(buffer_after(1_900), first);
-        assert_ne!(buffer_after(300), first, "three hundred bytes would keep two thousand");
+        assert_ne!(buffer_after(300), first, "300 bytes must not keep a buffer of 2,000");
     }
 
     #[test]
@@ -405,14 +407,14 @@ mod tests {
             let mut items = ItemCache::new(4 << 20);
             misses_after(&mut items, &writes(0..9_000, 128), 5);
             let (fronts, values) = misses_after(&mut items, &writes(10_000..16_000, bytes), rounds);
-            assert!(fronts + values < 60, "{fronts} fronts and {values} values of {bytes} bytes are missed");
+            assert!(fronts + values < 60, "{fronts} front misses and {values} value misses with {bytes}-byte values");
         }
     }
 
     #[test]
     fn headers_are_not_evicted_for_values_that_cannot_fit() {
         let (fronts, values) = misses_after(&mut ItemCache::new(4 << 20), &writes(0..9_000, 3_000), 20);
-        assert!(fronts * 8 < values, "{fronts} heads and {values} values are missed");
+        assert!(fronts * 8 < values, "{fronts} header misses and {values} value misses");
     }
 
     #[test]

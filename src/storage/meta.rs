@@ -5,11 +5,11 @@
 //!   generation      u64, the latest boot generation
 //!   kernel-boot     the kernel's boot ID during the latest boot
 //!   durability      the durability setting during the latest boot
-//!   place           the directory's file system identity
+//!   dir-identity    the directory's file system identity
 //!   clean           empty; present from a clean close until the next open
-//!   corrupt         column families that need a rebuild, one per line
+//!   corrupt         the column families that need a rebuild, one per line
 //!   rebuilt         rebuilds that the server has not handled yet: name, items kept, gaps
-//!   creation        opaque: the cluster spec
+//!   cluster-spec    opaque: the cluster spec
 //! ```
 //!
 //! The server stores further opaque records here: the cluster metadata, the verification state, the disk epochs of this
@@ -29,16 +29,16 @@ use crate::database::{Database, DiskFailure};
 
 /// An error from reading or writing a record of the node's local metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum MetaError {
     /// The write may or may not have reached the disk. The node commits nothing more until it is restarted.
-    #[error("the disk failed while {record} was written: {message}; see to the disk and restart this node")]
+    #[error("failed to write metadata record `{record}`: {message}; check the disk and restart this node")]
     Failed { record: &'static str, message: String },
     /// RocksDB failed to read the record. No state has changed.
-    #[error("{record} cannot be read: {message}")]
+    #[error("cannot read metadata record `{record}`: {message}")]
     Unreadable { record: &'static str, message: String },
     /// The record cannot be decoded by this version. No state has changed.
-    #[error("{record} has {found} bytes that are no such record; the disk is damaged or a newer quorate wrote it")]
+    #[error("invalid metadata record `{record}` of length {found}; it is corrupt or a newer quorate wrote it")]
     Malformed { record: &'static str, found: usize },
 }
 
@@ -80,7 +80,7 @@ impl MetaWriter {
 
 /// Returns the change that sets the opaque record `name` to `value`.
 fn opaque_change(name: &'static str, value: &[u8]) -> MetaChange {
-    assert!(name.starts_with(|first: char| first.is_ascii_lowercase()), "a record's name begins with a letter");
+    assert!(name.starts_with(|first: char| first.is_ascii_lowercase()), "record name must start with a-z");
     (name, Some(value.to_vec()))
 }
 
@@ -192,12 +192,12 @@ pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const GENERATION: &str = "generation";
 pub(crate) const KERNEL_BOOT: &str = "kernel-boot";
 pub(crate) const DURABILITY: &str = "durability";
-pub(crate) const DIR_IDENTITY: &str = "place";
+pub(crate) const DIR_IDENTITY: &str = "dir-identity";
 /// A value of [`DIR_IDENTITY`] that matches no directory, so that the next boot treats this one as a restored copy.
 pub(crate) const ROLLED_BACK: &[u8] = b"rolled back";
 pub(crate) const CLEAN: &str = "clean";
-pub(crate) const CORRUPT_FAMILIES: &str = "damaged";
+pub(crate) const CORRUPT_FAMILIES: &str = "corrupt";
 pub(crate) const REBUILT: &str = "rebuilt";
-const CLUSTER_SPEC: &str = "creation";
+const CLUSTER_SPEC: &str = "cluster-spec";
 const IDENTITY_FORMAT: u8 = 1;
-const MISSING_CF_MESSAGE: &str = "the meta column family is gone";
+const MISSING_CF_MESSAGE: &str = "the meta column family is missing";

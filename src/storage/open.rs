@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_protocol::replica::KeyKind;
-use quorate_protocol::types::PartitionId;
+use quorate_protocol::types::{PartitionId, plural};
 use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, Options, ReadOptions};
 
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
@@ -18,24 +18,24 @@ use crate::tuning::Tuning;
 
 /// An error from opening the database in a data directory. The stored data is unchanged.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum OpenError {
     /// The data directory cannot be created or locked.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     /// Shards of this process still hold the database, which is a bug in the caller.
-    #[error("{shards} shards of this process still have {} open; end them first", path.display())]
+    #[error("cannot reopen {}: it is in use by {}; stop all shards first", path.display(), plural(shards, "shard"))]
     ShardsRunning { path: PathBuf, shards: usize },
     /// RocksDB failed to open the database, for a reason other than corruption.
     #[error("RocksDB cannot open {}: {message}", path.display())]
     RocksDb { path: PathBuf, message: String },
     /// Essential RocksDB files are corrupt or missing. The data must be restored from the other replicas.
-    #[error("the files of RocksDB in {} are damaged: {message}; {}", path.display(), recovery_advice(path))]
+    #[error("the RocksDB files in {} are corrupt: {message}; {}", path.display(), recovery_advice(path))]
     Corrupt { path: PathBuf, message: String },
     /// A column family has a newer format version than this build supports.
     #[error(
-        "column family {family} in {} has format {found}, and this quorate knows format {FORMAT}; a newer quorate \
-         wrote it: use that version or a later one", path.display()
+        "column family {family} in {} has format {found}, but this version supports only format {FORMAT}; a newer \
+         quorate wrote it, so use that version or a later one", path.display()
     )]
     FormatUnknown { path: PathBuf, family: String, found: u16 },
     /// The directory has an older format, which is not converted.
@@ -46,39 +46,38 @@ pub enum OpenError {
     FormatOutdated { path: PathBuf, found: u16 },
     /// A column family contains data but no valid format version record.
     #[error(
-        "column family {family} in {} has no valid format record, so it is damaged or not quorate's; {}",
+        "column family {family} in {} has no valid format record, so it is corrupt or was not created by quorate; {}",
         path.display(), recovery_advice(path)
     )]
     FormatMissing { path: PathBuf, family: String },
     /// The format version record is unreadable, so the column family's data cannot be interpreted.
     #[error(
-        "the format record of column family {family} in {} cannot be read: {message}; {}",
+        "cannot read the format record of column family {family} in {}: {message}; {}",
         path.display(), recovery_advice(path)
     )]
     FormatUnreadable { path: PathBuf, family: String, message: String },
     /// The database contains a column family that this version never creates.
     #[error(
-        "{} has a column family {family:?} that this quorate does not know; it is not quorate's, or a newer quorate \
-         made it", path.display()
+        "{} has an unknown column family {family:?}; another program or a newer quorate created it", path.display()
     )]
     FamilyUnknown { path: PathBuf, family: String },
     /// The sync watermark could not be read.
     #[error("failed to open {}: {source}; check the disk and start this node again", path.display())]
     Watermark { path: PathBuf, source: std::io::Error },
     /// A booted store lost fsynced writes while it was reopened. The next boot reports the loss.
-    #[error("the write-ahead log in {} is damaged; check the disk and start this node again", path.display())]
+    #[error("the write-ahead log in {} is corrupt; check the disk and restart this node", path.display())]
     RolledBack { path: PathBuf },
     /// The records of how the last process ended could not be read or written.
-    #[error("cannot access the boot records in {}: {source}", path.display())]
+    #[error("cannot access the startup records in {}: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
     /// A corrupt column family could not be rebuilt. No readable data is lost, and the next open resumes the rebuild.
     #[error(
-        "a damaged column family in {} cannot be rebuilt: {source}; see to the disk and start this node again", 
+        "cannot rebuild a corrupt column family in {}: {source}; check the disk and restart this node", 
         path.display()
     )]
     Rebuild { path: PathBuf, source: RebuildError },
     /// A storage thread could not be started.
-    #[error("no thread for the store in {}: {source}", path.display())]
+    #[error("failed to start a storage thread for {}: {source}", path.display())]
     Thread { path: PathBuf, source: std::io::Error },
 }
 
@@ -98,9 +97,8 @@ impl OpenError {
 fn recovery_advice(database: &Path) -> String {
     let data_dir = database.parent().unwrap_or(database).display();
     format!(
-        "the other nodes have what was in it: move {data_dir} away, start this node again, then type the `quorate \
-         cluster create ..` that made the cluster once more; they restore its copies, and `quorate \
-         status` says when it is whole"
+        "to restore this node from the other replicas, move {data_dir} away, restart the node and rerun the \
+         original `quorate cluster create ..` command; `quorate status` shows when the restore is complete"
     )
 }
 
@@ -149,7 +147,7 @@ fn check_watermark(database: &Database, synced: Option<u64>) -> Result<(), OpenE
     // A directory without an identity is treated as an empty one anyway.
     if check_format(database, CfName::Meta)? && meta.identity().map_err(meta_error)?.is_some() {
         let problem = match synced {
-            Some(_) => "the write-ahead log is damaged or incomplete, and fsynced writes are lost",
+            Some(_) => "the write-ahead log is corrupt or incomplete, and fsynced writes are lost",
             None => "the sync watermark is missing or corrupt, so fsynced writes may be lost",
         };
         tracing::error!(path = %path.display(), synced, recovered, "{problem}; check the disk");
@@ -197,7 +195,7 @@ fn is_startup_state_readable(database: &Database, name: CfName) -> bool {
     }
     let corruption = iter.status().err().filter(is_corruption);
     if let Some(error) = &corruption {
-        tracing::error!(family = %name, %error, "a file is damaged where a shard reads before it serves");
+        tracing::error!(family = %name, %error, "data needed at startup is corrupt; rebuilding the column family");
     }
     corruption.is_none()
 }
@@ -237,7 +235,7 @@ fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
 
 /// Returns a column family's format record, and whether the column family is completely empty.
 fn format_record(database: &Database, name: CfName) -> Result<(Option<Vec<u8>>, bool), String> {
-    let handle = database.cf_handle(name).ok_or("it is gone")?;
+    let handle = database.cf_handle(name).ok_or("the column family is missing")?;
     let record = database.db().get_cf(&handle, FORMAT_KEY).map_err(rocksdb::Error::into_string)?;
     if record.is_some() {
         return Ok((record, false));
@@ -253,7 +251,9 @@ fn existing_families(options: &Options, path: &Path) -> Result<Vec<CfName>, Open
     if !path.join("CURRENT").exists() {
         // Without `CURRENT`, RocksDB would treat the directory as new and delete the table files.
         return match has_files(path, "sst") {
-            true => Err(OpenError::Corrupt { path: path.to_owned(), message: "its file CURRENT is gone".to_owned() }),
+            true => {
+                Err(OpenError::Corrupt { path: path.to_owned(), message: "the CURRENT file is missing".to_owned() })
+            }
             false => Ok(Vec::new()),
         };
     }
@@ -292,7 +292,7 @@ fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result
         // A table file with a corrupt footer fails the strict open. The regular open tolerates it, and its column
         // family is then rebuilt.
         Err(error) if error.kind() == ErrorKind::Corruption && error.to_string().contains(".sst") => {
-            tracing::error!(error = error.into_string(), "a table file cannot be opened");
+            tracing::error!(error = error.into_string(), "cannot open a corrupt table file");
             Ok(())
         }
         Err(error) => Err(OpenError::from_rocksdb(path, error)),

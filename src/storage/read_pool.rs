@@ -27,6 +27,7 @@ pub(crate) struct ReadJob {
     pub(crate) callbacks: Arc<ShardCallbacks>,
 }
 
+/// The kind and parameters of a blocking disk read: a point lookup, a key scan or a page of rows.
 #[derive(Debug)]
 pub(crate) enum ReadTask {
     Read { partition: PartitionId, key: ItemKey },
@@ -50,6 +51,7 @@ pub(crate) struct ReadQueue {
     not_empty: Condvar,
 }
 
+/// The waiting disk reads and the shutdown flag, protected by the read queue's mutex.
 #[derive(Debug, Default)]
 struct ReadQueueState {
     jobs: VecDeque<ReadJob>,
@@ -88,7 +90,7 @@ impl ReadPool {
             job.reject(&stopped_error());
         }
         for thread in self.threads.drain(..) {
-            thread.join().expect("a read thread does not panic");
+            thread.join().expect("read thread panicked");
         }
     }
 }
@@ -107,7 +109,9 @@ impl ReadQueue {
             return Err(stopped_error());
         }
         if state.jobs.len() >= JOBS_MAX {
-            return Err(ReadError(format!("{JOBS_MAX} reads wait for the disk already; try another replica")));
+            return Err(ReadError(format!(
+                "the disk read queue is full ({JOBS_MAX} reads waiting); try another replica"
+            )));
         }
         state.jobs.push_back(job);
         drop(state);
@@ -199,7 +203,7 @@ fn lookup(database: &Database, partition: PartitionId, key: &ItemKey) -> Result<
 }
 
 fn stopped_error() -> ReadError {
-    ReadError("the store is closing".to_owned())
+    ReadError("the storage engine is shutting down".to_owned())
 }
 
 /// Maximum number of queued reads. With four threads and 0.1 ms per read, the last one waits for 25 ms.

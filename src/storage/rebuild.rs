@@ -74,13 +74,13 @@ pub struct RebuildReport {
 ///
 /// Either the column family is unchanged or its staged copy is complete, so the next open resumes the rebuild.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum RebuildError {
     /// A file in the staging or quarantine directory could not be accessed.
-    #[error("{}: {source}", path.display())]
+    #[error("cannot access {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     /// A RocksDB operation failed.
-    #[error("RocksDB: {0}")]
+    #[error("RocksDB error: {0}")]
     RocksDb(String),
     /// The list of corrupt column families or the rebuild reports could not be read or written.
     #[error(transparent)]
@@ -155,7 +155,7 @@ impl<'a> Rebuilder<'a> {
             self.swap(name)?;
             self.finish(name, report)?;
             let (kept, gaps) = (report.kept, report.gaps);
-            tracing::error!(family = %name, kept, gaps, "a damaged column family was rebuilt from what can be read");
+            tracing::error!(family = %name, kept, gaps, "rebuilt a corrupt column family from its readable data");
         }
         Ok(())
     }
@@ -235,7 +235,7 @@ impl<'a> Rebuilder<'a> {
         let text = fs::read_to_string(&path).map_err(|source| RebuildError::Io { path: path.clone(), source })?;
         let mut fields = text.split(' ').map(str::parse::<u64>);
         let (Some(Ok(kept)), Some(Ok(gaps))) = (fields.next(), fields.next()) else {
-            let source = io::Error::new(io::ErrorKind::InvalidData, "not the report of a rebuild");
+            let source = io::Error::new(io::ErrorKind::InvalidData, "malformed rebuild report");
             return Err(RebuildError::Io { path, source });
         };
         Ok(RebuildReport { partition: partition_of(name), kept, gaps })
@@ -297,7 +297,7 @@ impl<'a> Rebuilder<'a> {
     }
 
     fn iter_range(&self, name: CfName, from: &[u8], to: &[u8]) -> Result<DBRawIterator<'_>, RebuildError> {
-        let missing_cf = || RebuildError::RocksDb(format!("column family {name} is gone"));
+        let missing_cf = || RebuildError::RocksDb(format!("column family {name} is missing"));
         let handle = self.database.cf_handle(name).ok_or_else(missing_cf)?;
         let mut options = ReadOptions::default();
         options.fill_cache(false);
@@ -399,7 +399,9 @@ impl<'a> Rebuilder<'a> {
             db.drop_cf(&text)?;
         }
         self.database.add_family(name)?;
-        let handle = db.cf_handle(&text).ok_or_else(|| RebuildError::RocksDb(format!("{text} was not created")))?;
+        let handle = db
+            .cf_handle(&text)
+            .ok_or_else(|| RebuildError::RocksDb(format!("failed to create column family {text}")))?;
         let mut options = IngestExternalFileOptions::default();
         // Keep the staged files, because a retry after a crash needs them.
         options.set_move_files(false);
@@ -409,7 +411,7 @@ impl<'a> Rebuilder<'a> {
 
     /// Writes the expiry and purge index rows of all items of a family. Step 5 fsyncs them.
     fn index_items(&self, name: CfName) -> Result<(), RebuildError> {
-        let missing_cf = || RebuildError::RocksDb(format!("column family {name} is gone"));
+        let missing_cf = || RebuildError::RocksDb(format!("column family {name} is missing"));
         let (handle, family) = self.database.cf_handle(name).zip(self.database.family(name)).ok_or_else(missing_cf)?;
         let mut iter = self.iter_range(name, &[KeyKind::Item as u8], &[KeyKind::Item as u8 + 1])?;
         iter.seek_to_first();
@@ -593,7 +595,7 @@ mod tests {
         while let Some([low, _]) = rest.bisect() {
             rest = low;
             steps += 1;
-            assert!(steps < 1000, "halving does not end");
+            assert!(steps < 1000, "bisection does not terminate");
         }
     }
 

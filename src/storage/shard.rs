@@ -48,10 +48,10 @@ use crate::scan::{KeyScan, missing_partition, rows_of_kind};
 /// Whether the batch was stored is unknown until a restart. The shard must not send any reply that depends on it, and
 /// must not retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum CommitError {
     /// The disk failed during or before this commit. This is fatal: every later commit returns the same error.
-    #[error("the disk failed: {message}; this node commits nothing more, see to its disk and restart it")]
+    #[error("the disk failed: {message}; this node accepts no more writes; check the disk and restart the node")]
     Failed { message: String },
     /// The batch writes to a partition that does not exist on this node, which is a bug in the caller. Nothing was
     /// written.
@@ -165,7 +165,7 @@ impl<'db> ShardStorage<'db> {
     /// # Panics
     /// Panics if `sequence` has not been committed yet.
     pub fn request_sync(&self, sequence: u64) {
-        assert!(sequence <= self.database.committed(), "only a commit that was made can become durable");
+        assert!(sequence <= self.database.committed(), "cannot sync an uncommitted sequence number");
         self.database.sync_queue().request(sequence);
     }
 
@@ -194,7 +194,7 @@ impl<'db> ShardStorage<'db> {
 
     fn send_task(&self, task: FlusherTask) {
         if self.tasks.send(task).is_err() {
-            tracing::debug!("the store is being closed: a partition stays as it is until the next start");
+            tracing::debug!("the store is closing; a partition will not be created or dropped until the next start");
         }
     }
 
@@ -302,7 +302,7 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {
-        let writer = self.hints.as_ref().ok_or_else(|| ReadError("the column family of hints is gone".to_owned()))?;
+        let writer = self.hints.as_ref().ok_or_else(|| ReadError("the hints column family is missing".to_owned()))?;
         visit_hints(self.database, &writer.handle, visit)
     }
 
@@ -311,10 +311,10 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn load_replica_configs(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError> {
-        let writer = self.hints.as_ref().ok_or_else(|| ReadError("the column family of hints is gone".to_owned()))?;
+        let writer = self.hints.as_ref().ok_or_else(|| ReadError("the hints column family is missing".to_owned()))?;
         for (key, record) in rows_of_kind(self.database, CfName::Hints, &writer.handle, KeyKind::ReplicaConfig)? {
             let partition = key.get(1..).and_then(|rest| <[u8; 2]>::try_from(rest).ok());
-            let partition = partition.ok_or_else(|| ReadError("a holding's key is malformed".to_owned()))?;
+            let partition = partition.ok_or_else(|| ReadError("malformed replica configuration key".to_owned()))?;
             visit(PartitionId::new(u16::from_be_bytes(partition)), &record);
         }
         Ok(())
@@ -329,7 +329,8 @@ impl Storage for ShardStorage<'_> {
         let tree = tree.ok().flatten().map(|record| Bytes::copy_from_slice(&record));
         let rows = rows_of_kind(database, name, &writer.handle, KeyKind::Change)?;
         let sequence = |key: &[u8]| {
-            change_sequence(key).ok_or_else(|| ReadError(format!("a change-log key of {} bytes; it has 9", key.len())))
+            change_sequence(key)
+                .ok_or_else(|| ReadError(format!("invalid change log key length {}; expected 9", key.len())))
         };
         let log: Result<_, ReadError> = rows.into_iter().map(|(key, entry)| Ok((sequence(&key)?, entry))).collect();
         let transfer_cursor = database.db().get_pinned_cf(&writer.handle, [KeyKind::TransferProgress as u8]);

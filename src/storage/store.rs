@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_protocol::replica::replica_config_key;
-use quorate_protocol::types::{ClusterId, DiskId, NodeId, PartitionId};
+use quorate_protocol::types::{ClusterId, DiskId, NodeId, PartitionId, plural};
 use rocksdb::{WriteBatch, WriteOptions};
 
 use crate::boot::{BootError, BootInfo, BootParams, BootState};
@@ -35,13 +35,13 @@ use crate::{boot, flusher, meta};
 
 /// An error from closing the store. The next boot reports an unclean shutdown, but no durable data is lost.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum CloseError {
     /// Shards still hold the database and could write after the clean-shutdown marker. This is a bug in the caller.
-    #[error("{shards} shards still have {} open; end them before closing it", path.display())]
+    #[error("cannot close {}: it is in use by {}; stop all shards first", path.display(), plural(shards, "shard"))]
     ShardsRunning { path: PathBuf, shards: usize },
     /// The disk failed during or before the close.
-    #[error("{} is not closed cleanly: {source}", path.display())]
+    #[error("failed to close {} cleanly: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
 }
 
@@ -152,8 +152,8 @@ impl Store {
         configs: impl IntoIterator<Item = (PartitionId, Vec<u8>)>,
     ) -> Result<(), MetaError> {
         let failed =
-            |DiskFailure(message): DiskFailure| MetaError::Failed { record: "who owns the partitions", message };
-        let missing_cf = || failed(DiskFailure("the column family of hints is gone".to_owned()));
+            |DiskFailure(message): DiskFailure| MetaError::Failed { record: "replica configurations", message };
+        let missing_cf = || failed(DiskFailure("the hints column family is missing".to_owned()));
         let handle = self.database.cf_handle(CfName::Hints).ok_or_else(missing_cf)?;
         let mut batch = WriteBatch::default();
         for (partition, record) in configs {
@@ -214,7 +214,7 @@ impl Store {
     /// # Panics
     /// Panics if the store was already booted.
     pub fn start_boot(&mut self, node: NodeId, cluster: ClusterId, fresh_disk: DiskId) -> Result<BootInfo, BootError> {
-        assert!(!self.booted, "a store is booted once");
+        assert!(!self.booted, "store is already booted");
         let path = self.directory.path();
         let identity = dir_identity(&self.directory).map_err(|error| self.directory_error(&error))?;
         let (clean, durability) = (self.found_clean, self.options.durability);

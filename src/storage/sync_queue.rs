@@ -14,6 +14,7 @@ pub(crate) struct SyncQueue {
     changed: Condvar,
 }
 
+/// The requested and completed fsync positions and the shards to notify, protected by the sync queue's mutex.
 #[derive(Debug, Default)]
 struct SyncState {
     /// The highest sequence number for which a shard requested an fsync.

@@ -47,7 +47,7 @@ impl Syncer {
     pub(crate) fn stop(&mut self) {
         self.database.sync_queue().stop();
         if let Some(thread) = self.thread.take() {
-            thread.join().expect("the syncer does not panic");
+            thread.join().expect("fsync thread panicked");
         }
     }
 }
@@ -76,7 +76,7 @@ fn run(database: &Database, durability: Durability, interval: Duration) {
         }
     }
     let message = database.check_failure().err().map(|failed| failed.0).unwrap_or_default();
-    tracing::error!(%message, "the disk failed; this node commits nothing more");
+    tracing::error!(%message, "the disk failed; this node accepts no more writes");
     for shard in sync_queue.shards() {
         (shard.failed)(&message);
     }

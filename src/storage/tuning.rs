@@ -146,7 +146,7 @@ fn hash_memtable_options(memtable_bytes: usize) -> Options {
     // took a quarter of all CPU time during anti-entropy after a network partition.
     let buckets = memtable_bytes / BUCKET_PER_BYTES;
     let memtable = format!("memtable_factory={{id=hash_linkedlist;bucket_count={buckets};log_when_flash=false}}");
-    let mut options = Options::default().get_options_from_string(memtable).expect("RocksDB knows these settings");
+    let mut options = Options::default().get_options_from_string(memtable).expect("valid RocksDB option string");
     // Bloom filters now hold these prefixes as well as the full keys, so they take 20 bits per item instead of 10.
     options.set_prefix_extractor(SliceTransform::create("quorate.kind-and-hash", kind_and_hash, None));
     options

@@ -31,7 +31,7 @@ impl Backoff {
         let max_delay = backoff(BACKOFF_MIN, self.failures, BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
         let half = max_delay / 2;
-        let span = u64::try_from(half.as_nanos()).expect("half of the longest wait is below 3 s");
+        let span = u64::try_from(half.as_nanos()).expect("the jitter range is below 3 s");
         half + Duration::from_nanos(self.rng.next_u64() % (span + 1))
     }
 

@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 #[derive(Debug, Clone, Default)]
 pub struct ReadGate(Arc<GateState>);
 
+/// The shared flag of a `ReadGate`, and the notification that wakes paused readers.
 #[derive(Debug, Default)]
 struct GateState {
     closed: AtomicBool,

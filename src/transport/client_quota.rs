@@ -85,8 +85,8 @@ mod tests {
                 }
             }
             let share = LIMIT / (greedy + 1);
-            assert!(used.iter().all(|client_used| client_used.abs_diff(share) <= 1), "{greedy} names hold {used:?}");
-            assert!(within_fair_share(0, used.iter().sum(), LIMIT), "{greedy} names leave nothing");
+            assert!(used.iter().all(|client_used| client_used.abs_diff(share) <= 1), "{greedy} clients use {used:?}");
+            assert!(within_fair_share(0, used.iter().sum(), LIMIT), "{greedy} clients leave no capacity");
         }
     }
 
@@ -96,11 +96,15 @@ mod tests {
         let name = |name: &str| Role::client(name).unwrap();
         let first = entries.get_or_create(&name("app"));
         first.store(7, Ordering::Relaxed);
-        assert_eq!(entries.get_or_create(&name("app")).load(Ordering::Relaxed), 7, "another session of the same name");
+        assert_eq!(
+            entries.get_or_create(&name("app")).load(Ordering::Relaxed),
+            7,
+            "sessions of one client share an entry"
+        );
         assert_eq!(
             entries.get_or_create(&Role::admin("app").unwrap()).load(Ordering::Relaxed),
             0,
-            "an administrator is another"
+            "an admin with the same name has its own entry"
         );
         drop(first);
         for number in 0..100 {

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, encode_control};
 use tokio::time::Instant;
 
 use crate::backpressure::ReadGate;
-use crate::bundle::FutureSet;
 use crate::close_code::describe_close;
 use crate::frame_stream::{
     FrameSender, ReadControl, SendError, SendQueueReceiver, StreamClass, read_frames, write_frames,
@@ -84,7 +84,7 @@ impl Session {
         let opened = connection.open_bi().await;
         let (send, receive) = opened.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))?;
         if let Err(error) = send.set_priority(StreamClass::Bulk.priority()) {
-            tracing::debug!(peer = ?self.peer, %error, "a lane was gone at once");
+            tracing::debug!(peer = ?self.peer, %error, "cannot set the priority of a closed stream");
         }
         let (normal, normal_queue) = FrameSender::new();
         let (bulk, bulk_queue) = FrameSender::new();
@@ -133,7 +133,7 @@ impl ClientSession {
             },
             ClientTask::Lifetime(lifetime) => Err(lifetime.wait_expired().await),
         };
-        let mut tasks = FutureSet::new();
+        let mut tasks = FuturesUnordered::new();
         tasks.push(run(ClientTask::Lifetime(lifetime)));
         let mut writers = streams.len();
         for (send, receive, queue) in streams {
@@ -144,19 +144,19 @@ impl ClientSession {
             tasks.push(run(ClientTask::Datagrams));
         }
         let error = loop {
-            match tasks.next().await {
+            match tasks.next().await.expect("the lifetime task runs until the loop ends") {
                 Ok(ClientTaskOutcome::WriterDone) if writers > 1 => writers -= 1,
                 // The last writer finishes when all senders have been dropped.
                 Ok(ClientTaskOutcome::WriterDone) => break SessionError::Done,
                 Ok(ClientTaskOutcome::ReaderDone) => {
-                    break SessionError::ConnectionLost("the peer finished a lane".to_owned());
+                    break SessionError::ConnectionLost("the peer closed a stream".to_owned());
                 }
                 Err(error) => break error,
             }
         };
         if error.is_malformed() {
             stats.record(TransportEvent::Malformed);
-            tracing::warn!(?peer, %error, "a session was ended");
+            tracing::warn!(?peer, %error, "closing a session after a protocol violation");
         }
         // Dropping the tasks on return closes the send queues, so later sends fail.
         error.close_connection(peer.connection());

@@ -49,33 +49,33 @@ pub fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
 pub fn describe_close(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) if close.reason.is_empty() => {
-            format!("the peer ended the session (code {})", close.error_code)
+            format!("the peer closed the session (code {})", close.error_code)
         }
         ConnectionError::ApplicationClosed(close) => {
-            format!("the peer ended the session, saying: {}", String::from_utf8_lossy(&close.reason))
+            format!("the peer closed the session: {}", String::from_utf8_lossy(&close.reason))
         }
         ConnectionError::ConnectionClosed(close) => match tls_alert(u64::from(close.error_code)) {
             Some(alert) if !has_pki_message(&close.reason) => {
-                format!("the peer refused this end: {}", describe_alert(alert))
+                format!("rejected by the peer: {}", describe_alert(alert))
             }
             _ if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED => {
-                "the peer refuses new connections: it is stopping, or has too many".to_owned()
+                "connection refused: the peer is stopping or has too many connections".to_owned()
             }
             _ => tls::describe_close(error),
         },
         ConnectionError::TransportError(transport_error) => match tls_alert(u64::from(transport_error.code)) {
             Some(alert) if !has_pki_message(transport_error.reason.as_bytes()) => {
-                format!("this end refused the peer: {} ({})", describe_alert(alert), transport_error.reason)
+                format!("rejected the peer: {} ({})", describe_alert(alert), transport_error.reason)
             }
             _ => tls::describe_close(error),
         },
-        ConnectionError::Reset => "the peer has restarted and does not know the connection any more".to_owned(),
+        ConnectionError::Reset => "connection reset: the peer has restarted".to_owned(),
         ConnectionError::TimedOut => {
-            format!("nothing was heard from the peer for {} s", IDLE_TIMEOUT.as_secs())
+            format!("connection timed out: no packets from the peer for {} s", IDLE_TIMEOUT.as_secs())
         }
-        ConnectionError::LocallyClosed => "the connection was closed by this end".to_owned(),
-        ConnectionError::VersionMismatch => "the peer does not speak QUIC version 1".to_owned(),
-        ConnectionError::CidsExhausted => "this end has no connection ids left".to_owned(),
+        ConnectionError::LocallyClosed => "the connection was closed locally".to_owned(),
+        ConnectionError::VersionMismatch => "the peer does not support QUIC version 1".to_owned(),
+        ConnectionError::CidsExhausted => "the local QUIC endpoint has run out of connection IDs".to_owned(),
     }
 }
 
@@ -93,17 +93,17 @@ fn has_pki_message(reason: &[u8]) -> bool {
 fn describe_alert(alert: u8) -> String {
     let text = match alert {
         40 => "no common TLS settings, or the certificate was not accepted",
-        42 | 43 => "the certificate is damaged or of a kind that is not taken",
+        42 | 43 => "the certificate is corrupt or of an unsupported type",
         44 => "the certificate was revoked",
         45 => "the certificate has expired or is not valid yet; issue a new one, and check both clocks",
         46 => "the certificate is not acceptable",
-        48 => "the certificate is not signed by an authority that is trusted there; both ends need the same ca.crt",
+        48 => "the certificate is not signed by a trusted CA; both ends need the same ca.crt",
         49 => "the certificate is valid, but access is denied",
-        51 => "the handshake's signature is wrong; the key does not belong to the certificate",
+        51 => "invalid handshake signature; the key does not match the certificate",
         70 => "TLS 1.3 is required",
-        80 => "an internal error of its TLS",
-        116 => "a certificate is required; both ends must show one",
-        120 => "it speaks another protocol, or another major version of this one; check the address and the port",
+        80 => "internal TLS error",
+        116 => "no certificate was presented; mutual TLS is required",
+        120 => "incompatible application protocol or major version; check the address and the port",
         other => return format!("TLS alert {other}"),
     };
     text.to_owned()

@@ -32,7 +32,7 @@ const CONNECTION_ID_BYTES: usize = 8;
 
 /// An error from binding a UDP port.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum BindError {
     /// Another process is using the port. Retry after it has exited.
     #[error(
@@ -49,15 +49,15 @@ pub enum BindError {
     NotLocal(SocketAddr),
     /// Permission was denied, because the port is below 1024 or the process is sandboxed.
     #[error(
-        "this process may not open UDP port {port} of {ip}; use a port from 1024 up, or grant CAP_NET_BIND_SERVICE",
+        "permission denied for UDP port {port} of {ip}; use a port of 1024 or above, or grant CAP_NET_BIND_SERVICE",
         port = .0.port(), ip = .0.ip()
     )]
     NotPermitted(SocketAddr),
     /// [`bind`] was called outside a tokio runtime, which is a bug in the caller.
-    #[error("cannot open UDP {0}: there is no tokio runtime on this thread")]
+    #[error("cannot bind UDP socket {0}: there is no tokio runtime on this thread")]
     NoRuntime(SocketAddr),
     /// Any other I/O error.
-    #[error("cannot open UDP {address}: {source}")]
+    #[error("cannot bind UDP socket {address}: {source}")]
     Io { address: SocketAddr, source: io::Error },
 }
 
@@ -139,8 +139,8 @@ fn warn_if_buffer_small(which: &str, setting: &str, reported: usize, address: So
             %address,
             given,
             wanted = SOCKET_BUFFER_BYTES,
-            "the {which} buffer of a UDP port is small, bursts will be lost; raise it: \
-             sysctl -w {setting}={SOCKET_BUFFER_BYTES}"
+            "the UDP {which} buffer is too small, so bursts will lose packets; raise it with: sysctl -w \
+             {setting}={SOCKET_BUFFER_BYTES}"
         );
     }
 }
@@ -190,7 +190,7 @@ struct RandomCidGenerator;
 impl ConnectionIdGenerator for RandomCidGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut bytes = [0; CONNECTION_ID_BYTES];
-        getrandom::fill(&mut bytes).expect("the operating system gives random bytes, as it did when the process began");
+        getrandom::fill(&mut bytes).expect("the OS random number generator is available after startup");
         ConnectionId::new(&bytes)
     }
 

@@ -72,13 +72,13 @@ impl StreamClass {
 
 /// An error from queuing a frame. Nothing was sent, so it is safe to retry later or at another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum SendError {
     /// The send queue is full because the peer or the network is slower than the sender.
-    #[error("the lane is full: {waiting} bytes wait, the limit is {SEND_QUEUE_BYTES_MAX}; try again, slower")]
+    #[error("the send queue is full ({waiting} of {SEND_QUEUE_BYTES_MAX} bytes queued); retry at a lower rate")]
     Full { waiting: usize },
     /// The connection is closed or closing.
-    #[error("the lane is closed: there is no connection to the peer")]
+    #[error("cannot send: not connected to the peer")]
     Closed,
 }
 
@@ -179,6 +179,7 @@ impl Drop for SendQueueReceiver {
     }
 }
 
+/// A bounded queue of outgoing frames, shared by a stream's senders and its writer.
 #[derive(Debug, Default)]
 struct SendQueue {
     backlog: Mutex<Backlog>,
@@ -188,6 +189,7 @@ struct SendQueue {
     quota: Option<ClientQuota>,
 }
 
+/// The lock-protected contents of a send queue: its frames, byte count and phase.
 #[derive(Debug, Default)]
 struct Backlog {
     frames: Vec<Bytes>,
@@ -196,6 +198,7 @@ struct Backlog {
     phase: QueuePhase,
 }
 
+/// The lifecycle stage of a send queue: open, flushing its last frames, or closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 enum QueuePhase {
     #[default]
@@ -242,7 +245,7 @@ impl SendQueue {
 
     fn on_written(&self, bytes: usize) {
         let mut backlog = self.lock();
-        assert!(backlog.bytes >= bytes, "a lane wrote more bytes than it took");
+        assert!(backlog.bytes >= bytes, "wrote more bytes than were queued");
         backlog.bytes -= bytes;
         drop(backlog);
         self.release_quota(bytes);
@@ -325,14 +328,14 @@ fn small_run_len(frames: &[Bytes]) -> usize {
 fn write_error(error: quinn::WriteError) -> SessionError {
     match error {
         quinn::WriteError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
-        error => SessionError::ConnectionLost(format!("the peer does not read the lane any more: {error}")),
+        error => SessionError::ConnectionLost(format!("the peer stopped reading the stream: {error}")),
     }
 }
 
 fn read_error(error: quinn::ReadError) -> SessionError {
     match error {
         quinn::ReadError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
-        error => SessionError::ConnectionLost(format!("the peer gave up the lane: {error}")),
+        error => SessionError::ConnectionLost(format!("the peer aborted the stream: {error}")),
     }
 }
 

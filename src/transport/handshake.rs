@@ -158,7 +158,7 @@ async fn write_hello(send: &mut SendStream, hello: &Hello) -> Result<(), Session
     let frame = Frame::new(header, encode_control(hello)).to_bytes();
     send.write_chunk(frame).await.map_err(|error| match error {
         quinn::WriteError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
-        error => SessionError::ConnectionLost(format!("the peer did not take the hello: {error}")),
+        error => SessionError::ConnectionLost(format!("failed to send the handshake hello: {error}")),
     })
 }
 
@@ -171,7 +171,7 @@ async fn read_hello(receive: &mut RecvStream) -> Result<Hello, SessionError> {
     // Reject an excessive length before allocating the buffer.
     decoder.next_frame()?;
     let bytes = usize::try_from(length.as_slice().get_u32()).unwrap_or(usize::MAX);
-    assert!(bytes <= HELLO_BYTES_MAX, "the decoder has refused a longer one");
+    assert!(bytes <= HELLO_BYTES_MAX, "the decoder rejects oversized frames");
     let mut rest = vec![0; bytes];
     receive.read_exact(&mut rest).await.map_err(read_error)?;
     decoder.extend(&rest);
@@ -189,7 +189,7 @@ fn read_error(error: quinn::ReadExactError) -> SessionError {
             SessionError::ConnectionLost(describe_close(&error))
         }
         quinn::ReadExactError::ReadError(error) => {
-            SessionError::ConnectionLost(format!("the peer gave up the lane: {error}"))
+            SessionError::ConnectionLost(format!("the peer aborted the stream: {error}"))
         }
     }
 }

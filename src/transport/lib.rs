@@ -44,12 +44,10 @@
 //! | [`backpressure`] | [`ReadGate`], which pauses readers |
 //! | [`memory_budget`] | The memory budget shared by the streams of all clients |
 //! | [`client_quota`] | Per-client accounting of shared resources |
-//! | `bundle` | A set of futures in one task, each polled only when it was woken |
 //! | [`stats`] | Counters for metrics |
 
 mod backoff;
 pub mod backpressure;
-mod bundle;
 pub mod client_quota;
 pub mod client_session;
 pub mod close_code;

@@ -110,6 +110,7 @@ pub struct LinkStatus {
 #[derive(Debug, Clone)]
 pub struct Link(Arc<LinkShared>);
 
+/// The state shared by a link's handles and its background task.
 #[derive(Debug)]
 struct LinkShared {
     node: NodeId,
@@ -118,6 +119,7 @@ struct LinkShared {
     notify: Notify,
 }
 
+/// The mutable state of a link: its target address, current session and last error.
 #[derive(Debug)]
 struct LinkState {
     address: SocketAddr,
@@ -275,7 +277,7 @@ impl<O: LinkOwner> LinkDriver<O> {
                 Err(AttemptError::Error(error)) => {
                     self.options.stats.record(TransportEvent::Rejected);
                     self.link.set_down(&error.to_string());
-                    tracing::debug!(peer = %self.options.node, %address, %error, "no link");
+                    tracing::debug!(peer = %self.options.node, %address, %error, "failed to connect to the peer");
                     None
                 }
                 Err(AttemptError::Interrupted(interruption)) => Some(interruption),
@@ -368,7 +370,7 @@ impl<O: LinkOwner> LinkDriver<O> {
                     Ok((senders, client_session)) if client_session.peer().hello().process_id() == process => {
                         let new_peer = client_session.peer().clone();
                         let old_senders = self.link.0.lock().up.replace((senders, new_peer.clone()));
-                        tracing::debug!(peer = %self.options.node, %address, "the link goes on over a new session");
+                        tracing::debug!(peer = %self.options.node, %address, "renewed the link's session");
                         renew_at = client_session.renew_at(jitter);
                         let old = std::mem::replace(&mut current, Box::pin(run(client_session)));
                         let old_peer = std::mem::replace(&mut peer, new_peer);
@@ -383,7 +385,7 @@ impl<O: LinkOwner> LinkDriver<O> {
                         return Self::close_interrupted(&peer, Interruption::PeerRestarted);
                     }
                     Err(error) => {
-                        tracing::warn!(peer = %self.options.node, %address, %error, "no successor for a session");
+                        tracing::warn!(peer = %self.options.node, %address, %error, "failed to renew a session");
                         renew_at = Instant::now() + RENEW_RETRY_DELAY;
                     }
                 },
@@ -391,7 +393,7 @@ impl<O: LinkOwner> LinkDriver<O> {
                     successor = Some(Box::pin(self.open_session(address)));
                 }
                 () = wait_reloaded(&mut reloads) => {
-                    let spread = u64::try_from(RELOAD_JITTER_MAX.as_millis()).expect("a few seconds");
+                    let spread = u64::try_from(RELOAD_JITTER_MAX.as_millis()).expect("the jitter fits in a u64");
                     renew_at = renew_at.min(Instant::now() + Duration::from_millis(jitter % spread));
                 }
             }
@@ -411,10 +413,10 @@ impl<O: LinkOwner> LinkDriver<O> {
     /// Waits for the backoff delay, or until an immediate retry is requested.
     async fn wait_backoff(&mut self, address: SocketAddr) {
         let wait: Duration = self.backoff.next();
-        tracing::trace!(peer = %self.options.node, %address, ?wait, "link waits");
+        tracing::trace!(peer = %self.options.node, %address, ?wait, "waiting before reconnecting");
         // In either case, the next attempt reads the current state.
         if tokio::time::timeout(wait, self.link.0.notify.notified()).await.is_ok() {
-            tracing::trace!(peer = %self.options.node, "link was nudged");
+            tracing::trace!(peer = %self.options.node, "reconnect backoff interrupted");
         }
     }
 }

@@ -23,6 +23,7 @@ const MARGIN_DIVISOR: usize = 8;
 #[derive(Debug, Clone)]
 pub struct MemoryBudget(Arc<BudgetState>);
 
+/// The limit and the usage counters shared by the clones of a `MemoryBudget`.
 #[derive(Debug)]
 struct BudgetState {
     used: AtomicUsize,
@@ -94,7 +95,9 @@ impl ClientQuota {
     /// Describes the current usage for the error message of a rejected client.
     pub(crate) fn describe_usage(&self) -> String {
         let (own, all, limit) = (self.used.load(Ordering::Acquire), self.budget.used(), self.budget.0.limit);
-        format!("{all} of {limit} bytes are taken, {own} of them by this name, and nobody may have more than is left")
+        format!(
+            "{all} of {limit} bytes are in use, {own} by this client, which may use at most as much as remains free"
+        )
     }
 }
 
@@ -108,7 +111,7 @@ mod tests {
     fn exhausted_quota_accepts_only_small_frames_up_to_the_margin() {
         let budget = MemoryBudget::new(64 * KIB);
         let app = budget.quota(&Role::client("app").unwrap());
-        assert!(app.try_reserve(28 * KIB) && app.try_reserve(8 * KIB), "the last one may overdraw");
+        assert!(app.try_reserve(28 * KIB) && app.try_reserve(8 * KIB), "the last reservation may overshoot");
         assert!(!app.try_reserve(2 * KIB), "{}", app.describe_usage());
         // The client holds 36 KiB, which is half of the 72 KiB limit including the margin.
         assert!(!app.try_reserve(KIB));
@@ -125,7 +128,7 @@ mod tests {
         let greedy = budget.quota(&Role::client("greedy").unwrap());
         while greedy.try_reserve(2 * KIB) {}
         let again = budget.quota(&Role::client("greedy").unwrap());
-        assert!(!again.try_reserve(2 * KIB), "another session of the same name has the same allowance");
+        assert!(!again.try_reserve(2 * KIB), "sessions of one client share a quota");
         let modest = budget.quota(&Role::client("modest").unwrap());
         assert!(modest.try_reserve(15 * KIB), "{}", modest.describe_usage());
     }

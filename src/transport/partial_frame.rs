@@ -68,7 +68,7 @@ impl PartialFrame {
             self.reservation = Some(FrameReservation { bytes, started_at: now(), progressed_at: now() });
         } else if let Some(header) = decoder.discard_partial()? {
             let state = self.quota.describe_usage();
-            let text = format!("there is no room for a frame of {bytes} bytes: {state}; send it again, slower");
+            let text = format!("not enough buffer memory for a frame of {bytes} bytes: {state}; retry at a lower rate");
             return Ok(Some((header, Failure::overloaded(text, RETRY_AFTER))));
         }
         Ok(None)

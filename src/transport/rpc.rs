@@ -29,22 +29,24 @@ pub enum CallError {
     #[error(transparent)]
     Rejected(Failure),
     /// No reply arrived in time. The request may have been executed.
-    #[error("no answer within {} ms", .0.as_millis())]
+    #[error("no response within {} ms", .0.as_millis())]
     TimedOut(Duration),
     /// The connection closed before the reply arrived. The request may have been executed.
-    #[error("the connection was lost before the answer: {0}")]
+    #[error("the connection was lost before the response arrived: {0}")]
     ConnectionLost(Arc<str>),
     /// The connection is down, for the given reason. Nothing was sent.
-    #[error("there is no connection: {0}")]
+    #[error("not connected: {0}")]
     NotConnected(String),
     /// The stream's send queue is full. Nothing was sent.
     #[error(transparent)]
     QueueFull(SendError),
     /// The connection has reached its limit of calls in flight. Nothing was sent.
-    #[error("{CALLS_MAX} requests are in flight on one connection; wait for answers")]
+    #[error(
+        "too many requests in flight on one connection (limit {CALLS_MAX}); wait for responses before sending more"
+    )]
     TooManyInFlight,
     /// The node's reply cannot be decoded.
-    #[error("the answer cannot be understood: {0}")]
+    #[error("malformed response: {0}")]
     Malformed(#[from] WireError),
 }
 
@@ -62,18 +64,21 @@ impl CallError {
 #[derive(Debug, Default)]
 pub struct PendingCalls(Mutex<CallTable>);
 
+/// The slots of all calls in flight, and the serial number for their correlation IDs.
 #[derive(Debug, Default)]
 struct CallTable {
     slots: Slab<CallSlot>,
     serial: u32,
 }
 
+/// The correlation ID and state of one call in flight.
 #[derive(Debug)]
 struct CallSlot {
     correlation: u64,
     state: CallState,
 }
 
+/// The state of a remote call: waiting, replied to, or failed by a lost connection.
 #[derive(Debug)]
 enum CallState {
     Waiting(Option<Waker>),
@@ -102,7 +107,7 @@ impl PendingCalls {
         table.serial = table.serial.wrapping_add(1);
         let serial = u64::from(table.serial) << 32;
         let slot = table.slots.vacant_entry();
-        let correlation = serial | u64::try_from(slot.key()).expect("a place is below CALLS_MAX");
+        let correlation = serial | u64::try_from(slot.key()).expect("a slot index is below CALLS_MAX");
         slot.insert(CallSlot { correlation, state: CallState::Waiting(None) });
         drop(table);
         Ok(PendingCall { calls: self.clone(), correlation })
@@ -112,7 +117,7 @@ impl PendingCalls {
     pub fn complete(&self, frame: Frame) {
         let mut table = self.lock();
         let Some(slot) = table.slot_mut(frame.header.correlation) else {
-            tracing::trace!(correlation = frame.header.correlation, "an answer came late");
+            tracing::trace!(correlation = frame.header.correlation, "ignoring a late reply");
             return;
         };
         if let CallState::Waiting(waker) = std::mem::replace(&mut slot.state, CallState::Replied(frame)) {
@@ -161,7 +166,7 @@ impl Future for PendingCall {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut table = self.calls.lock();
-        let slot = table.slot_mut(self.correlation).expect("a call keeps its place until it is dropped");
+        let slot = table.slot_mut(self.correlation).expect("a call keeps its slot until it is dropped");
         match std::mem::replace(&mut slot.state, CallState::Waiting(None)) {
             CallState::Replied(frame) => {
                 drop(table);
@@ -191,10 +196,10 @@ impl Drop for PendingCall {
         if table.slot_mut(self.correlation).is_some()
             && let Some(slot) = slot_index(self.correlation)
         {
-            let cancelled = table.slots.try_remove(slot);
+            let canceled = table.slots.try_remove(slot);
             drop(table);
             // Free any unclaimed reply outside the lock.
-            drop(cancelled);
+            drop(canceled);
         }
     }
 }

@@ -65,7 +65,7 @@ impl RpcClient {
     }
 
     fn close_reason(&self) -> String {
-        self.close_reason.get().cloned().unwrap_or_else(|| "the session is ending".to_owned())
+        self.close_reason.get().cloned().unwrap_or_else(|| "the session is closing".to_owned())
     }
 
     /// Returns the number of calls that are waiting for a reply.
@@ -85,7 +85,7 @@ struct ReplyRouter {
 
 impl Drop for ReplyRouter {
     fn drop(&mut self) {
-        self.calls.fail_all(self.close_reason.get_or_init(|| "the session was dropped by this end".to_owned()));
+        self.calls.fail_all(self.close_reason.get_or_init(|| "the session was dropped locally".to_owned()));
     }
 }
 

@@ -8,10 +8,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, PROTOCOL_VERSION};
 
 use crate::backpressure::ReadGate;
-use crate::bundle::FutureSet;
 use crate::close_code::describe_close;
 use crate::frame_stream::{
     FrameSender, ReadControl, SendError, SendQueueReceiver, StreamClass, read_frames, write_frames,
@@ -53,12 +53,9 @@ impl<F: Fn(&Peer, &FrameSender, Frame)> RequestHandler for F {
 pub(crate) fn check_supported(header: &Header) -> Option<Failure> {
     let unknown = header.unknown_critical_flags();
     let text = if unknown != 0 {
-        format!("the frame has critical flags {unknown:#06x}, which this program does not know")
+        format!("the frame has unsupported critical flags {unknown:#06x}")
     } else if Kind::from_u8(header.kind).is_none() {
-        format!(
-            "frames of kind {} are unknown to this program, which speaks protocol version {PROTOCOL_VERSION}",
-            header.kind
-        )
+        format!("frame kind {} is not supported by this build (protocol version {PROTOCOL_VERSION})", header.kind)
     } else {
         return None;
     };
@@ -108,18 +105,20 @@ impl Session {
         let _tracked = stats.track(self.peer.connection());
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Server, self.reloads);
         let session = ServerSession { peer: self.peer, frame_bytes_max, gate, stats, handler, quotas: self.quotas };
-        let mut tasks = FutureSet::new();
-        session.add_stream(&mut tasks, StreamClass::Normal, (self.send, self.receive), ServerSession::run);
+        // `FuturesUnordered` polls only the futures that were woken. Polling all would lock the connection for each.
+        let mut tasks = FuturesUnordered::new();
+        session.add_stream(&tasks, StreamClass::Normal, (self.send, self.receive), ServerSession::run);
         tasks.push(session.run(ServerTask::Accept));
         tasks.push(session.run(ServerTask::Lifetime(lifetime)));
         if self.options.purpose == ConnectionPurpose::Control {
             tasks.push(session.run(ServerTask::Datagrams));
         }
         let error = loop {
-            match tasks.next().await {
+            match tasks.next().await.expect("the lifetime task runs until the loop ends") {
                 Ok(ServerTaskOutcome::Finished) => {}
                 Ok(ServerTaskOutcome::Accepted(send, receive)) => {
-                    session.add_stream(&mut tasks, StreamClass::Bulk, (send, receive), ServerSession::run);
+                    // `push` does not wake this task. The next iteration polls the new futures.
+                    session.add_stream(&tasks, StreamClass::Bulk, (send, receive), ServerSession::run);
                     tasks.push(session.run(ServerTask::Accept));
                 }
                 Err(error) => break error,
@@ -127,7 +126,7 @@ impl Session {
         };
         if error.is_malformed() {
             session.stats.record(TransportEvent::Malformed);
-            tracing::debug!(peer = ?session.peer, %error, "a session was ended");
+            tracing::debug!(peer = ?session.peer, %error, "closing a session after a protocol violation");
         }
         error.close_connection(session.peer.connection());
         error
@@ -140,13 +139,13 @@ impl<H: RequestHandler> ServerSession<H> {
     /// `run` is always [`ServerSession::run`]. It is a parameter because the type of its future cannot be named.
     fn add_stream<'a, F: Future>(
         &'a self,
-        tasks: &mut FutureSet<F>,
+        tasks: &FuturesUnordered<F>,
         class: StreamClass,
         (send, receive): (quinn::SendStream, quinn::RecvStream),
         run: impl Fn(&'a Self, ServerTask) -> F,
     ) {
         if let Err(error) = send.set_priority(class.priority()) {
-            tracing::debug!(peer = ?self.peer, %error, "a lane was gone at once");
+            tracing::debug!(peer = ?self.peer, %error, "cannot set the priority of a closed stream");
         }
         let (sender, queue) = FrameSender::with_quota(self.quotas.as_ref().map(|quotas| quotas.replies.clone()));
         tasks.push(run(self, ServerTask::Write(send, queue)));
@@ -194,7 +193,7 @@ impl<H: RequestHandler> ServerSession<H> {
             FailureCode::NotAllowed => TransportEvent::NotAllowed,
             _ => TransportEvent::Unsupported,
         });
-        tracing::debug!(peer = ?self.peer, %failure, "a frame was refused");
+        tracing::debug!(peer = ?self.peer, %failure, "rejected a frame");
         match sender.try_send(failure_frame(frame.header.correlation, &failure)) {
             // Dropping the rejection is harmless, since the peer is not reading its replies.
             Ok(()) | Err(SendError::Full { .. } | SendError::Closed) => Ok(()),
@@ -206,7 +205,8 @@ impl<H: RequestHandler> ServerSession<H> {
             return None;
         }
         let role = &self.peer.identity().role;
-        let text = format!("{role} may not send frames of kind {kind:?}: its certificate is of a {}", role.kind());
+        let text =
+            format!("{role} may not send frames of kind {kind:?}: not permitted for {} certificates", role.kind());
         Some(Failure::new(FailureCode::NotAllowed, text))
     }
 }

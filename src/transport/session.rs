@@ -73,6 +73,7 @@ impl PeerCertificate {
 #[derive(Clone)]
 pub struct Peer(Arc<PeerInner>);
 
+/// The connection and handshake results shared by the clones of a `Peer`.
 struct PeerInner {
     connection: quinn::Connection,
     chain: Vec<CertificateDer<'static>>,
@@ -155,7 +156,7 @@ impl Peer {
     /// # Panics
     /// Panics if the datagram is larger than [`DATAGRAM_BYTES_MAX`].
     pub fn send_datagram(&self, datagram: Bytes) -> Result<(), SendError> {
-        assert!(datagram.len() <= DATAGRAM_BYTES_MAX, "a datagram is laid out to fit a packet");
+        assert!(datagram.len() <= DATAGRAM_BYTES_MAX, "the datagram exceeds DATAGRAM_BYTES_MAX");
         self.0.connection.send_datagram(datagram).map_err(|_| SendError::Closed)
     }
 

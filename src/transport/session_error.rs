@@ -13,43 +13,43 @@ use crate::settings::SESSION_AGE_MAX;
 ///
 /// Requests in flight have an unknown outcome. Reconnecting may succeed unless the message names something to fix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum SessionError {
     /// The connection was lost or rejected by the peer, for the given reason.
     #[error("{0}")]
     ConnectionLost(String),
     /// The local endpoint could not start a connection.
-    #[error("cannot connect from this endpoint: {0}")]
+    #[error("cannot start a QUIC connection: {0}")]
     Connect(String),
     /// The TLS handshake did not complete in time.
     #[error(
-        "no connection within {} ms; check that the peer runs, its address, and that UDP passes the firewalls",
+        "no connection within {} ms; check that the peer is running, the address is correct and firewalls allow UDP",
         .0.as_millis()
     )]
     Unreachable(Duration),
     /// The handshake was dropped as the oldest of too many pending ones. It can be retried.
-    #[error("the handshake took too long while very many others were begun; try again")]
+    #[error("the handshake was dropped because too many handshakes are pending; try again")]
     HandshakeEvicted,
     /// The TLS handshake succeeded, but the peer sent no `Hello` in time.
-    #[error("the hello did not come within {} ms", .0.as_millis())]
+    #[error("handshake timed out: no hello frame within {} ms", .0.as_millis())]
     HelloTimeout(Duration),
     /// The first frame had the given kind instead of `Hello`.
     #[error("the first frame must be a hello, but its kind is {0}")]
     NotHello(u8),
     /// The peer sent another `Hello` after the handshake.
-    #[error("a second hello came; only the first frame of a connection is one")]
+    #[error("protocol violation: received a second hello frame after the handshake")]
     DuplicateHello,
     /// The two sides have no protocol version in common.
     #[error(
-        "no common protocol version: the peer speaks {} to {}, this end {} to {}; upgrade the older one",
+        "no common protocol version: the peer supports {} to {}, this process {} to {}; upgrade the older one",
         theirs.0, theirs.1, ours.0, ours.1
     )]
     VersionMismatch { ours: (u8, u8), theirs: (u8, u8) },
     /// The cluster IDs differ, because an address or a data directory belongs to another cluster.
-    #[error("the peer belongs to cluster {theirs}, this end to {ours}; check the address and the data directory")]
+    #[error("the peer belongs to cluster {theirs}, this process to {ours}; check the address and the data directory")]
     ClusterMismatch { ours: ClusterId, theirs: ClusterId },
     /// The node ID in the peer's `Hello` does not match its certificate.
-    #[error("the hello is of {}, but the certificate is of {certificate}", describe_node(*.hello))]
+    #[error("the peer identifies as {}, but its certificate belongs to {certificate}", describe_node(*.hello))]
     IdentityMismatch { hello: Option<NodeId>, certificate: Role },
     /// The peer is not the expected node.
     #[error("the peer is {found} but node {expected} was expected; check the roster and the addresses")]
@@ -64,25 +64,25 @@ pub enum SessionError {
     #[error("malformed frame: {0}")]
     Malformed(#[from] WireError),
     /// The peer sent a request on a stream on which it may only reply.
-    #[error("the peer asked ({0}) on a lane where it may only answer")]
+    #[error("protocol violation: the peer sent a request (frame kind {0}) on a reply stream")]
     UnexpectedRequest(u8),
     /// Queued replies could not be written, because the peer stopped reading or the network stalled.
-    #[error("the peer has read none of its answers for {} s; read them, or ask for fewer at once", .0.as_secs())]
+    #[error("the peer has not read any replies for {} s; read them or send fewer concurrent requests", .0.as_secs())]
     WriteStalled(Duration),
     /// The session reached its maximum age. Reconnect to continue.
-    #[error("the session has lasted for {} h, as long as one may; connect again", SESSION_AGE_MAX.as_secs() / 3600)]
+    #[error("the session reached its maximum age of {} h; reconnect", SESSION_AGE_MAX.as_secs() / 3600)]
     MaxAgeReached,
     /// The peer's certificate expired during the session.
-    #[error("the peer's certificate has expired at {0}, and the session with it; renew it with `quorate cert renew`")]
+    #[error("the session ended because the peer's certificate expired at {0}; renew it with `quorate cert renew`")]
     CertificateExpired(CertTime),
     /// A partially received frame was not completed in time, because the peer or the network is too slow.
     #[error(
-        "a frame of {bytes} bytes has begun and was not whole after {} s; send smaller ones, or faster",
+        "timed out receiving a frame of {bytes} bytes after {} s; send smaller frames or check the network",
         .after.as_secs()
     )]
     FrameTimeout { bytes: usize, after: Duration },
     /// The local side no longer needs the session.
-    #[error("there is no more use for the session")]
+    #[error("the session is no longer needed")]
     Done,
 }
 
@@ -127,5 +127,5 @@ impl SessionError {
 }
 
 fn describe_node(node: Option<NodeId>) -> String {
-    node.map_or_else(|| "no node".to_owned(), |node| format!("node {node}"))
+    node.map_or_else(|| "a client".to_owned(), |node| format!("node {node}"))
 }

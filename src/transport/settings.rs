@@ -164,8 +164,8 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
     congestion.initial_window(INITIAL_WINDOW_BYTES);
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
-    let mut acknowledgements = AckFrequencyConfig::default();
-    acknowledgements
+    let mut ack_frequency = AckFrequencyConfig::default();
+    ack_frequency
         .ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_PACKETS_MAX))
         .max_ack_delay(Some(ACK_DELAY_MAX));
     config
@@ -175,7 +175,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
         .keep_alive_interval(Some(KEEP_ALIVE))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
         .initial_rtt(INITIAL_RTT)
-        .ack_frequency_config(Some(acknowledgements))
+        .ack_frequency_config(Some(ack_frequency))
         .mtu_discovery_config(Some(discovery))
         .congestion_controller_factory(Arc::new(congestion))
         .enable_segmentation_offload(offload == SegmentationOffload::On);

@@ -45,7 +45,7 @@ struct SendPoller {
 
 impl QuicSocket {
     /// Registers the socket with the current tokio runtime, which will drive it.
-    #[expect(deprecated, reason = "its successor is unsafe, for a type that changes its descriptor; this does not")]
+    #[expect(deprecated, reason = "the replacement is unsafe, and `UdpSocket` never changes its descriptor")]
     pub(crate) fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         Ok(Self { socket: AsyncFd::with_interest(socket, Interest::READABLE)?, state, is_full: AtomicBool::new(false) })
@@ -133,7 +133,8 @@ mod tests {
         let (mut storage, mut meta) = ([[0; 8]; BATCH_SIZE], [RecvMeta::default(); BATCH_SIZE]);
         let mut buffers = storage.each_mut().map(|buffer| IoSliceMut::new(buffer));
         let read = poll_fn(|cx| socket.poll_recv(cx, &mut buffers, &mut meta));
-        let count = tokio::time::timeout(Duration::from_secs(30), read).await.expect("a packet waits").unwrap();
+        let count =
+            tokio::time::timeout(Duration::from_secs(30), read).await.expect("a packet should be ready").unwrap();
         storage[..count].iter().map(|packet| packet[0]).collect()
     }
 

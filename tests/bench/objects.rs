@@ -44,6 +44,7 @@ const MIB: usize = 1 << 20;
 const UPLOAD_MIB: usize = 8;
 const BUCKET: &str = "bench";
 
+/// Command-line options of the object storage benchmark.
 #[derive(Debug, Parser)]
 struct Options {
     /// Size of a large object in MiB.
@@ -54,7 +55,7 @@ struct Options {
     objects: usize,
     /// Number of concurrent transfers of large objects.
     #[arg(long, default_value_t = 2)]
-    at_once: usize,
+    concurrency: usize,
     /// Size of a small object in bytes.
     #[arg(long, default_value_t = 1024)]
     small_bytes: usize,
@@ -109,12 +110,12 @@ enum Scenario {
 
 impl Scenario {
     const ALL: [(Self, &'static str); 6] = [
-        (Self::NativePut, "large in, native client"),
-        (Self::NativeGet, "large out, native client"),
-        (Self::S3Put, "large in, S3 door"),
-        (Self::S3Get, "large out, S3 door"),
-        (Self::SmallPut, "small in, S3 door"),
-        (Self::SmallGet, "small out, S3 door"),
+        (Self::NativePut, "large put, native client"),
+        (Self::NativeGet, "large get, native client"),
+        (Self::S3Put, "large put, S3 API"),
+        (Self::S3Get, "large get, S3 API"),
+        (Self::SmallPut, "small put, S3 API"),
+        (Self::SmallGet, "small get, S3 API"),
     ];
 
     const fn is_small(self) -> bool {
@@ -184,7 +185,7 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
         }
     }
     println!(
-        "| objects of {} MiB and of {} B | a second | CPU of all servers | of the client |",
+        "| objects of {} MiB and {} B | per second | CPU of all servers | client CPU |",
         options.mib, options.small_bytes
     );
     println!("|---|---|---|---|");
@@ -204,7 +205,7 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
     }
     if options.uploads > 0 && options.only.is_none() {
         let (before, peak) = target.measure_memory(options.uploads).await?;
-        println!("\nmemory of a node with {} uploads under way: {peak} MiB at most, {before} before", options.uploads);
+        println!("\nnode memory at an upload concurrency of {}: {peak} MiB peak, {before} MiB before", options.uploads);
     }
     if let Some(client) = target.client {
         client.close().await;
@@ -234,7 +235,7 @@ impl BenchTarget {
     async fn transfer_large(&self, scenario: Scenario, options: &Options) -> anyhow::Result<f64> {
         let (next, bytes) = (Arc::new(AtomicUsize::new(0)), options.mib * MIB);
         let mut workers = JoinSet::new();
-        for worker in 0..options.at_once {
+        for worker in 0..options.concurrency {
             let (next, objects) = (next.clone(), options.objects);
             let (client, content) = (self.client.clone(), self.content.slice(..bytes));
             let endpoint = self.endpoints[worker % self.endpoints.len()].clone();
@@ -245,7 +246,7 @@ impl BenchTarget {
                     if number >= objects {
                         return anyhow::Ok(());
                     }
-                    let (native, other) = (format!("native-{number}"), format!("/{BUCKET}/door-{number}"));
+                    let (native, other) = (format!("native-{number}"), format!("/{BUCKET}/s3-{number}"));
                     let bucket = client.as_ref().map(|client| client.bucket(BUCKET));
                     let received = match (scenario, bucket) {
                         (Scenario::NativePut, Some(bucket)) => {
@@ -314,7 +315,7 @@ impl BenchTarget {
         for worker in 0..uploads {
             let (endpoint, content) = (self.endpoints[0].clone(), self.content.slice(..UPLOAD_MIB * MIB));
             workers.spawn(async move {
-                let path = format!("/{BUCKET}/held-{worker}");
+                let path = format!("/{BUCKET}/upload-{worker}");
                 S3Connection::open(&endpoint)
                     .await?
                     .request("PUT", &path, &content.chunks(MIB).collect::<Vec<_>>())
@@ -343,8 +344,9 @@ impl BenchTarget {
 /// Returns the total user and system CPU time of the processes in microseconds (Linux only).
 fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
     let of = |pid: &u32| {
-        let stat =
-            Process::new(i32::try_from(*pid)?).and_then(|process| process.stat()).context("a server has ended")?;
+        let stat = Process::new(i32::try_from(*pid)?)
+            .and_then(|process| process.stat())
+            .context("a server process has exited")?;
         // Linux always reports 100 ticks per second to user space.
         anyhow::Ok((stat.utime + stat.stime) as f64 * 10_000.0)
     };

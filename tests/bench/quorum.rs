@@ -29,6 +29,7 @@ use quorate_protocol::types::Address;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Command-line options of the quorum put and get benchmark.
 #[derive(Debug, Parser)]
 struct Options {
     /// Value sizes in bytes.
@@ -70,6 +71,7 @@ struct Round {
     latency: Histogram<u64>,
 }
 
+/// The request type of a benchmark round: put or get.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
     Put,
@@ -167,9 +169,10 @@ async fn prepare(client: &Client, options: &Options, bytes: usize) -> anyhow::Re
         }
     }
     let contexts: Option<Vec<_>> = contexts.into_iter().map(|context| context.map(std::sync::Mutex::new)).collect();
-    Ok(Arc::new(contexts.context("every key was put")?))
+    Ok(Arc::new(contexts.context("a key was not loaded")?))
 }
 
+/// The workload of one benchmark round: request type, value size, concurrency and duration.
 #[derive(Clone, Copy)]
 struct Load {
     operation: Operation,
@@ -193,7 +196,7 @@ async fn round(client: &Client, pids: &[u32], contexts: &Contexts, load: Load) -
         latency.add(worker.await??)?;
     }
     let (elapsed, count) = (started_at.elapsed().as_secs_f64(), latency.len() as f64);
-    ensure!(count > 0.0, "nothing was done");
+    ensure!(count > 0.0, "no request completed");
     Ok(Round {
         rate: count / elapsed,
         server_us: (cpu_us(pids)? - servers_before) / count,
@@ -244,15 +247,16 @@ fn loopback_bytes() -> anyhow::Result<f64> {
     let devices = fs::read_to_string("/proc/net/dev")?;
     let line =
         devices.lines().find_map(|line| line.trim().strip_prefix("lo:")).context("there is no loopback device")?;
-    Ok(line.split_whitespace().next().context("the device counts nothing")?.parse()?)
+    Ok(line.split_whitespace().next().context("the loopback device has no byte counter")?.parse()?)
 }
 
 /// Returns the total user and system CPU time of the processes in microseconds (Linux only).
 fn cpu_us(pids: &[u32]) -> anyhow::Result<f64> {
     let mut ticks = 0;
     for pid in pids {
-        let stat =
-            Process::new(i32::try_from(*pid)?).and_then(|process| process.stat()).context("a server has ended")?;
+        let stat = Process::new(i32::try_from(*pid)?)
+            .and_then(|process| process.stat())
+            .context("a server process has exited")?;
         ticks += stat.utime + stat.stime;
     }
     // Linux always reports 100 ticks per second to user space.

@@ -28,6 +28,7 @@ use quorate_protocol::types::Address;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Command-line options of the range read benchmark.
 #[derive(Debug, Parser)]
 struct Options {
     /// Number of items per page.
@@ -79,9 +80,9 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
     for sort_keys in &options.sort_keys {
         fill(&client, *sort_keys, options.bytes).await?;
     }
-    println!("first {} items of {} B, CPU of each process for a range:", options.items, options.bytes);
-    println!("| sort keys of the key | items | coordinator | all three servers | client |\n|---|---|---|---|---|");
-    measure("as they were written", &client, &cluster, options).await?;
+    println!("CPU time per range read (page size {}, values of {} B):", options.items, options.bytes);
+    println!("| sort keys | state | coordinator | all three servers | client |\n|---|---|---|---|---|");
+    measure("after loading", &client, &cluster, options).await?;
     // A restart flushes the contents of the write-ahead log to SST files.
     for node in cluster.names().into_iter().map(str::to_owned).collect::<Vec<_>>() {
         cluster.apply(&node, NodeAction::Kill)?;
@@ -91,7 +92,7 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
-    measure("all in table files", &client, &cluster, options).await?;
+    measure("all in SST files", &client, &cluster, options).await?;
     client.close().await;
     Ok(())
 }
@@ -175,8 +176,9 @@ async fn round(client: &Client, pids: &[u32], sort_keys: usize, options: &Option
 /// Returns the user and system CPU time of each process in microseconds (Linux only).
 fn cpu_us(pids: &[u32]) -> anyhow::Result<Vec<f64>> {
     let of = |pid: &u32| {
-        let stat =
-            Process::new(i32::try_from(*pid)?).and_then(|process| process.stat()).context("a server has ended")?;
+        let stat = Process::new(i32::try_from(*pid)?)
+            .and_then(|process| process.stat())
+            .context("a server process has exited")?;
         // Linux always reports 100 ticks per second to user space.
         Ok((stat.utime + stat.stime) as f64 * 10_000.0)
     };

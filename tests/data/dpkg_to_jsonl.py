@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
-"""Turn a Debian dpkg status file into JSON lines for `quorate import`: real input for the tests.
+"""Converts a Debian dpkg status file to JSON lines for `quorate import`, to give the tests realistic input.
 
-    dpkg_to_jsonl.py [STATUS] > packages.jsonl        STATUS is /var/lib/dpkg/status unless given, - is standard input
+    dpkg_to_jsonl.py [STATUS] > packages.jsonl        STATUS defaults to /var/lib/dpkg/status; - is standard input
 
-One stanza is one line, in the order of the file:
+Each stanza becomes one line, in file order:
 
     {"table":"dpkg","key":"<package>:<architecture>","sort":"<version>","value":"<the stanza's text>"}
 
-The value is the stanza as it stands, with its last newline: the values joined by newlines are the file again. A stanza
-without Architecture has the package alone as its key, one without Version an empty sort key. Text that is not valid
-UTF-8 goes into key_base64, sort_base64 or value_base64 in place of key, sort or value.
-The same file gives the same bytes. The count goes to standard error.
+The value is the unmodified stanza with its final newline, so joining the values with newlines reproduces the file.
+Without an Architecture field, the key is the package name. Without a Version field, the sort key is empty. Data that is
+not valid UTF-8 goes into key_base64, sort_base64 or value_base64 instead of key, sort or value.
+The output is deterministic. The number of stanzas is printed to standard error.
 """
 
 import base64
@@ -19,7 +19,7 @@ import sys
 
 
 def stanzas(data):
-    """Yield (line number, text) of each stanza: what stands between empty lines."""
+    """Yields (line number, text) for each stanza. Blank lines separate stanzas."""
     first, lines = 1, []
     for number, line in enumerate(data.splitlines(keepends=True), start=1):
         if line.strip(b" \t\r\n"):
@@ -34,7 +34,7 @@ def stanzas(data):
 
 
 def field(stanza, name):
-    """The value of a one-line field, or nothing. Continuation lines start with a space and match no name."""
+    """Returns a one-line field, or empty bytes if absent. Continuation lines start with a space and match no name."""
     for line in stanza.split(b"\n"):
         found, colon, value = line.partition(b":")
         if colon and found.lower() == name:
@@ -43,7 +43,7 @@ def field(stanza, name):
 
 
 def put(row, name, data):
-    """Add the data under its name, as text when it is text."""
+    """Adds a field to the row, as text if it is valid UTF-8 and as base64 otherwise."""
     try:
         row[name] = data.decode("utf-8")
     except UnicodeDecodeError:
@@ -68,7 +68,7 @@ def main(arguments):
     for line, stanza in stanzas(data):
         package, architecture = field(stanza, b"package"), field(stanza, b"architecture")
         if not package:
-            print(f"dpkg_to_jsonl: {path}:{line}: a stanza without Package", file=sys.stderr)
+            print(f"dpkg_to_jsonl: {path}:{line}: the stanza has no Package field", file=sys.stderr)
             return 1
         row = {"table": "dpkg"}
         put(row, "key", package + b":" + architecture if architecture else package)

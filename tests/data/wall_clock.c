@@ -1,5 +1,5 @@
-/* A wrong wall clock for one process: loaded in front of libc, it adds WALL_CLOCK_AHEAD seconds to the time of day. The
- * stopwatch stays as it is, as on a machine whose clock was set wrong. SIGUSR1 adds 20 more minutes. */
+/* An LD_PRELOAD shim that skews the wall clock of one process by WALL_CLOCK_AHEAD seconds. The monotonic clock is
+ * unaffected, as on a machine whose clock was set wrong. SIGUSR1 adds 20 more minutes. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <signal.h>

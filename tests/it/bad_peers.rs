@@ -28,7 +28,7 @@ struct TargetCluster {
 impl TargetCluster {
     fn new() -> Self {
         let cluster = TestCluster::start(ClusterOptions::SMALL);
-        let authority = Authority::load(&cluster.path("certs")).expect("the authority that was just made");
+        let authority = Authority::load(&cluster.path("certs")).expect("failed to load the cluster's CA");
         let target = Self { cluster, authority };
         for key in 0..20 {
             target.cluster.http(0).put(&item_path("kept", &key.to_string()), None, b"kept").expect(200);
@@ -38,8 +38,8 @@ impl TargetCluster {
 
     /// Issues valid credentials for `role`.
     fn issue(&self, role: Role) -> Credentials {
-        let leaf = self.authority.issue("stranger", role, HOUR, CertTime::now()).expect("a certificate");
-        Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).expect("a certificate that was just made")
+        let leaf = self.authority.issue("peer", role, HOUR, CertTime::now()).expect("failed to issue a certificate");
+        Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).expect("a new certificate is valid")
     }
 
     /// Returns the control address and the shard address of the first node.
@@ -64,7 +64,7 @@ impl TargetCluster {
 }
 
 fn get_request(key: &'static str) -> Bytes {
-    let address = Address::new("kept".into(), key.into(), "".into()).expect("a short key");
+    let address = Address::new("kept".into(), key.into(), "".into()).expect("the address is valid");
     let request = GetRequest { address, r: 0, strictness: Strictness::Sloppy };
     let mut body = Vec::new();
     request.encode(&mut body);
@@ -90,21 +90,25 @@ fn invalid_certificates_and_hellos_are_rejected_with_a_reason() {
     let mut target = TargetCluster::new();
     let runtime = runtime();
     let past = CertTime::now().before(HOUR * 48);
-    let role = Role::client("late").expect("a name");
-    let leaf = target.authority.issue("late", role, HOUR, past).expect("a certificate of the past");
-    let expired = Credentials::from_leaf(&target.authority, &leaf, past).expect("it was valid then");
+    let role = Role::client("late").expect("the name is valid");
+    let leaf = target.authority.issue("late", role, HOUR, past).expect("failed to issue a backdated certificate");
+    let expired =
+        Credentials::from_leaf(&target.authority, &leaf, past).expect("the certificate was valid when it was issued");
     // A CA with the same cluster ID but a different key.
-    let forger = Authority::generate(target.authority.cluster(), HOUR, CertTime::now()).expect("an authority");
-    let leaf = forger.issue("app", Role::client("app").expect("a name"), HOUR, CertTime::now()).expect("a certificate");
+    let forger =
+        Authority::generate(target.authority.cluster(), HOUR, CertTime::now()).expect("failed to generate a CA");
+    let leaf = forger
+        .issue("app", Role::client("app").expect("the name is valid"), HOUR, CertTime::now())
+        .expect("failed to issue a certificate");
     let unsigned = Credentials::from_leaf(&target.authority, &leaf, CertTime::now()).is_err();
-    assert!(unsigned, "credentials that nobody would believe are refused before they are used");
-    let other = tempfile::tempdir().expect("a temporary directory");
+    assert!(unsigned, "credentials signed by an untrusted CA must be rejected before use");
+    let other = tempfile::tempdir().expect("failed to create a temporary directory");
     make_certificates(other.path());
     let foreign = |identity: &str| {
         let files = CredentialFiles::named(&other.path().join("certs"), identity);
-        Credentials::load_at(&files, CertTime::now()).expect("certificates that were just made")
+        Credentials::load_at(&files, CertTime::now()).expect("failed to load the other cluster's credentials")
     };
-    let non_member = target.issue(Role::Node(random_node().expect("entropy")));
+    let non_member = target.issue(Role::Node(random_node().expect("failed to generate a node ID")));
     let itself = target.cluster.credentials("n1");
     let duplicate = target.cluster.credentials("n2");
     let app = target.cluster.credentials("app");
@@ -117,15 +121,21 @@ fn invalid_certificates_and_hellos_are_rejected_with_a_reason() {
         assert_contains(&reject_reason(&expired, &hello_for(&expired)), &["expired"]);
         // The client rejects the connection first, because it does not trust the node's CA either.
         let reason = reject_reason(&foreign("app"), &hello_for(&app));
-        assert!(reason.contains("authority") || reason.contains("trust domain"), "{reason}");
-        assert_contains(&reject_reason(&non_member, &hello_for(&non_member)), &["not on the roster", "administrator"]);
-        assert_contains(&reject_reason(&itself, &hello_for(&itself)), &["own certificate is in use elsewhere"]);
-        assert_contains(&reject_reason(&duplicate, &hello_for(&duplicate)), &["another process of node", "of its own"]);
-        assert_contains(&reject_reason(&app, &as_n2), &["certificate is of client app"]);
+        assert!(reason.contains("CA") || reason.contains("certificate belongs to cluster"), "{reason}");
+        assert_contains(
+            &reject_reason(&non_member, &hello_for(&non_member)),
+            &["not a cluster member", "administrator"],
+        );
+        assert_contains(&reject_reason(&itself, &hello_for(&itself)), &["is using this node's certificate"]);
+        assert_contains(
+            &reject_reason(&duplicate, &hello_for(&duplicate)),
+            &["another process of node", "its own certificate"],
+        );
+        assert_contains(&reject_reason(&app, &as_n2), &["certificate belongs to client app"]);
         assert_contains(&reject_reason(&app, &elsewhere), &["belongs to cluster", "check the address"]);
         assert_contains(&reject_reason(&app, &newer), &["no common protocol version", "upgrade"]);
     }
-    assert!(target.cluster.http(0).metric("quorate_sessions_refused_total") >= 10.0);
+    assert!(target.cluster.http(0).metric("quorate_sessions_rejected_total") >= 10.0);
     target.cluster.wait_all_ready();
     target.assert_healthy();
 }
@@ -135,25 +145,24 @@ fn node_only_requests_from_a_client_are_rejected() {
     let mut target = TargetCluster::new();
     let [control, shard] = target.ports();
     runtime().block_on(async {
-        for role in [Role::client("app").expect("a name"), Role::admin("ops").expect("a name")] {
+        for role in [Role::client("app").expect("the name is valid"), Role::admin("ops").expect("the name is valid")] {
             let credentials = target.issue(role.clone());
-            let mut conn =
-                RawConnection::connect(&credentials, shard).await.expect("anybody with a certificate is greeted");
+            let mut conn = RawConnection::connect(&credentials, shard).await.expect("a valid certificate is accepted");
             for kind in [Kind::Read, Kind::Merge, Kind::EpochCheck] {
                 let failure = conn.expect_failure(&frame(kind, 7, get_request("0"))).await;
                 assert_eq!(failure.code, FailureCode::NotAllowed, "{kind:?} by {role}: {failure}");
-                assert_contains(&failure.message, &["may not send", "its certificate is of"]);
+                assert_contains(&failure.message, &["may not send", "not permitted for"]);
             }
             // No role may send a reply frame as a request.
             let failure = conn.expect_failure(&frame(Kind::MergeReply, 8, Bytes::new())).await;
             assert_eq!(failure.code, FailureCode::NotAllowed, "{failure}");
             // The session is still usable.
             conn.send(&frame(Kind::Get, 9, get_request("0"))).await;
-            let response = conn.next().await.expect("an answer");
+            let response = conn.next().await.expect("the node replies");
             assert_eq!(response.kind(), Some(Kind::GetReply), "{response:?}");
-            assert_eq!(GetReply::decode(response.body).expect("a reply").versions.len(), 1);
+            assert_eq!(GetReply::decode(response.body).expect("invalid get reply").versions.len(), 1);
             let mut conn =
-                RawConnection::connect(&credentials, control).await.expect("anybody with a certificate is greeted");
+                RawConnection::connect(&credentials, control).await.expect("a valid certificate is accepted");
             assert_eq!(
                 conn.expect_failure(&frame(Kind::EpochCheck, 1, Bytes::new())).await.code,
                 FailureCode::NotAllowed
@@ -166,7 +175,7 @@ fn node_only_requests_from_a_client_are_rejected() {
 
 /// Encodes the length prefix of a frame.
 fn length(bytes: usize) -> [u8; 4] {
-    u32::try_from(bytes).expect("below 4 GiB").to_be_bytes()
+    u32::try_from(bytes).expect("the length is below 4 GiB").to_be_bytes()
 }
 
 /// Sends each kind of malformed frame as an authenticated peer and checks the node's reaction. `limit` is the maximum
@@ -220,7 +229,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
         conn.send_raw(&full_frame[..cut]).await;
         conn.finish();
         let reason = conn.closed().await;
-        assert_contains(&reason, &["cut short"]);
+        assert_contains(&reason, &["truncated"]);
     }
     // Invalid first frames: another kind, a malformed hello and an oversized frame.
     for (bytes, needles) in [
@@ -228,7 +237,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
         (frame(Kind::Hello, 0, vec![0xff; 40]).to_bytes().to_vec(), ["hello"]),
         (length(70_000).to_vec(), ["65536"]),
     ] {
-        let mut conn = RawConnection::dial(credentials, address).await.expect("a certificate of the cluster");
+        let mut conn = RawConnection::dial(credentials, address).await.expect("a valid certificate is accepted");
         conn.send_raw(&bytes).await;
         assert_contains(&conn.closed().await, &needles);
     }
@@ -256,7 +265,7 @@ fn malformed_frames_from_a_member_close_only_its_session() {
     let member = target.cluster.credentials("n3");
     let [control, shard] = target.ports();
     let runtime = runtime();
-    crate::wait_for("the first node lets the new process of the third in", || {
+    crate::wait_for("n1 accepts a new process with the certificate of n3", || {
         runtime.block_on(async {
             let first = RawConnection::connect(&member, shard).await.map(drop);
             first.and(RawConnection::connect(&member, control).await.map(drop))
@@ -265,16 +274,16 @@ fn malformed_frames_from_a_member_close_only_its_session() {
     runtime.block_on(async {
         send_malformed_frames(&member, shard, FRAME_BYTES_MAX).await;
         send_malformed_frames(&member, control, CONTROL_FRAME_BYTES_MAX).await;
-        let mut conn = RawConnection::connect(&member, shard).await.expect("a member");
+        let mut conn = RawConnection::connect(&member, shard).await.expect("a member's certificate is accepted");
         for body in [&b""[..], b"\x04kept\0\x010\0\0", &[0; 64], &[0xff; 4096]] {
             for kind in [Kind::Merge, Kind::Read] {
                 let request: Frame = frame(kind, 3, body);
                 conn.send(&request).await;
-                let response = conn.next().await.expect("an answer");
+                let response = conn.next().await.expect("the node replies");
                 // The request has no valid replica configuration ID, so the node may reply with its configuration.
-                let is_refused = matches!(response.kind(), Some(Kind::Error | Kind::ReplicaConfigReply));
+                let is_rejected = matches!(response.kind(), Some(Kind::Error | Kind::ReplicaConfigReply));
                 let is_read = kind == Kind::Read && response.kind() == Some(Kind::ReadReply);
-                assert!(is_refused || is_read, "{kind:?} {body:?}: {response:?}");
+                assert!(is_rejected || is_read, "{kind:?} {body:?}: {response:?}");
             }
         }
     });
@@ -282,6 +291,6 @@ fn malformed_frames_from_a_member_close_only_its_session() {
     target.cluster.start_node(2);
     target.cluster.wait_all_ready();
     target.assert_healthy();
-    let names: Vec<_> = target.cluster.status(0)["nodes"].as_array().expect("nodes").clone();
+    let names: Vec<_> = target.cluster.status(0)["nodes"].as_array().expect("nodes is an array").clone();
     assert_eq!(names.len(), NAMES.len());
 }

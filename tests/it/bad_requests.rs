@@ -34,7 +34,7 @@ fn cross_origin_requests_and_unknown_hosts_return_403() {
     with("origin", "https://evil.example").expect_error(403, "not_allowed", &["evil.example", "Origin"]);
     with("origin", "null").expect_error(403, "not_allowed", &["Origin"]);
     with("sec-fetch-site", "cross-site").expect_error(403, "not_allowed", &["Sec-Fetch-Site"]);
-    with("host", "evil.example").expect_error(403, "not_allowed", &["evil.example", "hosts under [http]"]);
+    with("host", "evil.example").expect_error(403, "not_allowed", &["evil.example", "http.hosts"]);
     with("host", "127.0.0.1.evil.example:80").expect_error(403, "not_allowed", &["hosts"]);
     let write = [("origin", "https://evil.example")];
     http.request("PUT", &target, &write, b"evil").expect_error(403, "not_allowed", &["evil.example"]);
@@ -84,7 +84,7 @@ fn malformed_paths_and_parameters_are_rejected() {
     put("w=4", &["4", "3"]);
     put("w=0", &["w = 0", "at least 1"]);
     put("w=99", &["1 to N"]);
-    put("r=2", &["unknown name", "w, quorum and timeout_ms"]);
+    put("r=2", &["unknown query parameter", "w, quorum and timeout_ms"]);
     for id in ["", "12", "xyz", &"0".repeat(33), "0x00000000000000000000000000000001"] {
         let response = http.request("PUT", &item_path("t", "key"), &[("quorate-write-id", id)], b"bad");
         response.expect_error(400, "bad_input", &["Quorate-Write-Id", "32"]);
@@ -112,9 +112,9 @@ fn requests_over_size_or_sibling_limits_return_413() {
     // A key and a value of exactly the maximum size are accepted.
     let (key, value) = ("k".repeat(1024), vec![7; limit]);
     http.put(&item_path("t", &key), None, &value).expect(200);
-    assert!(cluster.http(1).get(&item_path("t", &key)).expect(200).body == value, "the largest value is the same");
+    assert!(cluster.http(1).get(&item_path("t", &key)).expect(200).body == value, "the maximum-size value changed");
     // The 65th sibling of an item is rejected.
-    let sibling_path = format!("{}?beside=true", item_path("t", "many"));
+    let sibling_path = format!("{}?sibling=true", item_path("t", "many"));
     for version in 0..64 {
         http.put(&sibling_path, None, version.to_string().as_bytes()).expect(200);
     }
@@ -139,13 +139,13 @@ fn malformed_forged_and_foreign_contexts_are_rejected() {
     let other = http.put(&item_path("t", "other"), None, b"other").expect(200).context();
     for (context, needles) in [
         ("not base64!".to_owned(), &["base64url"][..]),
-        ("AAAA".to_owned(), &["cut short"]),
+        ("AAAA".to_owned(), &["invalid length"]),
         (URL_SAFE_NO_PAD.encode(&token[..token.len() - 1]), &["exactly as it was received"]),
         (URL_SAFE_NO_PAD.encode([&token[..], &[0]].concat()), &["exactly as it was received"]),
         (changed(0, 0x7f), &["format", "read the item again"]),
         (changed(1, 0x7f), &["key", "read the item again"]),
-        (changed(token.len() - 1, 1), &["forged or damaged"]),
-        (changed(20, 1), &["forged or damaged"]),
+        (changed(token.len() - 1, 1), &["forged or corrupt"]),
+        (changed(20, 1), &["forged or corrupt"]),
         (other, &["another table, key or sort key"]),
     ] {
         for http in cluster.http_clients() {
@@ -158,18 +158,18 @@ fn malformed_forged_and_foreign_contexts_are_rejected() {
     // A context from another cluster, for example from a copied script.
     let elsewhere = TestCluster::start(ClusterOptions::SMALL);
     let context = elsewhere.http(0).put(&item_path("t", "key"), None, b"1").expect(200).context();
-    http.put(&item_path("t", "key"), Some(&context), b"bad").expect_error(400, "bad_input", &["forged or damaged"]);
+    http.put(&item_path("t", "key"), Some(&context), b"bad").expect_error(400, "bad_input", &["forged or corrupt"]);
     assert_unchanged(&cluster);
 }
 
 /// Sends `bytes` on a new TCP connection and reads the response until the server closes the connection.
 fn send_raw(http: &HttpClient, bytes: &str) -> String {
     use std::io::{Read as _, Write as _};
-    let mut stream = std::net::TcpStream::connect(http.address).expect("a running node");
-    stream.set_read_timeout(Some(crate::DEADLINE)).expect("a deadline");
-    stream.write_all(bytes.as_bytes()).expect("a request");
+    let mut stream = std::net::TcpStream::connect(http.address).expect("failed to connect to the node");
+    stream.set_read_timeout(Some(crate::DEADLINE)).expect("failed to set the read timeout");
+    stream.write_all(bytes.as_bytes()).expect("failed to send the request");
     let mut response = String::new();
-    stream.read_to_string(&mut response).expect("an answer in text");
+    stream.read_to_string(&mut response).expect("failed to read the response as UTF-8");
     response
 }
 

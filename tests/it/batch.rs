@@ -17,7 +17,10 @@ fn each_batch_operation_has_its_own_quorum_and_result() {
     let all: Vec<Value> = (0..100).map(|n| put(n, 3)).collect();
     let results = batch(&cluster.http(0), &all.into()).expect(200).json();
     let stored = |results: &Value| results["stored"]["primaries"].as_u64();
-    assert!(results.as_array().expect("a list").iter().all(|results| stored(results) == Some(3)), "{results}");
+    assert!(
+        results.as_array().expect("the response is an array").iter().all(|results| stored(results) == Some(3)),
+        "{results}"
+    );
 
     cluster.nodes[2].kill();
     let mut strict = put(7, 3);

@@ -22,8 +22,10 @@ struct BenchDir(tempfile::TempDir);
 
 impl BenchDir {
     fn new() -> Self {
-        let dir = Self(tempfile::Builder::new().prefix("quorate-it-").tempdir().expect("a temporary directory"));
-        fs::create_dir(dir.path().join("clusters")).expect("a directory of our own");
+        let dir = Self(
+            tempfile::Builder::new().prefix("quorate-it-").tempdir().expect("failed to create a temporary directory"),
+        );
+        fs::create_dir(dir.path().join("clusters")).expect("failed to create the clusters directory");
         dir
     }
 
@@ -37,20 +39,20 @@ impl BenchDir {
     }
 
     fn report(&self, name: &str) -> Report {
-        Report::read(&self.path().join(name)).expect("a report")
+        Report::read(&self.path().join(name)).expect("failed to read the report")
     }
 
     fn text(&self, name: &str) -> String {
-        fs::read_to_string(self.path().join(name)).expect("a file that was asked for")
+        fs::read_to_string(self.path().join(name)).expect("failed to read the output file")
     }
 
     /// Asserts that the `clusters` directory is empty and that no process has it in its command line.
     fn assert_clean(&self) {
         let clusters = self.path().join("clusters");
-        let left: Vec<_> = fs::read_dir(&clusters).expect("our own directory").flatten().collect();
+        let left: Vec<_> = fs::read_dir(&clusters).expect("failed to list the directory").flatten().collect();
         assert!(left.is_empty(), "left behind: {left:?}");
         let needles = path_string(&clusters);
-        let processes = fs::read_dir("/proc").expect("the system's own").flatten();
+        let processes = fs::read_dir("/proc").expect("failed to list /proc").flatten();
         for process in processes.filter(|process| process.file_name() != std::process::id().to_string().as_str()) {
             let line = fs::read(process.path().join("cmdline")).unwrap_or_default();
             let line = String::from_utf8_lossy(&line).into_owned();
@@ -64,19 +66,20 @@ fn is_html_report(page: &str) -> bool {
 }
 
 fn only_run(report: &Report) -> &RunReport {
-    let [run] = &report.runs[..] else { panic!("one run was asked for: {report:?}") };
+    let [run] = &report.runs[..] else { panic!("expected exactly one run: {report:?}") };
     run
 }
 
 #[test]
 fn baseline_components_are_positive_and_add_up() {
     let dir = BenchDir::new();
-    let baseline_args = ["floor", "--value-size", "100", "--in-flight", "12,1", "--time", "50ms", "--dir", "clusters"];
+    let baseline_args =
+        ["baseline", "--value-size", "100", "--in-flight", "12,1", "--time", "50ms", "--dir", "clusters"];
     let output = dir.bench(baseline_args.into_iter().chain(["--json"])).expect_code(0);
-    let steps = output.json()["steps"].as_array().cloned().expect("steps");
+    let steps = output.json()["steps"].as_array().cloned().expect("steps is an array");
     assert_eq!(steps.len(), 4, "{output}");
     for step in &steps {
-        let number = |name: &str| step[name].as_f64().expect("a number");
+        let number = |name: &str| step[name].as_f64().expect("the field is a number");
         let (echo, storage, sum) = (number("echo_us"), number("storage_us"), number("operation_us"));
         assert!(echo > 0.0 && storage > 0.0 && number("echo_rate") > 0.0, "{step}");
         let times = if step["operation"] == "put" { 3.0 } else { 2.0 };
@@ -85,7 +88,7 @@ fn baseline_components_are_positive_and_add_up() {
     let text = dir.bench(baseline_args).expect_code(0).text();
     println!("{text}");
     assert!(text.contains("put = 3 round trips + 3 read-modify-writes"), "{text}");
-    dir.bench(["floor", "--in-flight", "0"]).expect_code(2).expect_stderr(&["in flight: from 1 to 4096"]);
+    dir.bench(["baseline", "--in-flight", "0"]).expect_code(2).expect_stderr(&["in flight must be from 1 to 4096"]);
     dir.assert_clean();
 }
 
@@ -99,8 +102,8 @@ fn local_run_starts_its_cluster_and_removes_it() {
     let report = dir.report("run.json");
     assert_eq!(report.runs.len(), 2, "{output}");
     assert_eq!(report.cluster.durability, ["interval"]);
-    assert!(report.baseline.is_some_and(|baseline| baseline.steps.len() == 2), "a put's and a get's");
-    assert!(output.text().contains("times that was used"), "{output}");
+    assert!(report.baseline.is_some_and(|baseline| baseline.steps.len() == 2), "expected a put step and a get step");
+    assert!(output.text().contains("times as much"), "{output}");
     let measured: Vec<&str> = report.runs[1].processes.iter().map(|process| &*process.name).collect();
     assert_eq!(measured, ["n1", "n2", "n3", "client"]);
     assert!(is_html_report(&dir.text("run.html")));
@@ -110,10 +113,10 @@ fn local_run_starts_its_cluster_and_removes_it() {
     assert_eq!(dir.text("again.html"), dir.text("run.html"));
     for (line, needles) in [
         ("run --durability sync", ["--durability", "--local"]),
-        ("search --rate 5", ["--rate", "--begin"]),
+        ("search --rate 5", ["--rate", "--start-rate"]),
         ("timeline --kill n9@1s", ["n9", "n1, n2, n3"]),
         ("timeline --kill n1@90s", ["n1", "--duration"]),
-        ("run --local --server /nonexistent/quorate --dir clusters", ["/nonexistent/quorate", "cannot be started"]),
+        ("run --local --server /nonexistent/quorate --dir clusters", ["/nonexistent/quorate", "cannot start"]),
     ] {
         let code = if line.contains("--server") { 1 } else { 2 };
         dir.bench(line.split(' ')).expect_code(code).expect_stderr(&needles);
@@ -129,10 +132,10 @@ fn interrupted_run_leaves_nothing_behind() {
         let line = ["bench", "run", "--local", "--dir", "clusters", "--duration", "100s"].into_iter().chain(SMALL);
         let mut process = Process::new(line, dir.path(), &log);
         process.start();
-        process.wait_for_log("the measured time begins");
+        process.wait_for_log("measurement started");
         process.signal(signal);
         assert_eq!(process.wait().code(), Some(1), "{}", process.log());
-        process.wait_for_log("what was started is removed");
+        process.wait_for_log("temporary processes and files are removed");
         dir.assert_clean();
     }
 }
@@ -147,17 +150,17 @@ fn timeline_shows_faults_and_recovery() {
     println!("{}", output.text());
     let report = dir.report("timeline.json");
     let run = only_run(&report);
-    let done: Vec<&str> = run.events.iter().map(|event| &*event.what).collect();
+    let done: Vec<&str> = run.events.iter().map(|event| &*event.description).collect();
     assert_eq!(done, ["kill n2", "restart n2", "stop n3", "cont n3"], "{output}");
     for (event, planned) in run.events.iter().zip([3.0, 6.0, 9.0, 10.0]) {
-        assert!(event.at >= planned, "not before its time: {event:?}");
+        assert!(event.at >= planned, "the fault was injected too early: {event:?}");
     }
     assert_eq!(run.timeline.len(), 16);
     // A restarted node has one entry, which covers both of its processes.
     let measured: Vec<&str> = run.processes.iter().map(|process| &*process.name).collect();
     assert_eq!(measured, ["n1", "n2", "n3", "client"]);
     // All three nodes are back in the last second, so no request fails.
-    let last = run.timeline.last().expect("sixteen");
+    let last = run.timeline.last().expect("the timeline is not empty");
     assert!(last.operations > 0 && last.errors == 0, "{output}");
     let page = dir.text("timeline.html");
     assert!(is_html_report(&page) && page.contains("kill n2 at ") && page.contains("Second by second"));
@@ -169,13 +172,13 @@ fn timeline_shows_faults_and_recovery() {
 fn search_reports_a_rate_and_its_steps() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let out = path_string(&cluster.path("search.json"));
-    let search_args = ["bench", "search", "--p99", "2s", "--begin", "200", "--precision", "1", "--duration", "1s"];
+    let search_args = ["bench", "search", "--p99", "2s", "--start-rate", "200", "--precision", "1", "--duration", "1s"];
     let output = cluster.quorate().args(search_args).args(SMALL).args(["--out", &out]).run_with_timeout(DEADLINE);
     println!("{}\n{}", output.stderr, output.text());
-    let report = Report::read(Path::new(&out)).expect("a report");
-    assert!(report.runs.len() >= 2, "one that is served and one that is not, or twice one that is not: {output}");
+    let report = Report::read(Path::new(&out)).expect("failed to read the report");
+    assert!(report.runs.len() >= 2, "expected a passing and a failing run, or two failing runs: {output}");
     let found = report.runs.iter().filter(|run| run.schedule.is_some()).count();
-    assert_eq!(found, report.runs.len(), "open loops only");
+    assert_eq!(found, report.runs.len(), "all runs must be open-loop");
     // On a machine that is too busy for the load generator, the search reports that it found no rate.
     match output.code {
         Some(0) => assert!(output.text().contains("operations/s with a p99 of at most 2s"), "{output}"),
@@ -191,7 +194,7 @@ fn equivalent_runs_show_no_difference_in_twenty_comparisons() {
     let (all, before, after) = (path("all.json"), path("before.json"), path("after.json"));
     let runs = ["bench", "run", "--repeat", "24", "--duration", "1s", "--in-flight", "8", "--out", &all];
     cluster.quorate().args(runs).args(SMALL).run_with_timeout(DEADLINE).expect_code(0);
-    let report = Report::read(Path::new(&all)).expect("a report");
+    let report = Report::read(Path::new(&all)).expect("failed to read the report");
     // The sides take alternate runs so that both see the same background load. That load is removed from the reports,
     // because otherwise every verdict on a busy machine would be inconclusive.
     let side = |first: usize| {
@@ -200,18 +203,18 @@ fn equivalent_runs_show_no_difference_in_twenty_comparisons() {
     };
     let mut verdicts = 0;
     for attempt in 0..20 {
-        side(attempt).write(Path::new(&before)).expect("a file of our own");
-        side(attempt + 1).write(Path::new(&after)).expect("a file of our own");
+        side(attempt).write(Path::new(&before)).expect("failed to write the file");
+        side(attempt + 1).write(Path::new(&after)).expect("failed to write the file");
         let output = CliCommand::new().args(["bench", "compare", &before, &after]).run().expect_code(0);
         let text = output.text();
-        assert!(text.contains("\n0 better, 0 worse, "), "try {attempt}: {output}");
+        assert!(text.contains("\n0 better, 0 worse, "), "attempt {attempt}: {output}");
         verdicts += text.matches("no difference").count();
         if attempt == 0 {
             println!("{text}");
         }
     }
-    println!("20 tries, {verdicts} verdicts, no difference in any");
-    assert!(verdicts >= 20 * 5, "rate, latencies, CPU and errors are judged: {verdicts}");
+    println!("20 comparisons, {verdicts} verdicts, no difference in any");
+    assert!(verdicts >= 20 * 5, "too few verdicts for rate, latencies, CPU and errors: {verdicts}");
 }
 
 #[test]
@@ -219,7 +222,7 @@ fn quick_suite_writes_a_report_and_a_page() {
     let dir = BenchDir::new();
     let output = dir.bench(["suite", "--quick", "--out-dir", "new/bench", "--dir", "clusters"]).expect_code(0);
     println!("{}", output.text());
-    let json: Json = serde_json::from_str(&dir.text("new/bench/report.json")).expect("JSON");
+    let json: Json = serde_json::from_str(&dir.text("new/bench/report.json")).expect("invalid JSON");
     assert_eq!(json["format"], 1);
     let report = dir.report("new/bench/report.json");
     assert_eq!(report.runs.len(), 11);
@@ -228,8 +231,8 @@ fn quick_suite_writes_a_report_and_a_page() {
         assert!(run.operations[ALL_OPERATIONS].count > 0 && run.invalid.is_empty(), "{run:?}");
         assert!(output.text().contains(&run.name), "no {:?} in {output}", run.name);
     }
-    let baseline = report.baseline.expect("it stands beside the runs");
-    assert_eq!(baseline.steps.len(), 8, "put and get, two sizes, two depths");
+    let baseline = report.baseline.expect("the suite measures a baseline");
+    assert_eq!(baseline.steps.len(), 8, "expected put and get at two sizes and two concurrency levels");
     assert!(is_html_report(&dir.text("new/bench/report.html")));
     dir.assert_clean();
     // A report does not differ from itself.
@@ -241,21 +244,21 @@ fn quick_suite_writes_a_report_and_a_page() {
 #[test]
 fn invalid_report_error_names_the_file_and_a_remedy() {
     let dir = BenchDir::new();
-    let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).expect("a file of our own");
+    let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).expect("failed to write the file");
     write("newer.json", "{\"format\": 99, \"runs\": {}}");
-    write("cut.json", "{\"format\": 1, \"made_at\": \"2026-1");
+    write("cut.json", "{\"format\": 1, \"created_at\": \"2026-1");
     write("other.json", "[1, 2, 3]");
     for (file, needles) in [
-        ("newer.json", ["newer.json has format 99", "use that one"]),
-        ("cut.json", ["cut.json is no report", "--out"]),
-        ("other.json", ["other.json is no report", "--out"]),
+        ("newer.json", ["newer.json has report format 99", "upgrade quorate"]),
+        ("cut.json", ["cut.json is not a `quorate bench` report", "--out"]),
+        ("other.json", ["other.json is not a `quorate bench` report", "--out"]),
         ("missing.json", ["missing.json", "No such file"]),
     ] {
         dir.bench(["compare", file, file]).expect_code(1).expect_stderr(&needles);
         dir.bench(["page", file]).expect_code(1).expect_stderr(&needles);
     }
-    let left: Vec<_> = fs::read_dir(dir.path()).expect("our own directory").flatten().collect();
-    assert_eq!(left.len(), 4, "no page was written: {left:?}");
+    let left: Vec<_> = fs::read_dir(dir.path()).expect("failed to list the directory").flatten().collect();
+    assert_eq!(left.len(), 4, "no page must be written: {left:?}");
 }
 
 #[test]
@@ -265,20 +268,20 @@ fn unexpected_node_exit_fails_the_run_and_is_reported() {
     let line = ["bench", "run", "--local", "--dir", "clusters", "--duration", "4s"].into_iter().chain(SMALL);
     let mut process = Process::new(line, dir.path(), &log);
     process.start();
-    process.wait_for_log("the measured time begins");
+    process.wait_for_log("measurement started");
     let needles = path_string(&dir.path().join("clusters"));
-    let pid = wait_for("a server runs", || {
+    let pid = wait_for("n3 is running", || {
         let pids = fs::read_dir("/proc").map_err(|error| error.to_string())?.flatten();
         let server = pids.into_iter().find(|process| {
             let line = fs::read(process.path().join("cmdline")).unwrap_or_default();
             let line = String::from_utf8_lossy(&line).into_owned();
             line.contains("\0server\0") && line.contains(&needles) && line.contains("n3.toml")
         });
-        server.map(|server| server.file_name().to_string_lossy().into_owned()).ok_or_else(|| "none yet".to_owned())
+        server.map(|server| server.file_name().to_string_lossy().into_owned()).ok_or_else(|| "not found".to_owned())
     });
     let killed = std::process::Command::new("sh").args(["-c", &format!("kill -9 {pid}")]).status();
     assert!(killed.is_ok_and(|status| status.success()));
     assert_eq!(process.wait().code(), Some(1), "{}", process.log());
-    process.wait_for_log("n3 has ended by itself (signal 9)");
+    process.wait_for_log("n3 exited unexpectedly (signal 9)");
     dir.assert_clean();
 }

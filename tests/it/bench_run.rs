@@ -17,7 +17,7 @@ use crate::wait_for;
 /// The time for which [`stall`] pauses all nodes.
 const STALL: Duration = Duration::from_secs(1);
 /// The log line that marks the start of a run's measurement phase.
-const MEASUREMENT_START_LOG: &str = "the measured time begins";
+const MEASUREMENT_START_LOG: &str = "measurement started";
 
 /// A background `quorate bench run` process and the path of its report.
 struct Bench {
@@ -41,13 +41,13 @@ impl Bench {
     /// Waits for the process to exit. Returns the exit code and the only run in the report.
     fn wait(&mut self) -> (Option<i32>, RunReport) {
         let code = self.process.wait().code();
-        (code, parse_run(&fs::read(&self.report).expect("the report was asked for")))
+        (code, parse_run(&fs::read(&self.report).expect("failed to read the report")))
     }
 }
 
 fn parse_run(json: &[u8]) -> RunReport {
-    let report: Report = serde_json::from_slice(json).expect("a report");
-    let [run] = &report.runs[..] else { panic!("one run was asked for: {report:?}") };
+    let report: Report = serde_json::from_slice(json).expect("invalid report");
+    let [run] = &report.runs[..] else { panic!("expected exactly one run: {report:?}") };
     run.clone()
 }
 
@@ -70,8 +70,8 @@ fn stall_raises_open_loop_p99_but_not_closed_loop_median() {
     let mut bench = Bench::start(&cluster, "open", &[&common[..], &["--rate", "200"]].concat());
     stall(&mut cluster);
     let (_, open) = bench.wait();
-    let all = open.all().expect("a sum");
-    assert!(all.count + open.schedule.expect("an open loop").unsent >= 800, "200/s for four seconds: {all:?}");
+    let all = open.all().expect("the run has totals");
+    assert!(all.count + open.schedule.expect("the run is open-loop").unsent >= 800, "expected 200/s for 4 s: {all:?}");
     // A quarter of the requests were scheduled during the stall, and the first of them waited for all of it.
     let (p90, p99) = (quantile(&all.latency, 0.9), quantile(&all.latency, 0.99));
     assert!(p99 > STALL / 2 && p90 > STALL / 4, "p90 {p90:?}, p99 {p99:?}");
@@ -80,26 +80,27 @@ fn stall_raises_open_loop_p99_but_not_closed_loop_median() {
     let mut bench = Bench::start(&cluster, "closed", &[&common[..], &["--keep", "--in-flight", "4"]].concat());
     stall(&mut cluster);
     let (_, closed) = bench.wait();
-    let all = closed.all().expect("a sum");
+    let all = closed.all().expect("the run has totals");
     let (p50, max) = (quantile(&all.latency, 0.5), quantile(&all.latency, 1.0));
     assert!(p50 < STALL / 4, "p50 {p50:?}");
-    assert!(max > STALL / 2, "the standstill is one request of each worker: {max:?}");
+    assert!(max > STALL / 2, "the stall must delay one request of each worker: {max:?}");
     // The per-second timeline shows the stall.
-    let slow = closed.timeline.iter().map(|second| second.operations).min().expect("a row for each second");
-    let fast = closed.timeline.iter().map(|second| second.operations).max().expect("a row for each second");
+    let slow = closed.timeline.iter().map(|second| second.operations).min().expect("the timeline is not empty");
+    let fast = closed.timeline.iter().map(|second| second.operations).max().expect("the timeline is not empty");
     assert_eq!(closed.timeline.len(), 4);
     assert!(slow < fast, "{:?}", closed.timeline);
 }
 
 /// Returns the address that the benchmark uses for key number `key`.
 fn address(key: u64) -> Address {
-    Address::new(Bytes::from_static(b"bench"), format!("key-{key:012}").into(), Bytes::new()).expect("a short key")
+    Address::new(Bytes::from_static(b"bench"), format!("key-{key:012}").into(), Bytes::new())
+        .expect("the address is valid")
 }
 
 /// Replaces all versions of benchmark key `key` with `bytes`.
 async fn overwrite(client: &Client, key: u64, bytes: Bytes) {
-    let read = client.get(address(key)).send().await.expect("a healthy cluster");
-    client.put(address(key), bytes).context(&read.context).send().await.expect("a healthy cluster");
+    let read = client.get(address(key)).send().await.expect("the request failed");
+    client.put(address(key), bytes).context(&read.context).send().await.expect("the request failed");
 }
 
 #[test]
@@ -111,27 +112,26 @@ fn verify_detects_planted_wrong_and_stale_values() {
     let runtime = runtime();
     let client = cluster.client(&runtime);
     let value = || {
-        let read = runtime.block_on(client.get(address(7)).send()).expect("a healthy cluster");
-        read.values.first().map(|value| value.bytes.clone()).ok_or_else(|| "it was loaded".to_owned())
+        let read = runtime.block_on(client.get(address(7)).send()).expect("the request failed");
+        read.values.first().map(|value| value.bytes.clone()).ok_or_else(|| "the key has no value".to_owned())
     };
     let old = value().expect("every key was loaded");
-    wait_for(
-        "the key is written anew",
-        || if value()? == old { Err("it is the old value".to_owned()) } else { Ok(()) },
-    );
+    wait_for("the benchmark overwrites the key", || {
+        if value()? == old { Err("the value is unchanged".to_owned()) } else { Ok(()) }
+    });
     // The benchmark overwrites these keys too, so keep planting the values until it exits.
     while bench.process.is_running() {
         runtime.block_on(async {
             overwrite(&client, 7, old.clone()).await;
-            overwrite(&client, 8, Bytes::from_static(b"nobody in this run has written that")).await;
+            overwrite(&client, 8, Bytes::from_static(b"this value was not written by a run")).await;
         });
     }
     let (code, run) = bench.wait();
-    let found = run.verification.expect("it was asked for");
+    let found = run.verification.expect("the run used --verify");
     assert_eq!(code, Some(1), "{found:?}");
     assert!(found.stale > 0 && found.wrong > 0, "{found:?}");
     let reasons = run.invalid.join("\n");
-    assert!(reasons.contains("values are not what was acknowledged"), "{reasons}");
+    assert!(reasons.contains("reads did not match the acknowledged writes"), "{reasons}");
 }
 
 #[test]
@@ -156,11 +156,11 @@ fn healthy_cluster_passes_verification_and_resource_usage_is_reported() {
     let command = || cluster.quorate().args(["bench", "run"]).args(mix).args(rest);
     let output = command().args(["--out", &out]).run().expect_code(0);
     println!("{}", output.text());
-    let run = parse_run(&fs::read(&out).expect("the report was asked for"));
-    let found = run.verification.expect("it was asked for");
+    let run = parse_run(&fs::read(&out).expect("failed to read the report"));
+    let found = run.verification.expect("the run used --verify");
     assert!(found.is_clean() && found.checked > 300, "{found:?}");
     assert!(run.invalid.is_empty(), "{:?}", run.invalid);
-    let all = run.all().expect("a sum");
+    let all = run.all().expect("the run has totals");
     assert!(all.errors.is_empty(), "{all:?}");
     for kind in ["get", "range", "put", "delete", "rmw", "insert"] {
         assert!(run.operations[kind].count > 0, "{kind}");
@@ -182,8 +182,8 @@ fn healthy_cluster_passes_verification_and_resource_usage_is_reported() {
     let plain = ["bench", "run", "--workload", "e", "--keys", "300", "--duration", "1s", "--warmup", "0s", "--json"];
     let ranges = parse_run(&cluster.quorate().args(plain).run().expect_code(0).stdout);
     assert!(ranges.operations["range"].count > 0 && ranges.operations["insert"].count > 0, "{ranges:?}");
-    assert!(ranges.versions.max == 1, "loaded over what was there: {:?}", ranges.versions);
-    command().arg("--keep").run().expect_code(1).expect_stderr(&["no run with --verify wrote", "without --keep"]);
+    assert!(ranges.versions.max == 1, "loading must replace the existing values: {:?}", ranges.versions);
+    command().arg("--keep").run().expect_code(1).expect_stderr(&["not written with --verify", "omit --keep"]);
 }
 
 #[test]
@@ -193,12 +193,12 @@ fn several_processes_share_a_run_and_their_counts_add_up() {
     let mix = ["--mix", "get=5,put=5,insert=1", "--distribution", "latest", "--duration", "2s", "--warmup", "1s"];
     let output = cluster.quorate().args(arguments).args(mix).run().expect_code(0);
     let run = parse_run(&output.stdout);
-    let found = run.verification.expect("it was asked for");
+    let found = run.verification.expect("the run used --verify");
     assert!(found.is_clean() && found.checked > 301, "{found:?}");
     let names: Vec<&str> = run.processes.iter().map(|process| &*process.name).collect();
     assert_eq!(names, ["n1", "n2", "n3", "client 0", "client 1"]);
     assert!(run.processes.iter().all(|process| process.cpu_us > 0), "{:?}", run.processes);
-    let all = run.all().expect("a sum");
+    let all = run.all().expect("the run has totals");
     let counted: u64 = run.timeline.iter().map(|second| second.operations).sum();
     assert_eq!((counted, all.latency.count()), (all.count, all.count));
     assert!(all.errors.is_empty(), "{all:?}");
@@ -212,7 +212,7 @@ fn open_loop_keeps_its_rate_and_several_processes_share_it() {
         ["bench", "run", "--keys", "500", "--value-size", "10", "--duration", "3s", "--warmup", "0s", "--json"];
     for more in [&["--rate", "300"][..], &["--rate", "300", "--poisson", "--processes", "3", "--keep"]] {
         let run = parse_run(&cluster.quorate().args(common).args(more).run().expect_code(0).stdout);
-        let (all, schedule) = (run.all().expect("a sum"), run.schedule.expect("an open loop"));
+        let (all, schedule) = (run.all().expect("the run has totals"), run.schedule.expect("the run is open-loop"));
         assert!((schedule.offered - 300.0).abs() < 1e-6, "{schedule:?}");
         let intended = all.count + schedule.unsent;
         // A constant rate is exact to one request per process. A Poisson count with mean 900 has a standard deviation
@@ -225,17 +225,17 @@ fn open_loop_keeps_its_rate_and_several_processes_share_it() {
 
 #[test]
 fn versus_redis_measures_both_systems_in_every_round() {
-    let nowhere = tempfile::tempdir().expect("a temporary directory");
+    let empty_dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let versus = |line: &str| {
-        let command = CliCommand::new().current_dir(nowhere.path()).args(["bench", "versus", "redis"]);
+        let command = CliCommand::new().current_dir(empty_dir.path()).args(["bench", "versus", "redis"]);
         command.args(line.split(' ')).run()
     };
     let output =
         versus("--durability sync --value-size 300 --keys 2000 --rounds 2 --duration 1s --json").expect_code(0);
-    let found: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let found: serde_json::Value = serde_json::from_slice(&output.stdout).expect("invalid JSON");
     assert_eq!((&found[0]["durability"], &found[0]["value_bytes"]), (&"sync".into(), &300.into()));
-    for line in ["redis_put", "put", "put_unread", "redis_get", "get"] {
-        let slices = found[0]["slices"][line].as_array().expect("each line has its slices");
+    for line in ["redis_put", "put", "put_without_context", "redis_get", "get"] {
+        let slices = found[0]["slices"][line].as_array().expect("each operation has an array of slices");
         assert_eq!(slices.len(), 2, "{line}");
         for slice in slices {
             assert!(["cpu_us", "rate", "p50_us"].iter().all(|of| slice[of].as_f64() > Some(0.0)), "{line}: {slice}");
@@ -251,22 +251,26 @@ fn versus_redis_measures_both_systems_in_every_round() {
 
 #[test]
 fn two_builds_are_compared_in_alternating_rounds() {
-    let nowhere = tempfile::tempdir().expect("a temporary directory");
-    let report = nowhere.path().join("report.json");
-    std::fs::write(&report, "{}").expect("a file");
-    let (program, report) = (env!("CARGO_BIN_EXE_quorate"), report.to_str().expect("a name"));
+    let empty_dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let report = empty_dir.path().join("report.json");
+    std::fs::write(&report, "{}").expect("failed to write the report");
+    let (program, report) = (env!("CARGO_BIN_EXE_quorate"), report.to_str().expect("the path is UTF-8"));
     let compare = |arguments: &[&str]| {
-        CliCommand::new().current_dir(nowhere.path()).args(["bench", "compare"]).args(arguments.iter().copied()).run()
+        CliCommand::new().current_dir(empty_dir.path()).args(["bench", "compare"]).args(arguments.iter().copied()).run()
     };
     // Two rounds are too few for a significant difference, so identical executables are never reported as worse.
     let output = compare(&[program, program, "--rounds", "2", "--value-size", "100", "--keys", "2000"]).expect_code(0);
-    let stdout = String::from_utf8(output.stdout).expect("text");
+    let stdout = String::from_utf8(output.stdout).expect("the output is UTF-8");
     for needles in ["put 100 B, 64 in flight (2 runs and 2 runs)", "get 100 B", "server CPU/op, us", "0 worse"] {
         assert!(stdout.contains(needles), "no {needles:?} in\n{stdout}");
     }
-    compare(&[program, report]).expect_code(2).expect_stderr(&["is a program and", "two reports"]);
-    compare(&[report, report, "--rounds", "2"]).expect_code(2).expect_stderr(&["--rounds: it is for programs"]);
-    compare(&[report, report, "--in-flight", "1"]).expect_code(2).expect_stderr(&["--in-flight: it is for programs"]);
+    compare(&[program, report]).expect_code(2).expect_stderr(&["is an executable but", "two reports"]);
+    compare(&[report, report, "--rounds", "2"])
+        .expect_code(2)
+        .expect_stderr(&["--rounds: this flag applies only to executables"]);
+    compare(&[report, report, "--in-flight", "1"])
+        .expect_code(2)
+        .expect_stderr(&["--in-flight: this flag applies only to executables"]);
     compare(&[program, program, "--value-size", "9000000"])
         .expect_code(2)
         .expect_stderr(&["--value-size: ", "8388608"]);
@@ -274,14 +278,14 @@ fn two_builds_are_compared_in_alternating_rounds() {
 
 #[test]
 fn invalid_arguments_are_rejected_before_connecting() {
-    let nowhere = tempfile::tempdir().expect("a temporary directory");
+    let empty_dir = tempfile::tempdir().expect("failed to create a temporary directory");
     for (line, needles) in [
-        ("--keys 10 --in-flight 10", ["--keys: 10 keys are too few", "--blind"]),
+        ("--keys 10 --in-flight 10", ["--keys: too few keys (10)", "--blind"]),
         ("--keys 0", ["--keys: ", "at least 1"]),
         ("--items-per-key 0", ["--items-per-key: ", "1 to 1000"]),
         ("--value-size 9000000", ["--value-size: ", "8388608"]),
         ("--value-size 16 --verify", ["--value-size: ", "at least 32"]),
-        ("--verify --blind", ["--verify: ", "leave out --blind"]),
+        ("--verify --blind", ["--verify: ", "omit --blind"]),
         ("--duration 1500ms", ["--duration: ", "whole seconds"]),
         ("--rate=-5", ["--rate: ", "0.001"]),
         ("--rate 0", ["--rate: ", "0.001"]),
@@ -290,17 +294,17 @@ fn invalid_arguments_are_rejected_before_connecting() {
         ("--in-flight 0", ["--in-flight: ", "16384"]),
         ("--mix get=0", ["--mix: ", "get=95,put=5"]),
     ] {
-        let command = CliCommand::new().current_dir(nowhere.path()).args(["bench", "run"]).args(line.split(' '));
+        let command = CliCommand::new().current_dir(empty_dir.path()).args(["bench", "run"]).args(line.split(' '));
         command.run().expect_code(2).expect_stderr(&needles);
     }
     let unwritable = ["bench", "run", "--out", "no/such/directory/r.json"];
     CliCommand::new()
-        .current_dir(nowhere.path())
+        .current_dir(empty_dir.path())
         .args(unwritable)
         .run()
         .expect_code(1)
         .expect_stderr(&["no/such/directory"]);
     // A worker process that receives no assignment from a parent exits.
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    cluster.quorate().args(["bench", "assist"]).run().expect_code(1).expect_stderr(&["the assignment"]);
+    cluster.quorate().args(["bench", "worker"]).run().expect_code(1).expect_stderr(&["the assignment"]);
 }

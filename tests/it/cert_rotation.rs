@@ -38,14 +38,15 @@ impl Writer {
         let (shared, count) = (stop.clone(), written.clone());
         let thread = thread::spawn(move || {
             let runtime = runtime();
-            let client = runtime.block_on(Client::connect(options)).expect("a client of a running cluster");
+            let client = runtime.block_on(Client::connect(options)).expect("failed to connect to the cluster");
             let (mut failures, mut started) = (Vec::new(), 0_u64);
             while !shared.load(Ordering::Relaxed) {
                 let number = count.load(Ordering::Relaxed);
                 started += 1;
                 // Use a new key for each write to stay clear of the limit of 64 siblings.
                 let key = format!("key {number} of {started}");
-                let address = Address::new("renewed".into(), key.into_bytes().into(), "".into()).expect("small");
+                let address =
+                    Address::new("renewed".into(), key.into_bytes().into(), "".into()).expect("the address is valid");
                 match runtime.block_on(client.put(address, number.to_string()).send()) {
                     Ok(_) => drop(count.fetch_add(1, Ordering::Relaxed)),
                     Err(error) => failures.push(error.to_string()),
@@ -65,7 +66,7 @@ impl Writer {
     /// Waits for more than 20 further writes to succeed, so that writes have run after the test's previous step.
     fn wait_for_progress(&self) {
         let before = self.written();
-        wait_for("more writes", || {
+        wait_for("more writes succeed", || {
             let written = self.written();
             if written > before + 20 { Ok(()) } else { Err(format!("{written} writes, {before} before")) }
         });
@@ -73,7 +74,7 @@ impl Writer {
 
     fn assert_no_failures(self) {
         self.stop.store(true, Ordering::Relaxed);
-        let failures = self.thread.join().expect("a writer that did not panic");
+        let failures = self.thread.join().expect("the writer thread panicked");
         assert!(failures.is_empty(), "{} failed: {:?}", failures.len(), failures.first());
     }
 }
@@ -94,15 +95,15 @@ fn short_lived_certificates_are_renewed_under_load() {
         cert(&cluster, &format!("renew {name} --lifetime 60s"));
     }
     cert(&cluster, "client forgotten --lifetime 60s");
-    let made = Instant::now();
+    let issued_at = Instant::now();
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
     let runtime = runtime();
     let forgotten = ClientOptions::new(cluster.addresses(), cluster.credentials("forgotten"));
-    let forgotten = runtime.block_on(Client::connect(forgotten)).expect("a certificate that still holds");
-    let address = Address::new("renewed".into(), "x".into(), "".into()).expect("small");
-    runtime.block_on(forgotten.put(address.clone(), "1").send()).expect("a certificate that still holds");
+    let forgotten = runtime.block_on(Client::connect(forgotten)).expect("the certificate is still valid");
+    let address = Address::new("renewed".into(), "x".into(), "".into()).expect("the address is valid");
+    runtime.block_on(forgotten.put(address.clone(), "1").send()).expect("the certificate is still valid");
 
     let writer = Writer::start(&cluster);
     writer.wait_for_progress();
@@ -110,14 +111,14 @@ fn short_lived_certificates_are_renewed_under_load() {
         cert(&cluster, &format!("renew {name} --lifetime 1h"));
     }
     // The nodes detect the new files without a signal.
-    wait_for_log_on_all(&mut cluster, "renewed the certificate");
+    wait_for_log_on_all(&mut cluster, "reloaded the certificate");
     // Wait until the original certificates have expired. A session that still used one would close and fail a write.
-    let left = (SHORT_LIFETIME + Duration::from_secs(5)).saturating_sub(made.elapsed());
+    let left = (SHORT_LIFETIME + Duration::from_secs(5)).saturating_sub(issued_at.elapsed());
     thread::sleep(left);
     writer.wait_for_progress();
     writer.assert_no_failures();
     let error =
-        runtime.block_on(forgotten.put(address, "2").send()).expect_err("its certificate has ended").to_string();
+        runtime.block_on(forgotten.put(address, "2").send()).expect_err("the certificate has expired").to_string();
     assert!(error.contains("expired"), "{error}");
     cluster.assert_running(&[0, 1, 2]);
 }
@@ -127,18 +128,18 @@ fn invalid_certificate_files_are_logged_and_ignored() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let writer = Writer::start(&cluster);
     let path = cluster.path("certs/n1.crt");
-    let good = fs::read(&path).expect("a certificate that was made");
-    fs::write(&path, "rubbish").expect("a file of our own");
+    let good = fs::read(&path).expect("failed to read the certificate");
+    fs::write(&path, "rubbish").expect("failed to write the file");
     cluster.nodes[0].signal(Signal::HUP);
-    cluster.nodes[0].wait_for_log("the new certificate files cannot be used");
-    let other = fs::read(cluster.path("certs/n2.crt")).expect("a certificate that was made");
-    fs::write(&path, other).expect("a file of our own");
+    cluster.nodes[0].wait_for_log("failed to reload the certificate files");
+    let other = fs::read(cluster.path("certs/n2.crt")).expect("failed to read the certificate");
+    fs::write(&path, other).expect("failed to write the file");
     cluster.nodes[0].signal(Signal::HUP);
-    cluster.nodes[0].wait_for_log("does not belong to the certificate");
+    cluster.nodes[0].wait_for_log("does not match the certificate");
     writer.wait_for_progress();
-    fs::write(&path, good).expect("a file of our own");
+    fs::write(&path, good).expect("failed to write the file");
     cluster.nodes[0].signal(Signal::HUP);
-    cluster.nodes[0].wait_for_log("the certificate files are what is in use already");
+    cluster.nodes[0].wait_for_log("the certificate files are unchanged");
     writer.assert_no_failures();
 }
 
@@ -150,11 +151,11 @@ fn cluster_with_crl(list: &str) -> TestCluster {
     cert(&cluster, "client gone");
     cert(&cluster, &format!("revoke {}", path_string(&cluster.path("certs/gone.crt"))));
     if list != "ca.crl" {
-        fs::copy(cluster.path("certs/ca.crl"), cluster.path("certs").join(list)).expect("a file of our own");
+        fs::copy(cluster.path("certs/ca.crl"), cluster.path("certs").join(list)).expect("failed to write the file");
     }
     for (node, name) in NAMES.iter().enumerate() {
         let config = cluster.config(node).replace("[http]\n", &format!("crl = \"certs/{list}\"\n[http]\n"));
-        fs::write(cluster.path(&format!("{name}.toml")), config).expect("a configuration");
+        fs::write(cluster.path(&format!("{name}.toml")), config).expect("failed to write the configuration");
         cluster.start_node(node);
     }
     cluster.create().expect_code(0);
@@ -167,7 +168,7 @@ fn cluster_with_crl(list: &str) -> TestCluster {
 fn client_to_revoke(cluster: &TestCluster, runtime: &tokio::runtime::Runtime) -> Client {
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials("stolen"));
     let revoked_client = runtime.block_on(Client::connect(options)).expect("not revoked yet");
-    let address = Address::new("renewed".into(), "x".into(), "".into()).expect("small");
+    let address = Address::new("renewed".into(), "x".into(), "".into()).expect("the address is valid");
     runtime.block_on(revoked_client.put(address, "1").send()).expect("not revoked yet");
     revoked_client
 }
@@ -175,18 +176,18 @@ fn client_to_revoke(cluster: &TestCluster, runtime: &tokio::runtime::Runtime) ->
 /// Asserts that the revoked client loses its open sessions and cannot open new ones.
 fn assert_disconnected(revoked_client: &Client, cluster: &TestCluster, runtime: &tokio::runtime::Runtime) {
     let mut number = 0;
-    wait_for("the revoked client is refused", || {
+    wait_for("the revoked client is rejected", || {
         number += 1;
         let address = Address::new("renewed".into(), format!("x {number}").into_bytes().into(), "".into());
-        match runtime.block_on(revoked_client.put(address.expect("small"), "2").send()) {
-            Ok(_) => Err("it still writes".to_owned()),
+        match runtime.block_on(revoked_client.put(address.expect("the address is valid"), "2").send()) {
+            Ok(_) => Err("the write succeeded".to_owned()),
             // Between the close of a session and the rejection of the next, the error is only a missing connection.
             Err(error) if !error.to_string().contains("revoked") => Err(error.to_string()),
             Err(_) => Ok(()),
         }
     });
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials("stolen"));
-    let rejected = runtime.block_on(Client::connect(options)).err().expect("it is revoked").to_string();
+    let rejected = runtime.block_on(Client::connect(options)).err().expect("the certificate is revoked").to_string();
     assert!(rejected.contains("revoked"), "{rejected}");
 }
 
@@ -209,8 +210,9 @@ fn revocation_list_appended_to_the_old_one_takes_effect() {
     let runtime = runtime();
     let revoked_client = client_to_revoke(&cluster, &runtime);
     cert(&cluster, &format!("revoke {}", path_string(&cluster.path("certs/stolen.crt"))));
-    let read = |name: &str| fs::read(cluster.path("certs").join(name)).expect("a file of our own");
-    fs::write(cluster.path("certs/all.crl"), [read("all.crl"), read("ca.crl")].concat()).expect("a file of our own");
+    let read = |name: &str| fs::read(cluster.path("certs").join(name)).expect("failed to read the revocation list");
+    fs::write(cluster.path("certs/all.crl"), [read("all.crl"), read("ca.crl")].concat())
+        .expect("failed to write the file");
     assert_disconnected(&revoked_client, &cluster, &runtime);
 }
 
@@ -225,14 +227,15 @@ fn ca_is_rotated_in_three_steps_under_load() {
     let make = |line: &str| {
         CliCommand::new().args(["cert", "--dir", &path_string(&new)]).args(line.split_whitespace()).run().expect_code(0)
     };
-    let read = |path: &std::path::Path| fs::read(path).expect("a file of our own");
-    let put = |from: &std::path::Path, to: &str| fs::copy(from, old.join(to)).map(drop).expect("files of our own");
+    let read = |path: &std::path::Path| fs::read(path).expect("failed to read the file");
+    let put =
+        |from: &std::path::Path, to: &str| fs::copy(from, old.join(to)).map(drop).expect("failed to copy the file");
 
     // 1. Trust both CAs.
     make(&format!("ca --cluster {id}"));
     let both = [read(&new.join("ca.crt")), read(&old.join("ca.crt"))].concat();
-    fs::write(old.join("ca.crt"), both).expect("a file of our own");
-    wait_for_log_on_all(&mut cluster, "renewed the certificate");
+    fs::write(old.join("ca.crt"), both).expect("failed to write the file");
+    wait_for_log_on_all(&mut cluster, "reloaded the certificate");
     // 2. Reissue all certificates under the new CA.
     for name in NAMES.into_iter().chain(["app", "ops"]) {
         make(&format!("renew {name} --from {}", path_string(&old.join(format!("{name}.crt")))));
@@ -241,9 +244,9 @@ fn ca_is_rotated_in_three_steps_under_load() {
         put(&new.join(format!("{name}.key")), &format!("{name}.key"));
         put(&new.join(format!("{name}.crt")), &format!("{name}.crt"));
     }
-    wait_for("all nodes have renewed twice", || {
+    wait_for("all nodes have reloaded twice", || {
         let twice =
-            |node: &crate::support::process::Process| node.log().matches("renewed the certificate").count() >= 2;
+            |node: &crate::support::process::Process| node.log().matches("reloaded the certificate").count() >= 2;
         if cluster.nodes.iter().all(twice) { Ok(()) } else { Err("not yet".to_owned()) }
     });
     // Install the new client certificate. The running writer keeps the old one, and the next writer uses the new one.
@@ -256,9 +259,9 @@ fn ca_is_rotated_in_three_steps_under_load() {
     writer.assert_no_failures();
     // 3. Stop trusting the old CA.
     put(&new.join("ca.crt"), "ca.crt");
-    wait_for("all nodes have renewed three times", || {
+    wait_for("all nodes have reloaded three times", || {
         let thrice =
-            |node: &crate::support::process::Process| node.log().matches("renewed the certificate").count() >= 3;
+            |node: &crate::support::process::Process| node.log().matches("reloaded the certificate").count() >= 3;
         if cluster.nodes.iter().all(thrice) { Ok(()) } else { Err("not yet".to_owned()) }
     });
     let writer = Writer::start(&cluster);

@@ -68,7 +68,7 @@ fn run_fault(
     fault: impl FnOnce(&mut ProxiedCluster),
 ) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.expect("a runtime needs an epoll descriptor");
+    let runtime = runtime.expect("failed to create the Tokio runtime");
     let workload = Workload::start(cluster, &runtime, name, strict);
     let started = Instant::now();
     fault(cluster);
@@ -76,7 +76,7 @@ fn run_fault(
     workload.wait_for_progress();
     let history = workload.stop(&runtime);
     for (node, name) in NAMES.iter().enumerate() {
-        assert!(cluster.nodes[node].is_running(), "{name} has ended:\n{}", cluster.nodes[node].log());
+        assert!(cluster.nodes[node].is_running(), "{name} exited:\n{}", cluster.nodes[node].log());
     }
     eprintln!("{name}: the fault lasted {:.1?}", healed - started);
     wait_for_convergence(cluster, &runtime, healed);
@@ -86,11 +86,11 @@ fn run_fault(
     let purged: f64 = (0..NAMES.len()).map(|node| cluster.http(node).metric("quorate_tombstones_purged_total")).sum();
     eprintln!("  {purged} tombstones purged by the running processes");
     let since = |attempt: &&WriteAttempt| attempt.started >= started;
-    let is_enough = check_availability(&history.attempts.iter().filter(since));
+    let is_available = check_availability(&history.attempts.iter().filter(since));
     eprintln!("  {} carts could not be read", history.failed_cart_reads);
     assert!(
-        service == ExpectedService::Interrupted || is_enough.is_ok(),
-        "{name}: {is_enough:?}\n{}",
+        service == ExpectedService::Interrupted || is_available.is_ok(),
+        "{name}: {is_available:?}\n{}",
         cluster.proxy.report()
     );
 }
@@ -104,13 +104,16 @@ fn wait_for_convergence(cluster: &ProxiedCluster, runtime: &Runtime, healed: Ins
         let after = healed.elapsed();
         match result {
             Ok(items) => {
-                assert!(after <= CONVERGENCE_TIMEOUT, "whole after {after:?}, later than {CONVERGENCE_TIMEOUT:?}");
-                return eprintln!("  all owners of {items} items equal, no hints, {after:.1?} after its end");
+                assert!(
+                    after <= CONVERGENCE_TIMEOUT,
+                    "converged after {after:?}; the limit is {CONVERGENCE_TIMEOUT:?}"
+                );
+                return eprintln!("  {items} items converged with no hints left, {after:.1?} after the fault");
             }
             Err(reason) => {
                 assert!(
                     after <= CONVERGENCE_TIMEOUT,
-                    "not whole after {after:?}:\n{reason}\n{}",
+                    "not converged after {after:?}:\n{reason}\n{}",
                     cluster.proxy.report()
                 );
                 thread::sleep(POLL_INTERVAL);
@@ -139,7 +142,7 @@ fn assert_no_lost_or_phantom_writes(
             let found = union(&read(client, CARTS, cart).await);
             let acknowledged = history.acked_carts.get(cart).cloned().unwrap_or_default();
             mismatches.extend(acknowledged.difference(&found).map(|element| format!("{cart}: {element} is lost")));
-            mismatches.extend(found.difference(tried).map(|element| format!("{cart}: nobody wrote {element}")));
+            mismatches.extend(found.difference(tried).map(|element| format!("{cart}: {element} was never written")));
         }
         mismatches
     });
@@ -195,7 +198,7 @@ async fn read(client: &Client, table: &str, key: &str) -> Vec<Bytes> {
 /// Prints each side's percentage of successful writes, and returns an error unless both exceed [`AVAILABILITY`].
 fn check_availability<'a>(attempts: &(impl Iterator<Item = &'a WriteAttempt> + Clone)) -> Result<(), String> {
     let mut text = String::new();
-    let mut is_enough = true;
+    let mut is_available = true;
     for side in SIDES {
         let (mut all, mut failed, mut errors) = (0_usize, 0_usize, BTreeMap::<&str, usize>::new());
         for attempt in attempts.clone().filter(|attempt| attempt.side == side) {
@@ -206,14 +209,15 @@ fn check_availability<'a>(attempts: &(impl Iterator<Item = &'a WriteAttempt> + C
             }
         }
         let percent = 100.0 * (all - failed) as f64 / all.max(1) as f64;
-        is_enough &= all > 0 && percent > AVAILABILITY;
-        writeln!(text, "  side {side}: {percent:.3} % of {all} writes succeeded").expect("text to memory");
+        is_available &= all > 0 && percent > AVAILABILITY;
+        writeln!(text, "  side {side}: {percent:.3} % of {all} writes succeeded")
+            .expect("writing to a String cannot fail");
         for (error, count) in errors.iter().take(5) {
-            writeln!(text, "    {count} x {error}").expect("text to memory");
+            writeln!(text, "    {count} x {error}").expect("writing to a String cannot fail");
         }
     }
     eprint!("{text}");
-    if is_enough { Ok(()) } else { Err(format!("availability must be above {AVAILABILITY} %:\n{text}")) }
+    if is_available { Ok(()) } else { Err(format!("availability must be above {AVAILABILITY} %:\n{text}")) }
 }
 
 /// Sleeps for the duration of a fault.

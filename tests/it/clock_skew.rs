@@ -17,7 +17,7 @@ pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
     if !shim.exists() {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/wall_clock.c");
         let built = Command::new("cc").args(["-shared", "-fPIC", "-o", &path_string(&shim), source, "-ldl"]).output();
-        let built = built.unwrap_or_else(|error| panic!("cc is needed for a wrong clock: {error}"));
+        let built = built.unwrap_or_else(|error| panic!("failed to run cc to build the clock shim: {error}"));
         assert!(built.status.success(), "{built:?}");
     }
     cluster.nodes[node].set_env("LD_PRELOAD", path_string(&shim));
@@ -42,18 +42,18 @@ fn with_clocks(ahead: [i64; 3]) -> TestCluster {
 }
 
 /// Returns the clock skew that each node reports for itself, in seconds.
-fn clock_errors(cluster: &TestCluster) -> [i64; 3] {
+fn clock_skews(cluster: &TestCluster) -> [i64; 3] {
     [0, 1, 2].map(|node| {
         let status = cluster.status(node);
-        let error = status["node"]["clock_error_ms"].as_i64();
-        error.unwrap_or_else(|| panic!("no clock_error_ms in {status}")) / 1_000
+        let error = status["node"]["clock_skew_ms"].as_i64();
+        error.unwrap_or_else(|| panic!("no clock_skew_ms in {status}")) / 1_000
     })
 }
 
 /// Waits until each node reports its `expected` clock skew, with a tolerance of 30 seconds.
 fn wait_for_skew(cluster: &TestCluster, expected: [i64; 3]) {
-    wait_for("each node knows whether its clock is right", || {
-        let found = clock_errors(cluster);
+    wait_for("each node has measured its clock skew", || {
+        let found = clock_skews(cluster);
         let near = found.iter().zip(expected).all(|(found, expected)| (found - expected).abs() < 30);
         if near { Ok(()) } else { Err(format!("{found:?}, not {expected:?}")) }
     });
@@ -115,29 +115,29 @@ fn item_with_a_future_timestamp_stays_writable_and_deletable() {
 fn skewed_node_timestamps_no_write_and_is_reported() {
     let mut cluster = with_clocks([0, SKEW_SECS, 0]);
     wait_for_skew(&cluster, [0, SKEW_SECS, 0]);
-    cluster.nodes[1].wait_for_log("the clock of this node is not that of most members");
+    cluster.nodes[1].wait_for_log("this node's clock differs from most members'");
     for key in 0..12 {
         let target = item_path(TABLE, &format!("key {key}"));
         // Write through the skewed node, regardless of which node is the item's first owner.
         cluster.http(1).put(&target, None, b"1").expect(200);
         let json = cluster.http(0).request("GET", &target, &[("accept", "application/json")], &[]).expect(200).json();
-        let written = json["versions"][0]["written_at"].as_str().expect("a time");
-        let stamp = humantime::parse_rfc3339(written).expect("a time as RFC 3339 writes it");
+        let written = json["versions"][0]["written_at"].as_str().expect("written_at is a string");
+        let stamp = humantime::parse_rfc3339(written).expect("written_at is in RFC 3339 format");
         let ahead = stamp.duration_since(SystemTime::now()).unwrap_or_default();
         assert!(ahead.as_secs() < 60, "key {key} was written at {written}, {ahead:?} from now");
     }
     let status = cluster.quorate().args(["status"]).run().expect_code(0);
     // The measured skew can be up to half a round trip less than an hour.
-    let named = |ahead: &str| format!("the clock of n2 is {ahead} ahead of those of most members");
+    let named = |ahead: &str| format!("the clock of n2 is {ahead} ahead of most members");
     assert!(["59m", "1h"].iter().any(|ahead| status.text().contains(&named(ahead))), "{status}");
-    assert!((cluster.http(1).metric("quorate_clock_error_seconds") - SKEW_SECS as f64).abs() < 30.0);
-    assert!(cluster.http(0).metric("quorate_clock_error_seconds").abs() < 30.0);
+    assert!((cluster.http(1).metric("quorate_clock_skew_seconds") - SKEW_SECS as f64).abs() < 30.0);
+    assert!(cluster.http(0).metric("quorate_clock_skew_seconds").abs() < 30.0);
 
     // With no other owner left, the skewed node reports its clock in the error. W = 1 rules out a quorum failure.
     cluster.nodes[0].kill();
     cluster.nodes[2].kill();
     let target = format!("{}?w=1&timeout_ms=2000", item_path(TABLE, "alone"));
-    wait_for("it says what is wrong with it", || {
+    wait_for("n2 rejects the write because of its clock", || {
         let response = cluster.http(1).put(&target, None, b"1");
         let is_reported = response.status == 503 && response.json()["error"]["code"] == "unreadable";
         if is_reported {
@@ -168,6 +168,6 @@ fn wrong_clocks_neither_shorten_a_ttl_nor_hide_a_value_and_fail_readiness() {
     }
     cluster.wait_ready(&[0]);
     for node in [1, 2] {
-        cluster.http(node).get("/readyz").expect_error(503, "not_ready", &["correct the clock"]);
+        cluster.http(node).get("/readyz").expect_error(503, "not_ready", &["correct the system clock"]);
     }
 }

@@ -11,7 +11,7 @@ use crate::support::process::PROGRAM;
 fn config_reference_matches_the_installed_example() {
     let printed = CliCommand::new().args(["config", "reference"]).run().expect_code(0).text();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/quorate.toml");
-    assert_eq!(printed, fs::read_to_string(example).expect("a file of the project"));
+    assert_eq!(printed, fs::read_to_string(example).expect("failed to read deploy/quorate.toml"));
 }
 
 #[test]
@@ -20,17 +20,18 @@ fn config_check_validates_without_starting_a_node() {
     let file = path_string(&cluster.path("n1.toml"));
     let check = |more: &[&str]| CliCommand::new().args(["config", "check", &file]).args(more).run();
     let report = check(&["--tls", "--show"]).expect_code(0).text();
-    for needles in ["is a configuration", "node n1, data in ", "certificate of node ", "storage.read_threads = 2"] {
+    for needles in ["n1.toml is valid", "node n1, data in ", "certificate of node ", "storage.read_threads = 2"] {
         assert!(report.contains(needles), "no {needles:?} in {report}");
     }
-    assert!(!cluster.path("n1").exists(), "a check has made the data directory");
+    assert!(!cluster.path("n1").exists(), "the check created the data directory");
 
-    fs::write(&file, cluster.config(0).replace("durability = \"os\"", "durabilty = \"os\"")).expect("our own file");
+    fs::write(&file, cluster.config(0).replace("durability = \"os\"", "durabilty = \"os\""))
+        .expect("failed to write the file");
     let expected = "n1.toml:5: unknown field \"durabilty\"; did you mean \"durability\"?";
     check(&[]).expect_code(1).expect_stderr(&[expected]);
-    fs::write(&file, cluster.config(0)).expect("our own file");
-    fs::rename(cluster.path("certs/app.crt"), cluster.path("certs/n1.crt")).expect("our own files");
-    fs::rename(cluster.path("certs/app.key"), cluster.path("certs/n1.key")).expect("our own files");
+    fs::write(&file, cluster.config(0)).expect("failed to write the file");
+    fs::rename(cluster.path("certs/app.crt"), cluster.path("certs/n1.crt")).expect("failed to rename the file");
+    fs::rename(cluster.path("certs/app.key"), cluster.path("certs/n1.key")).expect("failed to rename the file");
     check(&[]).expect_code(0);
     check(&["--tls"]).expect_code(1).expect_stderr(&["n1.crt is the certificate of client app, not of a node"]);
 }
@@ -42,8 +43,8 @@ fn environment_variables_override_the_configuration_file() {
     cluster.nodes[0].set_env("QUORATE_SERVICE_HOST", "10.96.0.1");
     cluster.start_node(0);
     let log = cluster.nodes[0].wait_for_log("renamed (");
-    assert!(log.contains("the environment overrides the configuration") && log.contains("QUORATE_NAME"), "{log}");
-    assert!(log.contains("these environment variables mean nothing here"), "{log}");
+    assert!(log.contains("environment variables override the configuration") && log.contains("QUORATE_NAME"), "{log}");
+    assert!(log.contains("ignoring unknown environment variables"), "{log}");
     cluster.nodes[0].kill();
     cluster.nodes[0].set_env("QUORATE_SHARD", "3");
     cluster.nodes[0].start();
@@ -54,18 +55,18 @@ fn environment_variables_override_the_configuration_file() {
 
 #[test]
 fn every_subcommand_has_a_man_page_with_examples() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let man = dir.path().join("man");
     CliCommand::new().args(["man", &path_string(&man)]).run().expect_code(0);
     let mut pages: Vec<_> = fs::read_dir(&man)
-        .expect("it was just written")
-        .map(|page| page.expect("an entry").file_name().to_string_lossy().into_owned())
+        .expect("failed to list the man pages")
+        .map(|page| page.expect("failed to read a directory entry").file_name().to_string_lossy().into_owned())
         .collect();
     pages.sort();
     for page in ["quorate.1", "quorate-server.1", "quorate-config-check.1", "quorate-cluster-create.1"] {
         assert!(pages.iter().any(|name| name == page), "no {page} among {pages:?}");
     }
-    let server = fs::read_to_string(man.join("quorate-server.1")).expect("a page");
+    let server = fs::read_to_string(man.join("quorate-server.1")).expect("failed to read the man page");
     for part in [".TH quorate-server 1", ".SH NAME", ".SH SYNOPSIS", ".SH OPTIONS", "Examples:", "accept"] {
         assert!(server.contains(part), "no {part:?} in {server}");
     }
@@ -74,11 +75,11 @@ fn every_subcommand_has_a_man_page_with_examples() {
 /// Calls the bash completion function the way bash does when the user presses Tab.
 #[test]
 fn shell_completions_cover_subcommands_and_options() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     for shell_name in ["bash", "zsh", "fish"] {
         let script = CliCommand::new().args(["completions", shell_name]).run().expect_code(0).text();
-        assert!(script.contains("accept-loss"), "no option of a subcommand for {shell_name}: {script}");
-        fs::write(dir.path().join(shell_name), script).expect("our own directory");
+        assert!(script.contains("accept-loss"), "the {shell_name} script lacks a subcommand's option: {script}");
+        fs::write(dir.path().join(shell_name), script).expect("failed to write the script");
     }
     let line = "bash -c 'source ./bash; COMP_WORDS=(quorate config ch); COMP_CWORD=2; _quorate quorate ch config; \
                 echo \"${COMPREPLY[@]}\"'";

@@ -1,46 +1,48 @@
 #!/usr/bin/env bash
-# Machines on one network, and an administrator's beside them: containers.sh DIRECTORY PROGRAM PACKAGE COMMANDS CHECKS
+# Boots five containers on one network and runs commands on them and on an admin host. Used by production.rs.
 #
-#   n1 .. n5   copies of this machine (an overlay over its files, kept in memory), each with systemd, a process space and
-#              a network of its own: 10.0.0.1 to 10.0.0.5. The last two wait until they are needed
-#   admin      this machine's files and processes, in the directory DIRECTORY/admin: 10.0.0.100
+# Usage: containers.sh DIRECTORY PROGRAM PACKAGE COMMANDS CHECKS
 #
-# COMMANDS has a line for each command: who (admin, each, or a machine), a tab, the command. `each` is n1, n2 and n3.
-# CHECKS is a script that may use `on MACHINE COMMAND` and `type_all COMMANDS`, and is run after them. `scp` copies into a machine's files; all
-# other commands are the real ones.
+#   n1 .. n5   In-memory overlays of this machine at 10.0.0.1 to 10.0.0.5, each with its own systemd, PID namespace and
+#              network namespace. n4 and n5 are spares for cluster changes.
+#   admin      This machine at 10.0.0.100, with the working directory DIRECTORY/admin.
 #
-# It runs as root within `unshare --mount --net --pid --fork --kill-child`: whatever it leaves goes with its namespaces,
-# but for the control groups, which it removes.
+# Each line of the file COMMANDS has a target (admin, each or a machine), a tab and a command. `each` means n1, n2 and
+# n3. The script CHECKS runs afterward, and may call `on MACHINE COMMAND` and `run_all COMMANDS`. `scp` is replaced by
+# a direct copy into the container; all other commands are real.
+#
+# Run as root inside `unshare --mount --net --pid --fork --kill-child`. All state disappears with those namespaces,
+# except for the cgroups, which the script removes.
 set -euo pipefail
 
 dir=$1 program=$2 package=$3 commands=$4 checks=$5
 machines=(n1 n2 n3)
 all=(n1 n2 n3 n4 n5)
 address=10.0.0
-# The directory is this run's own, so its name is a name for the control groups too.
-world=quorate-world-$(basename "$dir")
+# The directory name is unique to this run, so it also makes the cgroup names unique.
+cgroup=quorate-test-$(basename "$dir")
 
-say() { printf '%s\n' "$*"; }
-die() { say "world: $*" >&2; exit 1; }
+log() { printf '%s\n' "$*"; }
+die() { log "containers.sh: $*" >&2; exit 1; }
 
-# Every hierarchy of control groups has a group for each machine: two machines in one would take each other's services.
+# Lists the cgroup hierarchies. Each machine needs its own cgroup in each, or it would adopt the others' services.
 groups() { findmnt --noheadings --list --output TARGET --types cgroup,cgroup2; }
-# Those of processes that were just killed are in use for a moment.
+# Removes this run's cgroups. Retries, because a cgroup stays busy briefly after its processes are killed.
 remove_groups() {
     local root deadline=$((SECONDS + 5))
     for root in $(groups); do
-        until find "$root" -depth -type d -path "$root/$world-*" -exec rmdir {} + 2>/dev/null || ((SECONDS > deadline)); do
+        until find "$root" -depth -type d -path "$root/$cgroup-*" -exec rmdir {} + 2>/dev/null || ((SECONDS > deadline)); do
             sleep 0.1
         done
     done
 }
 
 declare -A leader supervisor
-end() {
+cleanup() {
     local code=$?
     if ((code != 0)); then
         for machine in "${all[@]}"; do
-            say "--- journal of $machine"
+            log "--- journal of $machine"
             on "$machine" journalctl --no-pager --quiet --lines 60 --unit quorate 2>&1 || tail -20 "$dir/$machine.console"
         done
     fi
@@ -50,12 +52,12 @@ end() {
     remove_groups
     exit "$code"
 }
-trap end EXIT
+trap cleanup EXIT
 
 on() {
     local machine=$1
     shift
-    # Standard input stays with whoever called.
+    # The command must not consume the caller's standard input.
     nsenter --target "${leader[$machine]}" --mount --uts --ipc --net --pid --root --wd -- \
         env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root DEBIAN_FRONTEND=noninteractive TERM=dumb \
         bash -c 'cd /root && eval "$1"' bash "$*" </dev/null
@@ -64,13 +66,13 @@ on() {
 network() {
     mount -t tmpfs tmpfs /run
     ip link set lo up
-    ip link add world type bridge
-    ip addr add "$address.100/24" dev world
-    ip link set world up
+    ip link add br0 type bridge
+    ip addr add "$address.100/24" dev br0
+    ip link set br0 up
     for n in 1 2 3 4 5; do
         ip netns add "n$n"
         ip link add "to-n$n" type veth peer name eth0 netns "n$n"
-        ip link set "to-n$n" master world up
+        ip link set "to-n$n" master br0 up
         ip -n "n$n" addr add "$address.$n/24" dev eth0
         ip -n "n$n" link set eth0 up
         ip -n "n$n" link set lo up
@@ -88,12 +90,12 @@ boot() {
     echo "$machine" >"$dir/$machine/root/etc/hostname"
     (
         for root in $(groups); do
-            mkdir -p "$root/$world-$machine"
-            # A cpuset has to be given what it may use before it takes a process.
+            mkdir -p "$root/$cgroup-$machine"
+            # A cpuset needs CPUs and memory nodes before it accepts a process.
             for file in cpuset.cpus cpuset.mems; do
-                [[ ! -e "$root/$file" ]] || cat "$root/$file" >"$root/$world-$machine/$file"
+                [[ ! -e "$root/$file" ]] || cat "$root/$file" >"$root/$cgroup-$machine/$file"
             done
-            echo "$BASHPID" >"$root/$world-$machine/cgroup.procs"
+            echo "$BASHPID" >"$root/$cgroup-$machine/cgroup.procs"
         done
         exec systemd-nspawn --quiet --register=no --keep-unit --boot --console=read-only --link-journal=no \
             --machine="$machine" --directory="$dir/$machine/root" --network-namespace-path="/run/netns/$machine" \
@@ -102,12 +104,12 @@ boot() {
     supervisor[$machine]=$!
 }
 
-# Looks until a command succeeds.
+# Retries a command until it succeeds, for up to 60 seconds.
 until_succeeds() {
     local what=$1 deadline=$((SECONDS + 60))
     shift
     until "$@" >/dev/null 2>&1; do
-        ((SECONDS < deadline)) || die "not within 60 s: $what"
+        ((SECONDS < deadline)) || die "timed out after 60 s: $what"
         sleep 0.1
     done
 }
@@ -118,10 +120,10 @@ is_up() {
 }
 
 run() {
-    local who=$1 command=$2
-    case $who in
+    local target=$1 command=$2
+    case $target in
     admin)
-        say "admin\$ $command"
+        log "admin\$ $command"
         (cd "$dir/admin" && PATH="$dir/bin:$PATH" bash -c "$command") </dev/null
         ;;
     each)
@@ -130,16 +132,16 @@ run() {
         done
         ;;
     *)
-        say "$who# $command"
-        on "$who" "$command"
+        log "$target# $command"
+        on "$target" "$command"
         ;;
     esac
 }
 
-type_all() {
-    local who command
-    while IFS=$'\t' read -r -u 3 who command; do
-        run "$who" "$command"
+run_all() {
+    local target command
+    while IFS=$'\t' read -r -u 3 target command; do
+        run "$target" "$command"
     done 3<"$1"
 }
 
@@ -148,7 +150,7 @@ ln -s "$program" "$dir/bin/quorate"
 cp "$package" "$dir/admin/"
 cat >"$dir/bin/scp" <<SCP
 #!/usr/bin/env bash
-# scp FILE.. root@10.0.0.N:DIRECTORY, into the files of machine nN.
+# scp FILE.. root@10.0.0.N:DIRECTORY copies into the file system of machine nN.
 set -euo pipefail
 target=\${!#}
 [[ "\$target" =~ ^root@$address\.([1-5]):(.*)\$ ]] || { echo "scp: no machine for \$target" >&2; exit 1; }
@@ -161,7 +163,7 @@ chmod +x "$dir/bin/scp"
 network
 for machine in "${all[@]}"; do boot "$machine"; done
 for machine in "${all[@]}"; do until_succeeds "$machine boots" is_up "$machine"; done
-type_all "$commands"
-say "--- checks"
+run_all "$commands"
+log "--- checks"
 source "$checks"
-say "--- done"
+log "--- done"

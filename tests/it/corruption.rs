@@ -21,7 +21,9 @@ const CORRUPT_FILES: usize = 8;
 
 fn value(key: usize) -> Vec<u8> {
     // The bytes depend on the key and compress poorly.
-    (0..4000_usize).map(|at| u8::try_from((at * at * (key + 7) / 13) % 251).expect("a remainder of 251")).collect()
+    (0..4000_usize)
+        .map(|at| u8::try_from((at * at * (key + 7) / 13) % 251).expect("the remainder is below 251"))
+        .collect()
 }
 
 /// Asserts that reads through every node return the original value of every item.
@@ -32,7 +34,7 @@ fn assert_intact(cluster: &TestCluster) {
 /// Asserts that reads through one node return the original value of every item.
 fn assert_intact_via(http: &HttpClient) {
     for key in 0..ITEMS {
-        let response = http.get(&item_path("rot", &key.to_string())).expect(200);
+        let response = http.get(&item_path("sst", &key.to_string())).expect(200);
         assert!(response.body == value(key), "item {key} at {}: {} bytes", http.address, response.body.len());
         assert_eq!(response.header("quorate-versions"), Some("1"), "item {key} at {}", http.address);
     }
@@ -49,11 +51,13 @@ fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
     for key in 0..ITEMS {
         cluster
             .http(key % 3)
-            .put(&format!("{}?w=3", item_path("rot", &key.to_string())), None, &value(key))
+            .put(&format!("{}?w=3", item_path("sst", &key.to_string())), None, &value(key))
             .expect(200);
     }
     stop(&mut cluster, 1);
-    let files = fs::read_dir(cluster.path("n2/rocksdb")).expect("the node's data").map(|entry| entry.expect("a file"));
+    let files = fs::read_dir(cluster.path("n2/rocksdb"))
+        .expect("failed to list the database files")
+        .map(|entry| entry.expect("failed to read a directory entry"));
     let mut files: Vec<(u64, PathBuf)> =
         files.map(|entry| (entry.metadata().map_or(0, |metadata| metadata.len()), entry.path())).collect();
     files.retain(|(bytes, path)| *bytes > FILE_BYTES_MIN && path.extension().is_some_and(|end| end == "sst"));
@@ -61,24 +65,24 @@ fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
     let corrupted: Vec<_> = files.into_iter().rev().take(CORRUPT_FILES).collect();
     assert_eq!(corrupted.len(), CORRUPT_FILES, "{corrupted:?}");
     for (bytes, path) in &corrupted {
-        let mut content = fs::read(path).expect("a table file");
-        let middle = usize::try_from(bytes / 2).expect("a small file");
+        let mut content = fs::read(path).expect("failed to read the SST file");
+        let middle = usize::try_from(bytes / 2).expect("the file size fits in usize");
         content[middle..middle + 100].fill(0xA5);
-        fs::write(path, content).expect("a file of our own");
+        fs::write(path, content).expect("failed to write the file");
     }
 
     // The node returns correct values, because the other replicas have the items that it cannot read.
     cluster.start_node(1);
     cluster.wait_all_ready();
     assert_intact(&cluster);
-    let corrupt = cluster.http(1).metric("quorate_damaged_families");
-    assert!(corrupt >= 1.0, "{corrupt} damaged families are known; {CORRUPT_FILES} files are");
+    let corrupt = cluster.http(1).metric("quorate_corrupt_column_families");
+    assert!(corrupt >= 1.0, "no corrupt column family was detected in {CORRUPT_FILES} corrupt files: {corrupt}");
     for http in [cluster.http(0), cluster.http(2)] {
-        assert_eq!(http.metric("quorate_damaged_families").to_bits(), 0.0_f64.to_bits(), "it does not spread");
+        assert_eq!(http.metric("quorate_corrupt_column_families").to_bits(), 0.0_f64.to_bits(), "corruption spread");
     }
     // The node keeps running and accepts writes.
     for key in 0..20 {
-        cluster.http(1).put(&item_path("rot", &format!("after {key}")), None, b"after").expect(200);
+        cluster.http(1).put(&item_path("sst", &format!("after {key}")), None, b"after").expect(200);
     }
     cluster.assert_running(&[0, 1, 2]);
 
@@ -86,15 +90,15 @@ fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
     cluster.start_node(1);
     cluster.wait_connected(&[0, 1, 2]);
     let log = cluster.nodes[1].log();
-    assert!(log.contains("was rebuilt from what can be read"), "{log}");
+    assert!(log.contains("rebuilt a corrupt column family"), "{log}");
     // The node is unverified until anti-entropy has restored the missing items. That can be brief, so check the log.
     assert!(log.contains("this node may have lost acknowledged writes"), "{log}");
-    assert!(cluster.path("n2/quarantine").is_dir(), "the damaged files are set aside");
-    assert_eq!(cluster.http(1).metric("quorate_damaged_families").to_bits(), 0.0_f64.to_bits());
+    assert!(cluster.path("n2/quarantine").is_dir(), "the corrupt files must be quarantined");
+    assert_eq!(cluster.http(1).metric("quorate_corrupt_column_families").to_bits(), 0.0_f64.to_bits());
     assert_intact(&cluster);
 
     // After the repair, n2 has all items again, so the cluster tolerates the loss of another node.
-    wait_for("n2 is believed again", || {
+    wait_for("n2 is verified again", || {
         let status = cluster.status(1);
         if status["node"]["unverified"] == false { Ok(()) } else { Err(status.to_string()) }
     });
@@ -107,8 +111,8 @@ fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
 
 /// Returns the paths of a stopped node's SST files.
 fn tables(cluster: &TestCluster, node: &str) -> Vec<PathBuf> {
-    let files = fs::read_dir(cluster.path(&format!("{node}/rocksdb"))).expect("the node's data");
-    let files = files.map(|entry| entry.expect("a file").path());
+    let files = fs::read_dir(cluster.path(&format!("{node}/rocksdb"))).expect("failed to list the database files");
+    let files = files.map(|entry| entry.expect("failed to read a directory entry").path());
     files.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect()
 }
 
@@ -121,7 +125,7 @@ fn find_offsets(content: &[u8], bytes: &[u8]) -> Vec<usize> {
 fn write_id(key: usize) -> [u8; 16] {
     let mut id = [0xc5; 16];
     for (at, byte) in id.iter_mut().enumerate() {
-        *byte = u8::try_from((key * 31 + at * 77 + key * at * 13) % 251).expect("a remainder of 251");
+        *byte = u8::try_from((key * 31 + at * 77 + key * at * 13) % 251).expect("the remainder is below 251");
     }
     id
 }
@@ -139,7 +143,7 @@ fn node_with_a_corrupt_change_log_starts_on_the_first_attempt() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let items = 0..200;
     for key in items.clone() {
-        put_with_write_id(&cluster.http(key % 3), &format!("{}?w=3", item_path("rot", &key.to_string())), key);
+        put_with_write_id(&cluster.http(key % 3), &format!("{}?w=3", item_path("sst", &key.to_string())), key);
     }
     stop(&mut cluster, 1);
     // A write ID occurs in its item record and again in the change log, which sorts after all items.
@@ -149,28 +153,28 @@ fn node_with_a_corrupt_change_log_starts_on_the_first_attempt() {
         if corrupted == 12 {
             break;
         }
-        let mut content = fs::read(&path).expect("a table file");
+        let mut content = fs::read(&path).expect("failed to read the SST file");
         let last = items.clone().filter_map(|key| match find_offsets(&content, &write_id(key)).as_slice() {
             [_, .., last] => Some(*last),
             _ => None,
         });
         if let Some(at) = last.max() {
             content[at..at + 8].fill(0xA5);
-            fs::write(path, content).expect("a file of our own");
+            fs::write(path, content).expect("failed to write the file");
             corrupted += 1;
         }
     }
-    assert!(corrupted > 10, "{corrupted} change logs were found");
+    assert!(corrupted > 10, "too few change logs found: {corrupted}");
 
     cluster.start_node(1);
     cluster.wait_all_ready();
     cluster.assert_running(&[0, 1, 2]);
     let log = cluster.nodes[1].log();
-    println!("{corrupted} logs damaged, {} rebuilt", log.matches("was rebuilt from what can be read").count());
-    assert!(log.contains("was rebuilt from what can be read"), "{log}");
+    println!("{corrupted} change logs corrupted, {} rebuilt", log.matches("rebuilt a corrupt column family").count());
+    assert!(log.contains("rebuilt a corrupt column family"), "{log}");
     for http in cluster.http_clients() {
         for key in items.clone() {
-            let response = http.get(&item_path("rot", &key.to_string())).expect(200);
+            let response = http.get(&item_path("sst", &key.to_string())).expect(200);
             assert!(response.body == value(key), "item {key} at {}", http.address);
         }
     }
@@ -190,35 +194,41 @@ pub(crate) fn open_database(path: &Path) -> (DB, Vec<String>) {
     let mut options = Options::default();
     // Match the option that the node uses.
     options.set_track_and_verify_wals_in_manifest(true);
-    let names = DB::list_cf(&options, path).expect("a database");
+    let names = DB::list_cf(&options, path).expect("failed to list the column families");
     let families = names.iter().map(|name| ColumnFamilyDescriptor::new(name, Options::default()));
-    let db = DB::open_cf_descriptors(&options, path, families).expect("nobody else has it open");
+    let db = DB::open_cf_descriptors(&options, path, families).expect("failed to open the database");
     (db, names)
 }
 
 /// Applies [`HintCorruption::Records`] through the RocksDB API and returns the total number of hints.
 fn corrupt_hint_records(path: &Path) -> usize {
     let (db, _) = open_database(path);
-    let hints = db.cf_handle("hints").expect("every node has hints");
+    let hints = db.cf_handle("hints").expect("every node has a hints column family");
     let rows = db.iterator_cf(&hints, IteratorMode::From(&[KeyKind::Hint as u8], rocksdb::Direction::Forward));
-    let rows: Vec<_> = rows.map(|row| row.expect("a readable row")).collect();
-    let [(corrupted, record), (orphan, kept), ..] = rows.as_slice() else { panic!("two hints at least: {rows:?}") };
+    let rows: Vec<_> = rows.map(|row| row.expect("failed to read a hint")).collect();
+    let [(corrupted, record), (orphan, kept), ..] = rows.as_slice() else { panic!("fewer than two hints: {rows:?}") };
     let mut corrupt = record.to_vec();
-    *corrupt.last_mut().expect("a record") ^= 1;
-    db.put_cf(&hints, corrupted, corrupt).expect("a write");
-    let key = ItemKey::from_hint_bytes(orphan.to_vec().into()).expect("the key of a hint");
-    let (id, of) = key.hint_parts().expect("the key of a hint");
-    db.delete_cf(&hints, orphan).expect("a write");
-    db.put_cf(&hints, of.hint_key(HintId { target: NodeId::new(999), ..id }).as_bytes(), kept).expect("a write");
-    db.flush_cf(&hints).expect("a flush");
+    *corrupt.last_mut().expect("a record is not empty") ^= 1;
+    db.put_cf(&hints, corrupted, corrupt).expect("failed to write the hint");
+    let key = ItemKey::from_hint_bytes(orphan.to_vec().into()).expect("invalid hint key");
+    let (id, of) = key.hint_parts().expect("invalid hint key");
+    db.delete_cf(&hints, orphan).expect("failed to delete the hint");
+    db.put_cf(&hints, of.hint_key(HintId { target: NodeId::new(999), ..id }).as_bytes(), kept)
+        .expect("failed to write the hint");
+    db.flush_cf(&hints).expect("failed to flush the hints");
     rows.len()
 }
 
 /// Returns the SST files of the hints column family. Other files can contain the prefix of a hint key by chance,
 /// because the member list stores node IDs after arbitrary bytes.
 fn hint_table_files(path: &Path) -> Vec<PathBuf> {
-    let db = DB::open_cf_for_read_only(&Options::default(), path, ["hints"], false).expect("a database");
-    let files = db.live_files().expect("its files").into_iter().filter(|file| file.column_family_name == "hints");
+    let db =
+        DB::open_cf_for_read_only(&Options::default(), path, ["hints"], false).expect("failed to open the database");
+    let files = db
+        .live_files()
+        .expect("failed to list the SST files")
+        .into_iter()
+        .filter(|file| file.column_family_name == "hints");
     files.map(|file| path.join(file.name.trim_start_matches('/'))).collect()
 }
 
@@ -239,32 +249,33 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
         put_with_write_id(&cluster.http(key % 3), &item_path("kept", &key.to_string()), key);
     }
     let pending = |node: usize| cluster.http(node).metric("quorate_hints_pending");
-    let fallback = (0..3).max_by(|a, b| pending(*a).total_cmp(&pending(*b))).expect("three nodes");
+    let fallback = (0..3).max_by(|a, b| pending(*a).total_cmp(&pending(*b))).expect("the range is not empty");
     let kept = pending(fallback);
-    assert!(kept >= 2.0, "n{} keeps {kept} hints", fallback + 1);
+    assert!(kept >= 2.0, "n{} has too few hints: {kept}", fallback + 1);
     stop(&mut cluster, fallback);
     let data = cluster.path(&format!("n{}/rocksdb", fallback + 1));
     match corruption {
         HintCorruption::Records => assert!(corrupt_hint_records(&data) >= 2),
         HintCorruption::Block => {
             let id = |text: &serde_json::Value| {
-                let id = u128::from_str_radix(text.as_str().expect("an id"), 16).expect("hexadecimal digits");
+                let id = u128::from_str_radix(text.as_str().expect("a node ID is a string"), 16)
+                    .expect("a node ID is hexadecimal");
                 [&[KeyKind::Hint as u8][..], &id.to_be_bytes()].concat()
             };
             let status = cluster.status((fallback + 1) % 3);
             let target_ids: Vec<_> =
-                status["nodes"].as_array().expect("members").iter().map(|node| id(&node["id"])).collect();
+                status["nodes"].as_array().expect("nodes is an array").iter().map(|node| id(&node["id"])).collect();
             let mut corrupted = 0;
             for path in hint_table_files(&data) {
-                let mut content = fs::read(&path).expect("a table file");
+                let mut content = fs::read(&path).expect("failed to read the SST file");
                 let hint = target_ids.iter().find_map(|target_id| find_offsets(&content, target_id).first().copied());
                 if let Some(at) = hint {
                     content[at + 20..at + 28].fill(0xA5);
-                    fs::write(path, content).expect("a file of our own");
+                    fs::write(path, content).expect("failed to write the file");
                     corrupted += 1;
                 }
             }
-            assert!(corrupted > 0, "the hints are in some table file");
+            assert!(corrupted > 0, "no SST file contains a hint");
         }
     }
     cluster.start_node(fallback);
@@ -272,18 +283,21 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
     cluster.start_node(4);
     cluster.wait_all_ready();
     let http_clients = cluster.http_clients();
-    wait_for("nobody keeps a hint any more", || {
+    wait_for("no hints are pending", || {
         let pending = sum(&http_clients, "quorate_hints_pending");
         if pending == 0.0 { Ok(()) } else { Err(format!("{pending} hints")) }
     });
-    let orphaned = cluster.http(fallback).metric("quorate_hints_astray_total");
+    let orphaned = cluster.http(fallback).metric("quorate_hints_orphaned_total");
     let log = cluster.nodes[fallback].log();
     match corruption {
         HintCorruption::Records => {
             assert!((orphaned - 2.0).abs() < 0.1, "{orphaned}\n{log}");
-            assert!(log.contains("a hint is damaged") && log.contains("a hint's home is no member"), "{log}");
+            assert!(
+                log.contains("quarantined a corrupt hint") && log.contains("a hint's target no longer owns"),
+                "{log}"
+            );
         }
-        HintCorruption::Block => assert!(log.contains("was rebuilt from what can be read"), "{log}"),
+        HintCorruption::Block => assert!(log.contains("rebuilt a corrupt column family"), "{log}"),
     }
     // All hinted writes are readable from all owners, including the hint targets.
     wait_for("all three copies of every item agree", || {

@@ -59,7 +59,7 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
     let rejected = cluster.http(0).put(&target, None, b"wide").expect_error(503, "quorum_not_met", &["2 of 3", "n3"]);
     let error = &rejected.json()["error"];
     let mut nodes: Vec<_> =
-        error["stored"]["nodes"].as_array().expect("nodes").iter().map(ToString::to_string).collect();
+        error["stored"]["nodes"].as_array().expect("nodes is an array").iter().map(ToString::to_string).collect();
     nodes.sort();
     assert_eq!(nodes, ["\"n1\"", "\"n2\""], "{rejected}");
     assert_eq!(error["stored"]["primaries"], 2, "{rejected}");
@@ -84,7 +84,7 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
         let ready = cluster.http(0).get("/readyz");
         if ready.status == 503 { Ok(ready) } else { Err(ready.to_string()) }
     })
-    .expect_error(503, "not_ready", &["1 members", "quorum is 2"]);
+    .expect_error(503, "not_ready", &["reachable members: 1 ", "a quorum needs 2"]);
     assert_eq!(cluster.http(0).get("/healthz").expect(200).body, b"ok\n");
 
     // Both nodes restart and reconnect automatically, and no acknowledged write is lost.
@@ -102,11 +102,11 @@ fn restarted_node_reconnects_automatically_and_serves_requests() {
     let mut acked = Acknowledged::new();
     write(&cluster.http(0), 0..20, &mut acked);
     // Restart n2 once before its peers have detected the crash, and once after.
-    for (round, is_missed) in [false, true].into_iter().enumerate() {
-        let before = cluster.status(1)["node"]["generation"].as_u64().expect("a generation");
+    for (round, is_detected) in [false, true].into_iter().enumerate() {
+        let before = cluster.status(1)["node"]["generation"].as_u64().expect("the status has a boot generation");
         cluster.nodes[1].kill();
-        if is_missed {
-            wait_for("n1 misses n2", || {
+        if is_detected {
+            wait_for("n1 reports n2 as disconnected", || {
                 let status = cluster.status(0);
                 let missed = |member: &serde_json::Value| member["name"] == "n2" && member["connected"] == false;
                 let missed = status["nodes"].as_array().is_some_and(|members| members.iter().any(missed));
@@ -116,8 +116,8 @@ fn restarted_node_reconnects_automatically_and_serves_requests() {
         write(&cluster.http(2), 100 + round * 10..110 + round * 10, &mut acked);
         cluster.start_node(1);
         cluster.wait_all_ready();
-        let after = cluster.status(1)["node"]["generation"].as_u64().expect("a generation");
-        assert_eq!(after, before + 1, "every start counts");
+        let after = cluster.status(1)["node"]["generation"].as_u64().expect("the status has a boot generation");
+        assert_eq!(after, before + 1, "every start increments the boot generation");
         assert_all_readable(&cluster.http(1), &acked);
         // n2 takes part in replication again, so writes reach all three replicas.
         cluster.wait_all_writable();
@@ -137,7 +137,7 @@ async fn write_until(client: Client, writer: usize, stop: &AtomicBool, count: &A
             break;
         }
         let (key, value) = (format!("writer {writer} turn {turn}"), format!("{writer} {turn} {}", "x".repeat(300)));
-        let address = Address::new(TABLE.into(), Bytes::from(key.clone()), "".into()).expect("a short key");
+        let address = Address::new(TABLE.into(), Bytes::from(key.clone()), "".into()).expect("the address is valid");
         let put = client.put(address, value.clone()).timeout(Duration::from_secs(1)).send();
         if put.await.is_ok() {
             acked.insert(key, value);
@@ -177,7 +177,7 @@ fn acknowledged_writes_survive_a_crash_of_all_nodes() {
         let before = acked.len();
         acked.extend(runtime.block_on(writers.join_all()).into_iter().flatten());
         let new = acked.len() - before;
-        assert!(new > 200, "{new} writes were acknowledged before the kill, too few to show anything");
+        assert!(new > 200, "too few writes were acknowledged before the kill: {new}");
         println!("round {round}: {new} acknowledged before kill -9 of all three nodes");
         (0..NAMES.len()).for_each(|node| cluster.start_node(node));
         cluster.wait_all_ready();
@@ -204,7 +204,7 @@ fn put_until_closed(http: &HttpClient, writer: usize) -> WriterOutcome {
             Ok(response) if response.status == 200 => drop(outcome.acked.insert(key, value)),
             Ok(response) => {
                 let error = &response.json()["error"];
-                assert!(error["code"].is_string() && error["retryable"] == true, "not honest: {response}");
+                assert!(error["code"].is_string() && error["retryable"] == true, "not a retryable error: {response}");
                 outcome.rejected.push(response.to_string());
             }
             Err(error) => {
@@ -234,16 +234,16 @@ fn sigterm_completes_in_flight_requests_and_exits_cleanly() {
             if puts >= 200.0 { Ok(()) } else { Err(format!("{puts} requests")) }
         });
         cluster.nodes[0].signal(Signal::TERM);
-        writers.into_iter().map(|writer| writer.join().expect("a writer saw something dishonest")).collect()
+        writers.into_iter().map(|writer| writer.join().expect("a writer thread panicked")).collect()
     });
     let status = cluster.nodes[0].wait();
-    assert_eq!(status.code(), Some(0), "SIGTERM is no failure: {status}; {outcome:?}");
+    assert_eq!(status.code(), Some(0), "expected a clean exit after SIGTERM: {status}; {outcome:?}");
     let log = cluster.nodes[0].log();
     assert!(log.contains("stopped"), "{log}");
     assert!(!log.contains("panicked"), "{log}");
     let acked: Acknowledged = outcome.iter().flat_map(|outcome| outcome.acked.clone()).collect();
     println!(
-        "{} acknowledged; refused {:?}",
+        "{} acknowledged; rejected {:?}",
         acked.len(),
         outcome.iter().map(|outcome| &outcome.rejected).collect::<Vec<_>>()
     );
@@ -278,16 +278,16 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
     cluster.wait_all_ready();
 
     cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
+    fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
     cluster.start_node(2);
     assert_eq!(cluster.status(2)["node"]["role"], "waiting");
     cluster.http(2).get("/readyz").expect_error(503, "not_ready", &["quorate cluster create"]);
-    cluster.http(2).get(&item_path(TABLE, "key 0")).expect_error(503, "uninitialised", &["quorate cluster create"]);
+    cluster.http(2).get(&item_path(TABLE, "key 0")).expect_error(503, "uninitialized", &["quorate cluster create"]);
 
     // Repeating `cluster create` makes n3 a member again, with the same layout.
     let layout = cluster.status(0)["layout"].clone();
     let output = cluster.create().expect_code(0);
-    assert!(output.text().contains("is a member now"), "{output}");
+    assert!(output.text().contains("joined"), "{output}");
     assert_eq!(cluster.status(2)["layout"], layout);
     cluster.wait_connected(&[0, 1, 2]);
     // n3 counts toward read quorums only after anti-entropy has restored its data from the other owners.
@@ -322,17 +322,20 @@ fn node_with_a_new_disk_connects_before_old_connections_time_out() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let killed = Instant::now();
     cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
+    fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
     cluster.start_node(2);
     cluster.create().expect_code(0);
     let started = killed.elapsed();
     cluster.wait_all_ready();
     cluster.wait_all_writable();
-    println!("a member again after {started:?}, and all reach all after {:?}", killed.elapsed());
+    println!("rejoined after {started:?}, fully connected after {:?}", killed.elapsed());
     for node in [0, 1] {
         let log = cluster.nodes[node].log();
-        let timed_out = log.contains("nothing was heard from the peer");
+        let timed_out = log.contains("no packets from the peer");
         // If the restart alone took much of the idle timeout, a timeout proves nothing.
-        assert!(!timed_out || started > IDLE_TIMEOUT / 2, "a member again after {started:?}, but\n{log}");
+        assert!(
+            !timed_out || started > IDLE_TIMEOUT / 2,
+            "rejoined after {started:?}, but a connection timed out:\n{log}"
+        );
     }
 }

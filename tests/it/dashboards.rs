@@ -28,7 +28,7 @@ pub(crate) fn read(name: &str) -> String {
 /// Reads and parses the dashboard `name`.
 pub(crate) fn dashboard(name: &str) -> Json {
     let text = read(&format!("dashboards/{name}.json"));
-    serde_json::from_str(&text).unwrap_or_else(|error| panic!("{name}.json is no JSON: {error}"))
+    serde_json::from_str(&text).unwrap_or_else(|error| panic!("{name}.json is not valid JSON: {error}"))
 }
 
 /// Returns all dashboards with their names.
@@ -39,7 +39,8 @@ pub(crate) fn dashboards() -> Vec<(&'static str, Json)> {
 /// Returns a dashboard's panels, including those in collapsed rows but not the rows themselves.
 pub(crate) fn panels(dashboard: &Json) -> Vec<&Json> {
     let panels = dashboard["panels"].as_array().expect("a dashboard has panels");
-    panels.iter().filter(|panel| panel["type"] != "row").collect()
+    let nested = panels.iter().filter_map(|row| row["panels"].as_array()).flatten();
+    panels.iter().chain(nested).filter(|panel| panel["type"] != "row").collect()
 }
 
 /// Returns a panel's title, or an empty string if it has none.
@@ -88,19 +89,19 @@ fn dashboards_show_exactly_the_metrics_in_the_catalog() {
             for name in expressions(panel).into_iter().flat_map(metrics_in) {
                 let row = catalog_entry(name);
                 charted.extend(row);
-                assert!(row.is_some(), "{file}.json, {:?}: there is no metric {name}", title(panel));
+                assert!(row.is_some(), "{file}.json, {:?}: unknown metric {name}", title(panel));
             }
         }
     }
     let unseen: Vec<_> = catalog().map(|metric| metric.name).filter(|name| !charted.contains(name)).collect();
-    assert!(unseen.is_empty(), "on no dashboard under grafana/dashboards/: {unseen:?}");
+    assert!(unseen.is_empty(), "metrics missing from grafana/dashboards/: {unseen:?}");
 }
 
 #[test]
 fn unknown_metric_in_an_expression_is_detected() {
     let names = |expression| metrics_in(expression).into_iter().map(catalog_entry).collect::<Vec<_>>();
     assert_eq!(names("rate(quorate_no_such_total{cluster=\"$cluster\"}[5m])"), [None]);
-    assert_eq!(names("rate(quorate_fsync_seconds{node=~\"n1\"}[5m])"), [None], "a histogram has parts only");
+    assert_eq!(names("rate(quorate_fsync_seconds{node=~\"n1\"}[5m])"), [None], "a histogram needs a suffix");
     assert_eq!(names("sum by (le) (quorate_fsync_seconds_bucket)"), [Some("quorate_fsync_seconds")]);
 }
 
@@ -108,9 +109,9 @@ fn unknown_metric_in_an_expression_is_detected() {
 fn every_rule_names_metrics_that_exist() {
     let lines = rule_lines();
     let named: BTreeSet<&str> = lines.iter().flat_map(|line| metrics_in(line)).collect();
-    assert!(named.len() > 10, "the rules were not understood: {named:?}");
+    assert!(named.len() > 10, "failed to parse the rules: {named:?}");
     for name in named {
-        assert!(catalog_entry(name).is_some(), "a rule names {name}, which no node has");
+        assert!(catalog_entry(name).is_some(), "a rule uses the unknown metric {name}");
     }
 }
 
@@ -122,27 +123,41 @@ fn every_panel_has_a_unit_description_and_selectable_data_source() {
             let location = format!("{file}.json, {:?}", title(panel));
             assert!(
                 !title(panel).is_empty() && titles.insert(title(panel).to_owned() + &panel["type"].to_string()),
-                "{location}: title"
+                "{location}: empty or duplicate title"
             );
             let description = panel["description"].as_str().unwrap_or_default();
             assert!(
                 description.len() > 20 && description.ends_with('.'),
-                "{location}: what is it, what to do? {description:?}"
+                "{location}: the description must explain the panel in full sentences: {description:?}"
             );
             let unit = panel["fieldConfig"]["defaults"]["unit"].as_str().unwrap_or_default();
-            assert!(UNITS.contains(&unit), "{location}: unit {unit:?}; known are {UNITS:?}");
+            assert!(UNITS.contains(&unit), "{location}: unknown unit {unit:?}; expected one of {UNITS:?}");
             let targets = panel["targets"].as_array().cloned().unwrap_or_default();
-            assert!(!targets.is_empty(), "{location} shows nothing");
+            assert!(!targets.is_empty(), "{location} has no query");
             for source in targets.iter().chain([panel]).map(|part| &part["datasource"]) {
-                assert_eq!(source["uid"], "${datasource}", "{location}: another data source cannot be chosen");
+                assert_eq!(source["uid"], "${datasource}", "{location}: the data source is hard-coded");
             }
-            for expression in expressions(panel) {
-                let chosen = expression.contains("cluster=\"$cluster\"") && expression.contains("node=~\"$node\"");
-                assert!(chosen, "{location}: {expression} ignores what is chosen above");
-                check_unit(&location, unit, expression);
+            for target in &targets {
+                let expression = target["expr"].as_str().expect("a query has an expression");
+                // Alerts and recording rules cover the whole cluster.
+                let is_cluster_wide = expression.contains("ALERTS{") || expression.contains("quorate:");
+                let chosen = expression.contains("cluster=\"$cluster\"")
+                    && (is_cluster_wide || expression.contains("node=~\"$node\""));
+                assert!(chosen, "{location}: {expression} ignores the cluster or node variable");
+                check_unit(&location, column_unit(panel, target).unwrap_or(unit), expression);
             }
         }
     }
+}
+
+/// Returns the unit that a table panel sets for the column of the query `target`, if it overrides the panel's unit.
+fn column_unit<'a>(panel: &'a Json, target: &Json) -> Option<&'a str> {
+    let field = format!("Value #{}", target["refId"].as_str()?);
+    let mut transformations = panel["transformations"].as_array()?.iter();
+    let column = transformations.find_map(|step| step["options"]["renameByName"].get(&field))?;
+    let mut overrides = panel["fieldConfig"]["overrides"].as_array()?.iter();
+    let properties = overrides.find(|entry| entry["matcher"]["options"] == *column)?["properties"].as_array()?;
+    properties.iter().find(|property| property["id"] == "unit")?["value"].as_str()
 }
 
 /// Asserts that a metric in seconds or bytes is not displayed as a plain number, unless the expression is a ratio or a
@@ -162,35 +177,43 @@ fn check_unit(location: &str, unit: &str, expression: &str) {
 #[test]
 fn every_dashboard_starts_with_an_overview_and_uses_its_variables() {
     for (file, dashboard) in dashboards() {
-        let rows: Vec<&str> =
-            dashboard["panels"].as_array().expect("panels").iter().filter(|p| p["type"] == "row").map(title).collect();
-        assert_eq!(rows.first(), Some(&"Healthy?"), "{file}.json");
+        let rows: Vec<&str> = dashboard["panels"]
+            .as_array()
+            .expect("a dashboard has panels")
+            .iter()
+            .filter(|p| p["type"] == "row")
+            .map(title)
+            .collect();
+        assert_eq!(rows.first(), Some(&"Overview"), "{file}.json");
         assert!(rows.len() >= 3, "{file}.json: {rows:?}");
         let first = panels(&dashboard)[0];
-        assert_eq!(first["type"], "stat", "{file}.json begins with an answer, not with a curve");
+        assert_eq!(first["type"], "stat", "{file}.json must start with a stat panel");
         let variables = dashboard["templating"]["list"].as_array().cloned().unwrap_or_default();
         let names: Vec<&str> = variables.iter().filter_map(|variable| variable["name"].as_str()).collect();
         assert!(names.starts_with(&["datasource", "cluster", "node"]), "{file}.json: {names:?}");
         let text = dashboard["panels"].to_string();
         for name in names.iter().filter(|name| **name != "datasource") {
-            assert!(text.contains(&format!("${name}")), "{file}.json: the variable {name} changes nothing");
+            assert!(text.contains(&format!("${name}")), "{file}.json: the variable {name} is unused");
         }
-        assert_eq!(dashboard["uid"], format!("quorate-{file}"), "links between dashboards go by it");
+        assert_eq!(dashboard["uid"], format!("quorate-{file}"), "links between dashboards depend on the UID");
     }
     let tables = |name| dashboard(name)["templating"]["list"].to_string().contains("\"table\"");
-    assert!(tables("cluster") && tables("quorum"), "a table can be chosen where something is by table");
+    assert!(tables("cluster") && tables("quorum"), "dashboards with per-table panels need a table variable");
 }
 
 #[test]
 fn panels_fit_the_grid_and_do_not_overlap() {
     for (file, dashboard) in dashboards() {
+        // The panels of a collapsed row have a grid of their own.
+        let top_level = dashboard["panels"].as_array().expect("a dashboard has panels");
+        let grids = top_level.iter().filter_map(|row| row["panels"].as_array()).chain([top_level]).enumerate();
         let mut taken = BTreeSet::new();
-        for panel in dashboard["panels"].as_array().expect("panels") {
-            let number = |name: &str| panel["gridPos"][name].as_u64().expect("a place");
+        for (grid, panel) in grids.flat_map(|(grid, panels)| panels.iter().map(move |panel| (grid, panel))) {
+            let number = |name: &str| panel["gridPos"][name].as_u64().expect("a panel has a grid position");
             let (x, y, w, h) = (number("x"), number("y"), number("w"), number("h"));
-            assert!(x + w <= 24, "{file}.json, {:?} is beside the screen", title(panel));
+            assert!(x + w <= 24, "{file}.json, {:?} extends beyond the grid", title(panel));
             for cell in (y..y + h).flat_map(|row| (x..x + w).map(move |column| (row, column))) {
-                assert!(taken.insert(cell), "{file}.json, {:?} lies on another panel", title(panel));
+                assert!(taken.insert((grid, cell)), "{file}.json, {:?} overlaps another panel", title(panel));
             }
         }
     }
@@ -216,7 +239,7 @@ fn alerts() -> Vec<(String, Vec<String>)> {
 fn every_alert_has_a_runbook_command_and_a_test() {
     let cases = read("tests/alerts.yml");
     let alerts = alerts();
-    assert!(alerts.len() > 10, "the alerts were not understood: {alerts:?}");
+    assert!(alerts.len() > 10, "failed to parse the alerts: {alerts:?}");
     // Shared annotations are defined by a YAML anchor at the first alert that uses them.
     let shared = read("alerts.yml");
     for (alert, lines) in alerts {
@@ -231,9 +254,46 @@ fn every_alert_has_a_runbook_command_and_a_test() {
         };
         let runbook = runbook.unwrap_or_else(|| panic!("{alert} has no runbook"));
         assert!(runbook.matches('`').count() >= 2, "{alert}: the runbook names no command: {runbook}");
-        assert!(lines.iter().any(|line| line.starts_with("labels: { severity: ")), "{alert}: whom does it wake?");
+        assert!(lines.iter().any(|line| line.starts_with("labels: { severity: ")), "{alert} has no severity");
         assert!(cases.contains(&format!("alertname: {alert}\n")), "{alert} has no case in grafana/tests/alerts.yml");
         let fires = format!("alertname: {alert}\n    exp_alerts:\n");
         assert!(cases.contains(&fires), "{alert}: no case in which it fires");
     }
+}
+
+#[test]
+fn legend_names_the_quantile_of_its_query() {
+    let labels = [("0.5", "p50"), ("0.99", "p99"), ("0.999", "p99.9")];
+    for (file, dashboard) in dashboards() {
+        for panel in panels(&dashboard).into_iter().filter(|panel| panel["type"] != "table") {
+            for target in panel["targets"].as_array().unwrap() {
+                let Some((_, rest)) = target["expr"].as_str().unwrap().split_once("histogram_quantile(") else {
+                    continue;
+                };
+                let (_, label) = labels.iter().find(|(quantile, _)| rest.split(',').next() == Some(quantile)).unwrap();
+                let caption = format!("{} {}", title(panel), target["legendFormat"].as_str().unwrap());
+                assert!(caption.split(' ').any(|word| word == *label), "{file}.json: {caption:?} shows {label}");
+            }
+        }
+    }
+}
+
+/// Grafana truncates a longer title on a tile that is an eighth of a laptop screen wide.
+#[test]
+fn stat_tiles_fit_one_row_without_truncated_titles() {
+    for (file, dashboard) in dashboards() {
+        let tiles: Vec<_> = panels(&dashboard).into_iter().filter(|panel| panel["type"] == "stat").map(title).collect();
+        assert!(tiles.len() <= 8 && tiles.iter().all(|title| title.len() <= 14), "{file}.json: {tiles:?}");
+    }
+}
+
+#[test]
+fn quorum_latency_and_version_counts_are_on_the_first_screen() {
+    /// The number of grid rows that are visible at a height of 1080 pixels.
+    const SCREEN_ROWS: u64 = 22;
+    let dashboard = dashboard("cluster");
+    let bottom = |panel: &Json| ["y", "h"].iter().map(|field| panel["gridPos"][field].as_u64().unwrap()).sum::<u64>();
+    let visible = panels(&dashboard).into_iter().filter(|panel| bottom(panel) <= SCREEN_ROWS);
+    let metrics: BTreeSet<_> = visible.flat_map(expressions).flat_map(metrics_in).filter_map(catalog_entry).collect();
+    assert!(metrics.contains("quorate_quorum_seconds") && metrics.contains("quorate_read_versions"), "{metrics:?}");
 }

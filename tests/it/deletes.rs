@@ -35,17 +35,18 @@ fn start(nodes: usize, purge_after: &str) -> TestCluster {
 /// Returns each owner's copy of [`ITEM`], in preference order.
 fn copies(cluster: &TestCluster) -> Vec<Json> {
     let report = cluster.quorate().args(["key", "inspect", "k", "--json"]).run().json();
-    let replicas = report["replicas"].as_array().expect("a list of replicas");
-    replicas.iter().filter(|replica| replica["role"] == "primary").cloned().collect()
+    let replicas = report["replicas"].as_array().expect("replicas is an array");
+    replicas.iter().filter(|replica| replica["role"] == "owner").cloned().collect()
 }
 
 /// Returns the indexes of the three owners of [`ITEM`], and that of another node.
 fn owners_and_fallback(cluster: &TestCluster) -> ([usize; 3], usize) {
-    let index =
-        |copy: &Json| (0..cluster.nodes.len()).find(|node| copy["name"] == format!("n{}", node + 1)).expect("a member");
+    let index = |copy: &Json| {
+        (0..cluster.nodes.len()).find(|node| copy["name"] == format!("n{}", node + 1)).expect("the owner is a member")
+    };
     let owners: Vec<usize> = copies(cluster).iter().map(index).collect();
-    let fallback = (0..4).find(|node| !owners.contains(node)).expect("a fourth node");
-    (owners.try_into().expect("three owners"), fallback)
+    let fallback = (0..4).find(|node| !owners.contains(node)).expect("one of four nodes is not an owner");
+    (owners.try_into().expect("an item has three owners"), fallback)
 }
 
 fn wait_for_copies(cluster: &TestCluster, what: &str, condition: impl Fn(&Json) -> bool) {
@@ -69,7 +70,7 @@ fn wait_until_zero(cluster: &TestCluster, node: usize, metric: &str) {
 
 /// Repeats a strict read of [`ITEM`] from `r` owners until the status is not 5xx, and returns that response.
 fn read(cluster: &TestCluster, node: usize, r: usize) -> HttpResponse {
-    wait_for("the owners answer", || {
+    wait_for("the owners reply", || {
         let response = cluster.http(node).get(&format!("{STRICT_ITEM}&r={r}"));
         if response.status < 500 { Ok(response) } else { Err(response.to_string()) }
     })
@@ -110,7 +111,7 @@ fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
 
     // The stream is ordered, so the late request arrives before this one.
     wait_for_forwarding();
-    wait_until_zero(&cluster, first, "quorate_in_flight");
+    wait_until_zero(&cluster, first, "quorate_requests_in_flight");
     assert_eq!(read(&cluster, first, 3).expect(200).body, b"v2");
 }
 
@@ -251,7 +252,7 @@ fn record_update_drops_removal_markers_below_the_horizon() {
     assert!(has_marker());
     wait_for("an update drops the marker", || {
         update(r#"{"milk": "1"}"#);
-        if has_marker() { Err("the record still has it".to_owned()) } else { Ok(()) }
+        if has_marker() { Err("the record still has the marker".to_owned()) } else { Ok(()) }
     });
     assert_eq!(http.get("/v1/record/default/k").expect(200).json()["attributes"], json!({"bread": "1", "milk": "1"}));
 }

@@ -23,8 +23,11 @@ struct DevProcess {
 
 impl DevProcess {
     fn new(arguments: &[&str]) -> Self {
-        let dir = tempfile::Builder::new().prefix("quorate-it-dev-").tempdir().expect("a temporary directory");
-        let ports = PortBlock::reserve().expect("a free block of ports");
+        let dir = tempfile::Builder::new()
+            .prefix("quorate-it-dev-")
+            .tempdir()
+            .expect("failed to create a temporary directory");
+        let ports = PortBlock::reserve().expect("failed to reserve ports");
         let base = ports.first().to_string();
         let arguments = [&["dev", "--base-port", &base], arguments].concat();
         let process = Process::new(arguments, dir.path(), &dir.path().join("dev.log"));
@@ -34,7 +37,7 @@ impl DevProcess {
     /// Starts the process and returns its startup banner.
     fn start(&mut self) -> String {
         self.process.start();
-        self.process.wait_for_log("Ctrl-C stops it")
+        self.process.wait_for_log("press Ctrl-C to stop")
     }
 
     /// Sends SIGINT, as Ctrl-C does, and asserts that the process exits cleanly.
@@ -43,7 +46,7 @@ impl DevProcess {
         let status = self.process.wait();
         let log = self.process.log();
         assert_eq!(status.code(), Some(0), "{log}");
-        assert!(log.contains("stopped; everything that was acknowledged is on the disk"), "{log}");
+        assert!(log.contains("stopped; all acknowledged writes are on disk"), "{log}");
     }
 
     fn run(&self, line: &str) -> CommandOutput {
@@ -53,37 +56,37 @@ impl DevProcess {
 
 /// Returns the commands that the startup banner suggests.
 fn suggested_commands(banner: &str) -> Vec<String> {
-    let after = banner.split("try, in another terminal:").nth(1).unwrap_or_else(|| panic!("{banner}"));
-    let lines = after.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("Ctrl-C"));
+    let after = banner.split("try these in another terminal:").nth(1).unwrap_or_else(|| panic!("{banner}"));
+    let lines = after.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("press Ctrl-C"));
     lines.map(str::to_owned).collect()
 }
 
 /// Adds and removes a fourth node, and checks that the next added node does not reuse its name.
 fn check_add_and_remove(dev: &DevProcess, add: &str, directory: &Path) {
     let added = dev.run(add).expect_code(0).text();
-    assert!(added.contains("48 of 192 copies move") && added.contains("n4 is a member now"), "{added}");
+    assert!(added.contains("replicas to move: 48 of 192") && added.contains("n4 joined the cluster"), "{added}");
     let admin = format!("{} --profile {}/admin.toml", crate::support::process::PROGRAM, directory.display());
     let watch = format!("{admin} cluster progress --watch");
     dev.run(&watch).expect_code(0);
     let remove = add.split(" #").next().unwrap_or_default().replace("dev add", "dev remove n4");
     dev.run(&remove).expect_code(0);
     dev.run(&watch).expect_code(0);
-    wait_for("what n4 had is removed", || {
+    wait_for("the data and certificate of n4 are removed", || {
         let left = [directory.join("n4"), directory.join("certs/n4.crt")].into_iter().find(|path| path.exists());
         left.map_or(Ok(()), |path| Err(path.display().to_string()))
     });
     let again = dev.run(add).expect_code(0).text();
-    assert!(again.contains("n5 is a member now"), "{again}");
+    assert!(again.contains("n5 joined the cluster"), "{again}");
     dev.run(&watch).expect_code(0);
     dev.run(&remove).expect_code(0);
     let unknown = dev.run(&remove.replace("n4", "n9"));
-    unknown.expect_stderr(&["there is no member n9; the members are n1 n2 n3 n5"]);
+    unknown.expect_stderr(&["unknown member n9; the members are n1, n2, n3, n5"]);
 }
 
 /// Returns the cluster directory named in the startup banner.
 fn data_directory(banner: &str) -> PathBuf {
     let named = banner.lines().find_map(|line| line.strip_prefix("starting a cluster in "));
-    Path::new(named.unwrap_or_else(|| panic!("{banner}")).trim_end_matches(" ..")).to_owned()
+    Path::new(named.unwrap_or_else(|| panic!("{banner}")).trim_end_matches(" ...")).to_owned()
 }
 
 #[test]
@@ -95,7 +98,9 @@ fn ephemeral_cluster_runs_its_suggested_commands_and_leaves_no_files() {
         assert!(banner.contains(&format!("quic {quic}/udp   http http://{http}")), "{banner}");
     }
     let commands = suggested_commands(&banner);
-    let [put, get, status, read, write, add] = commands.as_slice() else { panic!("six commands: {commands:?}") };
+    let [put, get, status, read, write, add] = commands.as_slice() else {
+        panic!("expected six commands: {commands:?}")
+    };
     dev.run(put).expect_code(0);
     assert_eq!(dev.run(get).expect_code(0).text(), "hello, world");
     let status_text = dev.run(status).expect_code(0).text();
@@ -132,7 +137,7 @@ fn cluster_in_a_directory_keeps_its_data_between_runs() {
     dev.stop();
 
     let banner = dev.start();
-    assert!(banner.contains("(kept from an earlier run)"), "{banner}");
+    assert!(banner.contains("(reused from an earlier run)"), "{banner}");
     assert_eq!(dev.run(&get).expect_code(0).text(), "kept");
     for node in 0..20 {
         let http = HttpClient::new(dev.ports.http((node + 1) % 3));

@@ -17,6 +17,12 @@ use crate::wait_for;
 
 const TABLE: &str = "disks";
 
+/// Part of the line that a node logs when a peer reports that its disk was rolled back.
+const ROLLBACK_LOG: &str = "rolled back to an older copy; this node does not count toward read quorums";
+
+/// Part of the line that a node logs when it detects at startup that its data directory is a copy.
+const COPIED_DIRECTORY_LOG: &str = "the data directory may be an older copy";
+
 /// The acknowledged writes, as a map from key to value.
 type Acknowledged = BTreeMap<String, String>;
 
@@ -53,13 +59,13 @@ fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
 
 /// Copies a directory recursively. File locks held on the source do not apply to the copy.
 pub(crate) fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a directory of our own");
-    for entry in fs::read_dir(from).expect("a data directory") {
-        let entry = entry.expect("an entry of it");
+    fs::create_dir_all(to).expect("failed to create the target directory");
+    for entry in fs::read_dir(from).expect("failed to list the source directory") {
+        let entry = entry.expect("failed to read a directory entry");
         let target = to.join(entry.file_name());
-        match entry.file_type().expect("a type").is_dir() {
+        match entry.file_type().expect("failed to read the file type").is_dir() {
             true => copy(&entry.path(), &target),
-            false => drop(fs::copy(entry.path(), target).expect("a file to be copied")),
+            false => drop(fs::copy(entry.path(), target).expect("failed to copy the file")),
         }
     }
 }
@@ -75,11 +81,11 @@ fn snapshot(cluster: &mut TestCluster, node: usize, from: &str, to: &str) {
 /// replica that missed a write could form a read quorum that returns "not found".
 fn assert_detected_and_repaired(cluster: &mut TestCluster, acked: &Acknowledged) {
     cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
+    fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
     copy(&cluster.path("n3.old"), &cluster.path("n3"));
     cluster.start_node(2);
-    cluster.nodes[2].wait_for_log("an older copy of it: until its copies are restored");
-    wait_for("n3 is believed again", || {
+    cluster.nodes[2].wait_for_log(COPIED_DIRECTORY_LOG);
+    wait_for("n3 is verified again", || {
         let status = cluster.status(2);
         let verified = status["node"]["unverified"] == false;
         if verified { Ok(()) } else { Err(status.to_string()) }
@@ -110,11 +116,13 @@ fn rolled_back_disk_is_detected_and_repaired_before_it_counts() {
 
     // First case: the snapshot was taken during the node's most recent process.
     let mut keys = 20..;
-    advance_disk_epoch_of_n3(&cluster, || write_one(&cluster.http(0), keys.next().expect("no end"), 3, &mut acked));
+    advance_disk_epoch_of_n3(&cluster, || {
+        write_one(&cluster.http(0), keys.next().expect("the range is unbounded"), 3, &mut acked)
+    });
     assert_detected_and_repaired(&mut cluster, &acked);
 
     // Second case: the snapshot is from an earlier process, and the directory has been rolled back once before.
-    fs::remove_dir_all(cluster.path("n3.old")).expect("a directory of our own");
+    fs::remove_dir_all(cluster.path("n3.old")).expect("failed to remove the snapshot");
     snapshot(&mut cluster, 2, "n3", "n3.old");
     cluster.wait_all_ready();
     cluster.nodes[2].kill();
@@ -140,22 +148,22 @@ fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
     let config = cluster.config(1).replace("data_dir = \"n2\"", "data_dir = \"clone\"");
     let config = config.replace(&http, &cluster.ports.http(5).to_string());
     let config = config.replace(&control, &cluster.ports.control(5).to_string());
-    fs::write(cluster.path("clone.toml"), config).expect("a configuration");
+    fs::write(cluster.path("clone.toml"), config).expect("failed to write the configuration");
     let directory = cluster.path("");
     let arguments = ["server", "--config", &path_string(&cluster.path("clone.toml"))];
     let mut clone = Process::new(arguments, &directory, &cluster.path("clone.log"));
     clone.start();
-    clone.wait_for_log(" listens on ");
+    clone.wait_for_log(" listening on ");
     let http_client = HttpClient::new(cluster.ports.http(5));
     let generation = |status: &serde_json::Value| status["node"]["generation"].as_u64();
-    wait_for("the clone is told why it is let in nowhere", || {
+    wait_for("the clone reports why both peers rejected it", || {
         let status = http_client.try_request("GET", "/v1/cluster/status", &[], &[])?;
         let text = status.to_string();
         let rejected = text.matches("another process of node").count();
         if rejected == 2 { Ok(()) } else { Err(text) }
     });
     let status = http_client.get("/v1/cluster/status").json();
-    assert_eq!(generation(&status), generation(&cluster.status(1)), "only the process tells them apart");
+    assert_eq!(generation(&status), generation(&cluster.status(1)), "the boot generations must be equal");
     // The clone detects that its directory was copied, so it does not trust its data.
     http_client.get("/readyz").expect_error(503, "not_ready", &["restored data directory"]);
     // No member sends the purge epoch to the clone, so it serves no requests.
@@ -166,11 +174,11 @@ fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
     write(&cluster.http(1), 100..140, &mut acked);
     cluster.wait_all_ready();
 
-    // Once the original is gone, the peers accept the clone. It has missed writes, so it is unverified until repaired.
+    // Without the original, the peers may accept the clone. It has missed writes, so it must be unverified.
     cluster.nodes[1].kill();
-    wait_for("the clone says that it may lack writes", || {
+    wait_for("the clone has logged that it may lack writes", || {
         let log = clone.log();
-        if log.contains("an older copy of it: until its copies are restored") { Ok(()) } else { Err(log) }
+        if log.contains(COPIED_DIRECTORY_LOG) { Ok(()) } else { Err(log) }
     });
     drop(clone);
     cluster.start_node(1);
@@ -189,7 +197,7 @@ fn write_without_n1(cluster: &mut TestCluster, keys: std::ops::Range<usize>, ack
 /// Writes until n3 has renewed its disk epoch and n2 has stored that, which it does with its own next renewal.
 fn advance_disk_epoch_of_n3(cluster: &TestCluster, mut write: impl FnMut()) {
     for node in [2, 1] {
-        let renewals = || cluster.http(node).metric("quorate_life_renewals_total");
+        let renewals = || cluster.http(node).metric("quorate_disk_epoch_updates_total");
         let before = renewals();
         wait_for("the node renews its disk epoch", || {
             write();
@@ -202,8 +210,9 @@ fn advance_disk_epoch_of_n3(cluster: &TestCluster, mut write: impl FnMut()) {
 /// a power loss or a restored volume snapshot, so nothing on the disk reveals the rollback.
 fn roll_back(cluster: &TestCluster, node: &str, to: &str) {
     let (database, older) = (cluster.path(node).join("rocksdb"), cluster.path(to).join("rocksdb"));
-    for entry in fs::read_dir(&database).expect("the database of a dead node") {
-        fs::remove_file(entry.expect("an entry of it").path()).expect("RocksDB has files only");
+    for entry in fs::read_dir(&database).expect("failed to list the database files") {
+        fs::remove_file(entry.expect("failed to read a directory entry").path())
+            .expect("failed to remove a database file");
     }
     copy(&older, &database);
 }
@@ -226,13 +235,13 @@ fn assert_no_false_misses_until_n2_returns(cluster: &mut TestCluster, acked: &Ac
         assert_eq!(
             missing,
             0,
-            "of {} acknowledged writes, {} says, so many were never made",
+            "some of {} acknowledged writes were reported as not found by {}",
             acked.len(),
             http.address
         );
-        let key = acked.keys().next().expect("something was written");
+        let key = acked.keys().next().expect("at least one write was acknowledged");
         let rejected = http.get(&format!("{}?quorum=strict&r=2&timeout_ms=500", item_path(TABLE, key)));
-        rejected.expect_error(503, "quorum_not_met", &["of 2 answers"]);
+        rejected.expect_error(503, "quorum_not_met", &["of 2 replies"]);
     }
     cluster.start_node(1);
     cluster.wait_all_ready();
@@ -252,7 +261,7 @@ fn all_down_and_n3_restored() -> (TestCluster, Acknowledged) {
     write_without_n1(&mut cluster, 100..120, &mut acked);
     cluster.nodes[2].kill();
     cluster.nodes[1].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
+    fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
     copy(&cluster.path("n3.old"), &cluster.path("n3"));
     (cluster, acked)
 }
@@ -276,7 +285,7 @@ fn removing_a_dead_owner_while_another_is_unverified_needs_accept_loss() {
     });
     let accept = [&remove[..], &["--accept-loss"]].concat();
     let plan = cluster_command(&cluster, &accept).expect_code(0).text();
-    assert!(plan.contains("as few as 1 of 3 copies verified") && !plan.contains("Every partition"), "{plan}");
+    assert!(plan.contains("verified replicas: as few as 1 of 3") && !plan.contains("in every partition"), "{plan}");
     change(&cluster, &accept[1..]);
     cluster.wait_ready(&[0, 2]);
 }
@@ -311,7 +320,7 @@ fn flipped_bit_in_the_write_ahead_log_leaves_the_node_unverified() {
     let http = cluster.http(2);
     http.get("/readyz").expect_error(503, "not_ready", &["may have lost acknowledged writes"]);
     assert_eq!(count_missing(&http, &acked), 0);
-    cluster.nodes[2].wait_for_log("the write-ahead log is damaged");
+    cluster.nodes[2].wait_for_log("the write-ahead log is corrupt");
     cluster.start_node(1);
     cluster.wait_all_ready();
     assert_all_readable(&http, &acked);
@@ -328,7 +337,9 @@ fn volume_rollback_is_detected_after_isolated_restarts() {
     cluster.wait_all_ready();
     write_without_n1(&mut cluster, 100..120, &mut acked);
     let mut keys = 120..;
-    advance_disk_epoch_of_n3(&cluster, || write_one(&cluster.http(2), keys.next().expect("no end"), 2, &mut acked));
+    advance_disk_epoch_of_n3(&cluster, || {
+        write_one(&cluster.http(2), keys.next().expect("the range is unbounded"), 2, &mut acked)
+    });
     cluster.nodes[2].kill();
     cluster.nodes[1].kill();
     roll_back(&cluster, "n3", "n3.old");
@@ -338,7 +349,7 @@ fn volume_rollback_is_detected_after_isolated_restarts() {
     }
     cluster.start_node(1);
     cluster.start_node(2);
-    cluster.nodes[2].wait_for_log("an older copy of it: until its copies are restored");
+    cluster.nodes[2].wait_for_log(ROLLBACK_LOG);
     cluster.start_node(0);
     cluster.wait_all_ready();
     // n3 has recovered all writes that it had acknowledged, so they are readable without n2.
@@ -360,7 +371,7 @@ fn power_loss_without_fsync_is_detected_after_switching_to_sync() {
     roll_back(&cluster, "n3", "n3.old");
     forget_kernel_boot(&cluster.path("n3"));
     let config = cluster.config(2).replace("durability = \"os\"", "durability = \"sync\"");
-    fs::write(cluster.path("n3.toml"), config).expect("a configuration");
+    fs::write(cluster.path("n3.toml"), config).expect("failed to write the configuration");
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
 }
 
@@ -376,9 +387,9 @@ fn forget_kernel_boot(directory: &Path) {
         read_threads: 1,
         table_files_max: None,
     };
-    let store = Store::open(options).expect("the directory of a dead node");
-    store.meta().put_record("kernel-boot", b"another").expect("a record");
-    store.close().expect("a store without shards");
+    let store = Store::open(options).expect("failed to open the store");
+    store.meta().put_record("kernel-boot", b"another").expect("failed to write the kernel boot ID");
+    store.close().expect("failed to close the store");
 }
 
 #[test]

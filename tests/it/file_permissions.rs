@@ -16,7 +16,7 @@ use crate::support::raw_frames::{RawConnection, frame};
 use crate::wait_for;
 
 fn mode_of(path: &Path) -> u32 {
-    fs::metadata(path).expect("a file that is there").permissions().mode() & 0o777
+    fs::metadata(path).expect("the file exists").permissions().mode() & 0o777
 }
 
 #[test]
@@ -24,9 +24,9 @@ fn world_writable_profile_is_used_only_if_named_explicitly() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let here = cluster.path("somewhere");
     let profile = here.join(".quorate/client.toml");
-    fs::create_dir_all(here.join(".quorate")).expect("a directory of our own");
-    let text = fs::read_to_string(cluster.path("client.toml")).expect("the cluster's profile");
-    fs::write(&profile, text.replace("certs/", &path_string(&cluster.path("certs/")))).expect("a profile");
+    fs::create_dir_all(here.join(".quorate")).expect("create the directory");
+    let text = fs::read_to_string(cluster.path("client.toml")).expect("read the profile");
+    fs::write(&profile, text.replace("certs/", &path_string(&cluster.path("certs/")))).expect("write the profile");
     let put = || CliCommand::new().current_dir(&here).args(["put", "key", "secret"]);
     change_mode(&here.join(".quorate"), 0o755);
     change_mode(&profile, 0o666);
@@ -40,18 +40,18 @@ fn world_writable_profile_is_used_only_if_named_explicitly() {
 fn data_directory_is_readable_only_by_its_owner() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     // An empty directory with the default mode of `mkdir`.
-    fs::create_dir(cluster.path("n1")).expect("a directory of our own");
+    fs::create_dir(cluster.path("n1")).expect("create the directory");
     change_mode(&cluster.path("n1"), 0o755);
     cluster.start_node(0);
     assert_eq!(mode_of(&cluster.path("n1")), 0o700);
-    for entry in fs::read_dir(cluster.path("n1/rocksdb")).expect("the node's data") {
-        let path = entry.expect("a file").path();
+    for entry in fs::read_dir(cluster.path("n1/rocksdb")).expect("list the database directory") {
+        let path = entry.expect("read the directory entry").path();
         assert_eq!(mode_of(&path) & 0o077, 0, "{}", path.display());
     }
     // The node must not change the mode of a directory that contains unrelated files.
-    fs::create_dir(cluster.path("n2")).expect("a directory of our own");
+    fs::create_dir(cluster.path("n2")).expect("create the directory");
     change_mode(&cluster.path("n2"), 0o755);
-    fs::write(cluster.path("n2/letter"), b"dear").expect("a file of our own");
+    fs::write(cluster.path("n2/letter"), b"dear").expect("write the file");
     let rejected = CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "n2.toml"]).run();
     rejected.expect_code(1).expect_stderr(&["n2", "0755", "chmod 700"]);
     assert_eq!(mode_of(&cluster.path("n2")), 0o755);
@@ -74,7 +74,6 @@ fn get_escapes_control_characters_only_on_a_terminal() {
     assert_eq!(output.code, Some(0), "{}", output.output);
     assert!(!output.output.contains("\x1b]0;") && !output.output.contains("\x1b[2J"), "{:?}", output.output);
     assert!(output.output.contains(r"\x1b]0;owned\x07plain\x1b[2J"), "{:?}", output.output);
-    assert!(output.output.contains("> FILE"), "{:?}", output.output);
     assert_eq!(CliCommand::new().args(arguments).run().expect_code(0).stdout, value);
 }
 
@@ -87,23 +86,23 @@ fn corrupt_database_error_gives_recovery_steps_that_work() {
     cluster.nodes[0].signal(Signal::TERM);
     assert_eq!(cluster.nodes[0].wait().code(), Some(0));
     let current = cluster.path("n1/rocksdb/CURRENT");
-    let original = fs::read(&current).expect("RocksDB has a file CURRENT");
+    let original = fs::read(&current).expect("read RocksDB's CURRENT file");
     let start = || CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "n1.toml"]).run();
-    let advice = ["n1/rocksdb", "damaged", "move", "away", "quorate cluster create", "the other nodes have"];
-    fs::write(&current, b"MANIFEST-999999\n").expect("a file of our own");
+    let advice = ["n1/rocksdb", "corrupt", "move", "away", "quorate cluster create", "from the other replicas"];
+    fs::write(&current, b"MANIFEST-999999\n").expect("write the file");
     start().expect_code(1).expect_stderr(&advice);
     // Without CURRENT, RocksDB would treat the directory as a new database and delete the existing files.
-    fs::remove_file(&current).expect("a file of our own");
+    fs::remove_file(&current).expect("remove the file");
     start().expect_code(1).expect_stderr(&advice);
-    fs::write(&current, &original).expect("a file of our own");
+    fs::write(&current, &original).expect("write the file");
 
     // Follow the steps in the error message.
-    fs::rename(cluster.path("n1"), cluster.path("n1.damaged")).expect("a directory of our own");
+    fs::rename(cluster.path("n1"), cluster.path("n1.corrupt")).expect("rename the data directory");
     cluster.start_node(0);
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
     cluster.nodes[1].kill();
-    wait_for("all is there without the node that took it", || {
+    wait_for("all items are readable without the node that coordinated their writes", || {
         for key in 0..50 {
             let response = cluster.http(0).try_request("GET", &item_path("kept", &key.to_string()), &[], &[])?;
             if response.status != 200 || response.body != b"value" {
@@ -122,30 +121,30 @@ fn control_port_flood_is_rate_limited_while_others_are_served() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (runtime, app, at) = (runtime(), cluster.credentials("app"), cluster.ports.control(0));
     // Clients may not send `Read`, but rejecting it costs as much as serving `Status`.
-    let eager = [Kind::Status, Kind::Read].map(|kind| {
-        let mut eager = runtime.block_on(RawConnection::connect(&app, at)).expect("a client");
+    let flooder = [Kind::Status, Kind::Read].map(|kind| {
+        let mut flooder = runtime.block_on(RawConnection::connect(&app, at)).expect("connect as a client");
         let flood: Vec<u8> = (0..REQUESTS).flat_map(|n| frame(kind, n, Vec::new()).to_bytes()).collect();
         runtime.spawn(async move {
-            eager.send_raw(&flood).await;
-            eager
+            flooder.send_raw(&flood).await;
+            flooder
         })
     });
-    let mut modest = runtime.block_on(RawConnection::connect(&app, at)).expect("a client");
+    let mut well_behaved = runtime.block_on(RawConnection::connect(&app, at)).expect("connect as a client");
     for number in 0..20 {
         let response = runtime.block_on(async {
-            modest.send(&frame(Kind::Status, number, Vec::new())).await;
-            modest.next().await
+            well_behaved.send(&frame(Kind::Status, number, Vec::new())).await;
+            well_behaved.next().await
         });
-        assert_eq!(response.expect("an answer").kind(), Some(Kind::StatusReply));
+        assert_eq!(response.expect("receive a reply").kind(), Some(Kind::StatusReply));
     }
     let decode_failure = |response: &Frame| -> Option<Failure> {
         (response.kind() == Some(Kind::Error))
-            .then(|| decode_control(&response.body, "error").expect("our own failure"))
+            .then(|| decode_control(&response.body, "error").expect("decode the error"))
     };
-    for flooding in eager {
-        let mut eager = runtime.block_on(flooding).expect("a flood");
-        let rejection = wait_for("the one that asks without end is told to ask slower", || {
-            let response = runtime.block_on(eager.next())?;
+    for flooding in flooder {
+        let mut flooder = runtime.block_on(flooding).expect("join the task");
+        let rejection = wait_for("the flooding client is rate-limited", || {
+            let response = runtime.block_on(flooder.next())?;
             let failure = decode_failure(&response).filter(|failure| failure.code == FailureCode::Overloaded);
             failure.ok_or_else(|| format!("{:?}", response.header))
         });

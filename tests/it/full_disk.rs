@@ -28,7 +28,7 @@ struct SmallDisk {
 impl SmallDisk {
     /// Mounts the file system. Prints a notice and returns `None` if this process cannot mount.
     fn mount() -> Option<Self> {
-        let dir = tempfile::Builder::new().prefix("quorate-disk-").tempdir().expect("a temporary directory");
+        let dir = tempfile::Builder::new().prefix("quorate-disk-").tempdir().expect("create a temporary directory");
         let size = format!("size={DISK_MIB}m");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(dir.path()).output();
         let rejected = match mounted {
@@ -36,7 +36,7 @@ impl SmallDisk {
             Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
             Err(error) => error.to_string(),
         };
-        eprintln!("*** SKIPPED: no file system can be mounted here, so a full disk is NOT tested: {rejected}");
+        eprintln!("*** SKIPPED: cannot mount a tmpfs, so a full disk is NOT tested: {rejected}");
         None
     }
 
@@ -46,7 +46,7 @@ impl SmallDisk {
 
     /// Writes a file of `bytes` bytes, stopping early if the disk is full.
     fn write_ballast(&self, name: &str, bytes: usize) {
-        let mut file = File::create(self.path(name)).expect("a file on the small disk");
+        let mut file = File::create(self.path(name)).expect("create the ballast file");
         let block = vec![7; 64 * 1024];
         for _ in 0..bytes.div_ceil(block.len()) {
             if file.write_all(&block).is_err() {
@@ -60,15 +60,15 @@ impl Drop for SmallDisk {
     fn drop(&mut self) {
         // Unmount lazily, because a process left by a failed test may still have a file open.
         let unmounted = Command::new("umount").arg("-l").arg(self.dir.path()).status();
-        assert!(unmounted.is_ok_and(|status| status.success()), "{} stays mounted", self.dir.path().display());
+        assert!(unmounted.is_ok_and(|status| status.success()), "failed to unmount {}", self.dir.path().display());
     }
 }
 
 /// Returns an incompressible value that starts with `key`.
 fn value(key: usize) -> Vec<u8> {
     let mut bytes = vec![0; VALUE_BYTES];
-    let random = File::open("/dev/urandom").expect("there is entropy");
-    random.read_exact_at(&mut bytes, 0).expect("it does not end");
+    let random = File::open("/dev/urandom").expect("open /dev/urandom");
+    random.read_exact_at(&mut bytes, 0).expect("read /dev/urandom");
     bytes.splice(..8, key.to_be_bytes());
     bytes
 }
@@ -82,7 +82,7 @@ fn cluster_on(disk: &SmallDisk) -> TestCluster {
     // therefore fit in the reserve, which is an eighth of this disk.
     assert!(config.contains("write_buffers = \"64 MiB\""), "{config}");
     let config = config.replace("write_buffers = \"64 MiB\"", "write_buffers = \"16 MiB\"");
-    fs::write(cluster.path("n1.toml"), config).expect("a configuration");
+    fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
@@ -107,10 +107,13 @@ fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
         stored += 1;
         assert!(stored < DISK_MIB * 2, "the disk must be full by now");
     };
-    let rejected =
-        rejected.expect_error(507, "disk_full", &["the disk of n1", "bytes are free", "disk_reserve", "free space"]);
-    assert_eq!(rejected.json()["error"]["retryable"], true, "through another node");
-    assert!(stored > 10, "{stored} values were stored before");
+    let rejected = rejected.expect_error(
+        507,
+        "disk_full",
+        &["the disk of n1", "free bytes: ", "disk_reserve", "free up disk space"],
+    );
+    assert_eq!(rejected.json()["error"]["retryable"], true, "another node can accept the write");
+    assert!(stored > 10, "only {stored} values were stored");
     let status = &cluster.status(0)["node"];
     assert!(status["disk"] == "reserve" || status["disk"] == "emergency", "{status}");
     assert!(full.metric("quorate_disk_full") > 0.0 && full.metric("quorate_disk_free_bytes") > 0.0);
@@ -132,8 +135,8 @@ fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
     assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
 
     // The node accepts puts again after space is freed.
-    fs::remove_file(disk.path("ballast")).expect("the ballast");
-    wait_for("n1 takes values again", || {
+    fs::remove_file(disk.path("ballast")).expect("remove the file");
+    wait_for("n1 accepts puts again", || {
         let response = full.try_request("PUT", &item_path("full", "again"), &[], b"again")?;
         if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
     });
@@ -158,16 +161,11 @@ fn startup_on_a_full_disk_fails_until_space_is_freed() {
     let status = cluster.nodes[0].wait();
     let log = cluster.nodes[0].log();
     assert_eq!(status.code(), Some(1), "{log}");
-    for needles in [
-        "is full",
-        "bytes are free",
-        "No space left on device",
-        "nothing that was acknowledged",
-        "start this node again",
-    ] {
+    for needles in ["is full", "bytes free", "No space left on device", "no durable write was lost", "restart the node"]
+    {
         assert!(log.contains(needles), "no {needles:?} in\n{log}");
     }
-    fs::remove_file(disk.path("ballast")).expect("the ballast");
+    fs::remove_file(disk.path("ballast")).expect("remove the file");
     cluster.start_node(0);
     cluster.wait_all_ready();
     assert_eq!(cluster.http(0).get(&item_path("full", "kept")).expect(200).body, b"kept");

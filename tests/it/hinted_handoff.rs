@@ -7,7 +7,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::wait_for;
 
-const TABLE: &str = "stood-for";
+const TABLE: &str = "handoff";
 
 /// Returns the value of the metric series `name`, which must include any labels.
 fn metric_value(http: &HttpClient, name: &str) -> Option<f64> {
@@ -17,7 +17,7 @@ fn metric_value(http: &HttpClient, name: &str) -> Option<f64> {
 }
 
 fn sum(cluster: &TestCluster, nodes: &[usize], name: &str) -> f64 {
-    nodes.iter().map(|node| metric_value(&cluster.http(*node), name).expect("a number that each node has")).sum()
+    nodes.iter().map(|node| metric_value(&cluster.http(*node), name).expect("every node exports the metric")).sum()
 }
 
 /// Returns the member states of n2 to n5 as seen by n1.
@@ -26,7 +26,7 @@ fn member_states(cluster: &TestCluster) -> [String; 4] {
     let members = status["nodes"].as_array().cloned().unwrap_or_default();
     ["n2", "n3", "n4", "n5"].map(|name| {
         let member = members.iter().find(|member| member["name"] == name);
-        member.and_then(|member| member["standing"].as_str()).unwrap_or("unknown").to_owned()
+        member.and_then(|member| member["liveness"].as_str()).unwrap_or("unknown").to_owned()
     })
 }
 
@@ -52,28 +52,29 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
         write(&cluster.http(node), 100 + node * 100..160 + node * 100, &mut acked);
     }
     let stored = sum(&cluster, &[0, 1, 2], "quorate_hints_stored_total");
-    assert!(stored > 0.0, "partitions with two owners among the dead need hints");
-    wait_for("the members agree that two of them do not answer", || {
+    assert!(stored > 0.0, "partitions with two crashed owners need hints");
+    wait_for("n1 reports n4 and n5 as unreachable", || {
         let found = member_states(&cluster);
         if found == ["alive", "alive", "unreachable", "unreachable"] { Ok(()) } else { Err(format!("{found:?}")) }
     });
     // A strict write to such a partition fails and reports the copies that it stored. An overwrite, or an attempt that
     // was first forwarded to a crashed owner, would fail at its pre-read and store nothing.
     let strict = (0..40).map(|key| {
-        let target = format!("{}?quorum=strict&beside=true&timeout_ms=700", item_path(TABLE, &format!("strict {key}")));
+        let target =
+            format!("{}?quorum=strict&sibling=true&timeout_ms=700", item_path(TABLE, &format!("strict {key}")));
         cluster.http(0).put(&target, None, b"strict")
     });
     let rejected: Vec<_> = strict.filter(|response| response.status != 200).collect();
     // 504 means that the request was forwarded to a crashed owner and timed out before another owner could reply.
     assert!(rejected.iter().all(|response| matches!(response.status, 503 | 504)), "{rejected:?}");
-    let honest = rejected
+    let stored_copies = rejected
         .iter()
         .filter(|response| response.status == 503)
         .map(|response| response.json()["error"]["stored"].clone());
-    let hinted = honest.filter(|stored| stored["fallbacks"].as_u64() >= Some(1) && stored["primaries"] == 1);
-    assert!(hinted.count() > 0, "hints do not count for a strict write, and are there: {rejected:?}");
+    let hinted = stored_copies.filter(|stored| stored["fallbacks"].as_u64() >= Some(1) && stored["primaries"] == 1);
+    assert!(hinted.count() > 0, "a strict write must store hints without counting them: {rejected:?}");
 
-    wait_for("the other two agree", || {
+    wait_for("n2 and n3 also report two unreachable members", || {
         let member_count = sum(&cluster, &[0, 1, 2], "quorate_members{state=\"unreachable\"}");
         if member_count > 5.0 { Ok(()) } else { Err(format!("{member_count} of 6")) }
     });
@@ -81,16 +82,16 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
     cluster.start_node(3);
     cluster.start_node(4);
     cluster.wait_all_ready();
-    wait_for("a restart is newer than all that was said before", || {
+    wait_for("n1 reports the restarted nodes as alive", || {
         let found = member_states(&cluster);
         if found == ["alive"; 4] { Ok(()) } else { Err(format!("{found:?}")) }
     });
-    wait_for("all hints are at home", || {
+    wait_for("all hints are delivered", || {
         let pending = sum(&cluster, &[0, 1, 2, 3, 4], "quorate_hints_pending");
         if pending == 0.0 { Ok(()) } else { Err(format!("{pending} hints")) }
     });
     let delivered = sum(&cluster, &[0, 1, 2], "quorate_hints_delivered_total");
-    assert!(delivered > 0.0, "they went home");
+    assert!(delivered > 0.0, "no hint was counted as delivered");
     // A write has no hint if it reached its quorum before the crash was detected, so anti-entropy delivers it.
     // Eventually a read of all three replicas returns every item.
     wait_for("all copies agree", || {
@@ -105,8 +106,8 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
         Ok(())
     });
     let restarted = [3, 4].map(|node| cluster.http(node));
-    wait_for("the restarted nodes know that they agree with all others", || {
-        let ages: Vec<_> = restarted.iter().map(|http| metric_value(http, "quorate_in_sync_age_seconds")).collect();
+    wait_for("the restarted nodes have repaired all their partitions", || {
+        let ages: Vec<_> = restarted.iter().map(|http| metric_value(http, "quorate_repair_age_seconds")).collect();
         if ages.iter().all(Option::is_some) { Ok(()) } else { Err(format!("{ages:?}")) }
     });
 }
@@ -116,10 +117,10 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
 fn export_with_a_node_down_warns_about_pending_hints() {
     let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);
     cluster.nodes[4].kill();
-    wait_for("somebody has stood in", || {
+    wait_for("the export warns about hints", || {
         write(&cluster.http(0), 0..50, &mut BTreeMap::new());
         let output = cluster.quorate().args(["export"]).run().expect_code(0);
         let is_complete = output.item_lines().len() == 50;
-        if is_complete && output.stderr.contains("warning: stand-ins kept") { Ok(()) } else { Err(output.stderr) }
+        if is_complete && output.stderr.contains("warning: fallback nodes held") { Ok(()) } else { Err(output.stderr) }
     });
 }

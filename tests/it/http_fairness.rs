@@ -30,13 +30,13 @@ const PUT_TIMEOUT: Duration = Duration::from_secs(10);
 fn raise_open_files_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    raised.expect("a soft limit can be as high as the hard one");
+    raised.expect("raise the soft limit to the hard limit");
 }
 
 /// Opens [`IDLE_CONNECTIONS`] connections that send nothing.
 fn open_idle_connections(address: SocketAddr) -> Vec<TcpStream> {
     raise_open_files_limit();
-    let connect = |_| TcpStream::connect_timeout(&address, PUT_TIMEOUT).expect("a stranger can connect");
+    let connect = |_| TcpStream::connect_timeout(&address, PUT_TIMEOUT).expect("connect as a client");
     (0..IDLE_CONNECTIONS).map(connect).collect()
 }
 
@@ -64,9 +64,9 @@ fn put_request(target: &str, length: usize, value: &[u8]) -> Vec<u8> {
 fn make_table_files(process: &mut Process, address: SocketAddr) {
     let value = vec![7; 1_000_000];
     for part in 0..24 {
-        let target = format!("{}/{part}?quorum=strict&w=3", item_path("crowd", "large"));
-        let response = wait_for_within(PUT_TIMEOUT * 2, "a value is on all nodes", || {
-            assert!(process.is_running(), "the process has ended:\n{}", process.log());
+        let target = format!("{}/{part}?quorum=strict&w=3", item_path("flood", "large"));
+        let response = wait_for_within(PUT_TIMEOUT * 2, "all nodes store the value", || {
+            assert!(process.is_running(), "the process exited:\n{}", process.log());
             put_with_timeout(address, &target, &value)
         });
         drop(response);
@@ -83,23 +83,23 @@ fn idle_connections_do_not_exhaust_the_open_file_limit() {
     let connections = open_idle_connections(cluster.ports.http(0));
     let elsewhere = cluster.ports.http(1);
     make_table_files(&mut cluster.nodes[0], elsewhere);
-    put_with_timeout(cluster.ports.http(0), &item_path("crowd", "after"), b"after").expect("a node that serves");
+    put_with_timeout(cluster.ports.http(0), &item_path("flood", "after"), b"after").expect("the node still serves");
     cluster.assert_running(&[0, 1, 2]);
     drop(connections);
 }
 
 #[test]
 fn idle_connections_do_not_crash_a_dev_cluster() {
-    let dir = tempfile::Builder::new().prefix("quorate-it-dev-").tempdir().expect("a temporary directory");
-    let ports = PortBlock::reserve().expect("a free block of ports");
+    let dir = tempfile::Builder::new().prefix("quorate-it-dev-").tempdir().expect("create a temporary directory");
+    let ports = PortBlock::reserve().expect("reserve a block of ports");
     let arguments = ["dev", "--ephemeral", "--base-port", &ports.first().to_string()];
     let mut process = Process::new(arguments, dir.path(), &dir.path().join("dev.log"));
     process.limit_files(OPEN_FILES_LIMIT);
     process.start();
-    process.wait_for_log("Ctrl-C stops it");
+    process.wait_for_log("press Ctrl-C to stop");
     let connections = open_idle_connections(ports.http(0));
     make_table_files(&mut process, ports.http(1));
-    put_with_timeout(ports.http(0), &item_path("crowd", "after"), b"after").expect("a node that serves");
+    put_with_timeout(ports.http(0), &item_path("flood", "after"), b"after").expect("the node still serves");
     process.signal(Signal::INT);
     assert_eq!(process.wait().code(), Some(0), "{}", process.log());
     drop(connections);
@@ -110,8 +110,12 @@ fn idle_connections_do_not_crash_a_dev_cluster() {
 fn startup_fails_if_the_open_file_limit_is_too_low() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let line = format!("ulimit -n 100 && exec {} server --config n1.toml", crate::support::process::PROGRAM);
-    shell(&line, &cluster.path("")).expect_code(1).expect_stderr(&["may open 100 files", "LimitNOFILE", "ulimit -n"]);
-    assert!(!cluster.path("n1").exists(), "nothing was made");
+    shell(&line, &cluster.path("")).expect_code(1).expect_stderr(&[
+        "the open file limit is 100,",
+        "LimitNOFILE",
+        "ulimit -n",
+    ]);
+    assert!(!cluster.path("n1").exists(), "the data directory must not be created");
 }
 
 #[test]
@@ -119,9 +123,9 @@ fn put_succeeds_despite_a_thousand_idle_connections() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let connections = open_idle_connections(cluster.ports.http(0));
     let started = Instant::now();
-    put_with_timeout(cluster.ports.http(0), &item_path("crowd", "key"), b"value")
+    put_with_timeout(cluster.ports.http(0), &item_path("flood", "key"), b"value")
         .expect("the new connection is served");
-    println!("a put beside {IDLE_CONNECTIONS} idle connections took {:?}", started.elapsed());
+    println!("a put with {IDLE_CONNECTIONS} idle connections open took {:?}", started.elapsed());
     drop(connections);
 }
 
@@ -131,7 +135,7 @@ fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
     let listen = cluster.ports.http(5);
     let config = cluster.config(0).replace("mode = \"loopback\"\ntoken_file = \"token\"", "mode = \"tls\"\nlisten = ");
     let config = config.replace("listen = \n", &format!("listen = \"{listen}\"\n"));
-    std::fs::write(cluster.path("n1.toml"), config).expect("a configuration");
+    std::fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
@@ -141,12 +145,12 @@ fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
         "curl --silent --show-error --fail-with-body --insecure --max-time {} --cert {certs}/app.crt --key \
          {certs}/app.key --upload-file - --header 'Host: localhost' https://{listen}{}",
         PUT_TIMEOUT.as_secs(),
-        item_path("crowd", "key")
+        item_path("flood", "key")
     );
     let started = Instant::now();
     let written = shell(&format!("echo value | {line}"), &cluster.path("")).expect_code(0);
     println!(
-        "a put with TLS beside {IDLE_CONNECTIONS} idle connections took {:?}: {}",
+        "a TLS put with {IDLE_CONNECTIONS} idle connections open took {:?}: {}",
         started.elapsed(),
         written.text()
     );
@@ -161,32 +165,32 @@ fn stalled_uploads_do_not_block_other_writes() {
     let address = cluster.ports.http(0);
     let value = vec![7; BYTES - 1];
     let stopped = (0..UPLOADS).map(|upload| {
-        let mut stream = TcpStream::connect_timeout(&address, PUT_TIMEOUT).expect("a client can connect");
-        stream.set_write_timeout(Some(PUT_TIMEOUT)).expect("a deadline");
+        let mut stream = TcpStream::connect_timeout(&address, PUT_TIMEOUT).expect("connect as a client");
+        stream.set_write_timeout(Some(PUT_TIMEOUT)).expect("set the write timeout");
         // The server rejects some uploads and closes their connections before the write completes.
-        stream.write_all(&put_request(&item_path("crowd", &upload.to_string()), BYTES, &value)).unwrap_or_default();
+        stream.write_all(&put_request(&item_path("flood", &upload.to_string()), BYTES, &value)).unwrap_or_default();
         stream
     });
     let stopped: Vec<TcpStream> = stopped.collect();
     // The first rejection shows that the memory budget for values is exhausted.
-    stopped.iter().try_for_each(|stream| stream.set_nonblocking(true)).expect("sockets of our own");
-    wait_for("an upload is answered", || {
-        let is_answered =
+    stopped.iter().try_for_each(|stream| stream.set_nonblocking(true)).expect("set nonblocking mode");
+    wait_for("an upload is rejected", || {
+        let has_response =
             |stream: &TcpStream| !matches!(stream.peek(&mut [0]), Err(error) if error.kind() == WouldBlock);
-        if stopped.iter().any(is_answered) { Ok(()) } else { Err("none is".to_owned()) }
+        if stopped.iter().any(has_response) { Ok(()) } else { Err("no response yet".to_owned()) }
     });
     // 64 uploads that each lack one byte leave less than these 1,000 bytes free.
     for number in 0..20 {
-        let target = item_path("crowd", &format!("other {number}"));
-        put_with_timeout(address, &target, &[7; 1_000]).expect("others are served");
+        let target = item_path("flood", &format!("other {number}"));
+        put_with_timeout(address, &target, &[7; 1_000]).expect("other clients are served");
     }
     drop(stopped);
     // An incomplete upload is not stored.
     let absent =
-        CliCommand::new().current_dir(&cluster.path("")).args(["--profile", "client.toml", "get", "--table", "crowd"]);
+        CliCommand::new().current_dir(&cluster.path("")).args(["--profile", "client.toml", "get", "--table", "flood"]);
     absent.arg("0").run().expect_code(4);
-    wait_for("the door has room for large values again", || {
-        put_with_timeout(address, &item_path("crowd", "large"), &vec![7; BYTES])
+    wait_for("the HTTP API accepts large values again", || {
+        put_with_timeout(address, &item_path("flood", "large"), &vec![7; BYTES])
     });
 }
 
@@ -212,8 +216,8 @@ impl ConnectionFlood {
             let mut connections: Vec<Option<TcpStream>> = (0..size).map(|_| None).collect();
             while !shared.load(Ordering::Relaxed) {
                 let started = Instant::now();
-                let answered = connections.iter_mut().map(|connection| usize::from(action(connection))).sum();
-                count.fetch_add(answered, Ordering::Relaxed);
+                let responded = connections.iter_mut().map(|connection| usize::from(action(connection))).sum();
+                count.fetch_add(responded, Ordering::Relaxed);
                 // This sleep sets the send rate; it is not used for synchronization.
                 std::thread::sleep(pause.saturating_sub(started.elapsed()));
             }
@@ -223,9 +227,9 @@ impl ConnectionFlood {
 
     /// Waits until at least `times` responses have arrived.
     fn wait_for_responses(&self, times: usize) {
-        wait_for("the crowd is answered", || {
+        wait_for("the flood receives responses", || {
             let responses = self.responses.load(Ordering::Relaxed);
-            if responses >= times { Ok(()) } else { Err(format!("{responses} answers of {times}")) }
+            if responses >= times { Ok(()) } else { Err(format!("{responses} of {times} responses")) }
         });
     }
 }
@@ -234,15 +238,15 @@ impl Drop for ConnectionFlood {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
-            eprintln!("the crowd has gone before the test");
+            eprintln!("the flood thread panicked");
         }
     }
 }
 
 /// Opens a nonblocking connection from the loopback address `source`.
-fn connect_from(own: [u8; 4], address: SocketAddr) -> Option<TcpStream> {
+fn connect_from(source: [u8; 4], address: SocketAddr) -> Option<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
-    socket.bind(&SocketAddr::from((Ipv4Addr::from(own), 0)).into()).ok()?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::from(source), 0)).into()).ok()?;
     socket.connect_timeout(&address.into(), PUT_TIMEOUT).ok()?;
     socket.set_nonblocking(true).ok()?;
     Some(socket.into())
@@ -274,33 +278,33 @@ fn node_stays_reachable_during_a_flood_of_metrics_requests() {
             None => match connect_from([127, 0, 0, 1], address) {
                 Some(mut stream) => {
                     let sent = stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n");
-                    sent.expect("a new connection has room for a line");
+                    sent.expect("the request fits the send buffer");
                     connection.insert(stream)
                 }
                 None => return false,
             },
         };
-        let answered = try_read(stream).is_some();
-        if answered && stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n").is_err() {
+        let responded = try_read(stream).is_some();
+        if responded && stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n").is_err() {
             *connection = None;
         }
-        answered
+        responded
     });
     connections.wait_for_responses(200);
     let (started, mut slowest, mut written) = (Instant::now(), Duration::ZERO, 0);
     while started.elapsed() < FLOOD_DURATION {
         let sent = Instant::now();
-        let target = format!("{}?w=3", item_path("crowd", &written.to_string()));
-        put_with_timeout(cluster.ports.http(1), &target, b"value").expect("the node takes part in writes");
-        put_with_timeout(address, &target, b"value").expect("and takes some itself");
+        let target = format!("{}?w=3", item_path("flood", &written.to_string()));
+        put_with_timeout(cluster.ports.http(1), &target, b"value").expect("the node replicates writes");
+        put_with_timeout(address, &target, b"value").expect("the node coordinates writes");
         written += 2;
         slowest = slowest.max(sent.elapsed());
     }
     let responses = connections.responses.load(Ordering::Relaxed);
-    println!("{responses} times the numbers beside {written} writes, the slowest two of which took {slowest:?}");
+    println!("{responses} scrapes during {written} writes; the slowest pair of writes took {slowest:?}");
     for other in [1, 2] {
         let log = cluster.nodes[other].log();
-        assert!(!log.contains("member unreachable"), "n{} lost it:\n{log}", other + 1);
+        assert!(!log.contains("member unreachable"), "n{} reported a member as unreachable:\n{log}", other + 1);
     }
     drop(connections);
     cluster.assert_running(&[0, 1, 2]);
@@ -313,40 +317,40 @@ fn slow_uploads_of_one_client_do_not_block_other_writes() {
     const BYTES: usize = 1024 * 1024;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let address = cluster.ports.http(0);
-    let before = cluster.http(0).metric("quorate_requests_refused_total");
+    let before = cluster.http(0).metric("quorate_requests_rejected_total");
     // 16 KiB every 210 ms is 78 kB/s.
     let connections = ConnectionFlood::start(400, Duration::from_millis(210), move |connection| {
         let Some(stream) = connection else {
             *connection = connect_from([127, 0, 0, 2], address);
             if let Some(stream) = connection {
-                let start = stream.write_all(&put_request(&item_path("crowd", "slow"), BYTES, &[]));
-                start.expect("a new connection has room for a head");
+                let start = stream.write_all(&put_request(&item_path("flood", "slow"), BYTES, &[]));
+                start.expect("the headers fit the send buffer");
             }
             return false;
         };
-        let is_over =
+        let is_finished =
             try_read(stream).is_some() || matches!(stream.write(&[7; 16 * 1024]), Err(e) if e.kind() != WouldBlock);
-        if is_over {
+        if is_finished {
             *connection = None;
         }
-        is_over
+        is_finished
     });
     // The first rejection shows that the client has exhausted its quota.
     connections.wait_for_responses(1);
     let (mut slowest, mut failures) = (Duration::ZERO, Vec::new());
     for number in 0..10 {
         let started = Instant::now();
-        let target = item_path("crowd", &format!("other {number}"));
+        let target = item_path("flood", &format!("other {number}"));
         failures.extend(put_with_timeout(address, &target, &vec![7; 600_000]).err());
         slowest = slowest.max(started.elapsed());
     }
-    let rejected = cluster.http(0).metric("quorate_requests_refused_total") - before;
+    let rejected = cluster.http(0).metric("quorate_requests_rejected_total") - before;
     println!(
-        "{} of 10 writes failed, the slowest took {slowest:?}; the node counts {rejected} refusals",
+        "{} of 10 writes failed, the slowest took {slowest:?}; the node counted {rejected} rejections",
         failures.len()
     );
     assert!(failures.is_empty(), "{failures:#?}");
-    assert!(rejected > 0.0, "an operator sees that requests are refused");
+    assert!(rejected > 0.0, "the metrics must show the rejected requests");
     drop(connections);
 }
 
@@ -363,10 +367,10 @@ fn incomplete_headers_on_many_connections_use_bounded_memory() {
     let before = cluster.nodes[0].resident_bytes();
     let header = [b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Filler: ".to_vec(), vec![b'x'; BYTES]].concat();
     let mut unauthenticated: Vec<(TcpStream, usize)> = (0..UNAUTHENTICATED_CLIENTS)
-        .map(|_| (connect_from([127, 0, 0, 1], address).expect("a stranger can connect"), 0))
+        .map(|_| (connect_from([127, 0, 0, 1], address).expect("connect as a client"), 0))
         .collect();
-    let (mut rejected, mut most) = (0, 0);
-    wait_for("each stranger has said all, or was refused", || {
+    let (mut rejected, mut peak) = (0, 0);
+    wait_for("every client has sent its headers or was rejected", || {
         unauthenticated.retain_mut(|(stream, received)| {
             if try_read(stream).is_some() {
                 rejected += 1;
@@ -375,20 +379,20 @@ fn incomplete_headers_on_many_connections_use_bounded_memory() {
             *received += stream.write(&header[*received..]).unwrap_or_default();
             true
         });
-        most = most.max(cluster.nodes[0].resident_bytes());
-        let grown = most.saturating_sub(before);
-        assert!(grown < MEMORY_GROWTH_MAX, "{grown} bytes more than the {before} before, with {rejected} refused");
+        peak = peak.max(cluster.nodes[0].resident_bytes());
+        let grown = peak.saturating_sub(before);
+        assert!(grown < MEMORY_GROWTH_MAX, "memory grew by {grown} bytes from {before}, with {rejected} rejected");
         let waiting = unauthenticated.iter().filter(|(_, received)| *received < header.len()).count();
         if waiting == 0 && rejected > UNAUTHENTICATED_CLIENTS / 2 {
             Ok(())
         } else {
-            Err(format!("{waiting} wait, {rejected} refused"))
+            Err(format!("{waiting} waiting, {rejected} rejected"))
         }
     });
     println!(
-        "{rejected} of {UNAUTHENTICATED_CLIENTS} refused; {} MiB more than before",
-        most.saturating_sub(before) >> 20
+        "{rejected} of {UNAUTHENTICATED_CLIENTS} rejected; memory grew by {} MiB",
+        peak.saturating_sub(before) >> 20
     );
-    put_with_timeout(address, &item_path("crowd", "key"), b"value").expect("others are served");
+    put_with_timeout(address, &item_path("flood", "key"), b"value").expect("other clients are served");
     drop(unauthenticated);
 }

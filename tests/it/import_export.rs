@@ -32,7 +32,7 @@ fn packages(cluster: &TestCluster) -> PathBuf {
         "{DPKG_STATUS} has {count} stanzas; {STANZAS_MIN} are needed: run this on a Debian machine"
     );
     let path = cluster.path("packages.jsonl");
-    std::fs::write(&path, output.stdout).expect("a file in our own directory");
+    std::fs::write(&path, output.stdout).expect("write the file");
     path
 }
 
@@ -68,14 +68,14 @@ fn assert_same_items(found: &BTreeMap<ItemAddress, Vec<String>>, expected: &BTre
     let differ: Vec<_> = differ.map(|(address, _)| (address, versions(address))).take(5).collect();
     let same = missing.is_empty() && unexpected.is_empty() && differ.is_empty();
     let counts = (found.len(), expected.len());
-    assert!(same, "{counts:?} items; missing {missing:?}, strange {unexpected:?}, differing {differ:?}");
+    assert!(same, "{counts:?} items; missing {missing:?}, unexpected {unexpected:?}, differing {differ:?}");
 }
 
 #[test]
 fn debian_packages_round_trip_through_import_and_export() {
     let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let file = packages(&cluster);
-    let expected = items(&std::fs::read(&file).expect("the file that was just written"));
+    let expected = items(&std::fs::read(&file).expect("read the input file"));
     let output = cluster.quorate().args(["import", &path_string(&file)]).run().expect_code(0);
     println!("{} of {DPKG_STATUS}: {}", expected.len(), output.stderr);
     output.expect_stderr(&[&format!("{} stored", expected.len()), "0 errors"]);
@@ -84,7 +84,7 @@ fn debian_packages_round_trip_through_import_and_export() {
     // Export a single table to a file.
     cluster.quorate().args(["put", "other", "1"]).run().expect_code(0);
     cluster.quorate().args(["export", "--table", "dpkg", "--output", "out.jsonl"]).run().expect_code(0);
-    assert_same_items(&items(&std::fs::read(cluster.path("out.jsonl")).expect("the export")), &expected);
+    assert_same_items(&items(&std::fs::read(cluster.path("out.jsonl")).expect("read the export")), &expected);
     // Importing the export skips every item, because all of them exist.
     let again = cluster.quorate().args(["import", "out.jsonl"]).run().expect_code(0);
     again.expect_stderr(&["0 stored", &format!("{} skipped", expected.len())]);
@@ -97,7 +97,7 @@ fn debian_packages_round_trip_through_import_and_export() {
 fn second_import_restores_a_deleted_item() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let lines = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"2\"}\n";
-    std::fs::write(cluster.path("two.jsonl"), lines).expect("a file in our own directory");
+    std::fs::write(cluster.path("two.jsonl"), lines).expect("write the file");
     let quorate = || cluster.quorate();
     let import = |existing: &str| quorate().args(["import", "two.jsonl", "--existing", existing]).run().expect_code(0);
     let assert_present = || assert_eq!(quorate().args(["get", "b"]).run().expect_code(0).text(), "2");
@@ -129,8 +129,8 @@ fn write_id_reused_after_a_delete_returns_409() {
     cluster.http(0).request("DELETE", &all, &[], &[]).expect(200);
     let read_context = cluster.http(1).get(&target).expect(404).context();
     for node in 0..3 {
-        put(node, &read_context, b"open").expect_error(409, "conflict", &[id, "mint a new one"]);
-        put(node, "", b"paid").expect_error(409, "conflict", &[id, "another value", "mint a new one"]);
+        put(node, &read_context, b"open").expect_error(409, "conflict", &[id, "use a new ID"]);
+        put(node, "", b"paid").expect_error(409, "conflict", &[id, "a different value", "use a new ID"]);
         // A late retry is still recognized: it returns the dot of the first attempt, and the item stays deleted.
         assert_eq!(put(node, "", b"open").expect(200).json()["dot"], first["dot"]);
         cluster.http(node).get(&target).expect(404);
@@ -144,7 +144,7 @@ fn killed_import_resumes_without_duplicates() {
     // Sequential writes with fsync make the import slow enough to be killed partway.
     let cluster = TestCluster::start(ClusterOptions::DURABLE);
     let file = packages(&cluster);
-    let expected = items(&std::fs::read(&file).expect("the file that was just written"));
+    let expected = items(&std::fs::read(&file).expect("read the input file"));
     let (profile, file) = (path_string(&cluster.path("client.toml")), path_string(&file));
     // With `--existing add`, only the write IDs prevent a line from being stored twice.
     let import = ["--profile", &profile, "import", &file, "--existing", "add", "--in-flight", "1"];
@@ -159,23 +159,28 @@ fn killed_import_resumes_without_duplicates() {
     importer.wait();
     let half = exported(&cluster);
     println!("{} of {} items when the importer was killed", half.len(), expected.len());
-    assert!(!half.is_empty() && half.len() < expected.len(), "{} of {}: not in the middle", half.len(), expected.len());
+    assert!(
+        !half.is_empty() && half.len() < expected.len(),
+        "{} of {}: not killed partway",
+        half.len(),
+        expected.len()
+    );
 
     // Resume from the first line, as if the import had been killed before recording any progress. The cluster must
     // recognize the repeated writes.
     let progress = cluster.path("packages.jsonl.quorate-progress");
-    let checkpoint = std::fs::read(&progress).expect("a run that was killed leaves its progress");
+    let checkpoint = std::fs::read(&progress).expect("a killed import leaves a progress file");
     let mut checkpoint: Json = serde_json::from_slice(&checkpoint).expect("JSON");
     checkpoint["line"] = 0.into();
-    std::fs::write(&progress, checkpoint.to_string()).expect("a file of our own");
+    std::fs::write(&progress, checkpoint.to_string()).expect("write the file");
     cluster.quorate().args(&import[2..]).run().expect_code(0).expect_stderr(&["0 errors"]);
-    assert!(!progress.exists(), "a finished run leaves nothing");
+    assert!(!progress.exists(), "a finished import removes its progress file");
     let found = exported(&cluster);
     assert_same_items(&found, &expected);
     for (address, values) in &found {
         assert_eq!(values.len(), 1, "{address:?} has {} versions", values.len());
     }
-    let one = found.keys().next().expect("hundreds");
+    let one = found.keys().next().expect("the export is not empty");
     let target = format!("{}/{}", item_path(&one[0], &one[1]), item_path("", &one[2]).trim_start_matches("/v1/kv//"));
     assert_eq!(cluster.http(2).get(&target).expect(200).header("quorate-versions"), Some("1"));
 }
@@ -189,19 +194,19 @@ fn restore_keeps_write_times_and_table_settings() {
     run("table create default --ttl 1h");
     run("table create empty --conflicts lww --versions 3");
     // The old cell and the old attribute take their time from their write, whereas the new ones carry their own.
-    run("cells put row f:price=old");
-    run("cells put row f:price=new --versions 3");
+    run("row put row f:price=old");
+    run("row put row f:price=new --versions 3");
     run("record set ann city=old");
     run("record set other city=new");
     run("record set other zip=1");
-    cluster.http(0).put("/v1/kv/default/ann?beside=true", None, &run("get other").stdout).expect(200);
+    cluster.http(0).put("/v1/kv/default/ann?sibling=true", None, &run("get other").stdout).expect(200);
     let read = || {
         let item = cluster.http(1).request("GET", "/v1/kv/default/other", &[("accept", "application/json")], &[]);
         let written_at = item.expect(200).json()["versions"][0]["written_at"].clone();
-        (["cells get row", "record get ann", "table list"].map(|line| run(line).text()), written_at)
+        (["row get row", "record get ann", "table list"].map(|line| run(line).text()), written_at)
     };
     let before = read();
-    std::fs::write(cluster.path("all.jsonl.part"), "left by an earlier export").expect("a temporary file");
+    std::fs::write(cluster.path("all.jsonl.part"), "left by an earlier export").expect("write the file");
     run("export --output all.jsonl");
     run("table drop default --yes");
     run("table drop empty --yes");
@@ -209,7 +214,7 @@ fn restore_keeps_write_times_and_table_settings() {
     run("import all.jsonl");
     assert_eq!(read(), before);
     import_as_client.expect_code(1).expect_stderr(&["nothing was imported", "administrator"]);
-    let mode = cluster.path("all.jsonl").metadata().expect("the export").permissions().mode();
+    let mode = cluster.path("all.jsonl").metadata().expect("the export exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
     run("table set empty --versions 2");

@@ -25,7 +25,7 @@ struct Interfaces {
 const TABLE: &str = "default";
 
 fn address(key: &str) -> Address {
-    Address::new(TABLE.into(), Bytes::copy_from_slice(key.as_bytes()), "".into()).expect("a short key")
+    Address::new(TABLE.into(), Bytes::copy_from_slice(key.as_bytes()), "".into()).expect("a valid key")
 }
 
 impl Interfaces {
@@ -36,7 +36,7 @@ impl Interfaces {
     }
 
     fn read(&self, key: &str) -> Versions {
-        self.runtime.block_on(self.client.get(address(key)).send()).expect("a read of a whole cluster")
+        self.runtime.block_on(self.client.get(address(key)).send()).expect("the read succeeds")
     }
 
     /// Returns the sorted values of an item, and asserts that all three interfaces agree on them.
@@ -47,12 +47,12 @@ impl Interfaces {
             let response = http.request("GET", &item_path(TABLE, key), &[("accept", "application/json")], &[]);
             let mut by_http = if response.status == 404 { Vec::new() } else { values_of(&response.expect(200).json()) };
             by_http.sort();
-            assert_eq!(by_http, by_client, "{key} at {} and by the Rust client", http.address);
+            assert_eq!(by_http, by_client, "{key}: HTTP at {} and the Rust client disagree", http.address);
         }
         let output = self.cluster.quorate().args(["get", key, "--json"]).run();
         let mut by_command = values_of(&output.json());
         by_command.sort();
-        assert_eq!(by_command, by_client, "{key} by the command line and by the Rust client:\n{output}");
+        assert_eq!(by_command, by_client, "{key}: the command line and the Rust client disagree:\n{output}");
         by_client
     }
 
@@ -90,14 +90,14 @@ fn interfaces_agree(options: ClusterOptions) {
             }
             _ => {
                 let put = interfaces.client.put(address(&name), value(key)).send();
-                let written = interfaces.runtime.block_on(put).expect("a write to a whole cluster");
+                let written = interfaces.runtime.block_on(put).expect("the write succeeds");
                 assert!(written.stored.primaries() >= 2, "{written:?}");
             }
         }
         assert_eq!(interfaces.values(&name), [value(key)], "{name}");
     }
     let output = interfaces.cluster.quorate().args(["get", "a key/0 \u{e4}%"]).run().expect_code(0);
-    assert_eq!(output.stdout, value(0), "the raw value and nothing else:\n{output}");
+    assert_eq!(output.stdout, value(0), "get must print only the raw value:\n{output}");
 }
 
 #[test]
@@ -128,14 +128,17 @@ fn concurrent_writers_make_siblings(options: ClusterOptions) {
     // A write whose context covers both siblings replaces them.
     let context = interfaces.read("cart").context;
     let put = interfaces.client.put(address("cart"), "bread, milk, eggs").context(&context).send();
-    let written = interfaces.runtime.block_on(put).expect("a write with the context of a read");
+    let written = interfaces.runtime.block_on(put).expect("the write succeeds");
     assert_eq!(written.versions, 1, "{written:?}");
     assert_eq!(interfaces.values("cart"), [b"bread, milk, eggs"]);
     quorate().args(["get", "cart"]).run().expect_code(0);
     // Each interface can add a sibling explicitly.
-    quorate().args(["put", "cart", "wine", "--beside"]).run().expect_code(0);
-    interfaces.cluster.http(1).put(&format!("{}?beside=true", item_path(TABLE, "cart")), None, b"beer").expect(200);
-    interfaces.runtime.block_on(interfaces.client.put(address("cart"), "water").sibling().send()).expect("a write");
+    quorate().args(["put", "cart", "wine", "--sibling"]).run().expect_code(0);
+    interfaces.cluster.http(1).put(&format!("{}?sibling=true", item_path(TABLE, "cart")), None, b"beer").expect(200);
+    interfaces
+        .runtime
+        .block_on(interfaces.client.put(address("cart"), "water").sibling().send())
+        .expect("the write succeeds");
     assert_eq!(interfaces.values("cart").len(), 4);
 }
 
@@ -156,17 +159,31 @@ fn put_without_context_overwrites_the_previous_value() {
     let written = interfaces
         .runtime
         .block_on(interfaces.client.put(address("greeting"), "by the client").send())
-        .expect("a write");
+        .expect("the write succeeds");
     assert_eq!(written.versions, 1, "{written:?}");
     assert_eq!(interfaces.values("greeting"), [b"by the client"]);
+}
+
+#[test]
+fn commands_print_the_context_only_on_request() {
+    let interfaces = Interfaces::start(ClusterOptions::MULTI_SHARD);
+    let run = |line: &str| interfaces.cluster.quorate().args(line.split(' ')).run().expect_code(0);
+    for line in ["put k v --ttl 1h", "get k", "delete k", "set add s v"] {
+        assert_eq!(run(line).stderr, "", "{line}");
+        let output = run(&format!("{line} --print-context"));
+        assert!(output.stderr.starts_with("context: ") && output.stderr.lines().count() == 1, "{output}");
+    }
 }
 
 /// Two clients create the same item concurrently, after each has read that it does not exist.
 #[test]
 fn concurrent_first_writes_become_siblings() {
     let interfaces = Interfaces::start(ClusterOptions::DURABLE);
-    let absent =
-        interfaces.cluster.http(0).get(&item_path(TABLE, "new cart")).expect_error(404, "not_found", &["no such item"]);
+    let absent = interfaces.cluster.http(0).get(&item_path(TABLE, "new cart")).expect_error(
+        404,
+        "not_found",
+        &["the item does not exist"],
+    );
     let context = interfaces.context("new cart");
     interfaces.cluster.http(1).put(&item_path(TABLE, "new cart"), Some(&absent.context()), b"bread").expect(200);
     interfaces.cluster.quorate().args(["put", "new cart", "milk", "--context", &context]).run().expect_code(0);
@@ -217,11 +234,11 @@ fn command_line_accepts_valid_arguments_and_rejects_invalid_ones() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let quorate = || cluster.quorate();
     let binary: Vec<u8> = (0..=255).cycle().take(200_000).collect();
-    fs::write(cluster.path("value.bin"), &binary).expect("a file in our own directory");
+    fs::write(cluster.path("value.bin"), &binary).expect("write the file");
     quorate().args(["put", "file", "@value.bin"]).run().expect_code(0);
-    assert!(quorate().args(["get", "file"]).run().expect_code(0).stdout == binary, "@FILE gives the file's bytes");
+    assert!(quorate().args(["get", "file"]).run().expect_code(0).stdout == binary, "@FILE reads the file");
     quorate().args(["put", "input", "-"]).stdin(&binary).run().expect_code(0);
-    assert!(quorate().args(["get", "input"]).run().expect_code(0).stdout == binary, "- gives standard input");
+    assert!(quorate().args(["get", "input"]).run().expect_code(0).stdout == binary, "- reads standard input");
     quorate().args(["put", "empty", ""]).run().expect_code(0);
     assert!(quorate().args(["get", "empty"]).run().expect_code(0).stdout.is_empty());
 
@@ -235,7 +252,7 @@ fn command_line_accepts_valid_arguments_and_rejects_invalid_ones() {
     assert_eq!(written["stored"]["primaries"], 3, "{written}");
     assert_eq!(written["versions"], 1, "{written}");
     // A retry with the same write ID is idempotent.
-    let id = written["write_id"].as_str().expect("a write id").to_owned();
+    let id = written["write_id"].as_str().expect("a write ID").to_owned();
     let again = quorate().args(["put", "json", "1", "--write-id", &id, "--json"]).run().expect_code(0).json();
     assert_eq!((&again["dot"], &again["versions"]), (&written["dot"], &written["versions"]), "{again}");
     let read = quorate().args(["get", "json", "--json"]).run().expect_code(0).json();

@@ -27,7 +27,7 @@ fn add_argument(cluster: &TestCluster, node: usize) -> String {
 }
 
 fn wait_until_done(cluster: &TestCluster) {
-    wait_for_within(REBALANCE_TIMEOUT, "every copy is where it should be", || {
+    wait_for_within(REBALANCE_TIMEOUT, "all replicas are in place", || {
         let now = progress(cluster);
         if now["done"] == true { Ok(()) } else { Err(now.to_string().chars().take(900).collect()) }
     });
@@ -47,7 +47,7 @@ fn paused_change_resumes_and_removal_waits_for_the_drain() {
     change(&cluster, &["--remove", "n4"]);
     wait_until_done(&cluster);
     let output = cluster_command(&cluster, &["progress"]).expect_code(0).text();
-    assert!(output.contains("n4 holds nothing any more and has left; stop it"), "{output}");
+    assert!(output.contains("n4 has drained and left the cluster; it is safe to stop"), "{output}");
 }
 
 /// Regression test: after a mistaken `cluster create` on a new node, `--add` succeeded, but the node never joined and
@@ -63,7 +63,7 @@ fn node_of_another_cluster_is_added_after_its_disk_was_emptied() {
     rejected.expect_stderr(&["nothing was changed", "belongs to another cluster", "empty its data directory"]);
     assert!(progress(&cluster)["layout"].as_str().is_some_and(|layout| layout.starts_with("1-")));
     cluster.nodes[3].kill();
-    fs::remove_dir_all(cluster.path("n4")).expect("the data directory of a dead node");
+    fs::remove_dir_all(cluster.path("n4")).expect("remove the data directory");
     cluster.start_node(3);
     change(&cluster, &["--add", &fourth]);
     wait_until_done(&cluster);
@@ -90,14 +90,14 @@ fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
     }
     cluster_command(&cluster, &["resume"]).expect_code(0);
     let remedy = ["--remove", "n2", "--remove", "n3", "--dead", "--accept-loss"];
-    wait_for("somebody is told what to type", || {
+    wait_for("`cluster progress` prints the remedy", || {
         let output = cluster_command(&cluster, &["progress"]).expect_code(1).text();
         if output.contains(&format!("`quorate cluster change {}`", remedy.join(" "))) { Ok(()) } else { Err(output) }
     });
     change(&cluster, &remedy);
     wait_until_done(&cluster);
     for at in 0..20 {
-        wait_for("a quorum of the new owners has it", || {
+        wait_for("a quorum of the new owners has the item", || {
             let response = cluster.http(0).try_request("GET", &format!("{}?quorum=strict", key(at)), &[], &[])?;
             if response.status == 200 && response.body == b"kept" { Ok(()) } else { Err(response.to_string()) }
         });
@@ -116,10 +116,10 @@ fn replaced_disk_receives_the_current_layout_after_an_undo() {
     cluster_command(&cluster, &["undo"]).expect_code(0);
     wait_until_done(&cluster);
     cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
+    fs::remove_dir_all(cluster.path("n3")).expect("remove the data directory");
     cluster.start_node(2);
     assert!(cluster.create_with_nodes(3, &[]).expect_code(0).text().contains("layout 3-"));
-    wait_for_within(REBALANCE_TIMEOUT, "the three have everything again, and the fourth nothing", || {
+    wait_for_within(REBALANCE_TIMEOUT, "n3 has all partitions and n4 has none", || {
         let partitions = [2, 3].map(|node| cluster.http(node).metric("quorate_partitions"));
         let read = cluster.http(2).try_request("GET", &format!("{key}?quorum=strict&r=3"), &[], &[])?;
         if partitions[0] > 63.5 && partitions[1] < 0.5 && read.body == b"kept" {

@@ -46,9 +46,9 @@
 //! | `bench_run`, `bench_report` | Measurements and reports of `quorate bench` |
 //! | `dashboards`, `prometheus` | The files in `grafana/`, checked statically and with a real Prometheus |
 //! | `sd_notify`, `systemd_units` | Notifications to systemd, and validation of the unit files |
-//! | `production` | The Debian package, and the commands of the README on separate machines |
+//! | `production` | The Debian package, and the documented installation and cluster changes in containers |
 
-#![expect(clippy::panic, reason = "a test's way to fail; clippy exempts only functions marked #[test]")]
+#![expect(clippy::panic, reason = "test helpers fail by panicking, but clippy exempts only #[test] functions")]
 
 mod http_fairness;
 mod support;
@@ -115,7 +115,7 @@ pub(crate) fn wait_for_within<T>(deadline: Duration, what: &str, mut check: impl
     loop {
         match check() {
             Ok(found) => return found,
-            Err(reason) => assert!(started.elapsed() < deadline, "not within {deadline:?}: {what}; last: {reason}"),
+            Err(reason) => assert!(started.elapsed() < deadline, "timeout after {deadline:?}: {what}; last: {reason}"),
         }
         std::thread::sleep(POLL_INTERVAL);
     }

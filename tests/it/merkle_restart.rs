@@ -15,13 +15,14 @@ fn approx_eq(found: f64, expected: f64) -> bool {
 
 /// Waits until all Merkle trees of `node` are ready. Returns how many were loaded and how many were built.
 fn wait_for_trees(cluster: &TestCluster, node: usize) -> (f64, f64) {
-    wait_for("all hash trees are ready", || {
+    wait_for("all Merkle trees are ready", || {
         let http = cluster.http(node);
-        let (loaded, built) = (http.metric("quorate_trees_taken_total"), http.metric("quorate_trees_built_total"));
+        let (loaded, built) =
+            (http.metric("quorate_merkle_trees_loaded_total"), http.metric("quorate_merkle_trees_built_total"));
         if approx_eq(loaded + built, PARTITIONS) {
             Ok((loaded, built))
         } else {
-            Err(format!("{loaded} taken, {built} built"))
+            Err(format!("{loaded} loaded, {built} built"))
         }
     })
 }
@@ -40,19 +41,19 @@ fn trees_are_loaded_after_shutdown_and_rebuilt_after_a_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     write(&cluster, "first");
     let (loaded, built) = wait_for_trees(&cluster, 1);
-    assert!(approx_eq(loaded, 0.0) && approx_eq(built, PARTITIONS), "{loaded} taken, {built} built by a new node");
+    assert!(approx_eq(loaded, 0.0) && approx_eq(built, PARTITIONS), "{loaded} loaded, {built} built by a new node");
 
     cluster.nodes[1].signal(Signal::TERM);
     assert_eq!(cluster.nodes[1].wait().code(), Some(0), "{}", cluster.nodes[1].log());
     cluster.start_node(1);
     cluster.wait_all_ready();
     let (loaded, built) = wait_for_trees(&cluster, 1);
-    assert!(approx_eq(loaded, PARTITIONS) && approx_eq(built, 0.0), "{loaded} taken, {built} built after a clean stop");
+    assert!(approx_eq(loaded, PARTITIONS) && approx_eq(built, 0.0), "{loaded} loaded, {built} built after a shutdown");
     // The loaded trees are correct: anti-entropy compares every partition and finds no differences.
     wait_for("every partition was compared", || {
         let metrics = cluster.http(1).get("/metrics");
         let text = String::from_utf8_lossy(&metrics.body).into_owned();
-        let known = text.lines().filter(|line| line.starts_with("quorate_partition_in_sync_age_seconds{")).count();
+        let known = text.lines().filter(|line| line.starts_with("quorate_partition_repair_age_seconds{")).count();
         if known == 64 { Ok(()) } else { Err(format!("{known} of 64")) }
     });
     assert!(approx_eq(cluster.http(1).metric("quorate_exchange_differences_total"), 0.0));
@@ -63,7 +64,7 @@ fn trees_are_loaded_after_shutdown_and_rebuilt_after_a_crash() {
     cluster.start_node(1);
     cluster.wait_all_ready();
     let (loaded, built) = wait_for_trees(&cluster, 1);
-    assert!(approx_eq(loaded, 0.0) && approx_eq(built, PARTITIONS), "{loaded} taken, {built} built after a kill");
+    assert!(approx_eq(loaded, 0.0) && approx_eq(built, PARTITIONS), "{loaded} loaded, {built} built after a crash");
     for key in (0..ITEMS).step_by(50) {
         let response = cluster.http(1).get(&item_path("trees", &format!("second {key}"))).expect(200);
         assert_eq!(response.body, b"second".to_vec(), "item {key}");

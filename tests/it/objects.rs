@@ -39,8 +39,8 @@ fn upload_and_download_each_survive_a_node_crash() {
     let (runtime, original) = (runtime(), content(48 * MIB + 7, 1));
     let client = cluster.client(&runtime);
     let bucket = client.bucket("photos");
-    runtime.block_on(bucket.create()).expect("a quorum");
-    runtime.block_on(bucket.put("cat", stream::iter(split_content(&content(5 * MIB, 2))))).expect("a quorum");
+    runtime.block_on(bucket.create()).expect("create the bucket");
+    runtime.block_on(bucket.put("cat", stream::iter(split_content(&content(5 * MIB, 2))))).expect("upload the object");
 
     // Kill a node when the upload has consumed half of its input.
     let shared = Mutex::new(&mut cluster);
@@ -48,7 +48,7 @@ fn upload_and_download_each_survive_a_node_crash() {
     let half = all.len() / 2;
     let dying = all.into_iter().enumerate().map(|(number, chunk)| {
         if number == half {
-            shared.lock().expect("one thread").nodes[0].kill();
+            shared.lock().expect("not poisoned").nodes[0].kill();
         }
         chunk
     });
@@ -57,7 +57,7 @@ fn upload_and_download_each_survive_a_node_crash() {
     cluster.start_node(0);
     cluster.wait_all_ready();
 
-    let object = runtime.block_on(bucket.open("cat")).expect("it was acknowledged");
+    let object = runtime.block_on(bucket.open("cat")).expect("open the object");
     assert_eq!(object.info().etag, info.etag);
     let mut fetched = Vec::new();
     let mut bytes = Box::pin(object.read(0..u64::MAX));
@@ -68,7 +68,7 @@ fn upload_and_download_each_survive_a_node_crash() {
             cluster.nodes[1].kill();
         }
     }
-    assert!(fetched == original, "what was fetched is not what was stored");
+    assert!(fetched == original, "the download differs from the upload");
     cluster.start_node(1);
     cluster.wait_all_ready();
 }
@@ -78,9 +78,9 @@ fn command_line_stores_lists_fetches_and_deletes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let object = |arguments: &[&str]| cluster.quorate().arg("object").args(arguments).run();
     object(&["ls"]).expect_code(4);
-    object(&["get", "photos/cat.jpg"]).expect_stderr(&["there is no bucket photos"]);
+    object(&["get", "photos/cat.jpg"]).expect_stderr(&["the bucket photos does not exist"]);
     let original = content(3 * MIB + 11, 3);
-    fs::write(cluster.path("cat.jpg"), &original).expect("a file of our own");
+    fs::write(cluster.path("cat.jpg"), &original).expect("write the file");
     let file = path_string(&cluster.path("cat.jpg"));
     object(&["put", "photos/2026/cat.jpg", &file, "--content-type", "image/jpeg", "--meta", "Who=Tom"]).expect_code(0);
     cluster.quorate().args(["object", "put", "photos/list"]).stdin(b"cat").run().expect_code(0);
@@ -95,20 +95,20 @@ fn command_line_stores_lists_fetches_and_deletes() {
 
     let copy = cluster.path("copy.jpg");
     object(&["get", "photos/2026/cat.jpg", &path_string(&copy)]).expect_code(0);
-    assert!(fs::read(&copy).expect("it was fetched") == original);
-    object(&["rm", "photos"]).expect_stderr(&["the bucket photos has objects"]);
+    assert!(fs::read(&copy).expect("read the download") == original);
+    object(&["rm", "photos"]).expect_stderr(&["the bucket photos is not empty"]);
     object(&["rm", "photos/2026/cat.jpg"]).expect_code(0);
     object(&["rm", "photos/2026/cat.jpg"]).expect_code(4);
     object(&["rm", "photos/list"]).expect_code(0);
     object(&["rm", "photos"]).expect_code(0);
     object(&["ls"]).expect_code(4);
-    object(&["put", "Photos/cat", &file]).expect_stderr(&["cannot be a bucket"]);
+    object(&["put", "Photos/cat", &file]).expect_stderr(&["invalid bucket name"]);
 }
 
 #[test]
 fn object_tables_reject_plain_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let needles = &["quorate.objects belongs to the buckets of objects"];
+    let needles = &["quorate.objects is reserved for object storage"];
     cluster.quorate().args(["put", "photos", "x", "--table", "quorate.objects"]).run().expect_stderr(needles);
     cluster.quorate().args(["delete", "photos", "--table", "quorate.objects"]).run().expect_stderr(needles);
     let rejected = cluster.http(0).request("PUT", "/v1/kv/quorate.objects/photos/cat", &[], b"x").expect(400);
@@ -121,10 +121,10 @@ fn interrupted_upload_and_download_resume() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (runtime, original) = (runtime(), content(70 * MIB, 4));
     let file = cluster.path("big");
-    fs::write(&file, &original).expect("a file of our own");
+    fs::write(&file, &original).expect("write the file");
     let client = cluster.client(&runtime);
     let bucket = client.bucket("photos");
-    runtime.block_on(bucket.create()).expect("a quorum");
+    runtime.block_on(bucket.create()).expect("create the bucket");
     // Cancel the upload during its second part.
     let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
     let progress = move |bytes: u64| {
@@ -134,7 +134,7 @@ fn interrupted_upload_and_download_resume() {
     };
     runtime.block_on(async {
         tokio::select! {
-            put = bucket.put_file("big", ObjectLabels::default(), &file, progress) => panic!("it ended: {put:?}"),
+            put = bucket.put_file("big", ObjectLabels::default(), &file, progress) => panic!("not canceled: {put:?}"),
             _ = rx.recv() => {}
         }
     });
@@ -142,21 +142,20 @@ fn interrupted_upload_and_download_resume() {
 
     let seen = Arc::new(Mutex::new(Vec::new()));
     let recorded = seen.clone();
-    let progress = move |bytes| recorded.lock().expect("one thread").push(bytes);
-    runtime.block_on(bucket.put_file("big", ObjectLabels::default(), &file, progress)).expect("a quorum");
-    assert_eq!(seen.lock().expect("one thread").first(), Some(&(64 * MIB as u64)), "the first part is there");
+    let progress = move |bytes| recorded.lock().expect("not poisoned").push(bytes);
+    runtime.block_on(bucket.put_file("big", ObjectLabels::default(), &file, progress)).expect("upload the object");
+    assert_eq!(seen.lock().expect("not poisoned").first(), Some(&(64 * MIB as u64)), "the first part is skipped");
 
     let target = cluster.path("copy");
-    let etag = runtime.block_on(bucket.open("big")).expect("it was acknowledged").info().etag.replace('-', "");
-    fs::write(cluster.path(&format!(".copy.{etag}.quorate-partial")), &original[..33 * MIB])
-        .expect("a file of our own");
+    let etag = runtime.block_on(bucket.open("big")).expect("open the object").info().etag.replace('-', "");
+    fs::write(cluster.path(&format!(".copy.{etag}.quorate-partial")), &original[..33 * MIB]).expect("write the file");
     cluster.quorate().args(["object", "get", "photos/big", &path_string(&target)]).run().expect_code(0);
-    assert!(fs::read(&target).expect("it was fetched") == original);
+    assert!(fs::read(&target).expect("read the download") == original);
 }
 
 /// Returns the number of object chunks in the cluster.
 fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
-    let table = quorate_protocol::types::TableName::new("quorate.object-chunks".into()).expect("a good name");
+    let table = quorate_protocol::types::TableName::new("quorate.object-chunks".into()).expect("a valid name");
     let mut scan = client.scan(Some(&table));
     let mut count = 0;
     while runtime.block_on(scan.next()).map_err(|error| error.to_string())?.is_some() {
@@ -172,9 +171,9 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
     {
         let client = cluster.client(&runtime);
         let bucket = client.bucket("photos");
-        runtime.block_on(bucket.create()).expect("a quorum");
+        runtime.block_on(bucket.create()).expect("create the bucket");
         for original in [&content(5 * MIB, 5), &new] {
-            runtime.block_on(bucket.put("cat", stream::iter(split_content(original)))).expect("a quorum");
+            runtime.block_on(bucket.put("cat", stream::iter(split_content(original)))).expect("upload the object");
         }
         assert_eq!(count_chunks(&client, &runtime), Ok(8));
     }
@@ -188,12 +187,12 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
     }
     cluster.wait_all_ready();
     let client = cluster.client(&runtime);
-    wait_for("the chunks of the old object are gone", || match count_chunks(&client, &runtime)? {
+    wait_for("the chunks of the old object are deleted", || match count_chunks(&client, &runtime)? {
         3 => Ok(()),
         count => Err(format!("{count} chunks")),
     });
-    let object = runtime.block_on(client.bucket("photos").open("cat")).expect("it was acknowledged");
-    let read: Vec<Bytes> = runtime.block_on(object.read(0..u64::MAX).try_collect()).expect("its chunks are there");
+    let object = runtime.block_on(client.bucket("photos").open("cat")).expect("open the object");
+    let read: Vec<Bytes> = runtime.block_on(object.read(0..u64::MAX).try_collect()).expect("read the object");
     assert!(read.concat() == new);
 }
 
@@ -203,11 +202,11 @@ fn import_into_object_tables_requires_the_objects_flag() {
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
     run("object put photos/cat client.toml").expect_code(0);
     let exported = run("export --table quorate.objects").expect_code(0).stdout;
-    fs::write(cluster.path("all.jsonl"), exported).expect("a file of the test");
+    fs::write(cluster.path("all.jsonl"), exported).expect("write the file");
     run("object rm photos/cat").expect_code(0);
     run("import all.jsonl").expect_code(1).expect_stderr(&["--objects"]);
     run("object info photos/cat").expect_code(4);
     run("import all.jsonl --objects").expect_code(0);
     run("object info photos/cat").expect_code(0);
-    run("table drop quorate.objects --yes --admin ops").expect_code(1).expect_stderr(&["nothing was changed"]);
+    run("table drop quorate.objects --yes --admin ops").expect_code(1).expect_stderr(&["cannot drop quorate.objects"]);
 }

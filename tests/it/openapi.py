@@ -1,11 +1,11 @@
-"""What OpenAPI cannot say of our API, so that requests that fit the description also make sense (see openapi.rs)."""
+"""Schemathesis hook that applies the request constraints that OpenAPI cannot express (see openapi.rs)."""
 
 import schemathesis
 from schemathesis.generation import GenerationMode
 
-# The cluster's N, which the description of the program does not know.
+# The cluster's replication factor, which the static API description does not include.
 REPLICAS = 3
-# Nobody can answer within a millisecond.
+# Minimum timeout. A generated timeout of a few milliseconds would make valid requests fail.
 TIMEOUT_MS = 10_000
 TIMEOUT_MS_MAX = 60_000
 
@@ -20,18 +20,18 @@ def before_call(context, case, kwargs):
     for name in ("r", "w"):
         if name in query:
             query[name] = min(int(query[name]), REPLICAS)
-    # All partitions are asked in turn for the keys of a table, which takes a busy machine long.
+    # A key listing scans all partitions in turn, which is slow on a busy machine.
     if case.path.startswith("/v1/keys/"):
         query["timeout_ms"] = TIMEOUT_MS_MAX
         case.query = query
-    # Tokens are those that an answer has handed out. `storing` and `ranging` use them.
+    # Cursors and contexts are valid only if a response issued them. range.rs and kv.rs cover them.
     query.pop("after", None)
     headers.pop("quorate-context", None)
-    # Only a column of several versions has times, and not every date that can be written is one.
+    # A timestamp requires a family with several versions, and not every well-formed date is valid.
     if "time" in query:
         query["versions"] = max(int(query.get("versions", 2)), 2)
         query["time"] = query["time"] if query["time"].isdigit() else "2026-11-25T10:00:04Z"
-    # A prefix stands for both bounds, and a range does not end before it begins.
+    # A prefix cannot be combined with bounds, and the upper bound must not be below the lower one.
     if "prefix" in query:
         query.pop("from", None)
     if "prefix" in query or query.get("until", "~") < query.get("from", ""):

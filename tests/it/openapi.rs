@@ -28,5 +28,5 @@ fn http_api_conforms_to_its_openapi_description() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{stdout}\n{}", String::from_utf8_lossy(&output.stderr));
     let request_count = stdout.lines().find_map(|line| line.trim().split_once(" generated, ")?.0.parse::<u32>().ok());
-    assert!(request_count.is_some_and(|request_count| request_count > 500), "it hardly asked anything:\n{stdout}");
+    assert!(request_count.is_some_and(|request_count| request_count > 500), "too few requests were sent:\n{stdout}");
 }

@@ -33,7 +33,7 @@ const OTHER_BYTES_MAX: u64 = (64 + 32 + 96) * MIB;
 
 fn address(key: &str) -> Address {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-    Address::new(bytes("flood"), bytes(key), Bytes::new()).expect("a short key")
+    Address::new(bytes("flood"), bytes(key), Bytes::new()).expect("a valid key")
 }
 
 fn frame_of(kind: Kind, correlation: u64, budget_ms: u32, body: Vec<u8>) -> Frame {
@@ -49,12 +49,12 @@ fn get(correlation: u64, key: &str) -> Frame {
 fn put(correlation: u64, budget_ms: u32, key: &str, value: Vec<u8>) -> Frame {
     let (address, write_id, value) = (address(key), WriteId::new(u128::from(correlation) + 1), Bytes::from(value));
     let checksum = checksum(&address, write_id, false, &value);
-    let (want, strictness, token) = (WriteMode::Put, Strictness::Strict, Bytes::new());
+    let (mode, strictness, token) = (WriteMode::Put, Strictness::Strict, Bytes::new());
     let mut body = Vec::new();
     PutRequest {
         address,
         write_id,
-        mode: want,
+        mode,
         w: 2,
         strictness,
         token,
@@ -68,7 +68,7 @@ fn put(correlation: u64, budget_ms: u32, key: &str, value: Vec<u8>) -> Frame {
 }
 
 fn failure_of(frame: &Frame) -> Option<Failure> {
-    (frame.kind() == Some(Kind::Error)).then(|| decode_control(&frame.body, "error").expect("our own failure"))
+    (frame.kind() == Some(Kind::Error)).then(|| decode_control(&frame.body, "error").expect("decode the error"))
 }
 
 fn shard_address(cluster: &TestCluster, node: usize) -> std::net::SocketAddr {
@@ -84,14 +84,14 @@ fn clients(
     window: u32,
 ) -> Vec<RawConnection> {
     let connect =
-        |_| runtime.block_on(RawConnection::connect_with_window(identity, at, window)).expect("a client is let in");
+        |_| runtime.block_on(RawConnection::connect_with_window(identity, at, window)).expect("connect as a client");
     (0..count).map(connect).collect()
 }
 
 #[test]
 fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("create a runtime");
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
     http.put(&item_path("flood", "large"), None, &vec![7; 900_000]).expect(200);
     let at = shard_address(&cluster, 0);
@@ -102,9 +102,9 @@ fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
         runtime.block_on(client.send_raw(&gets));
     }
     // The certificate's quota for large replies is exhausted, so even a connection that reads gets a retry delay.
-    let mut well_behaved = runtime.block_on(RawConnection::connect(&app, at)).expect("a client is let in");
+    let mut well_behaved = runtime.block_on(RawConnection::connect(&app, at)).expect("connect as a client");
     let mut correlation = 0;
-    let failure = wait_for("a large answer is refused", || {
+    let failure = wait_for("a read of a large value is rejected", || {
         correlation += 1;
         runtime.block_on(well_behaved.send(&get(correlation, "large")));
         let response = runtime.block_on(well_behaved.next())?;
@@ -120,19 +120,19 @@ fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
         resident / MIB,
         limit / MIB
     );
-    assert!(resident < limit, "{resident} bytes are resident, {before} were before; the limit is {limit}");
+    assert!(resident < limit, "resident memory grew from {before} to {resident} bytes; the limit is {limit}");
     // A client with another certificate still receives large replies.
     let ops = cluster.credentials("ops");
-    let mut other = runtime.block_on(RawConnection::connect(&ops, at)).expect("an administrator is let in");
+    let mut other = runtime.block_on(RawConnection::connect(&ops, at)).expect("connect as an admin");
     runtime.block_on(other.send(&get(1, "large")));
-    let response = runtime.block_on(other.next()).expect("an answer");
+    let response = runtime.block_on(other.next()).expect("receive a reply");
     assert_eq!(response.kind(), Some(Kind::GetReply), "{:?}", failure_of(&response));
     // Small replies and replication between members are unaffected.
     http.put(&item_path("flood", "small"), None, b"small").expect(200);
     assert_eq!(cluster.http(1).get(&item_path("flood", "small")).expect(200).body, b"small");
     // The node recovers when the stalled clients disconnect.
     drop(stalled);
-    wait_for("large answers are given again", || {
+    wait_for("large replies are sent again", || {
         correlation += 1;
         runtime.block_on(well_behaved.send(&get(correlation, "large")));
         let response = runtime.block_on(well_behaved.next())?;
@@ -147,19 +147,19 @@ const REQUESTS_PER_STREAM: u64 = 30_000;
 fn unread_replies_on_the_control_port_use_bounded_memory() {
     const SESSIONS: usize = 64;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("create a runtime");
     let at = cluster.ports.control(0);
     let stalled = clients(&runtime, &cluster.credentials("app"), at, SESSIONS, 64 * 1024);
     let before = cluster.nodes[0].resident_bytes();
-    let counts = |correlation| frame(Kind::Counts, correlation, Bytes::new());
-    let requests: Bytes = (0..REQUESTS_PER_STREAM).flat_map(|n| counts(n).to_bytes()).collect::<Vec<u8>>().into();
+    let stats = |correlation| frame(Kind::Stats, correlation, Bytes::new());
+    let requests: Bytes = (0..REQUESTS_PER_STREAM).flat_map(|n| stats(n).to_bytes()).collect::<Vec<u8>>().into();
     let requesters: Vec<_> = stalled
         .iter()
         .flat_map(|client| std::iter::repeat_n(client, STREAMS - 1))
         .map(|client| {
             let (connection, requests) = (client.connection.clone(), requests.clone());
             runtime.spawn(async move {
-                let mut stream = connection.open_bi().await.expect("a client may have several lanes");
+                let mut stream = connection.open_bi().await.expect("open a stream");
                 // The write may block or fail, because the node may stop reading or close the connection.
                 let taken = stream.0.write_all(&requests).await;
                 (stream, taken.is_ok())
@@ -169,32 +169,32 @@ fn unread_replies_on_the_control_port_use_bounded_memory() {
     // A client that reads its replies is still served. Repeat until the stalled clients have finished sending, or for
     // long enough that the node has processed their requests.
     let mut well_behaved =
-        runtime.block_on(RawConnection::connect(&cluster.credentials("ops"), at)).expect("an administrator is let in");
-    let mut answered = 0;
+        runtime.block_on(RawConnection::connect(&cluster.credentials("ops"), at)).expect("connect as an admin");
+    let mut replies = 0;
     let mut bytes = 0;
-    wait_for("the node tells its counts again and again", || {
-        runtime.block_on(well_behaved.send(&counts(answered)));
+    wait_for("the node keeps replying to stats requests", || {
+        runtime.block_on(well_behaved.send(&stats(replies)));
         let response = runtime.block_on(well_behaved.next())?;
-        if response.kind() == Some(Kind::CountsReply) {
-            (answered, bytes) = (answered + 1, response.body.len() as u64);
+        if response.kind() == Some(Kind::StatsReply) {
+            (replies, bytes) = (replies + 1, response.body.len() as u64);
         }
-        let had_their_turn =
-            answered >= 1_000 || answered > 0 && requesters.iter().all(tokio::task::JoinHandle::is_finished);
-        had_their_turn.then_some(()).ok_or_else(|| format!("{answered} answers; the last was {:?}", response.kind()))
+        let is_flood_processed =
+            replies >= 1_000 || replies > 0 && requesters.iter().all(tokio::task::JoinHandle::is_finished);
+        is_flood_processed.then_some(()).ok_or_else(|| format!("{replies} replies; the last was {:?}", response.kind()))
     });
     // QUIC's send and receive windows together exceed 1 MiB per session.
     let limit = before + CLIENT_BYTES_MAX + 2 * SESSIONS as u64 * MIB + OTHER_BYTES_MAX;
     let resident = cluster.nodes[0].resident_bytes();
     let requested = requesters.len() as u64 * REQUESTS_PER_STREAM * bytes;
     println!(
-        "resident: {} MiB before, {} MiB with questions for {} MiB of answers, limit {} MiB",
+        "resident: {} MiB before, {} MiB after requesting {} MiB of replies, limit {} MiB",
         before / MIB,
         resident / MIB,
         requested / MIB,
         limit / MIB
     );
-    assert!(before + requested > limit, "too little was asked to tell anything");
-    assert!(resident < limit, "{resident} bytes are resident, {before} were before; the limit is {limit}");
+    assert!(before + requested > limit, "the load is too small to exceed the limit");
+    assert!(resident < limit, "resident memory grew from {before} to {resident} bytes; the limit is {limit}");
     cluster.http(0).put(&item_path("flood", "after"), None, b"small").expect(200);
 }
 
@@ -207,7 +207,7 @@ const CLIENT_BYTES_MAX: u64 = (64 + 8) * MIB;
 fn partial_frames_use_bounded_memory_and_time_out() {
     const SESSIONS: usize = 16;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("create a runtime");
     let app = cluster.credentials("app");
     let full_frame = put(7, 60_000, "never", vec![7; 8 * 1024 * 1024]).to_bytes();
     let before = cluster.nodes[0].resident_bytes();
@@ -220,8 +220,8 @@ fn partial_frames_use_bounded_memory_and_time_out() {
             conn.send_raw(&unfinished).await;
             let mut streams = Vec::new();
             for _ in 1..STREAMS {
-                let mut stream = connection.open_bi().await.expect("a client may have four lanes");
-                stream.0.write_all(&unfinished).await.expect("the node takes it, or passes it over");
+                let mut stream = connection.open_bi().await.expect("open a stream");
+                stream.0.write_all(&unfinished).await.expect("the node buffers or discards the frame");
                 streams.push(stream);
             }
             streams
@@ -237,18 +237,18 @@ fn partial_frames_use_bounded_memory_and_time_out() {
         sent / MIB,
         limit / MIB
     );
-    assert!(before + sent > limit, "too few were sent to tell anything");
-    assert!(resident < limit, "{resident} bytes are resident, {before} were before; the limit is {limit}");
+    assert!(before + sent > limit, "the load is too small to exceed the limit");
+    assert!(resident < limit, "resident memory grew from {before} to {resident} bytes; the limit is {limit}");
     // Other clients can still write large values.
     let ops = cluster.credentials("ops");
     let mut other =
-        runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("an administrator is let in");
-    runtime.block_on(other.send(&put(1, 20_000, "whole", vec![7; 1_000_000])));
-    let response = runtime.block_on(other.next()).expect("an answer");
+        runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("connect as an admin");
+    runtime.block_on(other.send(&put(1, 20_000, "complete", vec![7; 1_000_000])));
+    let response = runtime.block_on(other.next()).expect("receive a reply");
     assert_eq!(response.kind(), Some(Kind::PutReply), "{:?}", failure_of(&response));
     // A connection that holds a partial frame is closed with a timeout error.
     let reason = runtime.block_on(connections[0].closed());
-    assert!(reason.contains("was not whole after"), "{reason}");
+    assert!(reason.contains("timed out receiving a frame"), "{reason}");
     cluster.assert_running(&[0, 1, 2]);
 }
 
@@ -256,7 +256,7 @@ fn partial_frames_use_bounded_memory_and_time_out() {
 fn flood_of_large_values_leaves_memory_bounded() {
     const WRITERS: usize = 16;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("create a runtime");
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
     let mut writers = clients(&runtime, &app, shard_address(&cluster, 0), WRITERS, 1024 * 1024);
     let before = cluster.nodes[0].resident_bytes();
@@ -267,23 +267,23 @@ fn flood_of_large_values_leaves_memory_bounded() {
                 writer.send(&put(correlation, 20_000, &correlation.to_string(), vec![7; 1_000_000])).await;
             }
             for _ in 0..12 {
-                writer.next().await.expect("every request is answered");
+                writer.next().await.expect("every request gets a reply");
             }
         })
     });
     let sending: Vec<_> = sending.collect();
-    let mut most = 0;
-    wait_for("every large value is answered", || {
-        most = most.max(cluster.nodes[0].resident_bytes());
+    let mut peak = 0;
+    wait_for("every large put gets a reply", || {
+        peak = peak.max(cluster.nodes[0].resident_bytes());
         let open = sending.iter().filter(|task| !task.is_finished()).count();
-        if open == 0 { Ok(()) } else { Err(format!("{open} writers wait")) }
+        if open == 0 { Ok(()) } else { Err(format!("{open} writers are waiting")) }
     });
     for task in sending {
-        runtime.block_on(task).expect("a writer");
+        runtime.block_on(task).expect("join the task");
     }
     let limit = before + REQUEST_BYTES_MAX + WRITERS as u64 * 2 * MIB + OTHER_BYTES_MAX;
-    println!("resident: {} MiB before, {} MiB at most, limit {} MiB", before / MIB, most / MIB, limit / MIB);
-    assert!(most < limit, "{most} bytes were resident, {before} before; the limit is {limit}");
+    println!("resident: {} MiB before, {} MiB peak, limit {} MiB", before / MIB, peak / MIB, limit / MIB);
+    assert!(peak < limit, "resident memory grew from {before} to {peak} bytes; the limit is {limit}");
     http.put(&item_path("flood", "after"), None, b"after").expect(200);
     cluster.assert_running(&[0, 1, 2]);
 }
@@ -293,7 +293,7 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
     const WRITERS: u64 = 5;
     const REQUESTS: u64 = 4_096;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("create a runtime");
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
     http.put(&item_path("flood", "kept"), None, b"kept").expect(200);
     let writers = clients(&runtime, &app, shard_address(&cluster, 0), 5, 1024 * 1024);
@@ -308,30 +308,30 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
         })
     });
     let mut writers: Vec<RawConnection> =
-        sending.collect::<Vec<_>>().into_iter().map(|task| runtime.block_on(task).expect("a writer")).collect();
+        sending.collect::<Vec<_>>().into_iter().map(|task| runtime.block_on(task).expect("join the task")).collect();
     // The first rejection shows that the writers have exhausted their quota.
-    wait_for("they are refused", || {
-        let rejected = http.metric("quorate_requests_refused_total");
-        if rejected > 0.0 { Ok(()) } else { Err(format!("{rejected} refused")) }
+    wait_for("the writers are rejected", || {
+        let rejected = http.metric("quorate_requests_rejected_total");
+        if rejected > 0.0 { Ok(()) } else { Err(format!("{rejected} rejected")) }
     });
     // HTTP clients and clients with another certificate are unaffected.
     http.get(&format!("{}?quorum=strict&r=1", item_path("flood", "kept"))).expect(200);
     let ops = cluster.credentials("ops");
     let mut other =
-        runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("an administrator is let in");
+        runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("connect as an admin");
     runtime.block_on(other.send(&get(1, "kept")));
-    let response = runtime.block_on(other.next()).expect("an answer");
+    let response = runtime.block_on(other.next()).expect("receive a reply");
     assert_eq!(response.kind(), Some(Kind::GetReply), "{:?}", failure_of(&response));
     // The error names the client that exceeded its quota, and includes a retry delay.
-    let rejected = writers.iter_mut().map(|writer| runtime.block_on(writer.next()).expect("an answer"));
+    let rejected = writers.iter_mut().map(|writer| runtime.block_on(writer.next()).expect("receive a reply"));
     let rejected = rejected.filter_map(|response| failure_of(&response)).find(|f| f.code == FailureCode::Overloaded);
-    let rejected = rejected.expect("one of them is refused at once");
+    let rejected = rejected.expect("one writer is rejected immediately");
     assert!(rejected.retry_after_ms > 0, "{rejected}");
-    for needle in ["under way", "of client app", "limits", "ask again"] {
+    for needle in ["in flight", "from client app", "limits", "retry with backoff"] {
         assert!(rejected.message.contains(needle), "no {needle:?} in {rejected}");
     }
     (1..3).for_each(|node| cluster.nodes[node].signal(Signal::CONT));
-    wait_for("writes are taken again", || {
+    wait_for("writes are accepted again", || {
         let response = http.try_request("PUT", &item_path("flood", "recovered"), &[], b"other")?;
         if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
     });
@@ -344,23 +344,23 @@ fn requests_that_expire_in_the_queue_fail_without_effect() {
     const CLIENTS: usize = 8;
     const REQUESTS: u64 = 1_500;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("create a runtime");
     let app = cluster.credentials("app");
     let at = shard_address(&cluster, 0);
     let senders = (0..CLIENTS as u64).map(|client| {
         let app = app.clone();
         runtime.spawn(async move {
-            let mut conn = RawConnection::connect(&app, at).await.expect("a client is let in");
+            let mut conn = RawConnection::connect(&app, at).await.expect("connect as a client");
             let first = client * REQUESTS;
             let burst: Vec<u8> =
                 (first..first + REQUESTS).flat_map(|n| put(n, 1, &n.to_string(), vec![7; 64]).to_bytes()).collect();
             conn.send_raw(&burst).await;
-            let (mut answered, mut dropped) = (BTreeSet::new(), Vec::new());
+            let (mut replies, mut dropped) = (BTreeSet::new(), Vec::new());
             for _ in 0..REQUESTS {
-                let response = conn.next().await.expect("every request is answered");
+                let response = conn.next().await.expect("every request gets a reply");
                 let correlation = response.header.correlation;
-                assert!(answered.insert(correlation), "{correlation} is answered twice");
-                if failure_of(&response).is_some_and(|failure| failure.message.contains("was not begun")) {
+                assert!(replies.insert(correlation), "request {correlation} got two replies");
+                if failure_of(&response).is_some_and(|failure| failure.message.contains("in this node's queue")) {
                     dropped.push(correlation);
                 }
             }
@@ -369,15 +369,15 @@ fn requests_that_expire_in_the_queue_fail_without_effect() {
     });
     let senders: Vec<_> = senders.collect();
     let dropped: Vec<u64> =
-        senders.into_iter().flat_map(|sender| runtime.block_on(sender).expect("a client")).collect();
-    println!("{} of {} requests with a budget of 1 ms were dropped unserved", dropped.len(), CLIENTS as u64 * REQUESTS);
-    assert!(!dropped.is_empty(), "a burst of so many waits for longer than a millisecond");
+        senders.into_iter().flat_map(|sender| runtime.block_on(sender).expect("join the task")).collect();
+    println!("{} of {} requests with a budget of 1 ms expired in the queue", dropped.len(), CLIENTS as u64 * REQUESTS);
+    assert!(!dropped.is_empty(), "some requests of the burst must be queued for over 1 ms");
     let http = cluster.http(0);
     // A scrape returns the stats that the shards last published, so the metric can lag.
-    wait_for("the dropped ones are counted", || {
+    wait_for("the expired requests are counted", || {
         let counted = http.metric("quorate_requests_expired_total");
-        let are_all = (counted - dropped.len() as f64).abs() < 0.5;
-        are_all.then_some(()).ok_or_else(|| format!("{counted} are counted, {} were dropped", dropped.len()))
+        let all_counted = (counted - dropped.len() as f64).abs() < 0.5;
+        all_counted.then_some(()).ok_or_else(|| format!("{counted} are counted, {} were dropped", dropped.len()))
     });
     for key in dropped.iter().step_by(dropped.len().div_ceil(20)) {
         http.get(&item_path("flood", &key.to_string())).expect(404);

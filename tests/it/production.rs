@@ -35,12 +35,12 @@ for machine in n1 n2 n3; do
     show "$machine" ActiveState,SubState,StatusText,NRestarts,Type,WatchdogUSec
     on "$machine" stat --format="'%a %U:%G %n'" /etc/quorate /etc/quorate/node.key /var/lib/quorate
 done
-say "--- a reload with systemctl"
+log "--- a reload with systemctl"
 on n1 sed -i "'s/# level = \"info\"/level = \"debug\"/'" /etc/quorate/quorate.toml
 on n1 systemctl reload quorate
 show n1 StatusText
 show n1 NRestarts
-say "--- a stopped process is ended by the watchdog and started again"
+log "--- the watchdog restarts a paused process"
 on n2 mkdir -p /run/systemd/system/quorate.service.d
 on n2 "printf '[Service]\nWatchdogSec=4\n' > /run/systemd/system/quorate.service.d/soon.conf"
 on n2 systemctl daemon-reload
@@ -49,16 +49,16 @@ on n2 'kill -STOP "$(systemctl show quorate --property=MainPID --value)"'
 until_succeeds "n2 is started again" on n2 'systemctl show quorate --property=NRestarts | grep NRestarts=[1-9]'
 until_succeeds "n2 runs again" on n2 systemctl is-active quorate
 on n2 'journalctl --unit quorate --no-pager --quiet | grep -m1 -o "Watchdog timeout"'
-say "--- the same package again"
+log "--- reinstalling the package"
 before=$(show n1 MainPID)
 on n1 'dpkg --install quorate_*.deb'
 [[ "$before" == "$(show n1 MainPID)" ]] || die "an upgrade has restarted the node"
 on n1 grep "'^level = \"debug\"'" /etc/quorate/quorate.toml
-say "--- a fourth machine joins, and the first one leaves"
-type_all "$dir/growing"
-until_succeeds "n1 has ended by itself" on n1 'systemctl show quorate --property=ActiveState | grep inactive'
+log "--- a fourth machine joins, and the first one leaves"
+run_all "$dir/growing"
+until_succeeds "n1 has exited" on n1 'systemctl show quorate --property=ActiveState | grep inactive'
 show n1 Result,NRestarts
-say "--- removed, and purged"
+log "--- removed, and purged"
 on n3 apt-get remove --yes --quiet=2 quorate
 on n3 'systemctl is-active quorate || true'
 on n3 'ls /usr/bin/quorate /usr/lib/systemd/system/quorate.service /usr/share/man/man1/quorate.1.gz 2>&1 || true'
@@ -66,31 +66,31 @@ on n3 ls /etc/quorate/quorate.toml /etc/quorate/node.key
 on n3 apt-get purge --yes --quiet=2 quorate
 on n3 'ls /etc/quorate/quorate.toml 2>&1 || true'
 on n3 ls /etc/quorate/node.key
-on n3 'test "$(ls /var/lib/quorate | wc -l)" -gt 1 && echo "the data is still there"'
-say "--- another machine in its place"
-type_all "$dir/replacing"
+on n3 'test "$(ls /var/lib/quorate | wc -l)" -gt 1 && echo "the data was kept"'
+log "--- a new machine replaces n3"
+run_all "$dir/replacing"
 run admin "quorate --profile client.toml status"
 (cd "$dir/admin" && PATH="$dir/bin:$PATH" quorate --profile client.toml get greeting)
 "#;
 
 fn page(path: &str) -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect("a file of the project")
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect("read the page")
 }
 
 /// Parses the commands of the installation guide into pairs of prompt and command.
-fn commands(readme: &str) -> Vec<(String, String)> {
-    let section = readme.split("\n## Run it in production\n").nth(1).expect("README.md has this section");
-    let block = section.split("```").nth(1).expect("it has a block of commands");
+fn commands(install_guide: &str) -> Vec<(String, String)> {
+    let section = install_guide.split("\n## Three-node cluster\n").nth(1).expect("install.md has this section");
+    let block = section.split("```").nth(1).expect("the section has a code block");
     let mut commands: Vec<(String, String)> = Vec::new();
     let mut open = false;
     for line in block.lines().filter(|line| !line.is_empty()) {
         let (text, continues) = line.strip_suffix('\\').map_or((line, false), |text| (text, true));
         if open {
-            commands.last_mut().expect("only a command goes on").1.push_str(text.trim_start());
+            commands.last_mut().expect("a continuation line follows a command").1.push_str(text.trim_start());
         } else if let Some((prompt, text)) = text.split_once("$ ").or_else(|| text.split_once("# ")) {
             commands.push((prompt.trim().to_owned(), text.trim_start().to_owned()));
         } else {
-            panic!("no command: {line:?}");
+            panic!("not a command: {line:?}");
         }
         open = continues;
     }
@@ -98,8 +98,8 @@ fn commands(readme: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the "Cluster changes" section of `page`.
-fn scaling_section(page: &str) -> &str {
-    let section = page.split("\n## Growing and shrinking\n").nth(1).expect("the page has this section");
+fn cluster_changes_section(page: &str) -> &str {
+    let section = page.split("\n## Cluster changes\n").nth(1).expect("the page has this section");
     section.split("\n## ").next().unwrap_or_default()
 }
 
@@ -112,9 +112,9 @@ fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
         [first].into_iter().chain(each.iter().map(|command| format!("{name}\t{command}"))).collect::<Vec<_>>()
     };
     let (mut growing, mut replacing, mut preparing) = (Vec::new(), Vec::new(), "");
-    for line in section.lines() {
+    for line in section.lines().map(str::trim_start) {
         if let Some(command) = line.strip_prefix("n4#") {
-            assert_eq!(command.trim(), "(the lines of each# above)");
+            assert_eq!(command.trim(), "(the each# commands from install.md)");
             growing.extend(prepare(4, preparing));
             replacing.extend(prepare(5, preparing));
         }
@@ -123,10 +123,10 @@ fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
             preparing = command;
             continue;
         }
-        let typed = if command.contains("--dead") { &mut replacing } else { &mut growing };
-        typed.push(format!("admin\t{command}"));
-        typed.push(format!("admin\t{command} --commit $({command} | sed -n 's/.*--commit //p')"));
-        typed.push("admin\tquorate --profile client.toml cluster progress --admin alice --watch | tail -1".to_owned());
+        let script = if command.contains("--dead") { &mut replacing } else { &mut growing };
+        script.push(format!("admin\t{command}"));
+        script.push(format!("admin\t{command} --commit $({command} | sed -n 's/.*--commit //p')"));
+        script.push("admin\tquorate --profile client.toml cluster progress --admin alice --watch | tail -1".to_owned());
     }
     (growing, replacing)
 }
@@ -142,7 +142,7 @@ fn package(directory: &Path) -> PathBuf {
 
 #[test]
 fn package_has_everything_a_node_needs_and_starts_nothing() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let package = package(directory.path());
     let tool = |arguments: &[&str]| {
         let output = Command::new("dpkg-deb").args(arguments).output().expect("dpkg-deb");
@@ -172,38 +172,37 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
     let control = directory.path().join("control");
     tool(&["--control", &path, &path_string(&control)]);
     assert_eq!(fs::read_to_string(control.join("conffiles")).expect("conffiles"), "/etc/quorate/quorate.toml\n");
-    let postinst = fs::read_to_string(control.join("postinst")).expect("a script");
+    let postinst = fs::read_to_string(control.join("postinst")).expect("read postinst");
     assert!(!postinst.contains("systemctl start") && !postinst.contains("deb-systemd"), "{postinst}");
     // The packaged binary is stripped of debug information.
     tool(&["--extract", &path, &path_string(&directory.path().join("files"))]);
-    let size = |path: &Path| fs::metadata(path).expect("a program").len();
-    assert!(size(&directory.path().join("files/usr/bin/quorate")) < size(Path::new(PROGRAM)), "it was not stripped");
+    let size = |path: &Path| fs::metadata(path).expect("the binary exists").len();
+    assert!(size(&directory.path().join("files/usr/bin/quorate")) < size(Path::new(PROGRAM)), "binary is not stripped");
 }
 
 #[test]
 fn documented_installation_and_cluster_changes_work_verbatim() {
-    let (readme, operating) = (page("README.md"), page("deploy/README.md"));
-    let commands = commands(&readme);
+    let (install_guide, runbook) = (page("deploy/install.md"), page("deploy/README.md"));
+    let commands = commands(&install_guide);
     assert!((5..=COMMANDS_MAX).contains(&commands.len()), "{} commands: {commands:#?}", commands.len());
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let package = package(directory.path());
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
-        fs::write(&path, text).expect("our own directory");
+        fs::write(&path, text).expect("write the file");
         path_string(&path)
     };
     let each = commands.iter().filter(|(prompt, _)| prompt == "each").map(|(_, command)| command.clone());
-    let section = [scaling_section(&readme), scaling_section(&operating)].concat();
-    let (growing, replacing) = changes(&section, &each.collect::<Vec<_>>());
+    let (growing, replacing) = changes(cluster_changes_section(&runbook), &each.collect::<Vec<_>>());
     // Each new machine takes five commands, and each cluster change takes three.
     assert_eq!((growing.len(), replacing.len()), (11, 8), "{growing:#?}{replacing:#?}");
     file("growing", &(growing.join("\n") + "\n"));
     file("replacing", &(replacing.join("\n") + "\n"));
-    let typed: Vec<String> = commands.iter().map(|(prompt, command)| format!("{prompt}\t{command}\n")).collect();
-    let typed = typed.concat();
-    let (typed, checks) = (file("commands", &typed), file("checks", CHECKS));
+    let script: Vec<String> = commands.iter().map(|(prompt, command)| format!("{prompt}\t{command}\n")).collect();
+    let script = script.concat();
+    let (script, checks) = (file("commands", &script), file("checks", CHECKS));
     let containers = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/containers.sh");
-    let inside = format!("{} {PROGRAM} {} {typed} {checks}", path_string(directory.path()), path_string(&package));
+    let inside = format!("{} {PROGRAM} {} {script} {checks}", path_string(directory.path()), path_string(&package));
     let line = format!(
         "if test \"$(id -u)\" -ne 0; then root='sudo -n'; fi; \
          $root unshare --mount --net --pid --fork --kill-child --mount-proc bash {containers} {inside}"
@@ -212,14 +211,14 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     let result = output.text();
     let has = |needles: &str, count: usize| {
         let found = result.matches(needles).count();
-        assert!(found >= count, "{needles:?} {found} times, not {count}, in\n{output}");
+        assert!(found >= count, "found {needles:?} {found} times, expected at least {count}, in\n{output}");
     };
-    has("quorate: not started. Put node.crt", 3);
+    has("quorate: not started. Copy node.crt", 3);
     has("stored on n", 1);
     for needles in ["Type=notify", "ActiveState=active", "SubState=running", "WatchdogUSec=30s"] {
         has(needles, 3);
     }
-    has("StatusText=member, serves 64 partitions", 3);
+    has("StatusText=member, serving 64 partitions", 3);
     for needles in
         ["750 root:quorate /etc/quorate", "600 quorate:root /etc/quorate/node.key", "700 quorate:quorate /var/lib"]
     {
@@ -228,17 +227,17 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     has("NRestarts=0", 4);
     has("StatusText=reloaded: log level: debug instead of info", 1);
     has("Watchdog timeout", 1);
-    has("the old version still runs; when this machine's turn comes: systemctl restart quorate.service", 1);
-    has("n4 is a member now", 1);
+    has("the old version is still running; on one machine at a time, run: systemctl restart quorate.service", 1);
+    has("n4 joined the cluster", 1);
     has("Result=success", 1);
-    has("n5 is a member now", 1);
-    has("3 of 3 nodes answer", 2);
+    has("n5 joined the cluster", 1);
+    has("3 of 3 nodes responding", 2);
     has("--- removed, and purged", 1);
     has("inactive", 1);
     has("cannot access '/usr/bin/quorate'", 1);
     has("cannot access '/etc/quorate/quorate.toml'", 1);
-    has("has data and stays", 1);
-    has("the data is still there", 1);
+    has("keeping data in", 1);
+    has("the data was kept", 1);
     // The item is still readable, although only one of the original three machines remains.
     assert!(result.ends_with("hello--- done\n"), "{output}");
 }

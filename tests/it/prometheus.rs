@@ -17,7 +17,7 @@ use std::{fs, thread};
 
 use serde_json::Value as Json;
 
-use crate::dashboards::{dashboards, expressions, grafana, panels, read, title};
+use crate::dashboards::{dashboard, dashboards, expressions, grafana, panels, read, title};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::http::{HttpClient, item_path};
 use crate::wait_for;
@@ -32,13 +32,13 @@ struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus with the `prometheus.yml` in `directory`, and waits until it is ready.
     fn start(directory: &Path, address: SocketAddr) -> Self {
-        let log = fs::File::create(directory.join("prometheus.log")).expect("a log in our own directory");
+        let log = fs::File::create(directory.join("prometheus.log")).expect("create the log file");
         let child = Command::new("prometheus")
             .arg(format!("--config.file={}", path_string(&directory.join("prometheus.yml"))))
             .arg(format!("--storage.tsdb.path={}", path_string(&directory.join("tsdb"))))
             .arg(format!("--web.listen-address={address}"))
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("another handle of an open file"))
+            .stdout(log.try_clone().expect("clone the file handle"))
             .stderr(log)
             .spawn();
         let child = child.unwrap_or_else(|error| panic!("prometheus: {error}; `make deps-system` installs it"));
@@ -68,7 +68,7 @@ impl Prometheus {
         let results = json["data"]["result"].as_array().cloned().unwrap_or_default();
         let mut values = results.iter().filter_map(|result| result["value"][1].as_str()?.parse::<f64>().ok());
         let finite = values.find(|value| value.is_finite());
-        finite.ok_or_else(|| format!("returns nothing: {}", json["data"]))
+        finite.ok_or_else(|| format!("no finite value: {}", json["data"]))
     }
 
     /// Returns the state of each pending or firing alert, keyed by name.
@@ -102,7 +102,7 @@ fn configuration(http_clients: &[HttpClient]) -> String {
 fn expanded(expression: &str) -> String {
     let variables = [("$__rate_interval", "10s"), ("$cluster", "dev"), ("$node", ".+"), ("$table", ".+")];
     let expanded = variables.iter().fold(expression.to_owned(), |text, (name, value)| text.replace(name, value));
-    assert!(!expanded.contains('$'), "{expression}: a variable that this test does not know");
+    assert!(!expanded.contains('$'), "unknown variable in {expression}");
     expanded
 }
 
@@ -119,7 +119,7 @@ fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
             let context = read.header("quorate-context").map(str::to_owned);
             // Of every seven writes, one adds a sibling and one overwrites without a context.
             let context = context.filter(|_| round % 7 > 1);
-            let target = if round % 7 == 0 { format!("{path}?beside=true") } else { path.clone() };
+            let target = if round % 7 == 0 { format!("{path}?sibling=true") } else { path.clone() };
             http.put(&target, context.as_deref(), format!("value {round}").as_bytes());
             http.get(&format!("{path}?quorum=strict&r=3"));
         }
@@ -139,8 +139,8 @@ fn promtool(arguments: &[&str], input: &str) -> Result<String, String> {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap_or_else(|error| panic!("promtool: {error}; `make deps-system` installs it"));
-    child.stdin.take().expect("a pipe").write_all(input.as_bytes()).expect("promtool reads what it is given");
-    let output = child.wait_with_output().expect("our own child");
+    child.stdin.take().expect("stdin is piped").write_all(input.as_bytes()).expect("write to promtool");
+    let output = child.wait_with_output().expect("wait for promtool");
     let result = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() { Ok(result) } else { Err(format!("promtool {arguments:?}: {result}")) }
 }
@@ -153,7 +153,7 @@ fn promtool_accepts_the_configuration_rules_and_alert_tests() {
     let output = promtool(&["test", "rules", "tests/alerts.yml"], "").unwrap();
     assert!(output.contains("SUCCESS"), "{output}");
     let broken = promtool(&["check", "rules"], "groups:\n- name: g\n  rules:\n  - record: r\n    expr: sum(\n");
-    assert!(broken.is_err(), "a check that cannot fail checks nothing: {broken:?}");
+    assert!(broken.is_err(), "promtool must reject an invalid rule: {broken:?}");
 }
 
 #[test]
@@ -161,11 +161,11 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let http_clients = cluster.http_clients();
     let directory = cluster.path("prometheus");
-    fs::create_dir(&directory).expect("a directory in our own");
+    fs::create_dir(&directory).expect("create the directory");
     for rules in ["rules.yml", "alerts.yml"] {
-        fs::copy(grafana(rules), directory.join(rules)).expect("a copy of the rules");
+        fs::copy(grafana(rules), directory.join(rules)).expect("copy the rules");
     }
-    fs::write(directory.join("prometheus.yml"), configuration(&http_clients)).expect("a configuration");
+    fs::write(directory.join("prometheus.yml"), configuration(&http_clients)).expect("write the configuration");
     let prometheus = Prometheus::start(&directory, cluster.ports.http(3));
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -181,13 +181,21 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
         promtool(&["check", "metrics"], &page).unwrap();
     }
     let firing: Vec<_> = prometheus.alerts().unwrap().into_iter().filter(|(_, state)| state == "firing").collect();
-    assert!(firing.is_empty(), "a healthy cluster wakes nobody: {firing:?}");
+    assert!(firing.is_empty(), "alerts are firing on a healthy cluster: {firing:?}");
 
     cluster.nodes[2].kill();
-    wait_for("the end of a node is noticed", || match prometheus.alerts()?.get("QuorateNodeDown") {
+    wait_for("the crash triggers an alert", || match prometheus.alerts()?.get("QuorateNodeDown") {
         Some(_) => Ok(()),
         None => Err("no alert yet".to_owned()),
     });
+    // The overview tile and the node table both identify the node that is down.
+    let overview = dashboard("cluster");
+    for name in ["Nodes down", "Nodes"] {
+        let panel = panels(&overview).into_iter().find(|panel| title(panel) == name).unwrap();
+        let down = format!("({}) == 0", expanded(expressions(panel)[0]));
+        prometheus.query(&format!("{down} and on (node) up{{node=\"n3\"}}")).unwrap();
+        prometheus.query(&format!("count({down}) == 1")).unwrap();
+    }
 }
 
 fn check_all_queries(prometheus: &Prometheus) {

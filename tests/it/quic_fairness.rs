@@ -29,7 +29,7 @@ async fn connect_until_rejected(credentials: &Credentials, address: SocketAddr) 
             tokio::spawn(async move { RawConnection::connect_from(&port, &credentials, address).await })
         });
         for attempts in attempts.collect::<Vec<_>>() {
-            match attempts.await.expect("a client") {
+            match attempts.await.expect("join the task") {
                 Ok(conn) => accepted.push(conn),
                 Err(reason) => rejected = reason,
             }
@@ -46,19 +46,19 @@ fn member_reconnects_while_a_client_exhausts_its_connection_quota() {
     let ports = [control, (control.ip(), control.port() + 1).into()];
     let app = cluster.credentials("app");
     let groups = ports.map(|address| runtime.block_on(connect_until_rejected(&app, address)));
-    println!("{:?} connections of one client were taken", groups.each_ref().map(|(accepted, _)| accepted.len()));
+    println!("accepted {:?} connections from one client", groups.each_ref().map(|(accepted, _)| accepted.len()));
     cluster.nodes[2].kill();
     cluster.start_node(2);
     cluster.wait_all_ready();
     for (_, rejected) in &groups {
-        for needle in ["client app has", "nobody may have more than are left", "other names"] {
+        for needle in ["client app has", "at most as many as remain free", "different names"] {
             assert!(rejected.contains(needle), "no {needle:?} in {rejected:?}");
         }
     }
     // An administrator can still connect to both ports.
     let ops = cluster.credentials("ops");
     for address in ports {
-        runtime.block_on(RawConnection::connect(&ops, address)).expect("an administrator is let in");
+        runtime.block_on(RawConnection::connect(&ops, address)).expect("connect as an admin");
     }
     drop(groups);
     cluster.assert_running(&[0, 1, 2]);
@@ -78,12 +78,12 @@ impl Flood {
         const SEND_INTERVAL: Duration = Duration::from_millis(4);
         let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let (shared, count) = (stop.clone(), sent.clone());
-        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind a UDP socket");
         let thread = std::thread::spawn(move || {
             let mut next = packets.iter().zip(ports.iter().cycle()).cycle();
             while !shared.load(Ordering::Relaxed) {
                 for (packet, port) in next.by_ref().take(BATCH_SIZE) {
-                    socket.send_to(packet, port).expect("a port of this machine");
+                    socket.send_to(packet, port).expect("send a packet");
                 }
                 count.fetch_add(BATCH_SIZE, Ordering::Relaxed);
                 // This sleep sets the send rate; it is not used for synchronization.
@@ -95,7 +95,7 @@ impl Flood {
 
     /// Waits until at least `count` packets have been sent.
     fn wait_for_sent(&self, count: usize) {
-        wait_for("a flood of packets", || {
+        wait_for("the flood has sent enough packets", || {
             let sent = self.sent.load(Ordering::Relaxed);
             if sent >= count { Ok(()) } else { Err(format!("{sent} of {count}")) }
         });
@@ -106,7 +106,7 @@ impl Drop for Flood {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
-            eprintln!("the flood has ended before the test");
+            eprintln!("the flood thread panicked");
         }
     }
 }
@@ -130,7 +130,7 @@ fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
                 .block_on(RawConnection::connect(&app, address))
                 .unwrap_or_else(|error| panic!("{number}: {error}"));
             runtime.block_on(conn.send(&frame(Kind::Ping, 1, "")));
-            runtime.block_on(conn.next()).expect("an answer");
+            runtime.block_on(conn.next()).expect("receive a reply");
         }
     }
     // A restarted member can also connect.
@@ -140,8 +140,8 @@ fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
     flood.wait_for_sent(4 * PACKETS);
     let lines = cluster.nodes[0].log().lines().count() - lines_before;
     let sent = flood.sent.load(Ordering::Relaxed);
-    println!("{sent} packets of strangers, {lines} lines in the log");
-    assert!(lines < sent / 100, "{lines} lines in the log of {sent} packets:\n{}", cluster.nodes[0].log());
+    println!("{sent} unauthenticated packets, {lines} log lines");
+    assert!(lines < sent / 100, "{lines} log lines for {sent} packets:\n{}", cluster.nodes[0].log());
     assert!(cluster.http(0).metric("quorate_handshakes_challenged_total") > 0.0);
     drop(flood);
     cluster.assert_running(&[0, 1, 2]);

@@ -15,7 +15,7 @@ fn sort(number: usize) -> String {
 }
 
 fn first() -> Address {
-    Address::new("log".into(), "app".into(), "".into()).expect("a short key")
+    Address::new("log".into(), "app".into(), "".into()).expect("a valid key")
 }
 
 /// Returns all sort keys that match `query`, reading page by page over HTTP.
@@ -36,16 +36,16 @@ fn list_via_http(http: &HttpClient, query: &str) -> Vec<String> {
 
 /// Returns all sort keys, reading one item per page with the Rust client. Calls `on_item` with the count after each
 /// item.
-fn list_via_client(runtime: &Runtime, client: &Client, mut between: impl FnMut(usize)) -> Vec<String> {
+fn list_via_client(runtime: &Runtime, client: &Client, mut on_item: impl FnMut(usize)) -> Vec<String> {
     let (mut found, mut cursor) = (Vec::new(), None::<Cursor>);
     loop {
         let range = client.range(first()).limit(1);
         let range = if let Some(cursor) = &cursor { range.after(cursor) } else { range };
-        let page = runtime.block_on(range.send()).expect("a range of a cluster with a quorum");
+        let page = runtime.block_on(range.send()).expect("the range read succeeds");
         for item in page.items {
-            assert_eq!(item.versions.single().map(|value| &value.bytes), Some(&item.sort), "its own value");
+            assert_eq!(item.versions.single().map(|value| &value.bytes), Some(&item.sort), "value != sort key");
             found.push(String::from_utf8(item.sort.to_vec()).expect("text"));
-            between(found.len());
+            on_item(found.len());
         }
         cursor = page.next;
         if cursor.is_none() {
@@ -84,9 +84,9 @@ fn interfaces_return_the_same_range_and_cursors_survive_restarts() {
     assert_eq!(quorate(&["--limit", "1000"]).expect_code(0).stdout, lines(&expected).into_bytes());
     let output = quorate(&["--prefix", "01", "--limit", "3"]).expect_code(0);
     assert_eq!(output.stdout, lines(&expected[99..102]).into_bytes());
-    assert!(output.stderr.contains("there is more: --after "), "{output}");
+    assert!(output.stderr.contains("more results: continue with --after "), "{output}");
     quorate(&["--prefix", "none"]).expect_code(4);
-    client_keeps_siblings(&runtime, &client);
+    add_sibling_to_last_item(&runtime, &client);
     quorate(&["--from", "0249"]).expect_code(3);
     cluster.http(0).request("DELETE", "/v1/kv/log/app/0249", &[], &[]).expect(200);
     expected.pop();
@@ -103,9 +103,9 @@ fn interfaces_return_the_same_range_and_cursors_survive_restarts() {
     assert_eq!(found, expected);
 }
 
-fn client_keeps_siblings(runtime: &Runtime, client: &Client) {
-    let last = Address::new("log".into(), "app".into(), Bytes::from(sort(COUNT - 1))).expect("a short key");
-    runtime.block_on(client.put(last, "beside").sibling().send()).expect("a write");
+fn add_sibling_to_last_item(runtime: &Runtime, client: &Client) {
+    let last = Address::new("log".into(), "app".into(), Bytes::from(sort(COUNT - 1))).expect("a valid key");
+    runtime.block_on(client.put(last, "sibling").sibling().send()).expect("the write succeeds");
 }
 
 #[test]
@@ -113,15 +113,15 @@ fn invalid_range_requests_are_rejected_with_a_remedy() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = cluster.http(0);
     for (target, needles) in [
-        ("/v1/range/log", &["names no key", "/v1/range/{table}/{key}"][..]),
-        ("/v1/range/log/app/x", &["/v1/range/{table}/{key}, and no more"]),
+        ("/v1/range/log", &["invalid path", "/v1/range/{table}/{key}"][..]),
+        ("/v1/range/log/app/x", &["use exactly /v1/range/{table}/{key}"]),
         ("/v1/range/log/app?limit=0", &["use 1 to 1000"]),
-        ("/v1/range/log/app?from=b&until=a", &["ends before it begins"]),
-        ("/v1/range/log/app?prefix=a&from=b", &["prefix stands for both bounds"]),
-        ("/v1/range/log/app?after=x", &["the cursor is none"]),
-        ("/v1/range/log/app?from=b&after=AWE", &["outside of the range"]),
-        ("/v1/range/log/app?after=AWE&after=AWE", &["twice"]),
-        ("/v1/range/log/app?size=7", &["unknown name", "a range knows"]),
+        ("/v1/range/log/app?from=b&until=a", &["lower bound is greater than the upper bound"]),
+        ("/v1/range/log/app?prefix=a&from=b", &["cannot combine prefix with from or until"]),
+        ("/v1/range/log/app?after=x", &["invalid cursor"]),
+        ("/v1/range/log/app?from=b&after=AWE", &["outside the requested range"]),
+        ("/v1/range/log/app?after=AWE&after=AWE", &["duplicate query parameter after"]),
+        ("/v1/range/log/app?size=7", &["unknown query parameter", "a range read accepts"]),
         ("/v1/range/LOG/app", &["table"]),
     ] {
         http.get(target).expect_error(400, "bad_input", needles);
@@ -158,7 +158,7 @@ fn paginated_key_listing_returns_each_key_once() {
         let page = keys(&["--limit", "7"].into_iter().chain(arguments).collect::<Vec<_>>()).expect_code(0);
         let query = after.as_ref().map_or_else(String::new, |after| format!("&after={after}"));
         after = page.stderr.split("--after ").nth(1).map(|next| next.trim().to_owned());
-        let http = cluster.http(nodes.next().expect("they go round"));
+        let http = cluster.http(nodes.next().expect("the cycle is infinite"));
         let response = http.get(&format!("/v1/keys/log?limit=7{query}")).expect(200).json();
         let listed = response["keys"].as_array().expect("a list").iter().map(|key| key["key"].as_str().expect("text"));
         assert_eq!(listed.collect::<Vec<_>>(), page.text().lines().collect::<Vec<_>>(), "at {}", http.address);
@@ -168,7 +168,7 @@ fn paginated_key_listing_returns_each_key_once() {
             break;
         }
     }
-    assert_eq!(pages, all, "the order is the same");
+    assert_eq!(pages, all, "pagination must preserve the order");
     found.sort_unstable();
     let mut expected: Vec<String> = (5..60).map(|number| format!("app {number}")).collect();
     expected.sort_unstable();
@@ -177,15 +177,15 @@ fn paginated_key_listing_returns_each_key_once() {
     keys(&["--after", "AWE"]).expect_code(2);
     for (target, needles) in [
         ("/v1/keys/log?limit=0", &["1 to 1000"][..]),
-        ("/v1/keys/log?after=AWE", &["the cursor is none"]),
-        ("/v1/keys/other?after=AmxvZwBhcHA", &["one of the table log"]),
+        ("/v1/keys/log?after=AWE", &["invalid cursor"]),
+        ("/v1/keys/other?after=AmxvZwBhcHA", &["another table (log)"]),
         ("/v1/keys/log/app", &["/v1/keys/{table}"]),
         ("/v1/keys/", &["the table name is empty"]),
     ] {
         http.get(target).expect_error(400, "bad_input", needles);
     }
     // One millisecond is too short to scan all partitions.
-    http.get("/v1/keys/none?timeout_ms=1").expect_error(504, "timed_out", &["a longer timeout_ms"]);
+    http.get("/v1/keys/none?timeout_ms=1").expect_error(504, "timed_out", &["increase timeout_ms"]);
     assert_eq!(http.get("/v1/keys/none").expect(200).json(), serde_json::json!({"keys": [], "next": null}));
 
     // Any two of a partition's three owners are enough for a listing.

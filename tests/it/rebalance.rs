@@ -50,11 +50,11 @@ pub(crate) fn cluster_command(cluster: &TestCluster, arguments: &[&str]) -> Comm
 /// Plans a cluster change and commits that plan.
 pub(crate) fn change(cluster: &TestCluster, change_args: &[&str]) {
     let plan = cluster_command(cluster, &[&["change"], change_args].concat()).expect_code(0).text();
-    let name = plan.split("--commit ").nth(1).unwrap_or_else(|| panic!("no name in {plan}")).trim().to_owned();
-    assert!(plan.contains("the fewest possible") && plan.contains("nothing was changed"), "{plan}");
+    let name = plan.split("--commit ").nth(1).unwrap_or_else(|| panic!("no --commit in {plan}")).trim().to_owned();
+    assert!(plan.contains("replicas to move: ") && plan.contains("nothing was changed"), "{plan}");
     let done =
         cluster_command(cluster, &[&["change"], change_args, &["--commit", &name]].concat()).expect_code(0).text();
-    assert!(done.contains("is known to"), "{done}");
+    assert!(done.contains("committed on"), "{done}");
 }
 
 pub(crate) fn progress(cluster: &TestCluster) -> Json {
@@ -63,9 +63,9 @@ pub(crate) fn progress(cluster: &TestCluster) -> Json {
 
 /// Waits until at least one partition move has started.
 fn wait_for_transfer(cluster: &TestCluster) {
-    wait_for("a partition is on the move", || {
+    wait_for("a partition move has started", || {
         let now = progress(cluster);
-        let started = now["pending"].as_array().is_some_and(|all| all.iter().any(|one| one["begun"] == true));
+        let started = now["pending"].as_array().is_some_and(|all| all.iter().any(|one| one["started"] == true));
         if started { Ok(()) } else { Err(now.to_string()) }
     });
 }
@@ -73,16 +73,16 @@ fn wait_for_transfer(cluster: &TestCluster) {
 /// Waits until all replicas are in place and `nodes` hold no extra copies.
 fn wait_for_rebalance(cluster: &TestCluster, nodes: &[usize]) {
     let started = Instant::now();
-    wait_for_within(REBALANCE_TIMEOUT, "every copy is where it should be", || {
+    wait_for_within(REBALANCE_TIMEOUT, "all replicas are in place", || {
         let now = progress(cluster);
-        let unresponsive = now["silent"].as_array().is_some_and(Vec::is_empty);
-        if now["done"] == true && unresponsive { Ok(()) } else { Err(now.to_string().chars().take(900).collect()) }
+        let all_responding = now["unresponsive"].as_array().is_some_and(Vec::is_empty);
+        if now["done"] == true && all_responding { Ok(()) } else { Err(now.to_string().chars().take(900).collect()) }
     });
-    wait_for("nodes hold as many copies as there are", || {
+    wait_for("the nodes hold no extra copies", || {
         let partitions: Vec<f64> = nodes.iter().map(|node| cluster.http(*node).metric("quorate_partitions")).collect();
         if (partitions.iter().sum::<f64>() - COPIES).abs() < 0.5 { Ok(()) } else { Err(format!("{partitions:?}")) }
     });
-    eprintln!("  settled after {:.1?}", started.elapsed());
+    eprintln!("  rebalanced in {:.1?}", started.elapsed());
 }
 
 /// Runs `work` for every key, with up to [`CONCURRENCY`] calls in flight.
@@ -129,8 +129,8 @@ impl Writers {
                     let key = format!("live {writer} {}", count.fetch_add(1, Ordering::Relaxed));
                     let put = client.put(address(TABLE, &key), value(&key)).w(2);
                     match put.send().await {
-                        Ok(_) => done.lock().expect("nobody panics with it").push(key),
-                        Err(error) => failed.lock().expect("nobody panics with it").push(format!("{key}: {error}")),
+                        Ok(_) => done.lock().expect("not poisoned").push(key),
+                        Err(error) => failed.lock().expect("not poisoned").push(format!("{key}: {error}")),
                     }
                 }
             };
@@ -143,8 +143,8 @@ impl Writers {
     pub(crate) fn stop(self, runtime: &Runtime) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         runtime.block_on(self.tasks.join_all());
-        let failed = std::mem::take(&mut *self.failed.lock().expect("nobody panics with it"));
-        let done = std::mem::take(&mut *self.acked.lock().expect("nobody panics with it"));
+        let failed = std::mem::take(&mut *self.failed.lock().expect("not poisoned"));
+        let done = std::mem::take(&mut *self.acked.lock().expect("not poisoned"));
         assert!(
             failed.is_empty(),
             "{} of {} writes failed: {:#?}",
@@ -158,7 +158,7 @@ impl Writers {
 
 /// Returns the total size of the RocksDB table files in a data directory, in bytes.
 fn table_bytes(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory.join("rocksdb")).expect("a node's data").filter_map(Result::ok);
+    let entries = fs::read_dir(directory.join("rocksdb")).expect("list the database directory").filter_map(Result::ok);
     let tables = entries.filter(|entry| entry.path().extension().is_some_and(|end| end == "sst"));
     tables.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
@@ -170,12 +170,12 @@ fn cluster_grows_and_shrinks_under_load_despite_crashes() {
     cluster.create_with_nodes(3, &[]).expect_code(0);
     cluster.wait_ready(&[0, 1, 2]);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.expect("a runtime needs an epoll descriptor");
+    let runtime = runtime.expect("create a runtime");
     let client = cluster.client(&runtime);
     let mut keys: Vec<String> = (0..ITEMS).map(|at| format!("item {at}")).collect();
     let writing = client.clone();
     for_each_key(&runtime, &keys, async move |key: &str| {
-        writing.put(address(TABLE, key), value(key)).send().await.expect("a calm cluster takes writes");
+        writing.put(address(TABLE, key), value(key)).send().await.expect("the write succeeds");
     });
     let writers = Writers::start(&client, &runtime);
 
@@ -201,13 +201,13 @@ fn cluster_grows_and_shrinks_under_load_despite_crashes() {
         wait_for_rebalance(&cluster, left);
         assert_eq!(cluster.nodes[removed].wait().code(), Some(0), "{}", cluster.nodes[removed].log());
         let output = cluster_command(&cluster, &["progress"]).expect_code(0).text();
-        assert!(output.contains(&format!("n{} holds nothing any more and has left", removed + 1)), "{output}");
+        assert!(output.contains(&format!("n{} has drained and left the cluster", removed + 1)), "{output}");
     }
     let empty = table_bytes(&cluster.path("n4"));
-    assert!(empty * 10 < full, "n4 has left, and keeps {empty} of {full} bytes");
+    assert!(empty * 10 < full, "n4 has left, but still stores {empty} of {full} bytes");
 
     keys.extend(writers.stop(&runtime));
-    eprintln!("  {} items, {} of them written meanwhile", keys.len(), keys.len() - ITEMS);
+    eprintln!("  {} items, {} written during the changes", keys.len(), keys.len() - ITEMS);
     let wrong = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
     let found = wrong.clone();
     for_each_key(&runtime, &keys, async move |key: &str| {

@@ -36,7 +36,7 @@ fn measure_transfer(what: &str, cluster: &TestCluster, node: usize) {
     loop {
         assert!(started.elapsed() < REBALANCE_TIMEOUT, "{what}: {}", cluster.status(node));
         std::thread::sleep(POLL_INTERVAL);
-        let received = http.metric("quorate_filled_bytes_total");
+        let received = http.metric("quorate_transfer_received_bytes_total");
         if received < 1.0 {
             first = Instant::now();
         } else if received > bytes {
@@ -49,7 +49,7 @@ fn measure_transfer(what: &str, cluster: &TestCluster, node: usize) {
     let (mib, transfer_time) = (bytes / f64::from(1 << 20), last - first);
     let rate = mib / transfer_time.as_secs_f64();
     eprintln!(
-        "{what}: {mib:.0} MiB in {transfer_time:.1?}, {rate:.0} MiB/s; all of it counts after {:.1?}",
+        "{what}: {mib:.0} MiB in {transfer_time:.1?}, {rate:.0} MiB/s; counts toward quorums after {:.1?}",
         started.elapsed()
     );
 }
@@ -65,13 +65,13 @@ async fn send_requests(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>)
                 0 => client.get(address(TABLE, &key)).send().await.is_ok(),
                 _ => client.put(address(TABLE, &key), noise(&key)).send().await.is_ok(),
             };
-            times.lock().expect("nobody panics with it").push(is_done.then(|| due.elapsed()));
+            times.lock().expect("not poisoned").push(is_done.then(|| due.elapsed()));
         });
     }
 }
 
 #[test]
-#[ignore = "minutes, and wants the machine for itself: make bench-moves"]
+#[ignore = "takes minutes and needs an idle machine; run `make bench-moves`"]
 fn measure_transfer_rate_and_request_latency() {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..5).for_each(|node| cluster.start_node(node));
@@ -81,11 +81,11 @@ fn measure_transfer_rate_and_request_latency() {
     let client = cluster.client(&runtime);
     let (keys, writing): (Vec<String>, _) = ((0..ITEMS).map(|at| format!("item {at}")).collect(), client.clone());
     for_each_key(&runtime, &keys, async move |key: &str| {
-        writing.put(address(TABLE, key), noise(key)).sibling().send().await.expect("a calm cluster takes writes");
+        writing.put(address(TABLE, key), noise(key)).sibling().send().await.expect("the write succeeds");
     });
 
     cluster.nodes[2].kill();
-    fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
+    fs::remove_dir_all(cluster.path("n3")).expect("remove the data directory");
     cluster.start_node(2);
     cluster.create_with_nodes(3, &[]).expect_code(0);
     measure_transfer("a lost disk", &cluster, 2);
@@ -95,7 +95,7 @@ fn measure_transfer_rate_and_request_latency() {
     let times = Arc::new(Mutex::new(Vec::new()));
     runtime.spawn(send_requests(client, times.clone()));
     let report = |what: &str| {
-        let all = std::mem::take(&mut *times.lock().expect("nobody panics with it"));
+        let all = std::mem::take(&mut *times.lock().expect("not poisoned"));
         let mut all: Vec<Duration> = all.into_iter().collect::<Option<_>>().expect("no request fails");
         all.sort();
         eprintln!(
@@ -105,11 +105,11 @@ fn measure_transfer_rate_and_request_latency() {
             all[all.len() * 99 / 100]
         );
     };
-    for what in ["warming up", "calm"] {
+    for what in ["warming up", "baseline"] {
         std::thread::sleep(BASELINE_DURATION);
         report(what);
     }
     change(&cluster, &["--add", &format!("n5={}", cluster.address(4))]);
     measure_transfer("a fifth node, under load", &cluster, 4);
-    report("meanwhile");
+    report("during the rebalance");
 }

@@ -21,7 +21,7 @@ use crate::wait_for;
 const CARTS: usize = 24;
 
 fn cart(number: usize) -> Address {
-    Address::new("carts".into(), format!("ann {number}").into(), "".into()).expect("a short key")
+    Address::new("carts".into(), format!("ann {number}").into(), "".into()).expect("a valid key")
 }
 
 async fn read_cart(client: &Client, number: usize) -> Result<serde_json::Value, String> {
@@ -53,34 +53,34 @@ fn record_updates_from_both_sides_of_a_network_partition_merge() {
         for number in 0..CARTS {
             let (bread, milk) = tokio::join!(
                 add_to_cart(&west.2, number, "bread", "ring twice"),
-                add_to_cart(&east.2, number, "milk", "at the door"),
+                add_to_cart(&east.2, number, "milk", "at the gate"),
             );
             bread.and(milk).expect("a quorum on each side");
             // This is the east side's final note.
-            add_to_cart(&east.2, number, "milk", "at the back door").await.expect("it was there a moment ago");
+            add_to_cart(&east.2, number, "milk", "at the back gate").await.expect("the write succeeds");
         }
     });
     let lost = cluster.proxy.lost(ProxyPeer::Node(WEST[0]), ProxyPeer::Node(EAST[0]));
-    assert!(lost > before, "nothing was lost between the sides:\n{}", cluster.proxy.report());
+    assert!(lost > before, "the proxy dropped no packets between the sides:\n{}", cluster.proxy.report());
     cluster.proxy.heal();
     // The final note of either side may win, depending on the timestamps. A write that was retried on a second node,
     // because the first did not reply, gets a later timestamp.
-    let notes = ["ring twice", "at the back door"];
+    let notes = ["ring twice", "at the back gate"];
     let filled = notes.map(|note| serde_json::json!({"bread": "1", "milk": "1", "note": note}));
     for number in 0..CARTS {
-        wait_for("both have put something in", || {
+        wait_for("the cart has the updates of both sides", || {
             let found = runtime.block_on(read_cart(&west.2, number))?;
             if filled.contains(&found) { Ok(()) } else { Err(format!("cart {number}: {found}")) }
         });
     }
     // The next update merges the siblings into one value.
     runtime.block_on(async {
-        west.2.record(cart(0)).remove("milk").send().await.expect("a quorum");
-        let read = west.2.get(cart(0)).r(3).strict().send().await.expect("a quorum");
+        west.2.record(cart(0)).remove("milk").send().await.expect("the write succeeds");
+        let read = west.2.get(cart(0)).r(3).strict().send().await.expect("the read succeeds");
         assert_eq!(read.values.len(), 1, "{read:?}");
     });
     let without_milk = notes.map(|note| serde_json::json!({"bread": "1", "note": note}));
-    wait_for("the east sees it too", || {
+    wait_for("the east client reads the removal", || {
         let found = runtime.block_on(read_cart(&east.2, 0))?;
         if without_milk.contains(&found) { Ok(()) } else { Err(found.to_string()) }
     });
@@ -90,7 +90,7 @@ fn record_updates_from_both_sides_of_a_network_partition_merge() {
 fn record_commands_update_attributes_and_reject_plain_values() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let record = |arguments: &[&str]| cluster.quorate().arg("record").args(arguments).run();
-    record(&["get", "ann"]).expect_code(4).expect_stderr(&["absent"]);
+    record(&["get", "ann"]).expect_code(4).expect_stderr(&["not found"]);
     record(&["set", "ann", "bread=1", "milk=1 l", "formula=a=b"]).expect_code(0);
     record(&["set", "ann", "bread=2"]).expect_code(0);
     record(&["unset", "ann", "milk", "never there"]).expect_code(0);
@@ -99,13 +99,13 @@ fn record_commands_update_attributes_and_reject_plain_values() {
     let found = record(&["get", "ann", "--json"]).expect_code(0).json();
     assert_eq!(found, serde_json::json!({"attributes": {"wine": ""}}));
     record(&["set", "ann", "rum=", "--ttl", "1h"]).expect_code(0);
-    let ends = record(&["get", "ann"]).expect_code(0);
-    assert!(ends.text() == "rum=\nwine=\n" && ends.stderr.contains("expires: 20"), "{ends}");
+    let with_expiry = record(&["get", "ann"]).expect_code(0);
+    assert!(with_expiry.text() == "rum=\nwine=\n" && with_expiry.stderr.is_empty(), "{with_expiry}");
     assert!(record(&["get", "ann", "--json"]).expect_code(0).json()["expires_at"].is_string());
     record(&["set", "ann", "bread"]).expect_code(2).expect_stderr(&["NAME=VALUE"]);
     cluster.quorate().args(["put", "plain", "not a record"]).run().expect_code(0);
     for arguments in [&["get", "plain"][..], &["set", "plain", "a=b"], &["unset", "plain", "a"]] {
-        record(arguments).expect_code(1).expect_stderr(&["the item is no record", "under other keys"]);
+        record(arguments).expect_code(1).expect_stderr(&["the item is not a record", "under other keys"]);
     }
     assert_eq!(cluster.quorate().args(["get", "plain"]).run().expect_code(0).text(), "not a record");
 }
@@ -129,11 +129,12 @@ fn packages() -> BTreeMap<String, Cells> {
             match (line.split_once(':'), fields.last_mut()) {
                 (_, Some((_, last))) if line.starts_with([' ', '\t']) => last.extend(["\n", line]),
                 (Some((name, value)), _) => fields.push((name, value.trim().to_owned())),
-                (None, _) => panic!("{DPKG_STATUS}: {line:?} is no field"),
+                (None, _) => panic!("{DPKG_STATUS}: invalid field {line:?}"),
             }
         }
         let field = |wanted: &str| fields.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value.clone());
-        let key = format!("{}:{}", field("Package").expect("a package"), field("Architecture").unwrap_or_default());
+        let key =
+            format!("{}:{}", field("Package").expect("a Package field"), field("Architecture").unwrap_or_default());
         let mut cells = Cells::new();
         for need in field("Depends").iter().flat_map(|needs| needs.split(", ")) {
             let (name, version) = need.split_once(' ').unwrap_or((need, ""));
@@ -147,8 +148,8 @@ fn packages() -> BTreeMap<String, Cells> {
 }
 
 async fn put(client: &Client, key: &str, (family, column): &(String, String), value: &str) -> Result<(), String> {
-    let row = client.row("packages".into(), key.to_owned().into()).expect("a short key");
-    let family = ColumnFamily::new(family, 1).expect("a family");
+    let row = client.row("packages".into(), key.to_owned().into()).expect("a valid key");
+    let family = ColumnFamily::new(family, 1).expect("a valid family");
     // Thousands of writes can be slow on a busy machine.
     let sent = row.put(&family, column.clone(), value.to_owned()).timeout(Duration::from_secs(30)).send().await;
     sent.map(drop).map_err(|error| format!("{key} {column}: {error}"))
@@ -164,15 +165,16 @@ async fn store(client: &Client, packages: &BTreeMap<String, Cells>) {
 
 /// Reads the selected cells of a row in small pages.
 async fn row(client: &Client, key: &str, selection: &CellSelection) -> Cells {
-    let row = client.row("packages".into(), Bytes::copy_from_slice(key.as_bytes())).expect("a short key");
+    let row = client.row("packages".into(), Bytes::copy_from_slice(key.as_bytes())).expect("a valid key");
     let (mut found, mut after) = (Cells::new(), None);
     loop {
         let cells = row.cells(selection.clone()).limit(7);
-        let page = if let Some(after) = &after { cells.after(after) } else { cells }.send().await.expect("a quorum");
+        let page =
+            if let Some(after) = &after { cells.after(after) } else { cells }.send().await.expect("the read succeeds");
         for cell in page.cells {
             let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).expect("text");
             let old = found.insert((cell.column.family.clone(), text(&cell.column.name)), text(&cell.value));
-            assert_eq!(old, None, "a column comes once");
+            assert_eq!(old, None, "duplicate column");
         }
         after = page.next;
         if after.is_none() {
@@ -196,7 +198,7 @@ fn debian_packages_stored_as_rows_can_be_scanned_by_prefix() {
 
     // Find the dependencies of `lib*` packages on other `lib*` packages.
     let cells = |arguments: &[&str]| {
-        cluster.quorate().arg("cells").args(arguments).args(["--table", "packages", "--timeout", "20s"]).run()
+        cluster.quorate().arg("row").args(arguments).args(["--table", "packages", "--timeout", "20s"]).run()
     };
     let scan = cells(&["scan", "lib", "depends:lib", "--prefix"]).expect_code(0).text();
     let mut found: Vec<String> = scan
@@ -218,32 +220,35 @@ fn debian_packages_stored_as_rows_can_be_scanned_by_prefix() {
     assert_eq!(found, expected);
 
     let count = |cells: &Cells| cells.keys().filter(|(family, _)| family == "depends").count();
-    let (key, of_one) = packages.iter().find(|(_, cells)| count(cells) > 1).expect("some package needs two others");
+    let (key, package_cells) =
+        packages.iter().find(|(_, cells)| count(cells) > 1).expect("a package has two dependencies");
     let version = cells(&["get", key, "about:Version", "--json"]).expect_code(0).json();
-    assert_eq!(version["cells"][0]["value"], of_one[&("about".to_owned(), "Version".to_owned())]);
+    assert_eq!(version["cells"][0]["value"], package_cells[&("about".to_owned(), "Version".to_owned())]);
     cells(&["get", key, "about:Vers"]).expect_code(4);
-    let deleted =
-        cluster.quorate().args(["cells", "delete", key, "depends", "--table", "packages"]).run().expect_code(0);
-    assert_eq!(deleted.text(), format!("deleted {} cells\n", count(of_one)));
+    let deleted = cluster.quorate().args(["row", "delete", key, "depends", "--table", "packages"]).run().expect_code(0);
+    assert_eq!(deleted.text(), format!("deleted {} cells\n", count(package_cells)));
     let left = runtime.block_on(row(&client, key, &CellSelection::Row));
-    assert_eq!(left.len(), of_one.len() - count(of_one));
+    assert_eq!(left.len(), package_cells.len() - count(package_cells));
 }
 
 #[test]
 fn column_family_keeps_and_returns_its_newest_versions() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let cells = |arguments: &[&str]| cluster.quorate().arg("cells").args(arguments).run();
+    let cells = |arguments: &[&str]| cluster.quorate().arg("row").args(arguments).run();
     cells(&["get", "roof"]).expect_code(4);
     for celsius in ["20", "21", "22", "23"] {
         cells(&["put", "roof", &format!("heat:celsius={celsius}"), "--versions", "3"]).expect_code(0);
     }
     cells(&["put", "roof", "about:place=north"]).expect_code(0);
     cells(&["put", "roof", "heat:limit=30", "--ttl", "1h"]).expect_code(0);
-    let ends = cells(&["get", "roof", "--ends"]).expect_code(0).text();
-    let ends: Vec<Vec<&str>> = ends.lines().map(|line| line.split('\t').collect()).collect();
-    assert!(ends.iter().all(|cell| cell.len() == 4 && (cell[2] == "never") == (cell[0] != "heat:limit")), "{ends:?}");
+    let with_expiry = cells(&["get", "roof", "--print-expiry"]).expect_code(0).text();
+    let with_expiry: Vec<Vec<&str>> = with_expiry.lines().map(|line| line.split('\t').collect()).collect();
+    assert!(
+        with_expiry.iter().all(|cell| cell.len() == 4 && (cell[2] == "never") == (cell[0] != "heat:limit")),
+        "{with_expiry:?}"
+    );
     let json = cells(&["get", "roof", "heat:limit", "--json"]).expect_code(0).json();
-    assert_eq!(json["cells"][0]["expires_at"].as_str(), Some(ends[2][2]), "{json}");
+    assert_eq!(json["cells"][0]["expires_at"].as_str(), Some(with_expiry[2][2]), "{json}");
     cells(&["delete", "roof", "heat:limit"]).expect_code(0);
     let values = |arguments: &[&str]| {
         let text = cells(&[&["get", "roof"], arguments].concat()).expect_code(0).text();
@@ -256,8 +261,8 @@ fn column_family_keeps_and_returns_its_newest_versions() {
     assert_eq!(values(&["heat:celsius", "--versions", "3"]), ["23", "22", "21"]);
     cells(&["put", "roof", "heat:celsius=1", "--time", "2001-01-01T00:00:00Z"])
         .expect_code(1)
-        .expect_stderr(&["leave the time out"]);
-    cells(&["put", "roof", "Heat:celsius=1"]).expect_code(2).expect_stderr(&["no name of a family"]);
+        .expect_stderr(&["omit the time"]);
+    cells(&["put", "roof", "Heat:celsius=1"]).expect_code(2).expect_stderr(&["invalid column family name"]);
     cells(&["put", "roof", "heat=1"]).expect_code(2).expect_stderr(&["FAMILY:COLUMN=VALUE"]);
     assert_eq!(cells(&["delete", "roof", "heat"]).expect_code(0).text(), "deleted 4 cells\n");
     assert_eq!(cells(&["delete", "roof", "--all"]).expect_code(0).text(), "deleted 1 cell\n");
@@ -276,7 +281,7 @@ fn http_and_command_line_share_rows_and_records() {
     }
     for column in ["place", "plan", "owner"] {
         let cell = format!("about:{column}=x");
-        cluster.quorate().args(["cells", "put", "roof", &cell, "--table", "sensors"]).run().expect_code(0);
+        cluster.quorate().args(["row", "put", "roof", &cell, "--table", "sensors"]).run().expect_code(0);
     }
     let values = |reported: &serde_json::Value| {
         let cells = reported["cells"].as_array().expect("a list").iter();
@@ -296,9 +301,17 @@ fn http_and_command_line_share_rows_and_records() {
     assert_eq!(http(0, "DELETE", heat, "")["deleted"], 3);
     assert_eq!(http(0, "DELETE", "/v1/row/sensors/roof", "")["deleted"], 3);
     assert_eq!(http(1, "GET", "/v1/row/sensors/roof", ""), serde_json::json!({"cells": [], "next": null}));
-    cluster.http(0).put(&format!("{heat}?time=noon"), None, b"1").expect_error(400, "bad_input", &["is no time"]);
-    cluster.http(0).get("/v1/row/sensors/roof?columns=a").expect_error(400, "bad_input", &["belong to a family"]);
-    cluster.http(0).get("/v1/row/sensors/roof/Heat").expect_error(400, "bad_input", &["no name of a family"]);
+    cluster.http(0).put(&format!("{heat}?time=noon"), None, b"1").expect_error(
+        400,
+        "bad_input",
+        &["invalid timestamp"],
+    );
+    cluster.http(0).get("/v1/row/sensors/roof?columns=a").expect_error(
+        400,
+        "bad_input",
+        &["columns requires a family"],
+    );
+    cluster.http(0).get("/v1/row/sensors/roof/Heat").expect_error(400, "bad_input", &["invalid column family name"]);
 
     http(0, "PATCH", "/v1/record/default/ann", r#"{"bread": "2", "milk": "1 l"}"#);
     cluster.quorate().args(["record", "unset", "ann", "milk"]).run().expect_code(0);
@@ -326,8 +339,8 @@ fn more_concurrent_writers_than_the_sibling_limit_all_succeed() {
         ];
         let errors = results.map(|results| results.into_iter().find_map(Result::err));
         assert!(errors.iter().all(Option::is_none), "{errors:#?}");
-        let record = client.record(cart(0)).timeout(TIMEOUT).get().await.expect("a quorum").expect("a record");
+        let record = client.record(cart(0)).timeout(TIMEOUT).get().await.expect("the read succeeds").expect("a record");
         assert_eq!(record.iter().count(), WRITERS);
-        assert!(set.first_match().await.expect("a quorum").is_none());
+        assert!(set.first_match().await.expect("the read succeeds").is_none());
     });
 }

@@ -28,13 +28,13 @@ impl S3Cluster {
         for (node, name) in NAMES.iter().enumerate().take(cluster.nodes.len()) {
             let section = format!("[s3]\nlisten = \"{}\"\n{}\n", cluster.s3_address(node), tls(node));
             let file = cluster.path(&format!("{name}.toml"));
-            fs::write(file, cluster.config(node) + &section).expect("a configuration");
+            fs::write(file, cluster.config(node) + &section).expect("failed to write the config");
         }
         cluster.write_profile("admin.toml", "ops");
         cluster.launch();
         let added = cluster.command("admin.toml").args(["s3", "key", "add", "tests", "--json"]).run();
         let key = added.expect_code(0).json();
-        let text = |name: &str| key[name].as_str().expect("a text").to_owned();
+        let text = |name: &str| key[name].as_str().expect("expected a string").to_owned();
         Self { id: text("access_key"), secret: text("secret_key"), cluster }
     }
 
@@ -82,7 +82,10 @@ fn bad_requests_are_rejected_without_changing_data_or_leaking_secrets() {
     for node in 0..s3.cluster.nodes.len() {
         assert!(s3.cluster.nodes[node].is_running());
         let (log, metrics) = (s3.cluster.nodes[node].log(), s3.cluster.http(node).get("/metrics").to_string());
-        assert!(!log.contains(&s3.secret) && !metrics.contains(&s3.secret), "the secret of a key is told");
+        assert!(
+            !log.contains(&s3.secret) && !metrics.contains(&s3.secret),
+            "the secret key appears in the log or the metrics"
+        );
         assert!(!log.contains("ERROR"), "{log}");
     }
 }
@@ -92,16 +95,19 @@ fn access_keys_grant_their_scope_on_every_node_until_revoked() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let admin = |arguments: &[&str]| s3.cluster.command("admin.toml").args(["s3", "key"]).args(arguments).run();
     s3.cluster.quorate().args(["s3", "key", "list"]).run().expect_stderr(&["may not send frames of kind AccessKeys"]);
-    admin(&["add", "tests"]).expect_stderr(&["there is a key \"tests\" already"]);
-    let key = admin(&["add", "looks", "--bucket", "photos", "--read-only", "--json"]).expect_code(0).json();
+    admin(&["add", "tests"]).expect_stderr(&["access key \"tests\" already exists"]);
+    let key = admin(&["add", "reader", "--bucket", "photos", "--read-only", "--json"]).expect_code(0).json();
     let listed = admin(&["list"]).expect_code(0).text();
-    assert!(listed.contains("looks  reads photos") && !listed.contains(key["secret_key"].as_str().expect("a text")));
+    assert!(
+        listed.contains("reader  read-only  photos")
+            && !listed.contains(key["secret_key"].as_str().expect("expected a string"))
+    );
 
     let aws = |node: usize, what: &str| format!("aws --endpoint-url {} s3api {what}", s3.endpoint(node));
     let read_only_env = format!(
         "export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}; ",
-        key["access_key"].as_str().expect("a text"),
-        key["secret_key"].as_str().expect("a text")
+        key["access_key"].as_str().expect("expected a string"),
+        key["secret_key"].as_str().expect("expected a string")
     );
     for bucket in ["photos", "letters"] {
         s3.run(&aws(0, &format!("create-bucket --bucket {bucket}"))).expect_code(0);
@@ -109,14 +115,14 @@ fn access_keys_grant_their_scope_on_every_node_until_revoked() {
     s3.run(&aws(1, "put-object --bucket photos --key a --body client.toml")).expect_code(0);
     s3.run(&format!("{read_only_env}{}", aws(2, "get-object --bucket photos --key a copy"))).expect_code(0);
     let (copy, original) = (fs::read(s3.cluster.path("copy")), fs::read(s3.cluster.path("client.toml")));
-    assert_eq!(copy.expect("it was fetched"), original.expect("the profile"));
+    assert_eq!(copy.expect("the object was downloaded"), original.expect("the profile exists"));
     let denied = |what: &str| s3.run(&format!("{read_only_env}{}", aws(0, what))).expect_stderr(&["AccessDenied"]);
     denied("put-object --bucket photos --key b --body client.toml");
     denied("list-objects-v2 --bucket letters");
-    admin(&["revoke", "looks"]).expect_code(0);
+    admin(&["revoke", "reader"]).expect_code(0);
     let revoked = s3.run(&format!("{read_only_env}{}", aws(2, "head-bucket --bucket photos")));
     assert_ne!(revoked.code, Some(0), "{revoked}");
-    admin(&["revoke", "looks"]).expect_code(4);
+    admin(&["revoke", "reader"]).expect_code(4);
 }
 
 /// SDKs send the checksum in a trailer only over TLS. One listener presents its node certificate, and the others a
@@ -132,14 +138,14 @@ fn checksum_trailer_works_over_tls_and_plain_http_is_rejected() {
         0 => "tls = \"node\"",
         _ => "tls = \"files\"\ncertificate = \"public/web.crt\"\nkey = \"public/web.key\"",
     });
-    let aws = |authority: &str, node: usize, what: &str| {
-        format!("aws --ca-bundle {authority}/ca.crt --endpoint-url https://{} {what}", s3.cluster.s3_address(node))
+    let aws = |ca_dir: &str, node: usize, what: &str| {
+        format!("aws --ca-bundle {ca_dir}/ca.crt --endpoint-url https://{} {what}", s3.cluster.s3_address(node))
     };
     s3.run(&aws("certs", 0, "s3 mb s3://vault")).expect_code(0);
     s3.run("head -c 60000000 /dev/urandom > large").expect_code(0);
     let copied = s3.run(&aws("certs", 0, "--debug s3 cp large s3://vault/large")).expect_code(0);
     for needle in ["STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-trailer"] {
-        assert!(copied.stderr.contains(needle), "no {needle} was sent: this tests nothing");
+        assert!(copied.stderr.contains(needle), "the client did not send {needle}, so the test is vacuous");
     }
     s3.run(&format!("{} && cmp large back", aws("public", 1, "s3 cp s3://vault/large back"))).expect_code(0);
 
@@ -147,7 +153,7 @@ fn checksum_trailer_works_over_tls_and_plain_http_is_rejected() {
     assert_ne!(untrusted.code, Some(0), "{untrusted}");
     untrusted.expect_stderr(&["certificate verify failed"]);
     let plain = format!("aws --endpoint-url http://{} s3 ls", s3.cluster.s3_address(0));
-    s3.run(&plain).expect_stderr(&["InvalidRequest", "write https:// instead of http://"]);
+    s3.run(&plain).expect_stderr(&["InvalidRequest", "use https:// instead of http://"]);
 }
 
 /// The number of idle connections to open, which exceeds `CONNECTION_LIMIT`.
@@ -162,7 +168,7 @@ fn idle_connections_are_bounded_and_do_not_block_new_clients() {
         .map(|number| {
             let stream =
                 TcpStream::connect(s3.cluster.s3_address(0)).unwrap_or_else(|error| panic!("{number}: {error}"));
-            stream.set_nonblocking(true).expect("a socket");
+            stream.set_nonblocking(true).expect("failed to make the socket nonblocking");
             stream
         })
         .collect();
@@ -172,7 +178,7 @@ fn idle_connections_are_bounded_and_do_not_block_new_clients() {
     };
     wait_for("the longest idle connections are closed", || match count() {
         still_open @ 1..=CONNECTION_LIMIT => Ok(still_open),
-        still_open => Err(format!("{still_open} of {IDLE_CONNECTIONS} stand")),
+        still_open => Err(format!("{still_open} of {IDLE_CONNECTIONS} are open")),
     });
     s3.run(&format!("aws --endpoint-url {} s3 mb s3://vault", s3.endpoint(0))).expect_code(0);
 }
@@ -185,7 +191,7 @@ fn concurrent_part_uploads_leave_one_manifest_version() {
     let listed = s3.cluster.quorate().args(["range", "vault", "--table", "quorate.objects", "--json"]).run();
     // Exit code 3 would mean that an item has siblings.
     let items = listed.expect_code(0).text().lines().count();
-    assert_eq!(items, 1, "the manifest, and nothing of the upload");
+    assert_eq!(items, 1, "only the manifest should remain after the upload");
 }
 
 /// Backs up a directory twice with restic at `speed` KiB/s, then restores and compares it.
@@ -208,15 +214,15 @@ fn back_up(fill: &str, speed: u32) {
         let line = format!("{}{restic} --limit-upload {speed} backup tree", s3.environment());
         let directory = s3.cluster.path("");
         let backup = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT * 4));
-        wait_for("the backup is under way", || match stored(&s3) {
+        wait_for("the backup has started", || match stored(&s3) {
             now if now > before => Ok(()),
             now => Err(format!("{now} files are stored")),
         });
         s3.cluster.nodes[node].kill();
-        assert!(!backup.is_finished(), "the backup was over before n{} died", node + 1);
+        assert!(!backup.is_finished(), "the backup finished before n{} was killed", node + 1);
         s3.cluster.start_node(node);
         s3.cluster.wait_all_ready();
-        backup.join().expect("the backup's thread").expect_code(0);
+        backup.join().expect("the backup thread panicked").expect_code(0);
     }
     s3.run(&format!("{restic} check --read-data")).expect_code(0);
     s3.run(&format!("{restic} restore latest --target restored")).expect_code(0);
@@ -232,9 +238,9 @@ fn restic_backup_survives_node_crashes_and_restores_exactly() {
 #[ignore = "takes minutes and 3 GB: make soak-s3"]
 fn restic_backup_of_a_large_tree_restores_exactly() {
     // Copy only about 500 MiB of system files. Some machines have ten times as much and no disk space for a copy.
-    let some = "find /usr/share /usr/lib -xdev -type f -printf '%s %p\\n' | \
+    let copy_files = "find /usr/share /usr/lib -xdev -type f -printf '%s %p\\n' | \
                 awk '(sum += $1) < 560000000 { sub(/^[0-9]+ /, \"\"); print }' | tar -cf - -T - | tar -xf - -C tree";
-    back_up(&format!("{some} && test $(du -sm --apparent-size tree | cut -f1) -ge 500"), 10_000);
+    back_up(&format!("{copy_files} && test $(du -sm --apparent-size tree | cut -f1) -ge 500"), 10_000);
 }
 
 /// Runs the s3s end-to-end suites, except those for tagging (which returns 501) and for another AWS service.

@@ -1,4 +1,4 @@
-"""The S3 door as boto3 reaches it, for the scripts beside this one: python3 SCRIPT ENDPOINT ACCESS_KEY SECRET_KEY"""
+"""The boto3 client shared by the S3 test scripts. Usage: python3 SCRIPT ENDPOINT ACCESS_KEY SECRET_KEY"""
 
 import sys
 

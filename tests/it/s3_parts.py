@@ -1,4 +1,4 @@
-"""Sends 64 parts of one upload at the same time: python3 s3_parts.py ENDPOINT ACCESS_KEY SECRET_KEY"""
+"""Sends 64 parts of one upload concurrently. Usage: python3 s3_parts.py ENDPOINT ACCESS_KEY SECRET_KEY"""
 
 import hashlib
 import os
@@ -24,12 +24,12 @@ def send(number):
 
 with ThreadPoolExecutor(PARTS) as pool:
     parts = list(pool.map(send, range(1, PARTS + 1)))
-whole = s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
-assert whole["ETag"].endswith(f'-{PARTS}"'), whole
+completed = s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+assert completed["ETag"].endswith(f'-{PARTS}"'), completed
 found, expected = hashlib.md5(), hashlib.md5()
 for number in range(1, PARTS + 1):
     expected.update(body(number))
-for piece in s3.get_object(Bucket="vault", Key="large")["Body"].iter_chunks(1 << 20):
-    found.update(piece)
+for chunk in s3.get_object(Bucket="vault", Key="large")["Body"].iter_chunks(1 << 20):
+    found.update(chunk)
 assert found.digest() == expected.digest()
 print("done")

@@ -26,7 +26,7 @@ impl FakeSystemd {
     /// Binds a socket in the cluster's directory and sets it as the node's `NOTIFY_SOCKET`.
     fn attach(cluster: &mut TestCluster, node: usize) -> Self {
         let path = cluster.path("notify");
-        let socket = UnixDatagram::bind(&path).expect("a socket in our own directory");
+        let socket = UnixDatagram::bind(&path).expect("failed to bind the notification socket");
         Self::with_socket(cluster, node, socket, path.into_os_string())
     }
 
@@ -36,7 +36,7 @@ impl FakeSystemd {
         socket: UnixDatagram,
         address: impl Into<std::ffi::OsString>,
     ) -> Self {
-        socket.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout for a socket");
+        socket.set_read_timeout(Some(Duration::from_millis(100))).expect("the timeout is nonzero");
         cluster.nodes[node].set_env("NOTIFY_SOCKET", address);
         cluster.nodes[node].set_env("WATCHDOG_USEC", WATCHDOG.as_micros().to_string());
         Self { socket, messages: Vec::new() }
@@ -58,7 +58,7 @@ impl FakeSystemd {
             if let Some(text) = self.recv().filter(|text| text.lines().any(|message| message.starts_with(line))) {
                 return text;
             }
-            assert!(started.elapsed() < DEADLINE, "{line:?} was not said; but {:#?}", self.messages);
+            assert!(started.elapsed() < DEADLINE, "timed out waiting for {line:?}; received {:#?}", self.messages);
         }
     }
 
@@ -85,12 +85,12 @@ fn node_sends_startup_membership_watchdog_and_shutdown_notifications() {
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
     (0..3).for_each(|node| cluster.start_node(node));
     let ready = systemd.recv_until("READY=1");
-    assert_eq!(ready, "READY=1\nSTATUS=waits for `quorate cluster create` with an admin certificate");
+    assert_eq!(ready, "READY=1\nSTATUS=waiting for `quorate cluster create` with an admin certificate");
     let order = [
         "STATUS=reading the certificates",
         "STATUS=recovering the storage",
         "STATUS=opening the ports",
-        "STATUS=waits for `quorate cluster create` with an admin certificate",
+        "STATUS=waiting for `quorate cluster create` with an admin certificate",
         "READY=1",
     ];
     let positions: Vec<_> = order.iter().map(|line| systemd.position(line)).collect();
@@ -98,7 +98,7 @@ fn node_sends_startup_membership_watchdog_and_shutdown_notifications() {
     (0..3).for_each(|_| drop(systemd.recv_until("WATCHDOG=1")));
 
     cluster.create().expect_code(0);
-    systemd.recv_until("STATUS=member, serves 64 partitions");
+    systemd.recv_until("STATUS=member, serving 64 partitions");
     cluster.wait_all_ready();
     // The health check now includes the shards.
     (0..3).for_each(|_| drop(systemd.recv_until("WATCHDOG=1")));
@@ -107,7 +107,7 @@ fn node_sends_startup_membership_watchdog_and_shutdown_notifications() {
     cluster.nodes[0].kill();
     systemd.clear();
     cluster.start_node(0);
-    assert_eq!(systemd.recv_until("READY=1"), "READY=1\nSTATUS=member, serves 64 partitions");
+    assert_eq!(systemd.recv_until("READY=1"), "READY=1\nSTATUS=member, serving 64 partitions");
     assert!(systemd.position("STATUS=starting the shards") < systemd.position("READY=1"), "{:#?}", systemd.messages);
 
     cluster.nodes[0].signal(Signal::TERM);
@@ -124,7 +124,7 @@ fn reload_applies_the_log_level_and_rejects_an_invalid_file() {
     systemd.recv_until("READY=1");
     let (file, good) = (cluster.path("n1.toml"), cluster.config(0));
     let mut reload = |cluster: &mut TestCluster, text: &str| {
-        fs::write(&file, text).expect("a file of our own");
+        fs::write(&file, text).expect("failed to write the config");
         systemd.clear();
         let before = monotonic_usec();
         cluster.nodes[0].signal(Signal::HUP);
@@ -132,23 +132,23 @@ fn reload_applies_the_log_level_and_rejects_an_invalid_file() {
         let time = reloading.lines().find_map(|line| line.strip_prefix("MONOTONIC_USEC=")?.parse().ok());
         assert!(
             time.is_some_and(|time| (before..=monotonic_usec()).contains(&time)),
-            "{reloading}, not since {before}"
+            "expected a timestamp between {before} and now in {reloading}"
         );
         let ready = systemd.recv_until("READY=1");
-        ready.strip_prefix("READY=1\nSTATUS=").map(str::to_owned).expect("a status beside READY")
+        ready.strip_prefix("READY=1\nSTATUS=").map(str::to_owned).expect("READY=1 is followed by a status")
     };
     assert_eq!(reload(&mut cluster, &good), "reloaded: nothing has changed");
 
-    let louder = format!("{good}[log]\nlevel = \"debug\"\n").replace("shards = 1", "shards = 2");
-    let expected = "reloaded: log level: debug instead of info; changed and waiting for a restart: shards";
-    assert_eq!(reload(&mut cluster, &louder), expected);
-    let log = cluster.nodes[0].wait_for_log("these fields have changed and wait for a restart");
+    let verbose = format!("{good}[log]\nlevel = \"debug\"\n").replace("shards = 1", "shards = 2");
+    let expected = "reloaded: log level: debug instead of info; restart required for: shards";
+    assert_eq!(reload(&mut cluster, &verbose), expected);
+    let log = cluster.nodes[0].wait_for_log("changes to these fields require a restart");
     assert!(log.contains("reloaded: log level: debug instead of info"), "{log}");
 
-    let bad = louder.replace("shards = 2", "shards = 200");
+    let bad = verbose.replace("shards = 2", "shards = 200");
     let rejected = reload(&mut cluster, &bad);
-    assert!(rejected.starts_with("reload refused, everything stays as it is: "), "{rejected}");
-    assert!(rejected.ends_with("n1.toml:4: shards = 200: use 1 to 64"), "{rejected}");
+    assert!(rejected.starts_with("reload failed, keeping the current configuration: "), "{rejected}");
+    assert!(rejected.ends_with("n1.toml:4: shards = 200: must be between 1 and 64"), "{rejected}");
     assert!(cluster.nodes[0].is_running());
     assert_eq!(reload(&mut cluster, &good), "reloaded: log level: info instead of debug");
     systemd.recv_until("WATCHDOG=1");
@@ -159,33 +159,33 @@ fn reload_applies_the_log_level_and_rejects_an_invalid_file() {
 fn hung_disk_suspends_watchdog_pings_until_it_recovers() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
-    let (data, health_file) = (cluster.path("n1"), cluster.path("n1/pulse"));
+    let (data, health_file) = (cluster.path("n1"), cluster.path("n1/disk-probe"));
     // Start the node once so that it creates its data directory.
     cluster.start_node(0);
     systemd.recv_until("WATCHDOG=1");
     cluster.nodes[0].signal(Signal::TERM);
     assert!(cluster.nodes[0].wait().success());
     assert!(data.is_dir());
-    fs::remove_file(&health_file).expect("the disk was felt by this file");
-    let made = Command::new("mkfifo").arg(&health_file).status().expect("coreutils");
-    assert!(made.success());
+    fs::remove_file(&health_file).expect("the disk health probe created this file");
+    let mkfifo = Command::new("mkfifo").arg(&health_file).status().expect("failed to run mkfifo");
+    assert!(mkfifo.success());
 
     systemd.clear();
     cluster.start_node(0);
     systemd.recv_until("READY=1");
     // Five health check rounds take longer than the watchdog timeout.
     for _ in 0..5 {
-        let status = systemd.recv_until("STATUS=no answer from ");
+        let status = systemd.recv_until("STATUS=no response from ");
         assert!(status.contains("the disk for "), "{status}");
     }
-    assert_eq!(systemd.position("WATCHDOG=1"), None, "pings with a disk that hangs: {:#?}", systemd.messages);
-    cluster.nodes[0].wait_for_log("no ping for the watchdog");
+    assert_eq!(systemd.position("WATCHDOG=1"), None, "pinged despite a hung disk: {:#?}", systemd.messages);
+    cluster.nodes[0].wait_for_log("skipping the watchdog ping");
 
     let reader = fs::OpenOptions::new().read(true).open(&health_file).expect("the node waits for a reader");
     let ping = systemd.recv_until("WATCHDOG=1");
-    assert_eq!(ping, "WATCHDOG=1\nSTATUS=waits for `quorate cluster create` with an admin certificate");
+    assert_eq!(ping, "WATCHDOG=1\nSTATUS=waiting for `quorate cluster create` with an admin certificate");
     // A FIFO cannot be fsynced. The error counts as a response from the disk and is logged.
-    cluster.nodes[0].wait_for_log("the disk answers with an error");
+    cluster.nodes[0].wait_for_log("the disk health probe failed");
     drop(reader);
 }
 
@@ -193,15 +193,15 @@ fn hung_disk_suspends_watchdog_pings_until_it_recovers() {
 fn abstract_socket_receives_readiness_and_startup_errors() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let name = format!("quorate-it-{}", std::process::id());
-    let address = SocketAddr::from_abstract_name(&name).expect("a short name");
-    let socket = UnixDatagram::bind_addr(&address).expect("a name that nobody else has");
+    let address = SocketAddr::from_abstract_name(&name).expect("the name fits in a socket address");
+    let socket = UnixDatagram::bind_addr(&address).expect("the name is unique to this process");
     let mut systemd = FakeSystemd::with_socket(&mut cluster, 0, socket, format!("@{name}"));
     cluster.start_node(0);
     systemd.recv_until("READY=1");
     cluster.nodes[0].kill();
 
     systemd.clear();
-    fs::remove_file(cluster.path("certs/n1.key")).expect("a file of our own");
+    fs::remove_file(cluster.path("certs/n1.key")).expect("failed to remove the key file");
     cluster.nodes[0].start();
     let status = systemd.recv_until("STATUS=cannot read ");
     assert!(status.contains("n1.key"), "{status}");
@@ -214,6 +214,7 @@ fn invalid_notify_socket_is_logged_and_the_node_starts() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     cluster.nodes[0].set_env("NOTIFY_SOCKET", "vsock:2:1234");
     cluster.start_node(0);
-    cluster.nodes[0].wait_for_log("NOTIFY_SOCKET=vsock:2:1234 is neither a path from / nor an abstract name");
+    cluster.nodes[0]
+        .wait_for_log("invalid NOTIFY_SOCKET=vsock:2:1234: expected an absolute path or an abstract socket name");
     assert!(cluster.path("n1").is_dir());
 }

@@ -1,4 +1,4 @@
-"""Prints all values of a key, as the textbook goes through them:
+"""Prints all values of a set with the textbook getFirstMatch/getNextMatch loop. Usage:
 
     python3 set_cursor.py http://127.0.0.1:7480 friends ann [BEARER-TOKEN]
 """
@@ -9,7 +9,7 @@ import sys
 import urllib.parse
 import urllib.request
 
-door, table, key = sys.argv[1:4]
+base_url, table, key = sys.argv[1:4]
 headers = {"Authorization": "Bearer " + sys.argv[4]} if len(sys.argv) > 4 else {}
 
 
@@ -23,12 +23,12 @@ class Cursor:
 
 
 def match(key, after):
-    """The first value behind a place. An empty page is not the end: removed values may lie there."""
+    """Returns a cursor at the next value, or None. Skips empty pages, which cover only removed values."""
     while after is not None:
         query = {"limit": 1, **after}
         path = "/v1/values/%s/%s?%s" % (table, urllib.parse.quote(key, safe=""), urllib.parse.urlencode(query))
-        with urllib.request.urlopen(urllib.request.Request(door + path, headers=headers)) as answer:
-            page = json.load(answer)
+        with urllib.request.urlopen(urllib.request.Request(base_url + path, headers=headers)) as response:
+            page = json.load(response)
         after = {"after": page["next"]} if page["next"] else None
         if page["values"]:
             return Cursor(page["values"][0], after)

@@ -21,39 +21,42 @@ fn cursor_returns_each_value_once_while_nodes_restart() {
         let operations: Value = values.iter().map(put).collect();
         let results =
             cluster.http(0).request("POST", "/v1/batch", &[], operations.to_string().as_bytes()).expect(200).json();
-        assert!(results.as_array().expect("a list").iter().all(|results| results["versions"] == 1), "{results}");
+        assert!(
+            results.as_array().expect("expected an array").iter().all(|results| results["versions"] == 1),
+            "{results}"
+        );
     }
 
     // Iterate over HTTP with the textbook `getFirstMatch`/`getNextMatch` loop, one value per request.
     let url = format!("http://{}", cluster.http(0).address);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/set_cursor.py");
-    let mut loops = Command::new("python3");
-    loops.args([script, &url, "t", "k", TOKEN]).stdout(Stdio::piped());
-    let loops = loops.spawn().unwrap_or_else(|error| panic!("python3: {error}; `make deps-system` installs it"));
+    let mut python = Command::new("python3");
+    python.args([script, &url, "t", "k", TOKEN]).stdout(Stdio::piped());
+    let python = python.spawn().unwrap_or_else(|error| panic!("python3: {error}; `make deps-system` installs it"));
     for node in [1, 2] {
         cluster.nodes[node].kill();
         cluster.start_node(node);
         cluster.wait_all_ready();
     }
-    let printed = loops.wait_with_output().expect("python3 ends");
+    let printed = python.wait_with_output().expect("failed to wait for python3");
     assert!(printed.status.success());
     assert_eq!(String::from_utf8_lossy(&printed.stdout).lines().collect::<Vec<_>>(), expected);
 
     // Iterate with the Rust client, restarting each node once.
     let runtime = runtime();
     let client = cluster.client(&runtime);
-    let values = client.values("t".into(), "k".into()).expect("a short key");
+    let values = client.values("t".into(), "k".into()).expect("the key is valid");
     let mut found = Vec::new();
-    let mut cursor = runtime.block_on(values.first_match()).expect("a quorum");
+    let mut cursor = runtime.block_on(values.first_match()).expect("the request failed");
     while let Some(at) = cursor {
-        found.push(String::from_utf8(at.value().to_vec()).expect("text"));
+        found.push(String::from_utf8(at.value().to_vec()).expect("invalid UTF-8"));
         if found.len() % 3_000 == 0 {
             let node = found.len() / 3_000 - 1;
             cluster.nodes[node].kill();
             cluster.start_node(node);
             cluster.wait_all_ready();
         }
-        cursor = runtime.block_on(values.next_match(at)).expect("a quorum");
+        cursor = runtime.block_on(values.next_match(at)).expect("the request failed");
     }
     assert_eq!(found, expected);
 }
@@ -61,7 +64,7 @@ fn cursor_returns_each_value_once_while_nodes_restart() {
 #[test]
 fn set_deduplicates_values_of_any_length() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let values = |arguments: &[&str]| cluster.quorate().arg("values").args(arguments).run();
+    let values = |arguments: &[&str]| cluster.quorate().arg("set").args(arguments).run();
     values(&["list", "ann"]).expect_code(4);
     let long = "x".repeat(3_000);
     for value in ["bob", "ada", &long, "bob", "", &long] {
@@ -69,12 +72,12 @@ fn set_deduplicates_values_of_any_length() {
     }
     assert_eq!(values(&["list", "ann"]).expect_code(0).stdout, format!("\nada\nbob\n{long}\n").into_bytes());
     let output = values(&["list", "ann", "--limit", "2"]).expect_code(0);
-    let cursor = output.stderr.trim().rsplit(' ').next().expect("a cursor").to_owned();
+    let cursor = output.stderr.trim().rsplit(' ').next().expect("stderr ends with a cursor").to_owned();
     assert_eq!(
         values(&["list", "ann", "--after", &cursor]).expect_code(0).stdout,
         format!("bob\n{long}\n").into_bytes()
     );
-    for value in ["bob", "nobody", &long] {
+    for value in ["bob", "absent", &long] {
         values(&["remove", "ann", value]).expect_code(0);
     }
     assert_eq!(values(&["list", "ann", "--json"]).expect_code(0).stdout, b"{\"value\":\"\"}\n{\"value\":\"YWRh\"}\n");
@@ -84,12 +87,12 @@ fn set_deduplicates_values_of_any_length() {
 fn http_and_rust_client_updates_match_a_reference_set() {
     let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     let client = cluster.client(&runtime);
-    let values = client.values("t".into(), "k".into()).expect("a short key");
+    let values = client.values("t".into(), "k".into()).expect("the key is valid");
     let (mut set, mut rng) = (BTreeSet::new(), Xoshiro256PlusPlus::seed_from_u64(1));
-    let some = [String::new(), "a".to_owned(), "b/c".to_owned(), "z".repeat(3_000)];
+    let candidates = [String::new(), "a".to_owned(), "b/c".to_owned(), "z".repeat(3_000)];
     for _ in 0..100 {
-        let [which, how, interface, _] = rng.next_u32().to_le_bytes().map(usize::from);
-        let (value, removes) = (&some[which % some.len()], how % 2 == 0);
+        let [index, operation, interface, _] = rng.next_u32().to_le_bytes().map(usize::from);
+        let (value, removes) = (&candidates[index % candidates.len()], operation % 2 == 0);
         if interface % 2 == 0 {
             cluster
                 .http(0)
@@ -97,9 +100,9 @@ fn http_and_rust_client_updates_match_a_reference_set() {
                 .expect(200);
         } else {
             let write = if removes { values.remove(value.clone()) } else { values.add(value.clone()) };
-            runtime.block_on(write.send()).expect("a quorum");
+            runtime.block_on(write.send()).expect("the request failed");
         }
-        set.retain(|there| *there != value);
+        set.retain(|existing| *existing != value);
         set.extend((!removes).then_some(value));
         assert_eq!(cluster.http(1).get("/v1/values/t/k").expect(200).json(), json!({"values": set, "next": null}));
     }
@@ -110,20 +113,23 @@ fn http_and_rust_client_updates_match_a_reference_set() {
 fn listing_continues_after_an_empty_page() {
     let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     let client = cluster.client(&runtime);
-    let values = client.values("default".into(), "k".into()).expect("a short key");
-    let (removed, writing): (Vec<String>, _) = ((0..5_000).map(|at| at.to_string()).collect(), values.clone());
+    let values = client.values("default".into(), "k".into()).expect("the key is valid");
+    let (removed, writer): (Vec<String>, _) = ((0..5_000).map(|at| at.to_string()).collect(), values.clone());
     for_each_key(&runtime, &removed, async move |value: &str| {
-        writing.add(value.to_owned()).send().await.expect("a quorum");
-        writing.remove(value.to_owned()).send().await.expect("a quorum");
+        writer.add(value.to_owned()).send().await.expect("the request failed");
+        writer.remove(value.to_owned()).send().await.expect("the request failed");
     });
-    runtime.block_on(values.add("last").send()).expect("a quorum");
+    runtime.block_on(values.add("last").send()).expect("the request failed");
 
     let page = cluster.http(0).get("/v1/values/default/k").expect(200).json();
     assert_eq!(page["values"], json!([]));
-    let next = format!("/v1/values/default/k?after={}", page["next"].as_str().expect("it is not the end"));
+    let next = format!("/v1/values/default/k?after={}", page["next"].as_str().expect("the empty page has a cursor"));
     assert_eq!(cluster.http(1).get(&next).expect(200).json(), json!({"values": ["last"], "next": null}));
-    assert_eq!(runtime.block_on(values.first_match()).expect("a quorum").expect("a value").value(), "last");
-    for command in [&["values", "list", "k"][..], &["range", "k"]] {
+    assert_eq!(
+        runtime.block_on(values.first_match()).expect("the request failed").expect("the set is not empty").value(),
+        "last"
+    );
+    for command in [&["set", "list", "k"][..], &["range", "k"]] {
         assert!(cluster.quorate().args(command).run().expect_code(0).text().contains("last"), "{command:?}");
     }
 }
@@ -132,7 +138,7 @@ fn listing_continues_after_an_empty_page() {
 fn delete_reports_what_it_deleted_and_needs_all_for_a_set() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
-    for line in ["values add ann ada", "values add ann bob", "values add anna eve"] {
+    for line in ["set add ann ada", "set add ann bob", "set add anna eve"] {
         run(line).expect_code(0);
     }
     let nothing = run("delete ann").expect_code(4).expect_stderr(&["not deleted", "--all"]);
@@ -140,12 +146,12 @@ fn delete_reports_what_it_deleted_and_needs_all_for_a_set() {
     run("put ann plain").expect_code(0);
     let one = run("delete ann").expect_code(0).expect_stderr(&["not deleted", "--all"]);
     assert!(one.text().starts_with("deleted default/ann on "), "{one}");
-    assert_eq!(run("values list ann").text(), "ada\nbob\n");
+    assert_eq!(run("set list ann").text(), "ada\nbob\n");
 
     run("put ann plain").expect_code(0);
     run("delete ann --all --sort vada").expect_code(2);
     assert_eq!(run("delete ann --all").expect_code(0).text(), "deleted 3 items of default/ann\n");
     run("range ann").expect_code(4);
     assert_eq!(run("delete ann --json").expect_code(0).json()["existed"], false);
-    assert_eq!(run("values list anna").text(), "eve\n");
+    assert_eq!(run("set list anna").text(), "eve\n");
 }

@@ -16,7 +16,7 @@ fn sim_command_runs_the_adjacent_simulator_or_names_the_remedy() {
     missing.expect_code(1).expect_stderr(&["quorate-sim does not exist", "make build"]);
 
     symlink("/bin/echo", dir.path().join("quorate-sim")).unwrap();
-    for arguments in ["--seeds 0..5 --break TrustHead", "--help --version"] {
+    for arguments in ["--seeds 0..5 --inject-bug TreatHeaderAsItem", "--help --version"] {
         let output = shell(&format!("./quorate sim {arguments}"), dir.path());
         assert_eq!(output.expect_code(0).text().trim_end(), arguments);
     }

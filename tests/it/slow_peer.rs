@@ -63,7 +63,7 @@ fn run_both_clients(cluster: &TestCluster, round: usize) -> Latencies {
         let clients = [0, 1].map(|node| (cluster.http(node), scope));
         let clients = clients.map(|(http, scope)| scope.spawn(move || run_client(&http, round)));
         for client in clients {
-            times.add(client.join().expect("a client fails when an answer is wrong"));
+            times.add(client.join().expect("a client thread panicked"));
         }
     });
     times
@@ -72,7 +72,7 @@ fn run_both_clients(cluster: &TestCluster, round: usize) -> Latencies {
 fn format_percentiles(what: &str, times: &[Duration]) -> String {
     let mut line = format!("{what:<22}");
     for percent in [50, 90, 99, 100] {
-        write!(line, "  p{percent} {:?}", percentile(times, percent)).expect("text is written to memory");
+        write!(line, "  p{percent} {:?}", percentile(times, percent)).expect("writing to a String cannot fail");
     }
     line
 }
@@ -97,7 +97,7 @@ fn stopped_node_leaves_the_latency_of_the_others_unchanged() {
         ("gets, all running", &running.gets),
         ("gets, one stopped", &stopped.gets),
     ] {
-        writeln!(report, "{}", format_percentiles(what, times)).expect("text is written to memory");
+        writeln!(report, "{}", format_percentiles(what, times)).expect("writing to a String cannot fail");
     }
     println!("{report}");
     for (what, running, stopped) in [("puts", &running.puts, &stopped.puts), ("gets", &running.gets, &stopped.gets)] {

@@ -19,22 +19,22 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Runs a server with `config` and asserts that it exits with code 1.
 fn expect_startup_failure(cluster: &TestCluster, config: &str) -> CommandOutput {
-    fs::write(cluster.path("odd.toml"), config).expect("a file in our own directory");
-    CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "odd.toml"]).run().expect_code(1)
+    fs::write(cluster.path("bad.toml"), config).expect("failed to write the config");
+    CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "bad.toml"]).run().expect_code(1)
 }
 
 /// Returns the first node's configuration with the first occurrence of `text` replaced.
-fn config_with(cluster: &TestCluster, text: &str, instead: &str) -> String {
+fn config_with(cluster: &TestCluster, text: &str, replacement: &str) -> String {
     let config = cluster.config(0);
     assert!(config.contains(text), "no {text:?} in\n{config}");
-    config.replacen(text, instead, 1)
+    config.replacen(text, replacement, 1)
 }
 
 #[test]
 fn configuration_errors_name_the_field_and_the_remedy() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     expect_startup_failure(&cluster, &config_with(&cluster, "durability", "durabilty")).expect_stderr(&[
-        "odd.toml:5",
+        "bad.toml:5",
         "durabilty",
         "durability",
     ]);
@@ -44,7 +44,7 @@ fn configuration_errors_name_the_field_and_the_remedy() {
         "token_file",
     ]);
     expect_startup_failure(&cluster, &config_with(&cluster, "shards = 1", "shards = 65"))
-        .expect_stderr(&["shards = 65", "1 to 64"]);
+        .expect_stderr(&["shards = 65", "between 1 and 64"]);
     expect_startup_failure(&cluster, &config_with(&cluster, "\"os\"", "\"always\""))
         .expect_stderr(&["always", "sync", "interval", "os"]);
     expect_startup_failure(&cluster, &config_with(&cluster, "name = \"n1\"\n", "")).expect_stderr(&[
@@ -52,9 +52,9 @@ fn configuration_errors_name_the_field_and_the_remedy() {
         "missing",
         "name = \"n1\"",
     ]);
-    expect_startup_failure(&cluster, "name = ").expect_stderr(&["odd.toml:1"]);
+    expect_startup_failure(&cluster, "name = ").expect_stderr(&["bad.toml:1"]);
     let none = CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "none.toml"]).run();
-    none.expect_code(1).expect_stderr(&["none.toml", "no file"]);
+    none.expect_code(1).expect_stderr(&["none.toml", "does not exist"]);
     CliCommand::new().args(["server"]).run().expect_code(2).expect_stderr(&["--config"]);
     // None of the failed starts created the data directory.
     assert!(!cluster.path("n1").exists());
@@ -75,13 +75,13 @@ fn key_or_token_readable_by_others_prevents_startup() {
 fn invalid_certificates_prevent_startup() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let certs = cluster.path("certs");
-    let authority = Authority::load(&certs).expect("the authority that was just made");
+    let authority = Authority::load(&certs).expect("the CA was just created");
     // An expired certificate: issued ten days ago and valid for one day.
-    let node = Role::Node(quorate_pki::authority::random_node().expect("entropy"));
-    let old = authority.issue("old", node, DAY, CertTime::now().before(DAY * 10)).expect("a certificate of the past");
-    old.write(&certs, "old").expect("two files");
-    let as_old = cluster.config(0).replace("certs/n1.", "certs/old.");
-    expect_startup_failure(&cluster, &as_old).expect_stderr(&["old.crt", "expired at", "quorate cert"]);
+    let node = Role::Node(quorate_pki::authority::random_node().expect("failed to generate a node ID"));
+    let old = authority.issue("old", node, DAY, CertTime::now().before(DAY * 10)).expect("failed to issue");
+    old.write(&certs, "old").expect("failed to write the certificate and key");
+    let expired_config = cluster.config(0).replace("certs/n1.", "certs/old.");
+    expect_startup_failure(&cluster, &expired_config).expect_stderr(&["old.crt", "expired at", "quorate cert"]);
 
     // Client and administrator certificates do not identify a node.
     for (identity, role) in [("app", "client app"), ("ops", "admin")] {
@@ -89,28 +89,28 @@ fn invalid_certificates_prevent_startup() {
         expect_startup_failure(&cluster, &config).expect_stderr(&[
             &format!("{identity}.crt"),
             role,
-            "not of a node",
+            "not a node certificate",
             "quorate cert node",
         ]);
     }
 
     // A certificate from another cluster's CA.
-    let other = tempfile::tempdir().expect("a temporary directory");
+    let other = tempfile::tempdir().expect("failed to create a temporary directory");
     make_certificates(other.path());
     let foreign = path_string(&other.path().join("certs/n1."));
     let config = cluster.config(0).replace("certs/n1.", &foreign);
-    expect_startup_failure(&cluster, &config).expect_stderr(&["n1.crt", "trust domain", "one cluster"]);
+    expect_startup_failure(&cluster, &config).expect_stderr(&["n1.crt", "belongs to cluster", "one cluster"]);
     // A certificate from a CA with the same cluster ID but a different key.
     let (id, forged) = (authority.cluster().to_string(), path_string(&other.path().join("forged")));
     let cert = |arguments: &[&str]| CliCommand::new().args(["cert", "--dir", &forged]).args(arguments).run();
     cert(&["ca", "--cluster", &id]).expect_code(0);
     cert(&["node", "n1"]).expect_code(0);
     let config = cluster.config(0).replace("certs/n1.", &format!("{forged}/n1."));
-    expect_startup_failure(&cluster, &config).expect_stderr(&["n1.crt", "not signed by the authority", "ca.crt"]);
+    expect_startup_failure(&cluster, &config).expect_stderr(&["n1.crt", "cannot verify the certificate", "ca.crt"]);
     // A key that does not match the certificate.
     expect_startup_failure(&cluster, &config_with(&cluster, "certs/n1.key", "certs/n2.key")).expect_stderr(&[
         "n2.key",
-        "does not belong",
+        "does not match",
         "pair",
     ]);
 }
@@ -121,7 +121,7 @@ fn port_in_use_error_suggests_a_remedy() {
     let control = cluster.ports.control(0);
     for offset in [0, 3] {
         let taken = (control.ip(), control.port() + offset);
-        let guard = UdpSocket::bind(taken).expect("a port of our own");
+        let guard = UdpSocket::bind(taken).expect("the port is reserved");
         let port = taken.1.to_string();
         expect_startup_failure(&cluster, &cluster.config(0)).expect_stderr(&[
             "UDP port",
@@ -131,7 +131,7 @@ fn port_in_use_error_suggests_a_remedy() {
         ]);
         drop(guard);
     }
-    let guard = TcpListener::bind(cluster.ports.http(0)).expect("a port of our own");
+    let guard = TcpListener::bind(cluster.ports.http(0)).expect("the port is reserved");
     expect_startup_failure(&cluster, &cluster.config(0))
         .expect_stderr(&[&cluster.ports.http(0).port().to_string(), "in use"]);
     drop(guard);
@@ -143,26 +143,31 @@ fn data_directory_rejects_another_process_node_or_cluster() {
     cluster.http(0).put(&item_path("kept", "key"), None, b"value").expect(200);
 
     // A second process is rejected even though its ports are free.
-    let elsewhere = config_with(&cluster, &cluster.ports.control(0).to_string(), &cluster.ports.control(5).to_string());
-    let elsewhere = elsewhere.replace(&cluster.ports.http(0).to_string(), &cluster.ports.http(5).to_string());
-    let locked =
-        expect_startup_failure(&cluster, &elsewhere).expect_stderr(&["data directory", "n1", "in use", "of its own"]);
+    let other_ports =
+        config_with(&cluster, &cluster.ports.control(0).to_string(), &cluster.ports.control(5).to_string());
+    let other_ports = other_ports.replace(&cluster.ports.http(0).to_string(), &cluster.ports.http(5).to_string());
+    let locked = expect_startup_failure(&cluster, &other_ports).expect_stderr(&[
+        "data directory",
+        "n1",
+        "in use",
+        "a different directory",
+    ]);
     assert!(!locked.stderr.contains("panicked"), "{locked}");
     cluster.assert_running(&[0, 1, 2]);
 
     cluster.nodes[0].kill();
     // Another node of the same cluster is rejected.
     let config = cluster.config(0).replace("certs/n1.", "certs/n2.");
-    expect_startup_failure(&cluster, &config).expect_stderr(&["n1", "belongs to node", "directory of its own"]);
+    expect_startup_failure(&cluster, &config).expect_stderr(&["n1", "belongs to node", "a different directory"]);
     // The same node ID in another cluster is rejected.
     let output =
         CliCommand::new().args(["cert", "--dir", &path_string(&cluster.path("other")), "ca"]).run().expect_code(0);
-    assert!(output.text().contains("made the authority"), "{output}");
+    assert!(output.text().contains("created the CA"), "{output}");
     let id = cluster.credentials("n1").identity().role.to_string().trim_start_matches("node ").to_owned();
     let node = ["cert", "--dir", &path_string(&cluster.path("other")), "node", "n1", "--id", &id];
     CliCommand::new().args(node).run().expect_code(0);
     let config = cluster.config(0).replace("certs/", "other/");
-    expect_startup_failure(&cluster, &config).expect_stderr(&["n1", "has data of cluster", "certificates"]);
+    expect_startup_failure(&cluster, &config).expect_stderr(&["n1", "belongs to cluster", "certificates"]);
 
     // The failed starts left the data intact.
     cluster.start_node(0);
@@ -185,7 +190,7 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     };
     // Before bootstrap, a node accepts only administrators.
     let error = dial("app", 0).err().unwrap_or_default();
-    assert!(error.contains("talks to administrators only") && error.contains("quorate cluster create"), "{error}");
+    assert!(error.contains("accepts only administrators") && error.contains("quorate cluster create"), "{error}");
     // An administrator of another cluster is rejected.
     make_certificates(&cluster.path("other"));
     let admin = ["cluster", "create", "--admin-dir", "other/certs", "--admin", "ops", "--replicas", "1"];
@@ -196,18 +201,18 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
 
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
-    let client = dial("app", 0).expect("a client of a member");
-    let administrator = dial("ops", 0).expect("an administrator");
-    let state = runtime.block_on(administrator.state()).expect("an administrator may ask");
-    let spec = state.spec.expect("it was just created");
+    let client = dial("app", 0).expect("a member accepts clients");
+    let administrator = dial("ops", 0).expect("a member accepts administrators");
+    let state = runtime.block_on(administrator.state()).expect("an administrator may read the state");
+    let spec = state.spec.expect("the cluster was just created");
     // Repeating the same spec succeeds, through both the CLI and the client library.
     let again = cluster.create().expect_code(0);
-    assert!(again.text().contains("was a member already"), "{again}");
-    let same = runtime.block_on(administrator.create(&spec)).expect("the same content again is success");
+    assert!(again.text().contains("already a member"), "{again}");
+    let same = runtime.block_on(administrator.create(&spec)).expect("repeating the same spec succeeds");
     assert_eq!(same.spec.as_ref(), Some(&spec));
     // A different spec is rejected through both interfaces, and the node's error names both layout IDs.
     let parameters = RingParameters { hash_seed: spec.parameters.hash_seed ^ 1, ..spec.parameters };
-    let layout = Layout::initial(&spec.roster, parameters).expect("another layout").id();
+    let layout = Layout::initial(&spec.roster, parameters).expect("the parameters are valid").id();
     let other = ClusterSpec { parameters, layout, ..spec.clone() };
     let rejected = runtime.block_on(administrator.create(&other));
     let Err(ClientError::Rejected { failure, .. }) = rejected else { panic!("{rejected:?}") };
@@ -218,13 +223,13 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     let nodes = (0..NAMES.len()).map(|node| format!("{}={}", NAMES[node], cluster.ports.control(node)));
     let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--partitions", "128"];
     let output = CliCommand::new().current_dir(&cluster.path("")).args(admin).args(nodes).run().expect_code(1);
-    output.expect_stderr(&["nothing was changed", "partitions (64 there)", &spec.layout.to_string()]);
+    output.expect_stderr(&["nothing was changed", "partitions (currently 64)", &spec.layout.to_string()]);
     // A client may neither create the cluster nor read the state, which contains secrets.
     for rejected in [runtime.block_on(client.create(&spec)).err(), runtime.block_on(client.state()).err()] {
         let Some(ClientError::Rejected { failure, .. }) = rejected else { panic!("{rejected:?}") };
         assert_eq!(failure.code, FailureCode::NotAllowed, "{failure}");
     }
-    let after = runtime.block_on(administrator.state()).expect("an administrator may ask");
-    assert_eq!(after.spec, Some(spec), "nothing has changed");
+    let after = runtime.block_on(administrator.state()).expect("an administrator may read the state");
+    assert_eq!(after.spec, Some(spec), "a rejected request changed the spec");
     cluster.assert_running(&[0, 1, 2]);
 }

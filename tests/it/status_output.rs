@@ -25,11 +25,11 @@ fn synced_cluster() -> TestCluster {
     for key in 0..20 {
         cluster.http(key % 3).put(&item_path("seen", &format!("key {key}")), None, &[7; 500]).expect(200);
     }
-    wait_for("all copies were compared", || {
+    wait_for("all partitions are repaired", || {
         let json = status(&cluster);
         let nodes = json["nodes"].as_array().cloned().unwrap_or_default();
-        let compared = nodes.iter().filter(|node| node["in_sync_age_ms"].is_u64() && node["never_in_sync"] == 0);
-        if compared.count() == 3 { Ok(()) } else { Err(json.to_string()) }
+        let repaired = nodes.iter().filter(|node| node["repair_age_ms"].is_u64() && node["unrepaired_partitions"] == 0);
+        if repaired.count() == 3 { Ok(()) } else { Err(json.to_string()) }
     });
     cluster
 }
@@ -40,7 +40,7 @@ fn status(cluster: &TestCluster) -> Json {
 
 /// Returns the entry with the given name in the array `json[list]`.
 fn node<'a>(json: &'a Json, list: &str, name: &str) -> &'a Json {
-    let nodes = json[list].as_array().unwrap_or_else(|| panic!("no list of {list} in {json}"));
+    let nodes = json[list].as_array().unwrap_or_else(|| panic!("no array {list} in {json}"));
     nodes.iter().find(|node| node["name"] == name).unwrap_or_else(|| panic!("no {name} in {json}"))
 }
 
@@ -56,29 +56,29 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
     }
 
     cluster.nodes[2].kill();
-    let json = wait_for("the others believe that n3 is unreachable", || {
+    let json = wait_for("the other nodes report n3 as unreachable", || {
         let json = status(&cluster);
         if node(&json, "nodes", "n3")["state"] == "unreachable" { Ok(json) } else { Err(json.to_string()) }
     });
-    let gone = node(&json, "nodes", "n3");
-    assert_eq!((&gone["reachable"], &gone["standing"]), (&false.into(), &"unreachable".into()), "{json}");
-    assert!(gone["error"].as_str().is_some_and(|error| !error.is_empty()), "{json}");
+    let down = node(&json, "nodes", "n3");
+    assert_eq!((&down["reachable"], &down["liveness"]), (&false.into(), &"unreachable".into()), "{json}");
+    assert!(down["error"].as_str().is_some_and(|error| !error.is_empty()), "{json}");
     assert_eq!(node(&json, "nodes", "n1")["state"], "alive", "{json}");
 
     let text = cluster.quorate().args(["status", "--timeout", "1s"]).run().expect_code(0).text();
     println!("{text}");
     let line = |name: &str| {
         let found = text.lines().find(|line| line.starts_with(name));
-        found.unwrap_or_else(|| panic!("no line of {name} in\n{text}")).split_whitespace().collect::<Vec<_>>()
+        found.unwrap_or_else(|| panic!("no line for {name} in\n{text}")).split_whitespace().collect::<Vec<_>>()
     };
     assert_eq!(line("NODE")[..5], ["NODE", "STATE", "PARTITIONS", "STORED", "HINTS"], "{text}");
     assert_eq!(line("n1")[..3], ["n1", "alive", "64/64"], "{text}");
     assert_eq!(line("n3")[..4], ["n3", "unreachable", "-", "-"], "{text}");
-    assert!(text.contains("2 of 3 nodes answer"), "{text}");
+    assert!(text.contains("2 of 3 nodes responding"), "{text}");
     // The link may fail before or after gossip declares n3 unreachable.
-    let noticed = ["n1 does not reach n3", "n1 believes that n3"].iter().any(|needles| text.contains(needles));
-    assert!(noticed && text.contains(") does not answer: "), "{text}");
-    assert!(!text.contains('\u{1b}'), "colours are for terminals: {text:?}");
+    let noticed = ["n1 cannot reach n3", "n1 reports n3"].iter().any(|needles| text.contains(needles));
+    assert!(noticed && text.contains(") is not responding: "), "{text}");
+    assert!(!text.contains('\u{1b}'), "piped output contains escape sequences: {text:?}");
 
     let profile = path_string(&cluster.path("client.toml"));
     let narrow = TerminalSize { columns: 60, rows: 24 };
@@ -91,7 +91,7 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
     let lines = output.lines();
     let table: Vec<_> = lines.iter().skip_while(|line| !line.starts_with("NODE")).take(4).collect();
     assert!(table.len() == 4 && table.iter().all(|line| line.chars().count() <= 60), "{lines:#?}");
-    assert!(lines.iter().any(|line| line.starts_with("a wider terminal shows")), "{lines:#?}");
+    assert!(lines.iter().any(|line| line.starts_with("hidden columns: ")), "{lines:#?}");
 }
 
 /// Sends gets and puts until `stop` is set.
@@ -113,10 +113,10 @@ fn under_load<T: Send>(cluster: &TestCluster, work: impl FnOnce() -> T + Send) -
     let (http_clients, stop) = (cluster.http_clients(), AtomicBool::new(false));
     thread::scope(|scope| {
         let loading = scope.spawn(|| load(&http_clients, &stop));
-        let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         stop.store(true, Ordering::Relaxed);
-        loading.join().expect("the load runs until it is told to stop");
-        worked.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        loading.join().expect("the load thread panicked");
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
@@ -125,7 +125,7 @@ fn top_once_reports_the_rates_of_every_node_under_load() {
     let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let top = |arguments: &[&str]| cluster.quorate().args(["top", "--once", "--interval", "500ms"]).args(arguments);
     under_load(&cluster, || {
-        wait_for("every node has reads and writes a second", || {
+        wait_for("every node reports nonzero get and put rates", || {
             let json = top(&["--json"]).run().expect_code(0).json();
             let nodes = json["nodes"].as_array().cloned().unwrap_or_default();
             let busy = |node: &Json| {
@@ -140,14 +140,14 @@ fn top_once_reports_the_rates_of_every_node_under_load() {
         });
         let text = top(&[]).run().expect_code(0).text();
         println!("{text}");
-        assert!(text.starts_with("3 of 3 nodes answer  ") && !text.contains('\u{1b}'), "{text:?}");
+        assert!(text.starts_with("3 of 3 nodes responding  ") && !text.contains('\u{1b}'), "{text:?}");
         assert!(NAMES.iter().all(|name| text.lines().any(|line| line.starts_with(name))), "{text}");
         // The latency unit depends on the speed and load of the machine.
         let times = [" us ", " ms ", " s "].iter().any(|unit| text.contains(unit));
         assert!(text.contains("GET P99") && times, "{text}");
     });
     // An idle cluster reports rates of zero.
-    wait_for("the rates fall to nothing", || {
+    wait_for("the rates drop to zero", || {
         let json = top(&["--json"]).run().expect_code(0).json();
         let rate = |name: &str| node(&json, "nodes", name)["gets"]["per_s"].as_f64();
         if NAMES.iter().all(|name| rate(name) == Some(0.0)) { Ok(()) } else { Err(json.to_string()) }
@@ -169,14 +169,14 @@ fn top_draws_on_a_terminal_and_restores_it_on_exit() {
         ] {
             let arguments = ["--profile", &profile, "top", "--interval", interval];
             // The last needle is the full block that marks the maximum of a sparkline.
-            let needles = ["REQUESTS/S, last", "P99, last", "n3", "alive", "q quits", "\u{2588}"];
+            let needles = ["REQUESTS/S, last", "P99, last", "n3", "alive", "q to quit", "\u{2588}"];
             let output: TerminalOutput = run_on_terminal(WIDE, &directory, &arguments, &needles, action);
             assert_eq!(output.code, Some(0), "{action:?}: {output:?}");
             assert!(output.raw && output.restored, "{action:?}: {output:?}");
             let position =
                 |escape: &str| output.output.rfind(escape).unwrap_or_else(|| panic!("no {escape:?} in {output:?}"));
-            let (other, back) = (position("\u{1b}[?1049h"), position("\u{1b}[?1049l"));
-            assert!(other < back && position("\u{1b}[?25l") < position("\u{1b}[?25h"), "{action:?}: {output:?}");
+            let (enter, leave) = (position("\u{1b}[?1049h"), position("\u{1b}[?1049l"));
+            assert!(enter < leave && position("\u{1b}[?25l") < position("\u{1b}[?25h"), "{action:?}: {output:?}");
         }
     });
 }
@@ -198,10 +198,10 @@ fn key_of_n5(cluster: &ProxiedCluster) -> String {
     let owner = |key: &String| {
         let output = inspect(cluster, &[key]);
         let replicas = output["replicas"].as_array().cloned().unwrap_or_default();
-        let last = replicas.iter().rfind(|replica| replica["role"] == "primary");
+        let last = replicas.iter().rfind(|replica| replica["role"] == "owner");
         last.is_some_and(|replica| replica["name"] == "n5")
     };
-    (0..200).map(|number| format!("key-{number}")).find(owner).expect("a fifth of all keys")
+    (0..200).map(|number| format!("key-{number}")).find(owner).expect("n5 is the last owner of some key")
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
 
     assert!(dots(&replica(&inspect(&cluster, &[&key]), "n5")["versions"]).is_empty());
     for value in ["first", "second"] {
-        quorate(&["put", &key, value, "--table", "seen", "--beside"]).run().expect_code(0);
+        quorate(&["put", &key, value, "--table", "seen", "--sibling"]).run().expect_code(0);
     }
     let both = wait_for("all owners have both siblings", || {
         let output = inspect(&cluster, &[&key]);
@@ -222,36 +222,36 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
         let is_up_to_date = |replica: &&Json| replica["state"] == "up_to_date" && dots(&replica["versions"]).len() == 2;
         if owners.iter().filter(is_up_to_date).count() == 3 { Ok(output) } else { Err(output.to_string()) }
     });
-    let mine = replica(&both, "n5");
-    let sizes: Vec<_> = mine["versions"].as_array().into_iter().flatten().map(|version| &version["bytes"]).collect();
+    let on_n5 = replica(&both, "n5");
+    let sizes: Vec<_> = on_n5["versions"].as_array().into_iter().flatten().map(|version| &version["bytes"]).collect();
     assert_eq!(sizes, [5, 6], "{both}");
-    let siblings = dots(&mine["versions"]);
+    let siblings = dots(&on_n5["versions"]);
 
     // Isolate n5 from its peers so that it misses the delete. Clients can still reach it.
     cluster.proxy.cut(&ProxiedCluster::peers(&[4]), &ProxiedCluster::peers(&[0, 1, 2, 3]));
     quorate(&["delete", &key, "--table", "seen"]).run().expect_code(0);
-    let output = wait_for("somebody keeps the delete for n5", || {
+    let output = wait_for("a fallback stores the delete as a hint for n5", || {
         let output = inspect(&cluster, &[&key]);
         let has_hints =
-            output["replicas"].as_array().into_iter().flatten().any(|replica| replica["state"] == "keeps_hints");
+            output["replicas"].as_array().into_iter().flatten().any(|replica| replica["state"] == "has_hints");
         if has_hints { Ok(output) } else { Err(output.to_string()) }
     });
-    let late = replica(&output, "n5");
-    assert_eq!((&late["state"], &late["replaced"]), (&"behind".into(), &siblings.clone().into()), "{output}");
-    let missing = late["lacks"].as_array().cloned().unwrap_or_default();
+    let stale = replica(&output, "n5");
+    assert_eq!((&stale["state"], &stale["replaced"]), (&"behind".into(), &siblings.clone().into()), "{output}");
+    let missing = stale["missing"].as_array().cloned().unwrap_or_default();
     let first = output["replicas"].as_array().and_then(|replicas| replicas.first()).cloned().unwrap_or_default();
     assert_eq!(first["versions"][0]["tombstone"], true, "{output}");
     assert_eq!(missing, [first["versions"][0]["dot"].clone()], "{output}");
     let text = quorate(&["key", "inspect", &key, "--table", "seen", "--timeout", "1s"]).run().expect_code(0).text();
     println!("{text}");
-    for needles in ["n5 is behind: it lacks ", "still has ", "tombstone", "keeps hints", "prefers  "] {
+    for needles in ["n5 is behind: it is missing ", "still has ", "tombstone", "has hints", "owners  "] {
         assert!(text.contains(needles), "no {needles:?} in\n{text}");
     }
 
     cluster.nodes[4].kill();
     cluster.proxy.heal();
     let output = inspect(&cluster, &[&key]);
-    assert_eq!(replica(&output, "n5")["state"], "no_answer", "{output}");
+    assert_eq!(replica(&output, "n5")["state"], "no_response", "{output}");
     assert!(replica(&output, "n5")["error"].is_string(), "{output}");
 
     quorate(&["key", "inspect", &key, "--node", "n9"])
@@ -276,17 +276,17 @@ fn inspect_rejects_node_certificates_and_malformed_requests() {
     let wellformed = b"\x04seen\0\x03key\0\0";
     runtime.block_on(async {
         for credentials in [&client, &administrator] {
-            let mut conn = RawConnection::connect(credentials, shard).await.expect("somebody with a certificate");
+            let mut conn = RawConnection::connect(credentials, shard).await.expect("the certificate is valid");
             conn.send(&frame(Kind::Inspect, 1, &wellformed[..])).await;
-            let response = conn.next().await.expect("an answer");
+            let response = conn.next().await.expect("the node replies");
             assert_eq!(response.kind(), Some(Kind::InspectReply), "{response:?}");
-            let reply = InspectReply::decode(response.body).expect("an account");
+            let reply = InspectReply::decode(response.body).expect("the reply is well-formed");
             assert!(matches!(reply.result, InspectResult::Header(_)) && !reply.hinted, "{reply:?}");
             let long = [&b"\x01t\x04\x01"[..], &[b'k'; 1025], &[0, 0]].concat();
             for (body, code, needles) in [
-                (&b""[..], FailureCode::BadInput, "cut short"),
+                (&b""[..], FailureCode::BadInput, "truncated"),
                 (&b"\x04seen\0\0\0\0"[..], FailureCode::BadInput, "key is empty"),
-                (&b"\x04seen\0\x03key\0\0!"[..], FailureCode::BadInput, "1 bytes after its end"),
+                (&b"\x04seen\0\x03key\0\0!"[..], FailureCode::BadInput, "trailing data of length 1"),
                 (&long, FailureCode::TooLarge, "1025 bytes; the limit is 1024"),
             ] {
                 let failure = conn.expect_failure(&frame(Kind::Inspect, 2, body.to_vec())).await;
@@ -298,13 +298,13 @@ fn inspect_rejects_node_certificates_and_malformed_requests() {
     cluster.nodes[2].signal(Signal::TERM);
     cluster.nodes[2].wait();
     let member = cluster.credentials("n3");
-    let rejected = wait_for("the first node lets the new process of the third in", || {
+    let rejected = wait_for("n1 accepts a new connection from n3", || {
         runtime.block_on(async {
             let mut conn = RawConnection::connect(&member, shard).await?;
             Ok(conn.expect_failure(&frame(Kind::Inspect, 3, &wellformed[..])).await)
         })
     });
-    assert_eq!(rejected.code, FailureCode::NotAllowed, "before the body is looked at: {rejected:?}");
+    assert_eq!(rejected.code, FailureCode::NotAllowed, "a node may not inspect items: {rejected:?}");
     cluster.assert_running(&[0, 1]);
 }
 
@@ -329,14 +329,15 @@ fn slow_request_logs_one_line_with_a_latency_breakdown() {
         cluster.nodes[2].signal(Signal::STOP);
     };
     // The CLI sends a request to the key's first owner.
-    let mine = |key: &String| {
+    let is_led_by_n1 = |key: &String| {
         let output = cluster.quorate().args(["key", "inspect", key, "--json"]).run().expect_code(0).json();
         output["replicas"][0]["name"] == "n1"
     };
-    let key_of_n1 = (0..200).map(|number| format!("key-{number}")).find(mine).expect("a third of all keys");
+    let key_of_n1 =
+        (0..200).map(|number| format!("key-{number}")).find(is_led_by_n1).expect("n1 is the first owner of some key");
     stall(&mut cluster);
     slow("secret");
-    let line = wait_for("a line about the slow request", || {
+    let line = wait_for("the slow request is logged", || {
         let log = cluster.nodes[0].log();
         slow_lines(&log).pop().ok_or(log)
     });
@@ -344,40 +345,42 @@ fn slow_request_logs_one_line_with_a_latency_breakdown() {
     let text = |field: &str| line[field].as_str().unwrap_or_default().to_owned();
     let known = [text("level"), text("node"), text("kind"), text("outcome"), text("table")];
     assert_eq!(known, ["WARN", "n1", "put", "quorum_not_met", "carts"], "{line}");
-    assert!(line["took_ms"].as_f64().is_some_and(|took| (650.0..5_000.0).contains(&took)), "{line}");
+    assert!(line["elapsed_ms"].as_f64().is_some_and(|took| (650.0..5_000.0).contains(&took)), "{line}");
     let early = |field: &str| line[field].as_f64().is_some_and(|time| time < 500.0);
-    assert!(early("inbox_ms") && early("own_copy_ms") && early("stored_ms"), "{line}");
-    assert!(text("peers").contains("n3 asked at ") && text("peers").contains(" silent"), "{line}");
-    assert!(text("peers").contains("n2 asked at ") && text("peers").contains("answered at"), "{line}");
-    assert!(text("write_id").len() == 32 && line["request"].is_null(), "HTTP has no names for requests: {line}");
+    assert!(early("queued_ms") && early("local_read_ms") && early("local_write_ms"), "{line}");
+    assert!(text("peers").contains("n3 sent at ") && text("peers").contains(" no reply"), "{line}");
+    assert!(text("peers").contains("n2 sent at ") && text("peers").contains("replied at"), "{line}");
+    assert!(text("write_id").len() == 32 && line["request"].is_null(), "expected only a write ID over HTTP: {line}");
     let output = cluster.quorate().args(["key", "inspect", "secret", "--table", "carts", "--json", "--timeout", "1s"]);
     let output = output.run().expect_code(0).json();
     assert_eq!(text("hash"), output["hash"].as_str().unwrap_or_default(), "{line} {output}");
     let partition = output["partition"].as_u64().unwrap_or_default();
     assert_eq!(text("partition"), format!("p{partition:04}"), "{line}");
-    assert!(!line.to_string().contains("secret"), "the key is nobody's business: {line}");
+    assert!(!line.to_string().contains("secret"), "the log must not contain the key: {line}");
 
     // A reload can disable and reenable the slow-request log.
     let good = cluster.config(0);
-    let reload = |cluster: &mut TestCluster, threshold: &str, says: &str| {
+    let reload = |cluster: &mut TestCluster, threshold: &str, expected_log: &str| {
         let text = format!("{good}[log]\nslow_requests = \"{threshold}\"\n");
-        fs::write(cluster.path("n1.toml"), text).expect("a file of our own");
+        fs::write(cluster.path("n1.toml"), text).expect("failed to write the config");
         cluster.nodes[0].signal(Signal::HUP);
-        cluster.nodes[0].wait_for_log(says);
+        cluster.nodes[0].wait_for_log(expected_log);
     };
-    reload(&mut cluster, "off", "slow requests: not noted any more");
+    reload(&mut cluster, "off", "slow requests: logging disabled");
     stall(&mut cluster);
     slow("unnoticed");
-    reload(&mut cluster, "300ms", "slow requests: noted from 300ms on");
+    reload(&mut cluster, "300ms", "slow requests: threshold set to 300ms");
     stall(&mut cluster);
     let put = ["put", &key_of_n1, "bread", "--strict", "-w", "3", "--timeout", "700ms"];
-    assert_ne!(cluster.quorate().args(put).run().code, Some(0), "n3 has no copy");
-    let lines = wait_for("a line about the next slow request", || {
+    let output = cluster.quorate().args(put).run();
+    println!("{output}");
+    assert_ne!(output.code, Some(0), "W = 3 cannot be met while n3 is stopped");
+    let lines = wait_for("the next slow request is logged", || {
         let log = cluster.nodes[0].log();
         let lines = slow_lines(&log);
         if lines.len() > 1 { Ok(lines) } else { Err(log) }
     });
-    assert_eq!(lines.len(), 2, "none about the one between: {lines:#?}");
+    assert_eq!(lines.len(), 2, "a request was logged while logging was disabled: {lines:#?}");
     assert!(lines[1]["request"].as_str().is_some_and(|request| request.len() == 16), "{lines:#?}");
     cluster.nodes[2].signal(Signal::CONT);
 }
@@ -388,32 +391,32 @@ fn log_format_adapts_to_terminal_journal_or_file() {
     // The default for a file is JSON, with the node name in every line.
     cluster.nodes[0].set_env("RUST_LOG", "quorate=debug");
     cluster.start_node(0);
-    let log = wait_for("lines of the log", || {
+    let log = wait_for("the node writes a log line", || {
         let log = cluster.nodes[0].log();
         if log.contains("\"level\":") { Ok(log) } else { Err(log) }
     });
     let lines: Vec<Json> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    assert!(lines.iter().any(|line| line["level"] == "DEBUG"), "RUST_LOG is heard:\n{log}");
+    assert!(lines.iter().any(|line| line["level"] == "DEBUG"), "RUST_LOG had no effect:\n{log}");
     for line in &lines {
         assert!(line["node"] == "n1" && line["timestamp"].is_string() && line["message"].is_string(), "{line}");
     }
 
     // If `JOURNAL_STREAM` identifies standard error, each line starts with a syslog priority.
     let file = cluster.path("n2.log");
-    let meta = fs::File::create(&file).and_then(|file| file.metadata()).expect("a log in our own directory");
+    let meta = fs::File::create(&file).and_then(|file| file.metadata()).expect("failed to open the log");
     cluster.nodes[1].set_env("JOURNAL_STREAM", format!("{}:{}", meta.dev(), meta.ino()));
     cluster.nodes[1].set_env("RUST_LOG", "no=such=filter");
     cluster.start_node(1);
-    let log = cluster.nodes[1].wait_for_log("is no filter and has no effect");
-    let line = log.lines().find(|line| line.contains("is no filter")).unwrap_or_default();
-    assert!(line.starts_with("<4>n2 RUST_LOG is no filter"), "{log}");
+    let log = cluster.nodes[1].wait_for_log("ignoring invalid RUST_LOG; use a filter");
+    let line = log.lines().find(|line| line.contains("ignoring invalid")).unwrap_or_default();
+    assert!(line.starts_with("<4>n2 ignoring invalid RUST_LOG"), "{log}");
 
     // On a terminal, the log is colored text.
     let config = path_string(&cluster.path("n3.toml"));
-    fs::write(&config, format!("{}[log]\nlevel = \"debug\"\n", cluster.config(2))).expect("a file of our own");
+    fs::write(&config, format!("{}[log]\nlevel = \"debug\"\n", cluster.config(2))).expect("failed to write the config");
     let arguments = ["server", "--config", &config];
     let output =
-        run_on_terminal(WIDE, &cluster.path(""), &arguments, &["DEBUG", "listens on"], TerminalAction::Terminate);
+        run_on_terminal(WIDE, &cluster.path(""), &arguments, &["DEBUG", "listening on"], TerminalAction::Terminate);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(output.output.contains("\u{1b}[34mDEBUG\u{1b}[0m n3 "), "{output:?}");
     assert!(!output.output.contains("\"level\""), "{output:?}");

@@ -16,15 +16,15 @@ const UNITS: [&str; 2] = ["quorate.service", "quorate@.service"];
 
 fn unit(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd").join(name);
-    fs::read_to_string(path).expect("a file of the project")
+    fs::read_to_string(path).expect("failed to read the unit file")
 }
 
 /// Copies the units to a temporary directory, replacing the installed binary with the binary under test.
 fn units() -> TempDir {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     for name in UNITS {
         let text = unit(name).replace("/usr/bin/quorate", PROGRAM);
-        fs::write(dir.path().join(name), text).expect("our own directory");
+        fs::write(dir.path().join(name), text).expect("the directory is writable");
     }
     dir
 }
@@ -42,14 +42,14 @@ fn units_pass_systemd_analyze_verify() {
     let dir = units();
     for name in UNITS {
         let path = path_string(&dir.path().join(name));
-        let (fine, output) = tool("systemd-analyze", &["verify", "--man=no", &path]);
-        assert!(fine && output.trim().is_empty(), "{name}: {output}");
+        let (succeeded, output) = tool("systemd-analyze", &["verify", "--man=no", &path]);
+        assert!(succeeded && output.trim().is_empty(), "{name}: {output}");
     }
     let wrong = unit("quorate.service").replace("WatchdogSec=30", "WatchdogSec=often");
     let path = dir.path().join("wrong.service");
-    fs::write(&path, wrong).expect("our own directory");
+    fs::write(&path, wrong).expect("the directory is writable");
     let (_, output) = tool("systemd-analyze", &["verify", "--man=no", &path_string(&path)]);
-    assert!(output.contains("often"), "a wrong unit is not found wrong: {output}");
+    assert!(output.contains("often"), "the invalid unit was not detected: {output}");
 }
 
 #[test]
@@ -58,16 +58,16 @@ fn units_stay_below_the_security_exposure_threshold() {
     for name in UNITS {
         let path = path_string(&dir.path().join(name));
         let analyze_args = ["security", "--offline=true", "--no-pager", "--threshold", EXPOSURE_MAX, &path];
-        let (fine, output) = tool("systemd-analyze", &analyze_args);
-        assert!(fine && output.contains("Overall exposure level"), "{name}: {output}");
+        let (succeeded, output) = tool("systemd-analyze", &analyze_args);
+        assert!(succeeded && output.contains("Overall exposure level"), "{name}: {output}");
     }
     let open = unit("quorate.service").replace("ProtectSystem=strict", "").replace("PrivateUsers=yes", "");
     let open: Vec<&str> = open.lines().filter(|line| !line.starts_with("SystemCall")).collect();
     let open = open.join("\n") + "\n";
     let path = dir.path().join("open.service");
-    fs::write(&path, open).expect("our own directory");
+    fs::write(&path, open).expect("the directory is writable");
     let analyze_args = ["security", "--offline=true", "--no-pager", "--threshold", EXPOSURE_MAX, &path_string(&path)];
-    assert!(!tool("systemd-analyze", &analyze_args).0, "a threshold that an open unit passes is none");
+    assert!(!tool("systemd-analyze", &analyze_args).0, "the threshold must reject a unit without sandboxing");
 }
 
 #[test]
@@ -86,8 +86,8 @@ fn template_unit_differs_only_by_the_instance_name() {
 
 #[test]
 fn sysusers_and_tmpfiles_create_the_user_and_directories() {
-    let root = tempfile::tempdir().expect("a temporary directory");
-    fs::create_dir(root.path().join("etc")).expect("our own directory");
+    let root = tempfile::tempdir().expect("failed to create a temporary directory");
+    fs::create_dir(root.path().join("etc")).expect("the directory is writable");
     let entries = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd");
     let at_root = format!("--root={}", path_string(root.path()));
     let run = |name: &str, more: &[&str], file: &str| {
@@ -99,7 +99,7 @@ fn sysusers_and_tmpfiles_create_the_user_and_directories() {
         assert!(succeeded, "{name}: {output}");
     };
     run("systemd-sysusers", &[], "quorate.sysusers");
-    let users = fs::read_to_string(root.path().join("etc/passwd")).expect("sysusers writes it");
+    let users = fs::read_to_string(root.path().join("etc/passwd")).expect("systemd-sysusers creates the file");
     let user = users.lines().find(|line| line.starts_with("quorate:")).unwrap_or_else(|| panic!("no user: {users}"));
     assert!(user.contains(":Quorate node:/var/lib/quorate:") && user.ends_with("nologin"), "{user}");
     // Only root can change the owner of the directories.

@@ -34,7 +34,7 @@ fn tables_on(cluster: &TestCluster, node: usize) -> Result<Tables, String> {
 
 /// Waits until all nodes have the same table settings, and returns them.
 fn wait_for_agreement(cluster: &TestCluster) -> Tables {
-    wait_for("all nodes know the same of tables", || {
+    wait_for("all nodes have the same table settings", || {
         let views: Vec<Tables> = (0..3).map(|node| tables_on(cluster, node)).collect::<Result<_, _>>()?;
         if views.windows(2).all(|pair| pair[0] == pair[1]) { Ok(views[0].clone()) } else { Err(format!("{views:?}")) }
     })
@@ -55,12 +55,12 @@ fn restarted_node_does_not_resurrect_settings_or_items() {
 
     // Create the table while n3 is down.
     cluster.nodes[2].kill();
-    let made = table(&cluster, 0, &["create", TABLE, "--ttl", "30d", "--versions", "3"]).expect_code(0).text();
-    assert!(made.contains("it keeps siblings, values live for 30days, 3 versions of a cell"), "{made}");
-    assert!(made.contains("n3 does not answer, and hears of it when it does"), "{made}");
+    let created = table(&cluster, 0, &["create", TABLE, "--ttl", "30d", "--versions", "3"]).expect_code(0).text();
+    assert!(created.contains("conflicts siblings, ttl 30days, versions 3"), "{created}");
+    assert!(created.contains("n3 did not respond and will receive the change when reachable"), "{created}");
     table(&cluster, 1, &["create", TABLE, "--conflicts", "lww"])
         .expect_code(1)
-        .expect_stderr(&["is there", "table set"]);
+        .expect_stderr(&["already exists", "table set"]);
     cluster.start_node(2);
     cluster.wait_all_ready();
     let settings = TableSettings { ttl_ms: Some(30 * 86_400_000), versions: Some(3), ..TableSettings::default() };
@@ -69,17 +69,17 @@ fn restarted_node_does_not_resurrect_settings_or_items() {
     // Change the policy while n2, which has both siblings, is down.
     cluster.wait_all_writable();
     put(&cluster, "ann", "bread", &["-w", "3", "--strict"]);
-    put(&cluster, "ann", "milk", &["-w", "3", "--strict", "--beside"]);
+    put(&cluster, "ann", "milk", &["-w", "3", "--strict", "--sibling"]);
     put(&cluster, "bob", "salt", &["-w", "3", "--strict"]);
     read(&cluster, "ann").expect_code(3);
     cluster.nodes[1].kill();
     let change = ["set", TABLE, "--conflicts", "lww"];
     let rejected = table(&cluster, 0, &change).expect_code(1);
-    rejected.expect_stderr(&["2 items with 3 values", "1 values are dropped", "nothing was changed", "--yes"]);
+    rejected.expect_stderr(&["2 items with 3 values", "discards 1 older value", "nothing was changed", "--yes"]);
     read_by_two(&cluster, "ann").expect_code(3);
     table(&cluster, 0, &[&change[..], &["--yes"]].concat())
         .expect_code(0)
-        .expect_stderr(&["siblings of 1 items are dropped"]);
+        .expect_stderr(&["discarded the older siblings of 1 item\n"]);
     assert_eq!(read_by_two(&cluster, "ann").expect_code(0).text(), "milk");
     cluster.start_node(1);
     cluster.wait_all_ready();
@@ -95,9 +95,9 @@ fn restarted_node_does_not_resurrect_settings_or_items() {
 
     // Drop the table while n1, which has all its items, is down.
     cluster.nodes[0].kill();
-    table(&cluster, 1, &["drop", TABLE]).expect_code(1).expect_stderr(&["has 2 items", "--yes"]);
+    table(&cluster, 1, &["drop", TABLE]).expect_code(1).expect_stderr(&["deletes 2 items", "--yes"]);
     let dropped = table(&cluster, 1, &["drop", TABLE, "--yes"]).expect_code(0).text();
-    assert!(dropped.starts_with("2 items are deleted; the name carts can be used again"), "{dropped}");
+    assert!(dropped.starts_with("dropped table carts (2 items deleted)"), "{dropped}");
     cluster.start_node(0);
     cluster.wait_all_ready();
     assert_eq!(wait_for_agreement(&cluster).iter().count(), 0);
@@ -106,7 +106,12 @@ fn restarted_node_does_not_resurrect_settings_or_items() {
         read(&cluster, key).expect_code(4);
     }
     cluster.quorate().args(["keys", "--table", TABLE]).run().expect_code(4);
-    assert!(table(&cluster, 2, &["drop", TABLE, "--yes"]).expect_code(0).text().contains("there is no table carts"));
+    assert!(
+        table(&cluster, 2, &["drop", TABLE, "--yes"])
+            .expect_code(0)
+            .text()
+            .contains("table carts has no items or settings")
+    );
 
     // Reuse the name, and check that the result survives a restart of all nodes.
     table(&cluster, 2, &["create", TABLE, "--versions", "9"]).expect_code(0);
@@ -137,12 +142,12 @@ fn concurrent_settings_changes_converge_on_one_winner() {
         let commands = [(0, ["set", TABLE, "--versions", &few]), (1, ["set", TABLE, "--versions", &many])];
         let output = thread::scope(|scope| {
             let changes = commands.each_ref().map(|(node, command)| scope.spawn(|| table(&cluster, *node, command)));
-            changes.map(|change| change.join().expect("a command that ends"))
+            changes.map(|change| change.join().expect("a command thread panicked"))
         });
         // A member that has already received one change may reject the other as a conflict.
         for (output, (_, command)) in output.iter().zip(&commands) {
             assert!(
-                output.code == Some(0) || output.stderr.contains("were changed meanwhile, by ops"),
+                output.code == Some(0) || output.stderr.contains("were changed concurrently by ops"),
                 "{command:?}: {output}"
             );
         }
@@ -151,10 +156,10 @@ fn concurrent_settings_changes_converge_on_one_winner() {
         assert!(winner == Some(round) || winner == Some(round * 100), "{winner:?}");
     }
     // Any client may read the settings, but only an administrator may change them.
-    let settings = tables_on(&cluster, 2).expect("a client may ask").settings(TABLE);
+    let settings = tables_on(&cluster, 2).expect("a client may read the settings").settings(TABLE);
     assert!(settings.versions.is_some());
     let denied = cluster.quorate().args(["table", "drop", TABLE, "--yes", "--admin-dir", "nowhere"]).run();
-    denied.expect_code(1).expect_stderr(&["an administrator's certificate is needed"]);
+    denied.expect_code(1).expect_stderr(&["cannot load an administrator certificate"]);
 }
 
 /// A TTL that differs from the table's default, as a CLI duration and in milliseconds.
@@ -167,12 +172,12 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
         let common_args = ["--table", table, "--timeout", "20s"];
         cluster.quorate().args(arguments).args(common_args).run().expect_code(0)
     };
-    let [own, millis] = EXPLICIT_TTL;
-    for ttl in [&["--ttl", own][..], &[]] {
-        run(&[&["put", "by hand", "x"], ttl].concat());
+    let [duration, millis] = EXPLICIT_TTL;
+    for ttl in [&["--ttl", duration][..], &[]] {
+        run(&[&["put", "by cli", "x"], ttl].concat());
         run(&[&["record", "set", "record", "x=1"], ttl].concat());
         run(&[&["record", "put", "whole record", "x=1"], ttl].concat());
-        run(&[&["cells", "put", "row", "heat:celsius=20", "--versions", "1"], ttl].concat());
+        run(&[&["row", "put", "row", "heat:celsius=20", "--versions", "1"], ttl].concat());
     }
     for (node, ttl) in [format!("?ttl_ms={millis}&"), "?".to_owned()].iter().enumerate() {
         let request = |method: &str, target: &str, body: &[u8]| {
@@ -185,20 +190,20 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
     }
     let put = |ttl: Json| json!([{"put": {"table": table, "key": "batch", "value": "eA==", "ttl_ms": ttl}}]);
     for ttl in [json!(864_000_000), Json::Null] {
-        let done =
+        let results =
             cluster.http(2).request("POST", "/v1/batch", &[], put(ttl).to_string().as_bytes()).expect(200).json();
-        assert!(done[0]["stored"].is_object(), "{done}");
+        assert!(results[0]["stored"].is_object(), "{results}");
     }
     let runtime = runtime();
     let client = cluster.client(&runtime);
     runtime.block_on(async {
         let at = address(table, "rust");
-        client.put(at.clone(), "x").ttl(Duration::from_secs(864_000)).send().await.expect("a quorum");
-        client.put(at, "x").send().await.expect("a quorum");
+        client.put(at.clone(), "x").ttl(Duration::from_secs(864_000)).send().await.expect("the request failed");
+        client.put(at, "x").send().await.expect("the request failed");
     });
-    run(&["values", "add", "set", "x"]);
+    run(&["set", "add", "set", "x"]);
     let file = cluster.path("lines.jsonl");
-    std::fs::write(&file, r#"{"key": "imported", "value": "x"}"#).expect("our own file");
+    std::fs::write(&file, r#"{"key": "imported", "value": "x"}"#).expect("failed to write the file");
     cluster.quorate().args(["import", &path_string(&file), "--table", table]).run().expect_code(0);
     12
 }
@@ -206,51 +211,54 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
 /// Returns the key and the remaining TTL in seconds of each item in a table.
 fn remaining_ttls(cluster: &TestCluster, table: &str) -> Vec<(String, Option<u64>)> {
     let lines = cluster.quorate().args(["export", "--table", table]).run().expect_code(0).item_lines();
-    let of = |line: &String| {
-        let line: Json = serde_json::from_str(line).expect("JSON");
-        let end = line["expires_at"].as_str().map(|end| humantime::parse_rfc3339(end).expect("a time"));
-        let left = end.map(|end| end.duration_since(SystemTime::now()).expect("a later time").as_secs());
-        (line["key"].as_str().expect("a key of text").to_owned(), left)
+    let parse = |line: &String| {
+        let line: Json = serde_json::from_str(line).expect("invalid JSON");
+        let expiry =
+            line["expires_at"].as_str().map(|expiry| humantime::parse_rfc3339(expiry).expect("expected a timestamp"));
+        let left = expiry
+            .map(|expiry| expiry.duration_since(SystemTime::now()).expect("the expiry is in the future").as_secs());
+        (line["key"].as_str().expect("the key is a string").to_owned(), left)
     };
-    lines.iter().map(of).collect()
+    lines.iter().map(parse).collect()
 }
 
 #[test]
 fn write_without_ttl_uses_the_table_default_in_every_api() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let (hour, none) = ("sessions", "notes");
+    let (with_ttl, without_ttl) = ("sessions", "notes");
     let put = |more: &[&str]| {
-        cluster.quorate().args(["put", "--table", hour, "--timeout", "20s"]).args(more).run().expect_code(0);
+        cluster.quorate().args(["put", "--table", with_ttl, "--timeout", "20s"]).args(more).run().expect_code(0);
     };
     // Write items before the table has a default TTL.
     put(&["old", "a"]);
-    put(&["old", "b", "--beside"]);
-    put(&["old with an end", "a"]);
-    put(&["old with an end", "b", "--beside", "--ttl", EXPLICIT_TTL[0]]);
-    table(&cluster, 0, &["create", hour, "--ttl", "1h", "--versions", "3"]).expect_code(0);
+    put(&["old", "b", "--sibling"]);
+    put(&["old with ttl", "a"]);
+    put(&["old with ttl", "b", "--sibling", "--ttl", EXPLICIT_TTL[0]]);
+    table(&cluster, 0, &["create", with_ttl, "--ttl", "1h", "--versions", "3"]).expect_code(0);
     wait_for_agreement(&cluster);
     // Switching to LWW discards the older siblings and preserves the expiry of the remaining value.
-    table(&cluster, 0, &["set", hour, "--conflicts", "lww", "--yes"]).expect_code(0);
-    let kept = remaining_ttls(&cluster, hour);
-    let end_of = |key: &str| kept.iter().find(|(found, _)| found == key).expect("an item").1;
-    assert!(kept.len() == 2 && end_of("old").is_none(), "{kept:?}");
-    assert!(end_of("old with an end").is_some_and(|left| left > 863_000), "{kept:?}");
-    table(&cluster, 0, &["drop", hour, "--yes"]).expect_code(0);
-    table(&cluster, 0, &["create", hour, "--ttl", "1h", "--versions", "3"]).expect_code(0);
+    table(&cluster, 0, &["set", with_ttl, "--conflicts", "lww", "--yes"]).expect_code(0);
+    let kept = remaining_ttls(&cluster, with_ttl);
+    let ttl_of = |key: &str| kept.iter().find(|(found, _)| found == key).expect("the item exists").1;
+    assert!(kept.len() == 2 && ttl_of("old").is_none(), "{kept:?}");
+    assert!(ttl_of("old with ttl").is_some_and(|left| left > 863_000), "{kept:?}");
+    table(&cluster, 0, &["drop", with_ttl, "--yes"]).expect_code(0);
+    table(&cluster, 0, &["create", with_ttl, "--ttl", "1h", "--versions", "3"]).expect_code(0);
     wait_for_agreement(&cluster);
 
-    let written = [hour, none].map(|table| write_via_every_api(&cluster, table));
-    let [of_hour, of_none] = [hour, none].map(|table| remaining_ttls(&cluster, table));
-    assert_eq!([of_hour.len(), of_none.len()], written, "{of_hour:?} {of_none:?}");
-    assert!(of_hour.iter().all(|(_, left)| left.is_some_and(|left| (3_000..=3_600).contains(&left))), "{of_hour:?}");
-    assert!(of_none.iter().all(|(_, left)| left.is_none()), "{of_none:?}");
+    let written = [with_ttl, without_ttl].map(|table| write_via_every_api(&cluster, table));
+    let [expiring, permanent] = [with_ttl, without_ttl].map(|table| remaining_ttls(&cluster, table));
+    assert_eq!([expiring.len(), permanent.len()], written, "{expiring:?} {permanent:?}");
+    assert!(expiring.iter().all(|(_, left)| left.is_some_and(|left| (3_000..=3_600).contains(&left))), "{expiring:?}");
+    assert!(permanent.iter().all(|(_, left)| left.is_none()), "{permanent:?}");
 
     // An item that was exported without an expiry does not get the default TTL on import.
     let file = cluster.path("exported.jsonl");
-    std::fs::write(&file, r#"{"key": "for ever", "value": "x", "expires_at": null}"#).expect("our own file");
-    cluster.quorate().args(["import", &path_string(&file), "--table", hour]).run().expect_code(0);
-    let imported = remaining_ttls(&cluster, hour);
-    assert!(imported.contains(&("for ever".to_owned(), None)), "{imported:?}");
+    std::fs::write(&file, r#"{"key": "permanent", "value": "x", "expires_at": null}"#)
+        .expect("failed to write the file");
+    cluster.quorate().args(["import", &path_string(&file), "--table", with_ttl]).run().expect_code(0);
+    let imported = remaining_ttls(&cluster, with_ttl);
+    assert!(imported.contains(&("permanent".to_owned(), None)), "{imported:?}");
 
     // The table's settings limit the number of versions per cell.
     for celsius in 0..5 {
@@ -264,10 +272,12 @@ fn write_without_ttl_uses_the_table_default_in_every_api() {
 #[test]
 fn object_tables_reject_settings_and_direct_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let (objects, why) = ("quorate.object-chunks", "belongs to the buckets of objects");
-    table(&cluster, 0, &["create", objects, "--ttl", "1h"]).expect_code(1).expect_stderr(&[why, "nothing was changed"]);
-    for command in [&["put", "k", "v"][..], &["record", "set", "k", "a=1"], &["cells", "put", "k", "a:b=1"]] {
-        cluster.quorate().args(command).args(["--table", objects]).run().expect_code(1).expect_stderr(&[why]);
+    let (objects, reason) = ("quorate.object-chunks", "is reserved for object storage");
+    table(&cluster, 0, &["create", objects, "--ttl", "1h"])
+        .expect_code(1)
+        .expect_stderr(&[reason, "nothing was changed"]);
+    for command in [&["put", "k", "v"][..], &["record", "set", "k", "a=1"], &["row", "put", "k", "a:b=1"]] {
+        cluster.quorate().args(command).args(["--table", objects]).run().expect_code(1).expect_stderr(&[reason]);
     }
     let http = cluster.http(1);
     for (method, target, body) in [
@@ -276,9 +286,9 @@ fn object_tables_reject_settings_and_direct_writes() {
         ("PATCH", "/v1/record/quorate.object-chunks/k", r#"{"a": "1"}"#),
         ("PUT", "/v1/cell/quorate.object-chunks/k/a/b", "1"),
     ] {
-        http.request(method, target, &[], body.as_bytes()).expect_error(400, "bad_input", &[why]);
+        http.request(method, target, &[], body.as_bytes()).expect_error(400, "bad_input", &[reason]);
     }
     let put = json!([{"put": {"table": objects, "key": "k", "value": ""}}]).to_string();
-    let done = http.request("POST", "/v1/batch", &[], put.as_bytes()).expect(200).json();
-    assert!(done[0]["error"]["message"].as_str().is_some_and(|reported| reported.contains(why)), "{done}");
+    let results = http.request("POST", "/v1/batch", &[], put.as_bytes()).expect(200).json();
+    assert!(results[0]["error"]["message"].as_str().is_some_and(|reported| reported.contains(reason)), "{results}");
 }

@@ -34,13 +34,14 @@ fn restart_with_advanced_clocks(cluster: &mut TestCluster) {
 fn expired_value_is_hidden_and_then_purged_from_every_replica() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |arguments: &[&str]| cluster.quorate().args(arguments).run();
-    run(&["put", "by hand", "a", "--ttl", "1h", "-w", "3"]).expect_code(0);
+    run(&["put", "by cli", "a", "--ttl", "1h", "-w", "3"]).expect_code(0);
     run(&["put", "stays", "b", "-w", "3"]).expect_code(0);
-    let output = run(&["get", "by hand"]).expect_code(0);
-    assert!(output.text() == "a" && output.stderr.contains("expires: 20"), "{output}");
-    let json: Json = serde_json::from_str(&run(&["get", "by hand", "--json"]).expect_code(0).text()).expect("JSON");
-    let end = json["versions"][0]["expires_at"].as_str().expect("a time").to_owned();
-    assert!(run(&["key", "inspect", "by hand"]).expect_code(0).text().contains("value for 59m"));
+    let output = run(&["get", "by cli"]).expect_code(0);
+    assert!(output.text() == "a" && output.stderr.is_empty(), "{output}");
+    let json: Json =
+        serde_json::from_str(&run(&["get", "by cli", "--json"]).expect_code(0).text()).expect("invalid JSON");
+    let expiry = json["versions"][0]["expires_at"].as_str().expect("expected a timestamp").to_owned();
+    assert!(run(&["key", "inspect", "by cli"]).expect_code(0).text().contains("value, expires in 59m"));
 
     // Set a TTL through an HTTP put, an HTTP batch and the Rust client.
     let http = cluster.http(1);
@@ -51,24 +52,26 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
     let runtime = runtime();
     let client = cluster.client(&runtime);
     let put = client.put(address("default", "in rust"), "e").ttl(Duration::from_secs(3_600)).w(3).send();
-    runtime.block_on(put).expect("a quorum");
-    let read = runtime.block_on(client.get(address("default", "in rust")).send()).expect("a quorum");
+    runtime.block_on(put).expect("the request failed");
+    let read = runtime.block_on(client.get(address("default", "in rust")).send()).expect("the request failed");
     assert!(read.single().and_then(|value| value.expires_at) > Some(WallTime::from_millis(0)));
 
     // An export includes the expiry time, and an import preserves it.
     let lines = run(&["export"]).expect_code(0).text();
-    let of = |key: &str| lines.lines().find(|line| line.contains(key)).expect("an item of the export").to_owned();
-    assert!(of("by hand").contains(&end) && of("stays").contains(r#""expires_at":null"#), "{lines}");
+    let line_of = |key: &str| lines.lines().find(|line| line.contains(key)).expect("the item was exported").to_owned();
+    assert!(line_of("by cli").contains(&expiry) && line_of("stays").contains(r#""expires_at":null"#), "{lines}");
     let (file, old) = (cluster.path("ends.jsonl"), r#"{"key":"old","value":"x","expires_at":"2020-01-01T00:00:00Z"}"#);
-    std::fs::write(&file, format!("{}\n{old}\n", of("by hand").replace("by hand", "imported"))).expect("our own file");
+    std::fs::write(&file, format!("{}\n{old}\n", line_of("by cli").replace("by cli", "imported")))
+        .expect("failed to write the file");
     let imported = run(&["import", &path_string(&file)]).expect_code(0);
-    assert!(imported.stderr.contains("1 stored") && imported.to_string().contains("1 over"));
-    let json: Json = serde_json::from_str(&run(&["get", "imported", "--json"]).expect_code(0).text()).expect("JSON");
-    assert_eq!(json["versions"][0]["expires_at"], end.as_str());
+    assert!(imported.stderr.contains("1 stored") && imported.to_string().contains("1 expired"));
+    let json: Json =
+        serde_json::from_str(&run(&["get", "imported", "--json"]).expect_code(0).text()).expect("invalid JSON");
+    assert_eq!(json["versions"][0]["expires_at"], expiry.as_str());
 
     restart_with_advanced_clocks(&mut cluster);
     let run = |arguments: &[&str]| cluster.quorate().args(arguments).run();
-    for key in ["by hand", "by http", "by batch", "in rust", "imported"] {
+    for key in ["by cli", "by http", "by batch", "in rust", "imported"] {
         run(&["get", key]).expect_code(4);
         cluster.http(0).get(&item_path("default", key)).expect_error(404, "not_found", &[]);
         run(&["range", key]).expect_code(4);
@@ -79,15 +82,11 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
     run(&["put", "late", "x", "--ttl", "1h"]).expect_code(0);
     assert_eq!(run(&["get", "late"]).expect_code(0).text(), "x");
 
-    wait_for_within(
-        Duration::from_secs(120),
-        "all that is over is a tombstone, and purged by its three owners",
-        || {
-            let sum = |name: &str| cluster.http_clients().iter().map(|http| http.metric(name)).sum::<f64>();
-            let (expired, purged) = (sum("quorate_values_expired_total"), sum("quorate_tombstones_purged_total"));
-            let done = expired >= EXPIRING_VALUES as f64 && purged >= 3.0 * EXPIRING_VALUES as f64;
-            if done { Ok(()) } else { Err(format!("{expired} expired, {purged} purged")) }
-        },
-    );
+    wait_for_within(Duration::from_secs(120), "all three owners have purged the expired values", || {
+        let sum = |name: &str| cluster.http_clients().iter().map(|http| http.metric(name)).sum::<f64>();
+        let (expired, purged) = (sum("quorate_values_expired_total"), sum("quorate_tombstones_purged_total"));
+        let done = expired >= EXPIRING_VALUES as f64 && purged >= 3.0 * EXPIRING_VALUES as f64;
+        if done { Ok(()) } else { Err(format!("{expired} expired, {purged} purged")) }
+    });
     assert_eq!(run(&["get", "stays"]).expect_code(0).text(), "b");
 }

@@ -1,5 +1,4 @@
-# Where Grafana finds the dashboards. Copy to /etc/grafana/provisioning/dashboards/, and the directory dashboards/ to
-# the path below.
+# Dashboard provider. Copy this file to /etc/grafana/provisioning/dashboards/, and the dashboards to the path below.
 apiVersion: 1
 
 providers:

@@ -1,4 +1,4 @@
-# Where Grafana finds Prometheus. Copy to /etc/grafana/provisioning/datasources/.
+# Prometheus data source. Copy this file to /etc/grafana/provisioning/datasources/.
 apiVersion: 1
 
 datasources:
@@ -9,5 +9,5 @@ datasources:
     url: http://127.0.0.1:9090
     isDefault: true
     jsonData:
-      # As in prometheus.yml: rates are taken over at least four scrapes.
+      # Must match the scrape interval, so that rates span at least four scrapes.
       timeInterval: 15s

@@ -142,7 +142,7 @@ fn read_item(storage: &mut ShardStorage<'_>, location: &ItemLocation) -> Result<
         }
         // The read pool handles cache misses. Its CPU time is counted too.
         Lookup::Pending => Ok(()),
-        Lookup::Ready(Ok(None)) => Err(BaselineError::Read("an item is gone".to_owned())),
+        Lookup::Ready(Ok(None)) => Err(BaselineError::Read("an item that was just written is missing".to_owned())),
         Lookup::Ready(Err(error)) => Err(BaselineError::Read(error.to_string())),
     }
 }

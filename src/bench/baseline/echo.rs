@@ -52,9 +52,9 @@ const BUDGET_MS: u32 = 2000;
 
 /// Measures the cost of cycling through `round_trips` over QUIC with `frames` requests in flight.
 pub(super) fn measure(round_trips: &[RoundTrip], frames: usize, time: Duration) -> Result<EchoCost, BaselineError> {
-    let authority = Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, CertTime::now())?;
-    let (accepting, connecting) = (new_peer(&authority, "accepting")?, new_peer(&authority, "connecting")?);
-    let (node, cluster) = (accepting.node, authority.cluster());
+    let ca = Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, CertTime::now())?;
+    let (accepting, connecting) = (new_peer(&ca, "accepting")?, new_peer(&ca, "connecting")?);
+    let (node, cluster) = (accepting.node, ca.cluster());
     let responses: Vec<_> =
         round_trips.iter().map(|round_trip| (round_trip.request.0, round_trip.response.clone())).collect();
     let (address_tx, address_rx) = std::sync::mpsc::sync_channel(1);
@@ -67,19 +67,19 @@ pub(super) fn measure(round_trips: &[RoundTrip], frames: usize, time: Duration) 
             let run = run(&connecting, cluster, (node, address), round_trips, frames, time);
             runtime().map_err(BaselineError::from).and_then(|runtime| runtime.block_on(run))
         }
-        Err(_) => Err(BaselineError::Echo("the accepting end has no port".to_owned())),
+        Err(_) => Err(BaselineError::Echo("the echo server did not bind a port".to_owned())),
     };
     // Stop the server, unless it has already failed.
     drop(finish);
-    let served = server_thread.join().map_err(|_| BaselineError::Echo("the accepting end panicked".to_owned()))?;
+    let served = server_thread.join().map_err(|_| BaselineError::Echo("the echo server panicked".to_owned()))?;
     // If both ends failed, the server's error is the cause.
     served.and(measured)
 }
 
-fn new_peer(authority: &Authority, label: &str) -> Result<EchoPeer, BaselineError> {
+fn new_peer(ca: &Authority, label: &str) -> Result<EchoPeer, BaselineError> {
     let node = random_node()?;
-    let leaf = authority.issue(label, Role::Node(node), LEAF_LIFETIME, CertTime::now())?;
-    Ok(EchoPeer { node, credentials: Credentials::from_leaf(authority, &leaf, CertTime::now())? })
+    let leaf = ca.issue(label, Role::Node(node), LEAF_LIFETIME, CertTime::now())?;
+    Ok(EchoPeer { node, credentials: Credentials::from_leaf(ca, &leaf, CertTime::now())? })
 }
 
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
@@ -112,9 +112,12 @@ async fn serve(
         server_config(quic_server_config(&peer.credentials)?, ConnectionPurpose::Data, SegmentationOffload::On);
     let endpoint = bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Some(config), None)?;
     let address = endpoint.local_addr()?;
-    address_tx.send(address).map_err(|_| BaselineError::Echo("nobody connects".to_owned()))?;
+    address_tx.send(address).map_err(|_| BaselineError::Echo("the echo client exited before connecting".to_owned()))?;
     let incoming = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.accept()).await;
-    let incoming = incoming.ok().flatten().ok_or_else(|| BaselineError::Echo("nobody connected".to_owned()))?;
+    let incoming = incoming
+        .ok()
+        .flatten()
+        .ok_or_else(|| BaselineError::Echo("the echo client did not connect in time".to_owned()))?;
     let stats = Arc::new(TransportStats::default());
     let allow_all = |_: &Identity| Ok(());
     let session =
@@ -166,7 +169,7 @@ async fn run(
         EchoLink { connect_options: connect_options.clone(), client: Arc::clone(&client), frames },
     );
     if client.link.set(link.clone()).is_err() {
-        return Err(BaselineError::Echo("a link is set once".to_owned()));
+        return Err(BaselineError::Echo("the echo client's link was initialized twice".to_owned()));
     }
     let link_task = tokio::spawn(link_task);
     let measured = measure_when_connected(&client, &link, time).await;
@@ -180,8 +183,8 @@ async fn measure_when_connected(client: &EchoClient, link: &Link, time: Duration
     let started_at = Instant::now();
     while !link.is_up() {
         if started_at.elapsed() > CONNECT_TIMEOUT {
-            let reason = link.status().last_error.unwrap_or_else(|| "no attempt has ended".to_owned());
-            return Err(BaselineError::Echo(format!("the two ends did not meet: {reason}")));
+            let reason = link.status().last_error.unwrap_or_else(|| "the first attempt timed out".to_owned());
+            return Err(BaselineError::Echo(format!("cannot connect to the echo server: {reason}")));
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
@@ -194,7 +197,7 @@ async fn measure_when_connected(client: &EchoClient, link: &Link, time: Duration
         return Err(BaselineError::Echo(reason));
     }
     if count == 0 {
-        return Err(BaselineError::Echo("nothing came back".to_owned()));
+        return Err(BaselineError::Echo("the echo server sent no replies".to_owned()));
     }
     let count = count as f64;
     Ok(EchoCost { cpu_us: used.as_secs_f64() * 1e6 / count, rate: count / elapsed.as_secs_f64() })
@@ -237,7 +240,7 @@ impl EchoClient {
             .round_trip(frame.header.correlation)
             .map(|round_trip| (round_trip.response.0, round_trip.response.1.len()));
         if frame.kind().map(|kind| (kind, frame.body.len())) != expected {
-            self.fail(format!("a frame of kind {} and {} bytes came back", frame.header.kind, frame.body.len()));
+            self.fail(format!("unexpected reply of kind {} and length {}", frame.header.kind, frame.body.len()));
         }
         self.completed.fetch_add(1, Ordering::Relaxed);
     }

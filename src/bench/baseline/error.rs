@@ -13,7 +13,7 @@ use crate::cluster::LocalClusterError;
 #[derive(Debug, thiserror::Error)]
 pub enum BaselineError {
     /// The caller canceled the measurement.
-    #[error("stopped before the end")]
+    #[error("the baseline measurement was canceled")]
     Stopped,
     /// The measurement plan is empty or has a parameter out of range.
     #[error("{0}")]
@@ -34,10 +34,10 @@ pub enum BaselineError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// The handshake between the echo client and server failed.
-    #[error("the echo has no session: {0}")]
+    #[error("the handshake of the QUIC echo benchmark failed: {0}")]
     Session(#[from] SessionError),
     /// The QUIC echo benchmark stalled or received an unexpected reply. This indicates a bug.
-    #[error("the echo failed: {0}")]
+    #[error("the QUIC echo benchmark failed: {0}")]
     Echo(String),
     /// A generated item address is invalid. This indicates a bug.
     #[error(transparent)]
@@ -49,7 +49,7 @@ pub enum BaselineError {
     #[error(transparent)]
     Commit(#[from] CommitError),
     /// An item that was just written could not be read.
-    #[error("the store failed: {0}")]
+    #[error("a read of the storage benchmark failed: {0}")]
     Read(String),
     /// A thread or tokio runtime could not be started.
     #[error("cannot start a thread: {0}")]

@@ -49,15 +49,15 @@ impl SampleMessages {
         for writer in 1..=WRITERS {
             let dot = Dot::new(ActorId::new(u64::MAX / (writer + 1)), 1000);
             let hlc = Hlc::default().tick(WallTime::from_millis(1_800_000_000_000));
-            let (tombstone, expires_at, seen, turned) = (false, Expiry::NEVER, 0, false);
+            let (tombstone, expires_at, context_hash, policy_flipped) = (false, Expiry::NEVER, 0, false);
             let version = Version {
                 dot,
                 hlc,
                 write_id,
                 tombstone,
                 expires_at,
-                context_hash: seen,
-                policy_flipped: turned,
+                context_hash,
+                policy_flipped,
                 preserved_time: None,
                 checksum,
                 value: value.clone(),
@@ -67,8 +67,11 @@ impl SampleMessages {
         let keys = TokenKeys { current: TokenKey::new(1, [7; 16]), previous: None };
         let token = CausalContext::of(&item).to_token(&address, &keys);
         let record = item.to_record();
-        let version =
-            item.versions().first().cloned().ok_or_else(|| BaselineError::Read("an empty item".to_owned()))?;
+        let version = item
+            .versions()
+            .first()
+            .cloned()
+            .ok_or_else(|| BaselineError::Read("the sample item has no version".to_owned()))?;
         Ok(Self {
             put: put(&address, &version, &token),
             merge: merge(&address, &record),
@@ -169,8 +172,8 @@ mod tests {
             let pairs = sizes(&small, operation).into_iter().zip(sizes(&large, operation));
             pairs.map(|(small, large)| (large.0 - small.0, large.1 - small.1)).collect::<Vec<_>>()
         };
-        assert_eq!(grown(BaselineOp::Put), [(1000, 0), (1000, 0), (1000, 0)], "there three times, back never");
-        assert_eq!(grown(BaselineOp::Get), [(0, 1000), (0, 0)], "back once: the second answer is a head");
+        assert_eq!(grown(BaselineOp::Put), [(1000, 0), (1000, 0), (1000, 0)], "only the requests carry the value");
+        assert_eq!(grown(BaselineOp::Get), [(0, 1000), (0, 0)], "the replica replies with only a header");
         assert_eq!(large.record.len() - small.record.len(), 1000);
         assert_eq!(small.round_trips(BaselineOp::Get, (3, 3)).len(), 3);
     }

@@ -93,19 +93,19 @@ impl BaselinePlan {
 pub(super) fn check(plan: &BaselinePlan) -> Result<(), BaselineError> {
     let reject = |reason: &str| Err(BaselineError::Plan(reason.to_owned()));
     if plan.value_bytes.is_empty() || plan.in_flight.is_empty() {
-        return reject("a floor needs at least one size of values and one number of requests in flight");
+        return reject("a baseline needs at least one value size and one number of requests in flight");
     }
     if plan.in_flight.contains(&0) || plan.in_flight.iter().any(|count| *count > IN_FLIGHT_MAX) {
-        return Err(BaselineError::Plan(format!("requests in flight: from 1 to {IN_FLIGHT_MAX}")));
+        return Err(BaselineError::Plan(format!("requests in flight must be from 1 to {IN_FLIGHT_MAX}")));
     }
     if plan.value_bytes.iter().any(|bytes| *bytes > VALUE_BYTES_MAX) {
-        return Err(BaselineError::Plan(format!("values of a floor have at most {VALUE_BYTES_MAX} bytes")));
+        return Err(BaselineError::Plan(format!("a baseline supports values of at most {VALUE_BYTES_MAX} bytes")));
     }
     if plan.nodes == 0 || plan.partitions == 0 || plan.keys == 0 || plan.time.is_zero() {
-        return reject("nodes, partitions, keys and time of a floor must be at least one");
+        return reject("the duration and the numbers of nodes, partitions and keys of a baseline must not be zero");
     }
     if plan.replicas == 0 || plan.read_quorum == 0 || plan.read_quorum > plan.replicas {
-        return reject("a floor needs at least one copy, and reads from at most as many as there are");
+        return reject("the read quorum of a baseline must be between 1 and the replication factor");
     }
     Ok(())
 }
@@ -129,7 +129,7 @@ pub(super) fn mean_in_flight(run: &RunReport) -> Option<f64> {
 
 /// Rounds a value size or concurrency to an integer of at most `VALUE_BYTES_MAX`.
 fn round_to_usize(value: f64) -> usize {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between its bounds it has neither")]
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the value is clamped first")]
     let rounded = value.clamp(0.0, VALUE_BYTES_MAX as f64).round() as usize;
     rounded
 }

@@ -11,19 +11,22 @@ use quorate_protocol::types::AddressError;
 
 /// An error while starting or controlling a local benchmark cluster. A failed start stops all of its processes.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum LocalClusterError {
     /// The cluster options are out of range.
     #[error("{0}")]
     Options(String),
     /// No block of consecutive ports is free.
-    #[error("no hundred ports in a row are free among 20000 to 32000 of 127.0.0.1; end what uses them (`ss -lun`)")]
+    #[error(
+        "cannot find 100 consecutive free ports between 20000 and 32000 on 127.0.0.1; stop the processes that use \
+         them (see `ss -lun`)"
+    )]
     NoFreePorts,
     /// An I/O operation on a file or directory failed.
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     /// The operating system failed to provide random bytes.
-    #[error("no entropy for names and keys: {0}")]
+    #[error("cannot get random bytes from the operating system: {0}")]
     Entropy(String),
     /// The certificates could not be issued.
     #[error(transparent)]
@@ -44,22 +47,22 @@ pub enum LocalClusterError {
     #[error(transparent)]
     Address(#[from] AddressError),
     /// The server executable could not be started.
-    #[error("{} cannot be started: {source}", program.display())]
+    #[error("cannot start {}: {source}", program.display())]
     Start { program: PathBuf, source: io::Error },
     /// A server process exited unexpectedly.
-    #[error("{node} has ended by itself ({how}); it said: {log}")]
-    Exited { node: String, how: String, log: String },
+    #[error("node {node} exited unexpectedly ({status}); log: {log}")]
+    Exited { node: String, status: String, log: String },
     /// The cluster was not ready within the startup timeout.
-    #[error("the local cluster did not serve within {} s: {last}; {log}", within.as_secs())]
+    #[error("the local cluster was not ready within {} s: {last}; {log}", within.as_secs())]
     NotServing { within: Duration, last: String, log: String },
     /// The cluster has no node with the given name.
     #[error("there is no node {node:?} in the local cluster; its nodes are {known}")]
     UnknownNode { node: String, known: String },
     /// The node's current state does not allow the requested action.
-    #[error("{node} cannot be {what}: {state}")]
-    InvalidState { node: String, what: &'static str, state: &'static str },
+    #[error("{node} cannot be {action}: {state}")]
+    InvalidState { node: String, action: &'static str, state: &'static str },
     /// A signal could not be sent to a server process.
-    #[error("{node} cannot be signalled: {source}")]
+    #[error("cannot send a signal to node {node}: {source}")]
     Signal { node: String, source: io::Error },
 }
 

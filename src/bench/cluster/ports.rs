@@ -76,7 +76,7 @@ impl PortBlock {
 
 fn node_index(node: usize) -> u16 {
     let index = u16::try_from(node).ok().filter(|node| *node < NODES_MAX);
-    index.expect("a block has room for seven nodes")
+    index.expect("a port block fits at most seven nodes")
 }
 
 fn address(port: u16) -> SocketAddr {
@@ -91,7 +91,7 @@ mod tests {
     fn blocks_do_not_overlap_and_are_released_on_drop() {
         let (a, b) = (PortBlock::reserve().expect("a free block"), PortBlock::reserve().expect("another"));
         assert_ne!(a.first, b.first);
-        assert!(UdpSocket::bind(a.control(0)).is_ok(), "a block is taken, its ports are free");
+        assert!(UdpSocket::bind(a.control(0)).is_ok(), "the ports of a reserved block can be bound");
         assert_eq!(b.http(1).port() - b.control(0).port(), HTTP_OFFSET + 1);
         let first = a.first;
         drop(a);

@@ -88,8 +88,8 @@ impl ServerProcess {
         if self.child.is_some() {
             return Err(LocalClusterError::InvalidState {
                 node: self.name.clone(),
-                what: "restart",
-                state: "it runs already",
+                action: "restarted",
+                state: "it is already running",
             });
         }
         let failed = |source| LocalClusterError::Start { program: self.program.clone(), source };
@@ -111,12 +111,12 @@ impl ServerProcess {
     /// Kills, restarts, pauses or resumes the server. Fails if its state does not allow the action.
     pub(super) fn apply(&mut self, action: NodeAction) -> Result<(), LocalClusterError> {
         let invalid_state =
-            |state| LocalClusterError::InvalidState { node: self.name.clone(), what: action.past_tense(), state };
+            |state| LocalClusterError::InvalidState { node: self.name.clone(), action: action.past_tense(), state };
         match (action, self.child.is_some(), self.is_stopped) {
             (NodeAction::Restart, ..) => return self.start(),
-            (_, false, _) => return Err(invalid_state("it does not run")),
-            (NodeAction::Stop, true, true) => return Err(invalid_state("it stands still already")),
-            (NodeAction::Continue, true, false) => return Err(invalid_state("it does not stand still")),
+            (_, false, _) => return Err(invalid_state("it is not running")),
+            (NodeAction::Stop, true, true) => return Err(invalid_state("it is already stopped")),
+            (NodeAction::Continue, true, false) => return Err(invalid_state("it is not stopped")),
             (NodeAction::Kill, true, _) | (NodeAction::Stop, true, false) | (NodeAction::Continue, true, true) => {}
         }
         match action {
@@ -152,7 +152,7 @@ impl ServerProcess {
                 self.child = None;
                 Err(LocalClusterError::Exited {
                     node: self.name.clone(),
-                    how: describe_exit(status),
+                    status: describe_exit(status),
                     log: self.log_tail(),
                 })
             }
@@ -187,7 +187,7 @@ fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(signal)) => format!("signal {signal}"),
-        (None, None) => "for no reason that the system tells".to_owned(),
+        (None, None) => "unknown exit status".to_owned(),
     }
 }
 
@@ -206,8 +206,8 @@ mod tests {
     fn invalid_action_error_reports_the_process_state() {
         let dir = std::env::temp_dir();
         let mut server = ServerProcess::new("n1", Path::new("/nonexistent/quorate"), &dir);
-        let error = server.apply(NodeAction::Kill).expect_err("nothing runs");
-        assert_eq!(error.to_string(), "n1 cannot be killed: it does not run");
+        let error = server.apply(NodeAction::Kill).expect_err("the server is not running");
+        assert_eq!(error.to_string(), "n1 cannot be killed: it is not running");
         let error = server.start().expect_err("no such program");
         assert!(error.to_string().contains("/nonexistent/quorate"), "{error}");
         fs::remove_file(dir.join("n1.log")).unwrap_or_default();

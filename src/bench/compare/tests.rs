@@ -75,8 +75,8 @@ fn significant_difference_below_minimum_effect_is_ignored() {
     let constant = |rate: f64| fixtures::report(vec![fixtures::run("a", &[rate; 10], &[3000.0; 10]); 40]);
     let comparison = Comparison::from_reports(&constant(10_000.0), &constant(10_250.0));
     let rate = comparison.cases[0].metrics[0];
-    assert_eq!((rate.metric, rate.verdict), (Metric::Rate, Verdict::Same), "2.5 % of repetitions: {rate:?}");
-    assert!(rate.p_value.is_some_and(|p_value| p_value < SIGNIFICANCE_LEVEL), "and yet certain: {rate:?}");
+    assert_eq!((rate.metric, rate.verdict), (Metric::Rate, Verdict::Same), "2.5 % is below the minimum: {rate:?}");
+    assert!(rate.p_value.is_some_and(|p_value| p_value < SIGNIFICANCE_LEVEL), "should be significant: {rate:?}");
     let comparison = Comparison::from_reports(&constant(10_000.0), &constant(10_400.0));
     assert_eq!(comparison.cases[0].metrics[0].verdict, Verdict::Better, "4 %");
 }
@@ -101,7 +101,11 @@ fn paired_comparison_cancels_changes_in_machine_speed() {
         (0..10).map(|minute| pair(if minute % 2 == 0 { 8000.0 } else { 16_000.0 })).collect();
     let [before, after] = [0, 1].map(|side| fixtures::report(pairs.iter().map(|pair| pair[side].clone()).collect()));
     let rate = |comparison: &Comparison| comparison.cases[0].metrics[0];
-    assert_eq!(rate(&Comparison::from_reports(&before, &after)).verdict, Verdict::Same, "lost in what the machine did");
+    assert_eq!(
+        rate(&Comparison::from_reports(&before, &after)).verdict,
+        Verdict::Same,
+        "hidden by the machine's noise"
+    );
     let found = rate(&Comparison::from_pairs(&pairs));
     assert_eq!((found.metric, found.verdict), (Metric::Rate, Verdict::Worse), "{found:?}");
     assert!((found.change + 0.25).abs() < 1e-9, "{found:?}");
@@ -110,7 +114,7 @@ fn paired_comparison_cancels_changes_in_machine_speed() {
     pairs[3][1].invalid.push("the generator was busy".to_owned());
     let comparison = Comparison::from_pairs(&pairs);
     assert_eq!(comparison.cases[0].repetitions, (9, 9));
-    assert!(comparison.warnings[0].contains("left out"), "{:?}", comparison.warnings);
+    assert!(comparison.warnings[0].contains("skipped a pair"), "{:?}", comparison.warnings);
 }
 
 #[test]
@@ -142,7 +146,7 @@ fn mismatched_runs_and_environments_produce_warnings() {
         assert!(warnings.contains(words), "no {words:?} in {warnings}");
     }
     assert_eq!(comparison.cases.len(), 1);
-    assert!(comparison.cases[0].warnings.is_empty(), "another seed is no other setting: {:?}", comparison.cases[0]);
+    assert!(comparison.cases[0].warnings.is_empty(), "a different seed must not warn: {:?}", comparison.cases[0]);
     b.runs[0].settings.in_flight = 1;
     assert_eq!(Comparison::from_reports(&a, &b).cases[0].warnings, ["the settings differ"]);
 }

@@ -63,9 +63,9 @@ fn figure(page: &mut HtmlPage, bars: &[CpuBar<'_>], names: &[&str]) {
     let has_baseline = bars.iter().any(|bar| bar.baseline.is_some());
     let mut legend: String = names.iter().enumerate().map(|(index, name)| legend_entry(&color(index), name)).collect();
     if has_baseline {
-        legend.push_str(&legend_entry("floor", "floor of this machine"));
+        legend.push_str(&legend_entry("baseline", "baseline of this machine"));
     }
-    let subtitle = "user and system time of every process, over the operations answered";
+    let subtitle = "user and system time of each process per completed operation";
     page.open_plot("wide", "Microseconds by process", subtitle, &legend, (WIDTH, panel.bottom + 40.0));
     let ticks = scale.ticks().into_iter().map(|tick| (scale.normalize(tick), format_compact(tick))).collect::<Vec<_>>();
     for (fraction, _) in &ticks {
@@ -111,7 +111,7 @@ fn row(page: &mut HtmlPage, panel: Panel, scale: Scale, bar: &CpuBar<'_>, names:
     );
     if let Some(baseline) = bar.baseline {
         page.line(&format!(
-            "<line class=\"floor\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"><title>floor: {} us</title></line>",
+            "<line class=\"baseline\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"><title>baseline: {} us</title></line>",
             coord(upper - 3.0),
             coord(upper + BAR_HEIGHT + 3.0),
             format_compact(baseline),

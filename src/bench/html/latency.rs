@@ -15,16 +15,16 @@ const POINTS_PER_NINE: u32 = 24;
 pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     let Ok(all) = run.all() else { return };
     if all.latency.count() == 0 {
-        page.line("<p>Nothing was answered, so there are no latencies.</p>");
+        page.line("<p>No request completed, so there are no latencies.</p>");
         return;
     }
     // The intended and actual send times differ only in an open loop.
     let mut curves = vec![("s1", "from the intended send time", &all.latency)];
     if run.schedule.is_some() && all.service.count() > 0 {
-        curves.push(("s2 dashed", "from the real send time", &all.service));
+        curves.push(("s2 dashed", "from the actual send time", &all.service));
     }
     let legend: String = match curves.len() {
-        1 => legend_entry("s1", "from sending to the answer"),
+        1 => legend_entry("s1", "from request to reply"),
         _ => curves.iter().map(|(class, name, _)| legend_entry(class, name)).collect(),
     };
     let nines = nines_of(all.latency.count());
@@ -35,7 +35,7 @@ pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
         curves.iter().map(|(class, _, distribution)| (*class, points(distribution))).collect();
     let scale = Scale::logarithmic(series.iter().flat_map(|(_, points)| points.iter().map(|(_, us)| *us)));
     let subtitle = format!(
-        "p50 {} ms, p99 {} ms, longest {} ms",
+        "p50 {} ms, p99 {} ms, max {} ms",
         format_millis(all.latency.quantile(0.5) as f64),
         format_millis(all.latency.quantile(0.99) as f64),
         format_millis(all.latency.max() as f64)

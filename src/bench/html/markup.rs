@@ -31,7 +31,7 @@ impl HtmlPage {
         self.line(&format!("<figure{class}>"));
         self.line(&format!("<figcaption>{} <small>{}</small></figcaption>", escape(caption), escape(subtitle)));
         if !legend.is_empty() {
-            self.line(&format!("<ul class=\"key\">{legend}</ul>"));
+            self.line(&format!("<ul class=\"legend\">{legend}</ul>"));
         }
         self.line(&format!(
             "<svg viewBox=\"0 0 {} {}\" role=\"img\" aria-labelledby=\"plot-{number}\">",
@@ -53,7 +53,7 @@ impl HtmlPage {
 
 /// Returns the markup of a legend entry: a colored line or box, followed by `name`.
 pub(super) fn legend_entry(class: &str, name: &str) -> String {
-    let swatch = match class.starts_with('f') && class != "floor" {
+    let swatch = match class.starts_with('f') {
         true => format!("<rect class=\"{class}\" width=\"18\" height=\"10\"/>"),
         false => format!("<line class=\"line {class}\" x1=\"0\" y1=\"5\" x2=\"18\" y2=\"5\"/>"),
     };

@@ -22,11 +22,11 @@ pub(super) fn runs(page: &mut HtmlPage, report: &Report) {
         "errors",
         "servers us/op",
         "clients us/op",
-        "floor us/op",
-        "x floor",
+        "baseline us/op",
+        "x baseline",
     ];
-    let caption = "Operations per second without errors; latency; CPU of all servers and of all clients per operation; \
-                   the CPU that QUIC and RocksDB alone need, and how many times that was used";
+    let caption = "Successful operations per second, latency, and CPU time per operation. The baseline is the CPU \
+         time of QUIC and RocksDB alone; the last column divides server and client CPU time by it.";
     let rows = report.runs.iter().map(|run| (!run.invalid.is_empty(), row(report, run)));
     table(page, caption, &columns, rows);
 }
@@ -58,22 +58,22 @@ fn row(report: &Report, run: &RunReport) -> Vec<String> {
 pub(super) fn baseline(page: &mut HtmlPage, report: &Report) {
     let Some(baseline) = report.baseline.as_ref().filter(|baseline| !baseline.steps.is_empty()) else { return };
     page.line("<section>");
-    page.line("<h2>The floor of this machine</h2>");
+    page.line("<h2>Baseline of this machine</h2>");
     let (replicas, reads) = (report.cluster.replicas, report.cluster.read_quorum);
     page.line(&format!(
-        "<p>CPU that QUIC and RocksDB alone need: a put is {replicas} round trips and {replicas} read-modify-writes, a \
-         get is {reads} round trips and {reads} reads.</p>"
+        "<p>CPU time of QUIC and RocksDB alone: a put is {replicas} x (round trip + read-modify-write), and a get \
+         is {reads} x (round trip + read).</p>"
     ));
     let columns = [
         "operation",
         "value B",
         "in flight",
-        "frames a lane",
+        "frames/stream",
         "round trip us",
         "round trips/s",
         "batch",
-        "access us",
-        "operation us",
+        "storage us",
+        "total us",
     ];
     let rows = baseline.steps.iter().map(|step| {
         let cells = vec![

@@ -13,7 +13,7 @@ fn assert_well_formed(page: &str) {
         let (tag, after) = tail.split_once('>').unwrap_or_else(|| panic!("a tag is not closed: {tail:.60}"));
         rest = after;
         if let Some(name) = tag.strip_prefix('/') {
-            assert_eq!(open.pop(), Some(name.to_owned()), "</{name}> closes something else");
+            assert_eq!(open.pop(), Some(name.to_owned()), "</{name}> does not match the open tag");
             continue;
         }
         let name: String = tag.chars().take_while(char::is_ascii_alphanumeric).collect();
@@ -29,21 +29,21 @@ fn assert_well_formed(page: &str) {
             }
         }
         if name == "style" {
-            rest = after.split_once("</style>").expect("the style ends").1;
+            rest = after.split_once("</style>").expect("the style element is closed").1;
             continue;
         }
-        assert!(!matches!(name.as_str(), "script" | "img" | "link" | "iframe" | "object"), "<{tag}> fetches or runs");
+        assert!(!matches!(name.as_str(), "script" | "img" | "link" | "iframe" | "object"), "<{tag}> is not allowed");
         if !tag.ends_with('/') {
             open.push(name);
         }
     }
-    assert_eq!(open, Vec::<String>::new(), "left open");
+    assert_eq!(open, Vec::<String>::new(), "unclosed tags");
 }
 
 fn assert_known_entities(text: &str) {
     for (_, tail) in text.match_indices('&').map(|(at, _)| text.split_at(at)) {
         let known = ["&amp;", "&lt;", "&gt;", "&quot;", "&#39;"];
-        assert!(known.iter().any(|name| tail.starts_with(name)), "an unknown reference: {tail:.20}");
+        assert!(known.iter().any(|name| tail.starts_with(name)), "unknown entity: {tail:.20}");
     }
 }
 
@@ -52,7 +52,7 @@ fn assert_finite_numbers(page: &str) {
     for word in ["NaN", "inf", "Infinity"] {
         assert!(!page.contains(word), "{word} in the page");
     }
-    assert!(!page.contains("http:") && !page.contains("https:") && !page.contains("url("), "something is fetched");
+    assert!(!page.contains("http:") && !page.contains("https:") && !page.contains("url("), "external URL");
 }
 
 fn baseline() -> Baseline {
@@ -83,11 +83,11 @@ fn page_of_typical_runs_is_well_formed() {
         "Latency by percentile",
         "Second by second",
         "Microseconds by process",
-        "The floor of this machine",
+        "Baseline of this machine",
         "kill n2 at 3 s",
-        "class=\"floor\"",
+        "class=\"baseline\"",
         "360 x timeout",
-        "from the real send time",
+        "from the actual send time",
     ] {
         assert!(page.contains(expected), "no {expected:?}");
     }
@@ -102,7 +102,7 @@ fn untrusted_strings_in_report_are_escaped() {
     run.name = hostile.to_owned();
     run.warnings = vec![hostile.to_owned()];
     run.invalid = vec![hostile.to_owned()];
-    run.events.push(FaultEvent { at: 2.0, what: hostile.to_owned() });
+    run.events.push(FaultEvent { at: 2.0, description: hostile.to_owned() });
     run.processes.push(ProcessStats {
         name: hostile.to_owned(),
         is_server: true,
@@ -124,7 +124,7 @@ fn untrusted_strings_in_report_are_escaped() {
     let page = render(&report);
     assert_well_formed(&page);
     assert_finite_numbers(&page);
-    assert!(!page.contains("<script"), "markup of a stranger");
+    assert!(!page.contains("<script"), "untrusted markup was not escaped");
 }
 
 #[test]
@@ -134,13 +134,13 @@ fn empty_and_degenerate_runs_render_only_finite_numbers() {
     bare.operations.clear();
     bare.processes.clear();
     bare.seconds = f64::NAN;
-    let one = fixtures::run("one answer", &[1.0], &[700.0]);
+    let one = fixtures::run("one request", &[1.0], &[700.0]);
     let mut broken = fixtures::open_run(100.0, 1000.0);
     broken.seconds = 0.0;
     broken.events = vec![
-        FaultEvent { at: f64::NAN, what: "kill n1".to_owned() },
-        FaultEvent { at: f64::INFINITY, what: "restart n1".to_owned() },
-        FaultEvent { at: -3.0, what: "stop n2".to_owned() },
+        FaultEvent { at: f64::NAN, description: "kill n1".to_owned() },
+        FaultEvent { at: f64::INFINITY, description: "restart n1".to_owned() },
+        FaultEvent { at: -3.0, description: "stop n2".to_owned() },
     ];
     let mut zero = fixtures::run("zeroes", &[0.0; 4], &[0.0; 4]);
     if let Some(all) = zero.operations.get_mut("all") {
@@ -163,7 +163,7 @@ fn empty_and_degenerate_runs_render_only_finite_numbers() {
 #[test]
 fn every_event_of_many_runs_is_drawn() {
     let mut run = fixtures::run_with_faults();
-    run.events = (0..30).map(|n| FaultEvent { at: f64::from(n) / 3.0, what: format!("kill n{n}") }).collect();
+    run.events = (0..30).map(|n| FaultEvent { at: f64::from(n) / 3.0, description: format!("kill n{n}") }).collect();
     let page = render(&fixtures::report(vec![run; 25]));
     assert_well_formed(&page);
     assert_eq!(page.matches("class=\"event\" x1").count(), 30 * 25, "every event has its line");

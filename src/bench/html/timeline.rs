@@ -21,7 +21,7 @@ type Series = (&'static str, &'static str, fn(&SecondStats) -> f64, fn(f64) -> S
 /// Writes the timeline plot of a run, or a notice if it has no per-second data.
 pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     if run.timeline.is_empty() {
-        page.line("<p>The run has no seconds to show.</p>");
+        page.line("<p>The run has no per-second data.</p>");
         return;
     }
     let seconds = downsample(&run.timeline);
@@ -35,8 +35,7 @@ pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
         Panel { left: LEFT, top: upper, right: RIGHT, bottom: upper + PANEL_HEIGHT }
     };
     let last = panel(panels - 1);
-    let subtitle =
-        format!("{} s, {} operations/s without errors", format_compact(run.seconds), format_compact(run.rate()));
+    let subtitle = format!("{} s, {} successful operations/s", format_compact(run.seconds), format_compact(run.rate()));
     let legend: String = [("s1", "operations per second"), ("s2", "99th percentile"), ("sbad", "errors per second")]
         .into_iter()
         .filter(|(class, _)| has_errors || *class != "sbad")
@@ -88,7 +87,7 @@ fn events(page: &mut HtmlPage, events: &[FaultEvent], span: f64, (top, bottom): 
             x = coord(x)
         ));
         if index < EVENT_LINES_MAX {
-            let name = format!("{} at {} s", event.what, format_compact(event.at));
+            let name = format!("{} at {} s", event.description, format_compact(event.at));
             // Put the label on the side with enough space.
             match fraction > 0.6 {
                 true => write_text(page, "event end", x - 4.0, from + 10.0, &truncate_label(&name, x - 4.0)),

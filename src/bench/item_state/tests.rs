@@ -37,7 +37,7 @@ fn busy_key_is_not_sampled_until_released() {
     let mut state = ItemState::new(&settings(50), WorkerShare::ALL).unwrap();
     let (sampler, mut rng) = (KeySampler::new(KeyDistribution::Zipfian(0.99), 50), WorkloadRng::new(1, 1));
     let mut taken: Vec<SampledKey> = (0..50).map(|_| state.sample_free(&sampler, &mut rng, false)).collect();
-    assert!(taken.iter().any(|picked| picked.is_redrawn));
+    assert!(taken.iter().any(|picked| picked.is_resampled));
     let last = taken[49].key;
     taken.sort_by_key(|picked| picked.key);
     assert_eq!(taken.iter().map(|picked| picked.key).collect::<Vec<_>>(), (0..50).collect::<Vec<_>>());
@@ -149,7 +149,7 @@ fn range_verification_detects_missing_items() {
         let (found, _) = state.verifier_mut().unwrap().take_results();
         assert_eq!((found.stale, found.wrong), (stale, 0), "{returned:?}");
     }
-    assert_eq!(state.begin_range(4).len(), 2, "keys of before the run end where it began");
+    assert_eq!(state.begin_range(4).len(), 2, "a range of loaded items ends at the last loaded item");
 }
 
 #[test]
@@ -183,11 +183,11 @@ fn context_is_cached_until_siblings_appear_or_it_is_evicted() {
     state.store_context(3, &token(b"one"), 1);
     assert_eq!(state.context(3), Some(token(b"one")));
     state.store_context(3, &token(b"two"), 2);
-    assert_eq!(state.context(3), None, "the write does not know the sibling beside it");
+    assert_eq!(state.context(3), None, "the write's context does not cover the sibling");
     let read = Versions { context: token(b"read"), values: Vec::new() };
     state.busy.set(3);
     state.offer_context(3, &read);
-    assert_eq!(state.context(3), None, "a write is under way");
+    assert_eq!(state.context(3), None, "a write is in flight");
     state.release(3);
     state.offer_context(3, &read);
     assert_eq!(state.context(3), Some(token(b"read")));

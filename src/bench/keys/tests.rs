@@ -19,7 +19,7 @@ fn assert_frequencies(found: &[u64], probability: impl Fn(usize) -> f64) {
         let p = probability(index);
         let (mean, deviation) = (DRAWS as f64 * p, (DRAWS as f64 * p * (1.0 - p)).sqrt());
         let off = (*count as f64 - mean).abs();
-        assert!(off <= 5.0 * deviation + 1.0, "place {index}: {count} of {DRAWS}, the law says {mean:.1}");
+        assert!(off <= 5.0 * deviation + 1.0, "index {index}: {count} of {DRAWS}, expected {mean:.1}");
     }
 }
 

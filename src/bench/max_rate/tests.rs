@@ -12,7 +12,7 @@ fn search(plan: SearchPlan, capacity: f64, mut hiccup: impl FnMut(u32) -> bool) 
         steps += 1;
         let met = rate <= capacity && !hiccup(steps);
         search.record(rate, &if met { SloOutcome::Met } else { SloOutcome::Failed("slow".to_owned()) });
-        assert!(steps < 200, "the search does not end");
+        assert!(steps < 200, "the search does not terminate");
     }
     (search.best(), steps)
 }
@@ -46,7 +46,7 @@ fn search_terminates_at_zero_and_infinite_capacity() {
     assert_eq!(best, None);
     assert!(steps <= STEPS_MAX);
     let (best, _) = search(SearchPlan::default(), f64::INFINITY, |_| false);
-    assert_eq!(best, Some(RATE_MAX), "and one that serves everything ends it too");
+    assert_eq!(best, Some(RATE_MAX), "the search stops at the maximum rate");
 }
 
 /// Models the cluster as an M/M/1 queue, whose p99 is `ln(100) / (capacity - rate)`.
@@ -61,7 +61,7 @@ fn search_finds_rate_at_which_queue_reaches_latency_limit() {
     }
     let truth = capacity - 4.605e6 / 5000.0;
     let best = search.best().expect("low rates are served");
-    assert!((truth * 0.97..=truth * 1.01).contains(&best), "{best}, the model says {truth}");
+    assert!((truth * 0.97..=truth * 1.01).contains(&best), "found {best}, the model predicts {truth}");
 }
 
 #[test]
@@ -80,17 +80,17 @@ fn slo_fails_on_late_unsent_failed_or_slow_requests() {
         let schedule = run.schedule.as_mut().unwrap();
         (schedule.late, schedule.late_max_us) = (500, by_us);
     };
-    let expected = "5.0 % of the requests were sent late, the latest by 60000.0 ms";
+    let expected = "5.0 % of the requests were sent late, by up to 60000.0 ms";
     assert_eq!(evaluate(&|run| late(run, 60_000_000)), expected);
     let unsent = "50.0 % of the requests were never sent";
     assert_eq!(evaluate(&|run| run.schedule.as_mut().unwrap().unsent = 10_000), unsent);
-    assert_eq!(evaluate(&|run| run.schedule = None), "the run had no schedule");
+    assert_eq!(evaluate(&|run| run.schedule = None), "the run was not open-loop");
     assert_eq!(evaluate(&|run| run.invalid.push("the generator was busy".to_owned())), "the generator was busy");
     let fail = |run: &mut RunReport| {
         run.operations.get_mut(crate::report::ALL_OPERATIONS).unwrap().errors.insert("timeout".to_owned(), 30);
     };
     assert_eq!(evaluate(&fail), "0.30 % errors");
-    assert_eq!(evaluate(&|run| run.operations.clear()), "nothing was counted");
+    assert_eq!(evaluate(&|run| run.operations.clear()), "the run has no operation totals");
     let slow = fixtures::open_run(1000.0, 9000.0);
     assert_eq!(slo.evaluate(&slow), SloOutcome::Failed("p99 of 9.00 ms".to_owned()));
 }

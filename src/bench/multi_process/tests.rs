@@ -42,20 +42,20 @@ impl RunObserver for RecordingObserver {
 fn spawn_workers(processes: u16, script: &str) -> WorkerProcesses {
     let arguments = ["-c", script].map(Into::into).to_vec();
     let worker_command = WorkerCommand { program: "/bin/sh".into(), arguments };
-    WorkerProcesses::start(&settings(processes), Preparation::Load, &worker_command).expect("there is a shell")
+    WorkerProcesses::start(&settings(processes), Preparation::Load, &worker_command).expect("/bin/sh starts")
 }
 
 #[tokio::test(flavor = "current_thread")]
 async fn early_worker_exit_is_reported_with_its_stderr() {
     let mut dying = spawn_workers(2, "read assignment; echo 'no cluster there' >&2; exit 3");
     let error = dying.wait_ready().await.unwrap_err().to_string();
-    assert_eq!(error, "client process 1 ended early (exit status: 3); it said: no cluster there");
+    assert_eq!(error, "client process 1 exited early (exit status: 3); stderr: no cluster there");
     // An exit during the run is reported too, even after output that is not a valid message.
     let mut late = spawn_workers(3, "read assignment; echo '\"Ready\"'; read go; echo 'thread main panicked'");
     late.wait_ready().await.unwrap();
     late.send_go().unwrap();
     let error = late.collect_totals().await.unwrap_err().to_string();
-    assert!(error.contains("ended early (exit status: 0); it said nothing"), "{error}");
+    assert!(error.contains("exited early (exit status: 0); stderr was empty"), "{error}");
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -85,7 +85,7 @@ impl RedisConnection {
         match self.line.first() {
             Some(first) if *first == kind && kind == b'+' => Ok(0),
             Some(first) if *first == kind => text.parse().map_err(io::Error::other),
-            _ => Err(io::Error::other(format!("Redis answered {:?}", String::from_utf8_lossy(&self.line)))),
+            _ => Err(io::Error::other(format!("unexpected Redis reply {:?}", String::from_utf8_lossy(&self.line)))),
         }
     }
 }

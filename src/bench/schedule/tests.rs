@@ -112,7 +112,7 @@ fn idle_worker_is_parked_once_and_woken_when_due() {
     assert!(poll(scheduler.next(0)).is_none());
     assert!(pin!(scheduler.next(1)).poll(&mut Context::from_waker(&waker)).is_pending());
     assert!(pin!(scheduler.next(1)).poll(&mut Context::from_waker(&waker)).is_pending());
-    assert_eq!(scheduler.0.borrow().idle, [0, 1], "a worker rests once, however often it is polled");
+    assert_eq!(scheduler.0.borrow().idle, [0, 1], "repeated polls park a worker only once");
     assert!(!scheduler.wake(started_at) && !woken.is_set());
     assert!(!scheduler.wake(started_at + Duration::from_secs(501)) && woken.is_set());
     assert!(scheduler.wake(until));

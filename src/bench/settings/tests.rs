@@ -27,7 +27,7 @@ fn valid_settings() -> RunSettings {
 fn error_after(change: impl FnOnce(&mut RunSettings)) -> String {
     let mut settings = valid_settings();
     change(&mut settings);
-    settings.check().expect_err("settings that no run can be made of").to_string()
+    settings.check().expect_err("the settings are invalid").to_string()
 }
 
 #[test]

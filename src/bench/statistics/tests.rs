@@ -54,10 +54,11 @@ fn p_values_match_the_t_table() {
         (1.960, 100_000.0, 0.05),
     ] {
         let found = two_sided_p_value(t, degrees);
-        assert!((found - p_value).abs() < p_value * 0.003, "t {t} of {degrees}: {found}, the table has {p_value}");
+        assert!((found - p_value).abs() < p_value * 0.003, "t = {t}, df = {degrees}: got {found}, expected {p_value}");
     }
     assert!((two_sided_p_value(0.0, 5.0) - 1.0).abs() < 1e-12);
     assert!(two_sided_p_value(1e6, 5.0) < 1e-12);
+    assert!((two_sided_p_value(f64::NAN, f64::NAN) - 1.0).abs() < 1e-12);
 }
 
 #[test]
@@ -74,10 +75,10 @@ fn constant_samples_differ_only_if_their_values_differ() {
     let constant = |value: f64| Estimate::from_repetitions(&[value; 3]).expect("three");
     assert!((constant(5.0).p_value(&constant(5.0)) - 1.0).abs() < 1e-12);
     assert!(constant(5.0).p_value(&constant(10.0)) < 1e-3);
-    assert!(constant(0.0).p_value(&constant(1e-9)) < 1e-3, "nothing fails, and then something does, always");
+    assert!(constant(0.0).p_value(&constant(1e-9)) < 1e-3, "a consistent increase from zero is significant");
     assert_eq!(Estimate::from_repetitions(&[1.0]), None);
     assert_eq!(Estimate::from_series(&[1.0; 4]), None);
-    assert!((effective_size(&[3.0; 9]) - 9.0).abs() < 1e-12, "what does not vary is known");
+    assert!((effective_size(&[3.0; 9]) - 9.0).abs() < 1e-12, "a constant series keeps its full size");
 }
 
 #[test]
@@ -115,7 +116,7 @@ fn equivalent_series_rarely_give_false_positives() {
                 a.p_value(&b) < 0.01
             })
             .count();
-        println!("{count} seconds, {rho} kept: {false_positives} of {tries} below 0.01");
-        assert!(false_positives < tries / 25, "{count} seconds, {rho} kept: {false_positives} of {tries}");
+        println!("{count} seconds, rho {rho}: {false_positives} of {tries} below 0.01");
+        assert!(false_positives < tries / 25, "{count} seconds, rho {rho}: {false_positives} of {tries}");
     }
 }

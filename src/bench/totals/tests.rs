@@ -45,14 +45,14 @@ fn sample_totals(latencies: [&[u64]; 2], errors: u64) -> RunTotals {
         max_us: counts(latencies).max(),
     };
     let latency = counts(&latencies.concat());
-    let named = (errors > 0).then(|| ("unanswered".to_owned(), errors));
+    let named = (errors > 0).then(|| ("no_response".to_owned(), errors));
     let operations =
         OpStats { count: latency.count(), errors: named.into_iter().collect(), service: latency.clone(), latency };
     RunTotals {
         operations: BTreeMap::from([("put".to_owned(), operations)]),
         seconds: vec![second(0, latencies[0]), second(1, latencies[1])],
         distributions: latencies.map(counts).to_vec(),
-        versions: VersionStats { answers: 10, sum: 10, max: 1 },
+        versions: VersionStats { samples: 10, sum: 10, max: 1 },
         processes: vec![ProcessStats {
             name: "client".to_owned(),
             is_server: false,
@@ -71,11 +71,11 @@ fn merged_totals_equal_those_of_a_single_process() {
     let combined = sample_totals([&[100, 200, 900, 100, 5000], &[50]], 1);
     assert_eq!(sum.operations, combined.operations);
     assert_eq!((&sum.seconds, &sum.distributions), (&combined.seconds, &combined.distributions));
-    assert_eq!(sum.versions, VersionStats { answers: 20, sum: 20, max: 1 });
+    assert_eq!(sum.versions, VersionStats { samples: 20, sum: 20, max: 1 });
     let run = sum.into_run(&settings(), 2);
     assert_eq!((run.all().unwrap().count, run.processes.len()), (6, 2));
     assert_eq!(run.name, "put 1024 B, 256 in flight");
-    assert!((run.rate() - 2.5).abs() < 1e-9, "five without an error in two seconds");
+    assert!((run.rate() - 2.5).abs() < 1e-9, "five successful operations in two seconds");
     assert!(run.invalid.is_empty() && run.warnings.is_empty(), "{run:?}");
 }
 
@@ -89,7 +89,7 @@ fn siblings_failures_and_stale_reads_invalidate_a_run() {
     assert_eq!(reasons(&|_| {}), "");
     assert!(reasons(&|t| t.versions.sum = 12).contains("1.20 versions"));
     assert!(reasons(&|t| t.operations.clear()).contains("no request succeeded"));
-    assert!(reasons(&|t| t.counters.unread = 3).contains("3 keys could not be read"));
+    assert!(reasons(&|t| t.counters.unreadable = 3).contains("3 keys could not be read"));
     let stale = |t: &mut RunTotals| {
         t.verification = Some(VerificationStats { checked: 9, stale: 2, ..VerificationStats::default() });
         t.violations = vec!["stale: key 5".to_owned()];
@@ -109,17 +109,17 @@ fn generator_overload_and_workload_deviations_produce_warnings() {
         totals.into_run(&settings(), 2).warnings.join("\n")
     };
     let schedule = ScheduleStats { offered: 1000.0, late: 1, late_max_us: 90_000, unsent: 0 };
-    assert!(warnings(&|t| t.schedule = Some(schedule)).contains("50.0 % of the requests (the longest by 90 ms"));
+    assert!(warnings(&|t| t.schedule = Some(schedule)).contains("50.0 % of the requests (by up to 90 ms"));
     let set_cpu = |t: &mut RunTotals, cpu_us| t.processes[0].cpu_us = cpu_us;
     assert_eq!(warnings(&|t| set_cpu(t, 1_100_000)), "");
     assert!(warnings(&|t| set_cpu(t, 1_300_000)).contains("32 % of all CPU"));
     assert!(warnings(&|t| set_cpu(t, 1_900_000)).contains("95 % of one core"));
-    assert_eq!(warnings(&|t| (t.counters.writes, t.counters.redrawn) = (100, 20)), "", "all keys are alike");
-    let mut redrawn = sample_totals([&[1], &[2]], 0);
-    (redrawn.counters.writes, redrawn.counters.redrawn) = (100, 20);
+    assert_eq!(warnings(&|t| (t.counters.writes, t.counters.resampled) = (100, 20)), "", "the keys are uniform");
+    let mut resampled = sample_totals([&[1], &[2]], 0);
+    (resampled.counters.writes, resampled.counters.resampled) = (100, 20);
     let message =
-        redrawn.into_run(&RunSettings { keys: KeyDistribution::Zipfian(0.99), ..settings() }, 2).warnings.join("\n");
-    assert!(message.contains("20.0 % of the writes took another"), "{message}");
+        resampled.into_run(&RunSettings { keys: KeyDistribution::Zipfian(0.99), ..settings() }, 2).warnings.join("\n");
+    assert!(message.contains("20.0 % of the writes used another"), "{message}");
     assert!(
         warnings(&|t| (t.counters.writes, t.counters.read_first) = (100, 50)).contains("50.0 % of the writes had to")
     );

@@ -34,21 +34,22 @@ fn wrong_stale_and_lost_values_are_detected() {
     read(&mut verifier, 7, &[Some(2)]);
     assert_eq!(take_counts(&mut verifier), (0, 1, 0), "an older value");
     read(&mut verifier, 7, &[]);
-    assert_eq!(take_counts(&mut verifier), (0, 1, 0), "nothing, where nothing was deleted");
+    assert_eq!(take_counts(&mut verifier), (0, 1, 0), "an empty result without a delete");
     for wrong in [None, Some(4), Some(0)] {
         read(&mut verifier, 7, &[wrong]);
         assert_eq!(take_counts(&mut verifier), (1, 0, 0), "{wrong:?}");
     }
     read(&mut verifier, 7, &[Some(3), None]);
-    assert_eq!(take_counts(&mut verifier), (1, 0, 0), "beside the right one");
+    assert_eq!(take_counts(&mut verifier), (1, 0, 0), "a wrong sibling of the correct value");
     read(&mut verifier, 7, &[Some(1), Some(3)]);
     assert_eq!(take_counts(&mut verifier), (0, 0, 0), "siblings, one of them new enough");
     verifier.end_final_read(7, &[Some(2)]);
-    assert_eq!(take_counts(&mut verifier), (0, 0, 1), "the last acknowledged one is gone");
+    assert_eq!(take_counts(&mut verifier), (0, 0, 1), "the last acknowledged write is lost");
     verifier.end_final_read(7, &[None]);
     let (verification, violations) = verifier.take_results();
     assert_eq!((verification.wrong, verification.checked), (1, 1));
-    let expected = "wrong at the end: key 7 showed a value of nobody's; write 3 was acknowledged before, 3 were begun";
+    let expected = "wrong in the final read: key 7 returned an unrecognized value; last write acknowledged before \
+         the read: 3, last write started: 3";
     assert_eq!(violations, [expected]);
 }
 
@@ -62,16 +63,16 @@ fn concurrent_and_unacknowledged_writes_are_not_violations() {
     verifier.end_read(1, min_acked, &[Some(2)]);
     verifier.acknowledge(1, second);
     verifier.end_read(1, min_acked, &[Some(1)]);
-    assert_eq!(take_counts(&mut verifier), (0, 0, 0), "the read began before the second was acknowledged");
+    assert_eq!(take_counts(&mut verifier), (0, 0, 0), "the read started before write 2 was acknowledged");
     read(&mut verifier, 1, &[Some(1)]);
-    assert_eq!(take_counts(&mut verifier), (0, 1, 0), "this one began after it");
+    assert_eq!(take_counts(&mut verifier), (0, 1, 0), "the read started after write 2 was acknowledged");
     let third = verifier.begin_write(1, WriteKind::Put);
     verifier.mark_indeterminate(1, third);
     read(&mut verifier, 1, &[Some(2)]);
     read(&mut verifier, 1, &[Some(3)]);
     read(&mut verifier, 1, &[Some(2), Some(3)]);
     verifier.end_final_read(1, &[Some(2)]);
-    assert_eq!(take_counts(&mut verifier), (0, 0, 0), "it may have happened or not");
+    assert_eq!(take_counts(&mut verifier), (0, 0, 0), "write 3 may or may not have taken effect");
 }
 
 #[test]
@@ -86,11 +87,11 @@ fn empty_read_is_valid_after_acknowledged_or_indeterminate_delete() {
     assert_eq!(take_counts(&mut verifier), (0, 1, 0), "the deleted value is back");
     write(&mut verifier, 1, WriteKind::Put);
     read(&mut verifier, 1, &[]);
-    assert_eq!(take_counts(&mut verifier), (0, 1, 0), "written anew, and not there");
-    let unanswered = verifier.begin_write(1, WriteKind::Delete);
+    assert_eq!(take_counts(&mut verifier), (0, 1, 0), "the value written after the delete is missing");
+    let indeterminate = verifier.begin_write(1, WriteKind::Delete);
     read(&mut verifier, 1, &[]);
     read(&mut verifier, 1, &[Some(3)]);
-    verifier.mark_indeterminate(1, unanswered);
+    verifier.mark_indeterminate(1, indeterminate);
     verifier.end_final_read(1, &[]);
     verifier.end_final_read(1, &[Some(3)]);
     assert_eq!(take_counts(&mut verifier), (0, 0, 0));

@@ -14,8 +14,8 @@ fn mix_round_trips_through_text() {
 #[test]
 fn invalid_mix_error_suggests_a_remedy() {
     for (text, expected) in [
-        ("read=5", "there is get, put"),
-        ("", "there is get"),
+        ("read=5", "use one of get, put"),
+        ("", "use one of get"),
         ("get=half", "whole numbers"),
         ("get=-1", "whole numbers"),
         ("get=1,get=2", "twice"),

@@ -78,7 +78,7 @@ pub(super) fn measure_for_report(
     time: Duration,
 ) -> anyhow::Result<Option<Baseline>> {
     let Some(plan) = BaselinePlan::for_report(report) else { return Ok(None) };
-    output::print_stderr("measuring what QUIC and RocksDB alone need");
+    output::print_stderr("measuring the baseline (QUIC and RocksDB alone)");
     measure_on_thread(BaselinePlan { dir: dir.map(Path::to_owned), time, ..plan }).map(Some)
 }
 
@@ -87,7 +87,7 @@ fn measure_on_thread(plan: BaselinePlan) -> anyhow::Result<Baseline> {
     let stop = Arc::new(AtomicBool::new(false));
     let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
     let stop_flag = Arc::clone(&stop);
-    let thread = std::thread::Builder::new().name("floor".to_owned()).spawn(move || {
+    let thread = std::thread::Builder::new().name("baseline".to_owned()).spawn(move || {
         measure(&plan, &stop_flag, |step| {
             // Progress is no longer read after an interrupt.
             tx.send(step.clone()).unwrap_or_default();
@@ -100,7 +100,7 @@ fn measure_on_thread(plan: BaselinePlan) -> anyhow::Result<Baseline> {
         Ok(())
     }));
     stop.store(result.is_err(), Ordering::Relaxed);
-    let baseline = thread.join().map_err(|_| anyhow!("the thread that measures the floor has panicked"))?;
+    let baseline = thread.join().map_err(|_| anyhow!("the baseline measurement thread panicked"))?;
     result?;
     baseline.map_err(|error| match error {
         BaselineError::Plan(reason) => UsageError(reason).into(),
@@ -120,13 +120,13 @@ fn render(baseline: &Baseline, (replicas, reads): (u8, u8)) -> String {
         "",
         "value",
         "in flight",
-        "frames a lane",
+        "frames/stream",
         "round trip",
         "round trips/s",
         "batch",
-        "access",
-        "operation",
-        "a core at most",
+        "storage",
+        "total",
+        "max per core",
     ];
     let rows = baseline.steps.iter().map(|step| {
         vec![
@@ -145,7 +145,7 @@ fn render(baseline: &Baseline, (replicas, reads): (u8, u8)) -> String {
     });
     let rows: Vec<Vec<String>> = std::iter::once(header.map(str::to_owned).to_vec()).chain(rows).collect();
     let mut out = String::new();
-    let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("a String takes all that is written to it");
+    let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("writing to a String cannot fail");
     for row in grid(&rows) {
         line(&row);
     }

@@ -53,7 +53,7 @@ pub(super) struct CompareArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2000..))]
     keys: Option<u64>,
     /// Durability mode of the nodes when comparing executables [default: os].
-    #[arg(long, value_name = "WHEN", value_parser = ["os", "interval", "sync"])]
+    #[arg(long, value_name = "MODE", value_parser = ["os", "interval", "sync"])]
     durability: Option<String>,
 }
 
@@ -65,17 +65,17 @@ const SLICE_DURATION: Duration = Duration::from_secs(2);
 /// # Errors
 /// Fails unless the arguments are two valid reports or two executables that can run a cluster.
 pub(super) fn run(args: &CompareArgs) -> anyhow::Result<CommandOutcome> {
-    let comparison = match (is_program(&args.before), is_program(&args.after)) {
+    let comparison = match (is_executable(&args.before), is_executable(&args.after)) {
         (true, true) => Comparison::from_pairs(&block_on(until_interrupted(args.run_interleaved()))?),
         (false, false) => {
             args.reject_build_flags()?;
             Comparison::from_reports(&Report::read(&args.before)?, &Report::read(&args.after)?)
         }
-        (before_is_program, _) => {
+        (before_is_executable, _) => {
             let (program, other) =
-                if before_is_program { (&args.before, &args.after) } else { (&args.after, &args.before) };
+                if before_is_executable { (&args.before, &args.after) } else { (&args.after, &args.before) };
             let text = format!(
-                "{} is a program and {} is none; give two programs, or two reports",
+                "{} is an executable but {} is not; pass two executables or two reports",
                 program.display(),
                 other.display()
             );
@@ -87,7 +87,7 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<CommandOutcome> {
 }
 
 /// Returns whether `path` is an executable file. Reports are written without the execute permission.
-fn is_program(path: &Path) -> bool {
+fn is_executable(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
@@ -104,7 +104,7 @@ impl CompareArgs {
         match flags.iter().find(|(_, is_set)| *is_set) {
             Some((argument, _)) => Err(UsageError::for_argument(
                 argument,
-                &format!("it is for programs, and {} is none", self.before.display()),
+                &format!("this flag applies only to executables, and {} is not one", self.before.display()),
             )),
             None => Ok(()),
         }
@@ -128,7 +128,7 @@ impl CompareArgs {
         let servers = [before.monitored_processes(), after.monitored_processes()];
         let mut pairs = Vec::new();
         for config in &configs {
-            output::print_stderr(&format!("{} B: both are loaded", config.value_bytes));
+            output::print_stderr(&format!("{} B: loading both clusters", config.value_bytes));
             let clusters = [(&clients[0], &servers[0][..]), (&clients[1], &servers[1][..])];
             let on_progress = |round| output::print_stderr(&format!("  {round} of {} rounds", config.rounds));
             let result = run_interleaved(config, clusters, on_progress).await;
@@ -156,14 +156,14 @@ fn render(comparison: &Comparison) -> String {
         out.push_str(&render_case(case));
         out.push('\n');
     }
-    let mut line = |text: String| writeln!(out, "{text}").expect("a String takes all that is written to it");
+    let mut line = |text: String| writeln!(out, "{text}").expect("writing to a String cannot fail");
     for warning in &comparison.warnings {
         line(format!("note: {warning}"));
     }
     let count = |verdict| comparison.count(verdict);
     let (better, worse, same) = (count(Verdict::Better), count(Verdict::Worse), count(Verdict::Same));
-    let unclear = comparison.cases.iter().map(|case| case.metrics.len()).sum::<usize>() - better - worse - same;
-    line(format!("{better} better, {worse} worse, {same} without a difference, {unclear} without a verdict"));
+    let inconclusive = comparison.cases.iter().map(|case| case.metrics.len()).sum::<usize>() - better - worse - same;
+    line(format!("{better} better, {worse} worse, {same} unchanged, {inconclusive} inconclusive"));
     out
 }
 
@@ -180,7 +180,7 @@ fn render_case(case: &RunComparison) -> String {
         out.push('\n');
     }
     for warning in warnings {
-        writeln!(out, "  note: {warning}").expect("a String takes all that is written to it");
+        writeln!(out, "  note: {warning}").expect("writing to a String cannot fail");
     }
     out
 }
@@ -210,17 +210,17 @@ fn format_measurement(metric: Metric, measurement: &Measurement) -> String {
 }
 
 fn format_verdict(line: &MetricComparison) -> String {
-    let p_value = line.p_value.map_or_else(String::new, |p_value| format!(" (by chance: {})", format_p_value(p_value)));
+    let p_value = line.p_value.map_or_else(String::new, |p_value| format!(" (p-value {})", format_p_value(p_value)));
     match line.verdict {
         Verdict::Better => paint(TextStyle::Good, &format!("better{p_value}")),
         Verdict::Worse => paint(TextStyle::Bad, &format!("worse{p_value}")),
         Verdict::Same => "no difference".to_owned(),
-        Verdict::Inconclusive(reason) => format!("no verdict: {reason}"),
+        Verdict::Inconclusive(reason) => format!("inconclusive: {reason}"),
     }
 }
 
 fn format_p_value(p_value: f64) -> String {
-    if p_value < 0.0001 { "below 0.01 %".to_owned() } else { format!("{:.2} %", p_value * 100.0) }
+    if p_value < 0.0001 { "< 0.0001".to_owned() } else { format!("{p_value:.4}") }
 }
 
 #[cfg(test)]
@@ -277,14 +277,14 @@ mod tests {
         let expected = "\
 put 128 B, 64 in flight (3 runs and 1 run)
                             before         after    change
-  operations/s         20000 +- 120   21000 +- 90    +5.0 %  better (by chance: 0.20 %)
-  p99, ms              4.00 +- 0.10  4.20 +- 0.09    +5.0 %  worse (by chance: below 0.01 %)
-  server CPU/op, us            40.0          42.0    +5.0 %  no verdict: repeat the runs
+  operations/s         20000 +- 120   21000 +- 90    +5.0 %  better (p-value 0.0020)
+  p99, ms              4.00 +- 0.10  4.20 +- 0.09    +5.0 %  worse (p-value < 0.0001)
+  server CPU/op, us            40.0          42.0    +5.0 %  inconclusive: repeat the runs
   errors, %            0.000 +- 0.000  0.200 +- 0.000  +0.200 %  no difference
   note: the settings differ
 
 note: the machines differ
-1 better, 1 worse, 1 without a difference, 1 without a verdict
+1 better, 1 worse, 1 unchanged, 1 inconclusive
 ";
         let plain = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(plain(&text), plain(expected), "\n{text}");

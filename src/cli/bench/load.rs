@@ -18,11 +18,11 @@ const IN_FLIGHT_OPEN: usize = 1024;
 
 /// Command-line arguments that define a benchmark workload.
 #[derive(Debug, Clone, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
+#[expect(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
 pub(super) struct LoadArgs {
     /// Relative weights of the operations get, put, delete, scan, range, rmw (read-modify-write) and insert, such as
     /// get=95,put=5. A range reads 1 to 100 consecutive items of one key, and a scan lists 1 to 100 item addresses.
-    #[arg(long, value_name = "SHARES", default_value = "get=50,put=50", conflicts_with = "workload")]
+    #[arg(long, value_name = "WEIGHTS", default_value = "get=50,put=50", conflicts_with = "workload")]
     mix: OpMix,
     /// YCSB workload, which sets the operations and key distribution: a (50% updates), b (5% updates), c (reads only),
     /// d (reads of recent keys), e (short ranges, 100 items per key) or f (read-modify-write).
@@ -30,7 +30,7 @@ pub(super) struct LoadArgs {
     workload: Option<YcsbWorkload>,
     /// Key distribution: uniform, zipfian, zipfian:EXPONENT, latest, or hotspot:KEYS:OPERATIONS (fractions from 0 to 1)
     /// [default: uniform, or set by --workload].
-    #[arg(long, value_name = "LAW", value_parser = parse_distribution)]
+    #[arg(long, value_name = "DISTRIBUTION", value_parser = parse_distribution)]
     distribution: Option<KeyDistribution>,
     /// Number of distinct items. Each has its own key unless --items-per-key is set.
     #[arg(long, value_name = "N", default_value_t = 20_000)]
@@ -129,12 +129,12 @@ impl LoadArgs {
 /// Parses the letter of a YCSB workload.
 fn parse_workload(text: &str) -> Result<YcsbWorkload, String> {
     let found = YcsbWorkload::ALL.into_iter().find(|workload| workload.name().eq_ignore_ascii_case(text));
-    found.ok_or_else(|| "there is a, b, c, d, e and f".to_owned())
+    found.ok_or_else(|| "unknown YCSB workload; use a, b, c, d, e or f".to_owned())
 }
 
 /// Parses a key distribution such as `zipfian:0.99`.
 fn parse_distribution(text: &str) -> Result<KeyDistribution, String> {
-    let share = |text: &str| text.parse::<f64>().map_err(|_| format!("{text:?} is no number"));
+    let share = |text: &str| text.parse::<f64>().map_err(|_| format!("{text:?} is not a number"));
     let parts: Vec<&str> = text.split(':').collect();
     match parts.as_slice() {
         ["uniform"] => Ok(KeyDistribution::Uniform),
@@ -145,7 +145,7 @@ fn parse_distribution(text: &str) -> Result<KeyDistribution, String> {
         ["hotspot", keys, operations] => {
             Ok(KeyDistribution::Hotspot { keys: share(keys)?, operations: share(operations)? })
         }
-        _ => Err("there is uniform, zipfian, zipfian:0.99, latest, and hotspot:0.2:0.8".to_owned()),
+        _ => Err("unknown key distribution; use uniform, zipfian, zipfian:0.99, latest or hotspot:0.2:0.8".to_owned()),
     }
 }
 
@@ -154,7 +154,7 @@ fn parse_value_size(text: &str) -> Result<ValueSize, String> {
     let bytes = |text: &str| {
         let number = text.trim().parse::<usize>();
         number.map_err(|_| {
-            format!("{text:?} is no number of bytes; write a size such as 1024, or a range such as 100-2000")
+            format!("{text:?} is not a number of bytes; use a size such as 1024, or a range such as 100-2000")
         })
     };
     match text.split_once('-') {
@@ -165,5 +165,5 @@ fn parse_value_size(text: &str) -> Result<ValueSize, String> {
 
 /// Parses a duration such as `10s`.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| format!("{error}; write a time such as 10s or 5m"))
+    humantime::parse_duration(text).map_err(|error| format!("{error}; use a duration such as 10s or 5m"))
 }

@@ -30,33 +30,34 @@ pub(crate) struct BenchArgs {
     command: BenchCommand,
 }
 
+/// A subcommand of `quorate bench`.
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
     Run(Box<run::RunArgs>),
     Search(Box<search::SearchArgs>),
     Timeline(Box<timeline::TimelineArgs>),
     Suite(suite::SuiteArgs),
-    Floor(baseline::BaselineArgs),
+    Baseline(baseline::BaselineArgs),
     Versus(versus::VersusArgs),
     Compare(compare::CompareArgs),
     Page(html::HtmlArgs),
-    Assist(worker::WorkerArgs),
+    Worker(worker::WorkerArgs),
 }
 
 /// Runs a `quorate bench` subcommand.
 ///
 /// # Errors
 /// Fails if the client profile or the settings are invalid, or if the cluster does not respond.
-pub(crate) fn run(args: &BenchArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
+pub(crate) fn run(args: &BenchArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
-        BenchCommand::Run(args) => run::run(args, contact),
-        BenchCommand::Search(args) => search::run(args, contact),
+        BenchCommand::Run(args) => run::run(args, connector),
+        BenchCommand::Search(args) => search::run(args, connector),
         BenchCommand::Timeline(args) => timeline::run(args),
         BenchCommand::Suite(args) => suite::run(args),
-        BenchCommand::Floor(args) => baseline::run(args),
+        BenchCommand::Baseline(args) => baseline::run(args),
         BenchCommand::Versus(args) => versus::run(args),
         BenchCommand::Compare(args) => compare::run(args),
         BenchCommand::Page(args) => html::run(args),
-        BenchCommand::Assist(args) => worker::run(args, contact),
+        BenchCommand::Worker(args) => worker::run(args, connector),
     }
 }

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use quorate_bench::observer::{RunObserver, RunPhase, RunProgress};
 use quorate_bench::report::SecondStats;
+use quorate_protocol::types::plural;
 
 use super::super::output;
 use super::super::progress_bar::ProgressReporter;
@@ -26,7 +27,7 @@ impl ProgressDisplay {
 
 impl RunObserver for ProgressDisplay {
     fn on_start(&mut self, _at: Instant) {
-        log_unless_terminal("the measured time begins");
+        log_unless_terminal("measurement started");
     }
 
     fn on_progress(&mut self, progress: &RunProgress) {
@@ -37,7 +38,7 @@ impl RunObserver for ProgressDisplay {
             let bar = match phase {
                 RunPhase::Warmup | RunPhase::Measuring => ProgressReporter::for_seconds(label, *total),
                 RunPhase::Loading | RunPhase::Reading | RunPhase::Checking => {
-                    log_unless_terminal(&format!("{label} {total} keys"));
+                    log_unless_terminal(&format!("{label} {}", plural(total, "key")));
                     ProgressReporter::new(label, "keys", *total, 0)
                 }
             };

@@ -42,7 +42,7 @@ pub(super) struct RunArgs {
     /// After the run, measure the CPU cost of QUIC and RocksDB alone on this machine [default: yes with --local].
     #[arg(long, value_name = "yes|no", num_args = 0..=1, require_equals = true, default_missing_value = "yes",
           value_parser = clap::builder::BoolishValueParser::new())]
-    floor: Option<bool>,
+    baseline: Option<bool>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -51,7 +51,7 @@ pub(super) struct RunArgs {
 ///
 /// # Errors
 /// Fails if the settings are invalid (before connecting), the cluster does not respond, or a file cannot be written.
-pub(super) fn run(args: &RunArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
+pub(super) fn run(args: &RunArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let mut settings = args.load.to_settings()?;
     if !args.local {
         args.cluster.reject_if_set()?;
@@ -62,11 +62,13 @@ pub(super) fn run(args: &RunArgs, contact: &Connector) -> anyhow::Result<Command
             args.run_repetitions(target, &settings).await
         })?
     } else {
-        settings.timeout = contact.options(args.load.timeout)?.timeouts.request;
-        with_running_cluster(contact, args.load.timeout, async |target| args.run_repetitions(target, &settings).await)?
+        settings.timeout = connector.options(args.load.timeout)?.timeouts.request;
+        with_running_cluster(connector, args.load.timeout, async |target| {
+            args.run_repetitions(target, &settings).await
+        })?
     };
     let mut report = Report::new(cluster, runs, crate::COMMIT);
-    if args.floor.unwrap_or(args.local) {
+    if args.baseline.unwrap_or(args.local) {
         report.baseline =
             baseline::measure_for_report(&report, args.cluster.dir.as_deref(), baseline::DEFAULT_STEP_TIME)?;
     }

@@ -38,9 +38,9 @@ pub(super) struct SearchArgs {
     p99: Duration,
     /// First rate to try, in requests per second.
     #[arg(long, value_name = "PER_SECOND", default_value_t = 1000.0)]
-    begin: f64,
+    start_rate: f64,
     /// Stop when the highest passing and lowest failing rates differ by at most this fraction.
-    #[arg(long, value_name = "SHARE", default_value_t = 0.05)]
+    #[arg(long, value_name = "FRACTION", default_value_t = 0.05)]
     precision: f64,
     /// Run against a temporary three-node cluster on this machine.
     #[arg(long)]
@@ -57,7 +57,7 @@ pub(super) struct SearchArgs {
 ///
 /// # Errors
 /// Fails if the settings are invalid (before connecting), the cluster does not respond, or a file cannot be written.
-pub(super) fn run(args: &SearchArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
+pub(super) fn run(args: &SearchArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let mut settings = args.to_settings()?;
     args.output.check_writable()?;
     let (cluster, runs, best) = if args.local {
@@ -65,8 +65,8 @@ pub(super) fn run(args: &SearchArgs, contact: &Connector) -> anyhow::Result<Comm
             args.search(target, &settings).await
         })?
     } else {
-        settings.timeout = contact.options(args.load.timeout)?.timeouts.request;
-        with_running_cluster(contact, args.load.timeout, async |target| args.search(target, &settings).await)?
+        settings.timeout = connector.options(args.load.timeout)?.timeouts.request;
+        with_running_cluster(connector, args.load.timeout, async |target| args.search(target, &settings).await)?
     };
     let report = Report::new(cluster, runs, crate::COMMIT);
     let bound = humantime::format_duration(args.p99);
@@ -87,21 +87,23 @@ impl SearchArgs {
             self.cluster.reject_if_set()?;
         }
         if self.load.is_paced() {
-            return Err(
-                UsageError::for_argument("--rate", &"it is what is searched; say where to begin with --begin").into()
-            );
+            return Err(UsageError::for_argument(
+                "--rate",
+                &"the search chooses the rate; set the first one with --start-rate",
+            )
+            .into());
         }
         if self.p99.is_zero() {
-            return Err(UsageError::for_argument("--p99", &"no answer takes no time; use such as 5ms").into());
+            return Err(UsageError::for_argument("--p99", &"the latency limit must be positive, such as 5ms").into());
         }
         if !(0.001..=1.0).contains(&self.precision) {
-            return Err(UsageError::for_argument("--precision", &"use 0.001 to 1, such as 0.05").into());
+            return Err(UsageError::for_argument("--precision", &"use a fraction from 0.001 to 1, such as 0.05").into());
         }
         let mut initial = self.load.clone();
-        (initial.rate, initial.poisson) = (Some(self.begin), true);
+        (initial.rate, initial.poisson) = (Some(self.start_rate), true);
         initial
             .to_settings()
-            .map_err(|error| anyhow::Error::from(UsageError(error.to_string().replace("--rate", "--begin"))))
+            .map_err(|error| anyhow::Error::from(UsageError(error.to_string().replace("--rate", "--start-rate"))))
     }
 
     async fn search(
@@ -110,7 +112,7 @@ impl SearchArgs {
         settings: &RunSettings,
     ) -> anyhow::Result<(ClusterInfo, Vec<RunReport>, Option<f64>)> {
         let slo = Slo::new(self.p99);
-        let mut search = RateSearch::new(SearchPlan { initial_rate: self.begin, precision: self.precision });
+        let mut search = RateSearch::new(SearchPlan { initial_rate: self.start_rate, precision: self.precision });
         let mut runs: Vec<RunReport> = Vec::new();
         while let Some(rate) = search.next() {
             let settings = RunSettings {

@@ -19,6 +19,7 @@ use quorate_bench::report::{
 };
 use quorate_bench::settings::Pacing;
 use quorate_bench::ycsb::OpKind;
+use quorate_protocol::types::plural;
 
 use super::super::output::{TextStyle, paint};
 
@@ -45,18 +46,18 @@ pub(super) fn render_suite(report: &Report) -> String {
 pub(super) fn render_timeline(report: &Report) -> String {
     let mut out = String::new();
     for run in &report.runs {
-        let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("a String takes all that is written");
+        let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("writing to a String cannot fail");
         for text in grid(&timeline_rows(run)) {
             line(&text);
         }
         line("");
-        for Recovery { event: what, at, seconds, errors, max_us } in recoveries(run) {
+        for Recovery { event, at, seconds, errors, max_us } in recoveries(run) {
             let recovered = seconds.map_or_else(
-                || "not as before until the next event or the end".to_owned(),
-                |seconds| format!("as before within {:.0} s", (seconds + 1.0).floor()),
+                || "not recovered before the next event or the end of the run".to_owned(),
+                |seconds| format!("recovered within {:.0} s", (seconds + 1.0).floor()),
             );
-            let longest = format_micros(max_us);
-            line(&format!("  {what} at {at:.1} s: {recovered}; {errors} errors, longest {longest}"));
+            let (errors, longest) = (plural(errors, "error"), format_micros(max_us));
+            line(&format!("  {event} at {at:.1} s: {recovered}; {errors}, max latency {longest}"));
         }
         line("");
         out.push_str(&render_run(run, report.baseline.as_ref()));
@@ -71,7 +72,7 @@ fn timeline_rows(run: &RunReport) -> Vec<Vec<String>> {
     let header = ["second", "", "per s", "errors", "p50", "p99", "max"].map(str::to_owned).to_vec();
     let rows = run.timeline.iter().map(|second| {
         let is_in = |at: f64| (second.at as f64..(second.at + 1) as f64).contains(&at);
-        let events = run.events.iter().filter(|event| is_in(event.at)).map(|event| event.what.as_str());
+        let events = run.events.iter().filter(|event| is_in(event.at)).map(|event| event.description.as_str());
         vec![
             second.at.to_string(),
             events.collect::<Vec<_>>().join(", "),
@@ -87,7 +88,7 @@ fn timeline_rows(run: &RunReport) -> Vec<Vec<String>> {
 
 /// Formats a table with each run's throughput, latency, CPU cost and ratio to the baseline.
 pub(super) fn render_run_table(report: &Report) -> String {
-    let header = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "floor", "x floor"]
+    let header = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "baseline", "x baseline"]
         .map(str::to_owned);
     let rows = report.runs.iter().map(|run| {
         let all = run.operations.get(ALL_OPERATIONS).cloned().unwrap_or_default();
@@ -113,13 +114,13 @@ pub(super) fn render_run_table(report: &Report) -> String {
     let rows: Vec<Vec<String>> = std::iter::once(header.to_vec()).chain(rows).collect();
     let mut out = String::new();
     for line in grid(&rows) {
-        writeln!(out, "{}", line.trim_end()).expect("a String takes all that is written to it");
+        writeln!(out, "{}", line.trim_end()).expect("writing to a String cannot fail");
     }
     let busiest = report.runs.iter().filter_map(|run| run.background_load).fold(0.0, f64::max);
     if busiest > BACKGROUND_LOAD_MAX {
         let percent = busiest * 100.0;
-        writeln!(out, "\n  note: other processes used up to {percent:.0} % of the machine; repeat it on a quiet one")
-            .expect("a String takes all that is written to it");
+        writeln!(out, "\n  note: other processes used up to {percent:.0} % of the machine; repeat when it is idle")
+            .expect("writing to a String cannot fail");
     }
     out
 }
@@ -148,7 +149,7 @@ pub(super) fn render_run(run: &RunReport, baseline: Option<&Baseline>) -> String
     line(String::new());
     grid(&latency_rows(run)).into_iter().for_each(&mut line);
     if run.settings.pace != Pacing::Closed {
-        line("  latency from the intended send time; service from the real one".to_owned());
+        line("  latency is measured from the intended send time, service time from the actual one".to_owned());
     }
     line(String::new());
     if !run.processes.is_empty() {
@@ -159,7 +160,7 @@ pub(super) fn render_run(run: &RunReport, baseline: Option<&Baseline>) -> String
         line(format!("  {text}"));
     }
     for event in &run.events {
-        line(format!("  at {:.1} s: {}", event.at, event.what));
+        line(format!("  at {:.1} s: {}", event.at, event.description));
     }
     for warning in &run.warnings {
         line(format!("  note: {warning}"));
@@ -190,7 +191,7 @@ fn format_baseline_ratio(run: &RunReport, baseline: &Baseline) -> Option<String>
     run.processes.iter().find(|process| process.is_server)?;
     let used = run.cpu_us(true) + run.cpu_us(false);
     Some(format!(
-        "floor {needed:.1} us of CPU per operation (what QUIC and RocksDB need alone): {:.1} times that was used",
+        "baseline {needed:.1} us of CPU per operation (QUIC and RocksDB alone); this run used {:.1} times as much",
         used / needed
     ))
 }
@@ -228,7 +229,7 @@ fn percentiles(latency: &LatencyDistribution) -> Vec<String> {
 }
 
 fn process_rows(run: &RunReport) -> Vec<Vec<String>> {
-    let header = ["process", "", "CPU", "per operation", "memory", "at most"];
+    let header = ["process", "", "CPU", "per operation", "memory", "peak"];
     let count = run.operations.get(ALL_OPERATIONS).map_or(0, |all| all.count);
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     for process in &run.processes {
@@ -251,25 +252,28 @@ fn details(run: &RunReport) -> Vec<String> {
     let mut lines = Vec::new();
     for (kind, operations) in run.operations.iter().filter(|(kind, _)| *kind != ALL_OPERATIONS) {
         for (name, count) in &operations.errors {
-            lines.push(format!("errors: {count} of {kind}, {name}"));
+            lines.push(format!("{kind} errors: {count} {name}"));
         }
     }
-    if run.versions.answers > 0 {
+    if run.versions.samples > 0 {
         lines.push(format!("versions per item: {:.3} on average, {} at most", run.versions.mean(), run.versions.max));
     }
     if let Some(schedule) = &run.schedule {
         lines.push(format!(
-            "schedule: {:.0}/s offered; {} requests sent more than 1 ms late, the latest by {}; {} never sent",
+            "schedule: {:.0}/s offered; {} sent more than 1 ms late, by up to {}; {} never sent",
             schedule.offered,
-            schedule.late,
+            plural(schedule.late, "request"),
             format_micros(schedule.late_max_us),
             schedule.unsent
         ));
     }
     if let Some(verification) = &run.verification {
         lines.push(format!(
-            "checked {} reads: {} wrong, {} stale, {} writes lost",
-            verification.checked, verification.wrong, verification.stale, verification.lost
+            "checked {}: {} wrong, {} stale, {} lost",
+            plural(verification.checked, "read"),
+            verification.wrong,
+            verification.stale,
+            plural(verification.lost, "write")
         ));
     }
     lines
@@ -279,18 +283,19 @@ fn details(run: &RunReport) -> Vec<String> {
 pub(super) fn render_environment(report: &Report) -> String {
     let MachineInfo { cpu, cores, memory_bytes, kernel } = &report.machine;
     let ClusterInfo { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions } = &report.cluster;
+    let (nodes, partitions) = (plural(nodes, "node"), plural(partitions, "partition"));
     let mut out = String::new();
     let (durability, versions) = (durability.join(" and "), versions.join(" and "));
     let lines = [
         format!(
-            "cluster: {nodes} nodes of version {versions}, {partitions} partitions, N={replicas} R={read_quorum} \
+            "cluster: {nodes} of version {versions}, {partitions}, N={replicas} R={read_quorum} \
              W={write_quorum}, durability {durability}"
         ),
-        format!("machine: {cpu}, {cores} cores, {}, {kernel}", mebibytes(*memory_bytes)),
-        format!("{}, {}", report.program, report.made_at),
+        format!("machine: {cpu}, {}, {}, {kernel}", plural(cores, "core"), mebibytes(*memory_bytes)),
+        format!("{}, {}", report.program, report.created_at),
     ];
     for line in lines {
-        writeln!(out, "{line}").expect("a String takes all that is written to it");
+        writeln!(out, "{line}").expect("writing to a String cannot fail");
     }
     out
 }

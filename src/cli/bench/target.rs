@@ -26,7 +26,7 @@ use super::super::output;
 pub(super) struct LocalClusterArgs {
     /// Durability mode of the local cluster: os (no fsync), interval (periodic fsync) or sync (fsync before each
     /// acknowledgment) [default: os].
-    #[arg(long, value_name = "WHEN", value_parser = ["os", "interval", "sync"])]
+    #[arg(long, value_name = "MODE", value_parser = ["os", "interval", "sync"])]
     pub(super) durability: Option<String>,
     /// Server executable for the local cluster, such as an older build [default: this executable].
     #[arg(long, value_name = "PATH")]
@@ -54,7 +54,9 @@ impl LocalClusterArgs {
         let Self { durability, server, dir } = self;
         let flags = [("--durability", durability.is_some()), ("--server", server.is_some()), ("--dir", dir.is_some())];
         match flags.iter().find(|(_, is_set)| *is_set) {
-            Some((argument, _)) => Err(UsageError::for_argument(argument, &"it is the local cluster's; add --local")),
+            Some((argument, _)) => {
+                Err(UsageError::for_argument(argument, &"this flag needs a local cluster; add --local"))
+            }
             None => Ok(()),
         }
     }
@@ -89,12 +91,12 @@ impl BenchTarget<'_> {
 
 /// Connects to the cluster in the client profile and runs `work` against it.
 pub(super) fn with_running_cluster<T>(
-    contact: &Connector,
+    connector: &Connector,
     timeout: Option<Duration>,
     work: impl AsyncFnOnce(&BenchTarget<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let worker_command = build_worker_command(contact, timeout)?;
-    contact.with_client(timeout, async |client| {
+    let worker_command = build_worker_command(connector, timeout)?;
+    connector.with_client(timeout, async |client| {
         let cluster = ClusterInfo::query(client).await;
         let LocalServers { monitored, warnings } = LocalServers::discover(&client.view().roster);
         work(&BenchTarget { client, cluster, monitored, warnings, worker_command }).await
@@ -144,10 +146,10 @@ pub(super) async fn local_target<'a>(
 }
 
 /// Returns the command line that starts an additional load generator process.
-fn build_worker_command(contact: &Connector, timeout: Option<Duration>) -> anyhow::Result<WorkerCommand> {
-    let program = std::env::current_exe().context("cannot tell where this program is, to start another of it")?;
-    let mut arguments = contact.arguments();
-    arguments.extend(["bench", "assist"].map(Into::into));
+fn build_worker_command(connector: &Connector, timeout: Option<Duration>) -> anyhow::Result<WorkerCommand> {
+    let program = std::env::current_exe().context("cannot find the current executable to start worker processes")?;
+    let mut arguments = connector.arguments();
+    arguments.extend(["bench", "worker"].map(Into::into));
     if let Some(timeout) = timeout {
         arguments.extend(["--timeout".into(), humantime::format_duration(timeout).to_string().into()]);
     }
@@ -158,7 +160,7 @@ fn build_worker_command(contact: &Connector, timeout: Option<Duration>) -> anyho
 pub(super) async fn until_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
     let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = signals else {
-        anyhow::bail!("this program cannot hear signals, and would leave processes behind");
+        anyhow::bail!("cannot install the signal handlers that stop the benchmark's child processes");
     };
     let signal_name = tokio::select! {
         result = work => return result,
@@ -166,5 +168,5 @@ pub(super) async fn until_interrupted<T>(work: impl Future<Output = anyhow::Resu
         _ = terminate.recv() => "SIGTERM",
         _ = hangup.recv() => "SIGHUP",
     };
-    anyhow::bail!("interrupted by {signal_name}; what was started is removed, and nothing is reported")
+    anyhow::bail!("interrupted by {signal_name}; temporary processes and files are removed, and no report is written")
 }

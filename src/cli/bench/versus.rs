@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use quorate_bench::cluster::LocalClusterOptions;
 use quorate_bench::redis::{RedisCluster, RedisOptions};
-use quorate_bench::versus::{ComparisonConfig, Contender, VersusResults, compare};
+use quorate_bench::versus::{ComparisonConfig, StoreRequest, VersusResults, compare};
 use quorate_client::REQUEST_TIMEOUT;
 use serde_json::json;
 
@@ -25,6 +25,7 @@ pub(super) struct VersusArgs {
     command: VersusCommand,
 }
 
+/// The store against which `quorate bench versus` compares Quorate.
 #[derive(Debug, Subcommand)]
 enum VersusCommand {
     Redis(RedisArgs),
@@ -43,7 +44,7 @@ struct RedisArgs {
     #[arg(long, value_name = "PATH", default_value = "redis-server")]
     redis: PathBuf,
     /// Durability modes to measure, separated by commas.
-    #[arg(long, value_name = "WHEN", value_delimiter = ',', default_value = "os,sync", value_parser = ["os", "sync"])]
+    #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "os,sync", value_parser = ["os", "sync"])]
     durability: Vec<String>,
     /// Value sizes in bytes, separated by commas.
     #[arg(long, value_name = "BYTES", value_delimiter = ',', default_value = "128,1024")]
@@ -122,10 +123,12 @@ impl RedisArgs {
         let mut results = Vec::new();
         for config in self.comparison_configs() {
             let value_bytes = config.value_bytes;
-            output::print_stderr(&format!("{value_bytes} B, {durability} beside appendfsync {fsync}: both are loaded"));
-            let slices = Contender::ALL.len() * usize::try_from(self.rounds).unwrap_or(1);
+            output::print_stderr(&format!(
+                "{value_bytes} B, {durability} vs. appendfsync {fsync}: loading both stores"
+            ));
+            let slices = StoreRequest::ALL.len() * usize::try_from(self.rounds).unwrap_or(1);
             let on_progress = |done: usize| {
-                if done.is_multiple_of(Contender::ALL.len()) {
+                if done.is_multiple_of(StoreRequest::ALL.len()) {
                     output::print_stderr(&format!("  {done} of {slices} slices"));
                 }
             };
@@ -146,30 +149,30 @@ fn case_to_json((durability, value_bytes, results): &VersusCase) -> serde_json::
 
 fn render(results: &[VersusCase], in_flight: u16) -> String {
     let mut out = String::new();
-    let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("a String takes all that is written to it");
+    let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("writing to a String cannot fail");
     for (durability, value_bytes, results) in results {
         let fsync = if durability == "sync" { "always" } else { "everysec" };
-        line(&format!("{value_bytes} B, {in_flight} in flight, durability {durability} beside appendfsync {fsync}"));
-        let header = ["", "", "server CPU", "of Redis'", "quartiles", "rate", "p50", "p99"].map(str::to_owned).to_vec();
-        let rows = Contender::ALL.iter().map(|of| row(results, *of));
+        line(&format!("{value_bytes} B, {in_flight} in flight, durability {durability} vs. appendfsync {fsync}"));
+        let header = ["", "", "server CPU", "x Redis", "quartiles", "rate", "p50", "p99"].map(str::to_owned).to_vec();
+        let rows = StoreRequest::ALL.iter().map(|of| row(results, *of));
         for row in grid(&std::iter::once(header).chain(rows).collect::<Vec<_>>()) {
             line(&row);
         }
         line("");
     }
-    line("  server CPU: of all three servers, for one request; medians of the slices, ratios round by round");
+    line("  server CPU is per request, summed over three servers; all values and ratios are medians of the rounds");
     out
 }
 
-fn row(results: &VersusResults, contender: Contender) -> Vec<String> {
-    let (store, request) = match contender {
-        Contender::RedisPut => ("redis", "SET, WAIT 1"),
-        Contender::Put => ("quorate", "put, with its context"),
-        Contender::PutUnread => ("quorate", "put, without"),
-        Contender::RedisGet => ("redis", "GET"),
-        Contender::Get => ("quorate", "get"),
+fn row(results: &VersusResults, store_request: StoreRequest) -> Vec<String> {
+    let (store, request) = match store_request {
+        StoreRequest::RedisPut => ("redis", "SET, WAIT 1"),
+        StoreRequest::Put => ("quorate", "put with context"),
+        StoreRequest::PutWithoutContext => ("quorate", "put without context"),
+        StoreRequest::RedisGet => ("redis", "GET"),
+        StoreRequest::Get => ("quorate", "get"),
     };
-    let (ratio, spread) = match results.ratio(contender) {
+    let (ratio, spread) = match results.ratio(store_request) {
         Some([low, median, high]) => (format!("{median:.2}"), format!("{low:.2}-{high:.2}")),
         None => (String::new(), String::new()),
     };
@@ -177,12 +180,12 @@ fn row(results: &VersusResults, contender: Contender) -> Vec<String> {
     vec![
         store.to_owned(),
         request.to_owned(),
-        format!("{:.1} us", results.median(contender, |slice| slice.cpu_us)),
+        format!("{:.1} us", results.median(store_request, |slice| slice.cpu_us)),
         ratio,
         spread,
-        format!("{:.0}/s", results.median(contender, |slice| slice.rate)),
-        format_latency(results.median(contender, |slice| slice.p50_us as f64)),
-        format_latency(results.median(contender, |slice| slice.p99_us as f64)),
+        format!("{:.0}/s", results.median(store_request, |slice| slice.rate)),
+        format_latency(results.median(store_request, |slice| slice.p50_us as f64)),
+        format_latency(results.median(store_request, |slice| slice.p99_us as f64)),
     ]
 }
 
@@ -195,7 +198,7 @@ mod tests {
     #[test]
     fn table_shows_cpu_time_and_ratio_to_redis() {
         let slice = |cpu_us: f64| vec![SliceStats { cpu_us, rate: 20_000.0, p50_us: 900, p99_us: 3000 }];
-        let results = VersusResults([(Contender::RedisGet, slice(10.0)), (Contender::Get, slice(12.5))].into());
+        let results = VersusResults([(StoreRequest::RedisGet, slice(10.0)), (StoreRequest::Get, slice(12.5))].into());
         let text = render(&[("os".to_owned(), 128, results)], 64);
         for expected_text in ["128 B, 64 in flight", "everysec", "12.5 us", "1.25", "1.25-1.25", "20000/s"] {
             assert!(text.contains(expected_text), "no {expected_text:?} in\n{text}");

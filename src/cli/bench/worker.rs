@@ -19,7 +19,7 @@ pub(super) struct WorkerArgs {
 }
 
 /// Runs `quorate bench worker`.
-pub(super) fn run(args: &WorkerArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
-    contact.with_client(args.timeout, async |client| Ok(multi_process::run_worker(client).await?))?;
+pub(super) fn run(args: &WorkerArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    connector.with_client(args.timeout, async |client| Ok(multi_process::run_worker(client).await?))?;
     Ok(CommandOutcome::Success)
 }

@@ -6,9 +6,9 @@ use anyhow::Context;
 use quorate_pki::Leaf;
 use quorate_pki::authority::Authority;
 
-pub(super) fn load_authority(dir: &Path) -> anyhow::Result<Authority> {
+pub(super) fn load_ca(dir: &Path) -> anyhow::Result<Authority> {
     Authority::load(dir)
-        .with_context(|| format!("there is no usable authority in {}; `quorate cert ca` makes one", dir.display()))
+        .with_context(|| format!("cannot load a CA from {}; create one with `quorate cert ca`", dir.display()))
 }
 
 pub(super) fn write_leaf(leaf: &Leaf, dir: &Path, name: &str, force: bool, next_step: &str) -> anyhow::Result<String> {
@@ -17,12 +17,8 @@ pub(super) fn write_leaf(leaf: &Leaf, dir: &Path, name: &str, force: bool, next_
         false => leaf.write(dir, name)?,
     };
     Ok(format!(
-        "made the certificate of {}\n\
-         \x20 identity     {}\n\
-         \x20 certificate  {}\n\
-         \x20 key          {}  (mode 0600)\n\
-         \x20 valid until  {}\n\
-         next: {next_step}\n",
+        "issued a certificate for {}\n\x20 identity     {}\n\x20 certificate  {}\n\x20 key          {}  (mode \
+         0600)\n\x20 valid until  {}\nnext: {next_step}\n",
         leaf.identity().role,
         leaf.identity(),
         files.certificate.display(),

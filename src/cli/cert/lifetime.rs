@@ -9,6 +9,7 @@ const DAYS_MAX: u64 = 36_500;
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// The arguments that set the validity period of a certificate.
 #[derive(Debug, Args)]
 pub(super) struct ValidityArgs {
     /// Validity in days. Default: 3650 for a CA, otherwise 365.
@@ -30,10 +31,11 @@ impl ValidityArgs {
 
 /// Parses a validity period between one second and [`DAYS_MAX`] days.
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| format!("{error}; write it as in 12h or 90d"))?;
+    let duration =
+        humantime::parse_duration(text).map_err(|error| format!("{error}; expected a duration such as 12h or 90d"))?;
     let days_max = u32::try_from(DAYS_MAX).map_or(Duration::MAX, |days| DAY.saturating_mul(days));
     match duration >= Duration::from_secs(1) && duration <= days_max {
         true => Ok(duration),
-        false => Err(format!("use 1s to {DAYS_MAX}d")),
+        false => Err(format!("expected a lifetime from 1s to {DAYS_MAX}d")),
     }
 }

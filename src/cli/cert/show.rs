@@ -18,10 +18,11 @@ pub(super) fn show(dir: &Path, files: Vec<PathBuf>, within: Option<Duration>, no
     for file in &files {
         if file.extension().is_some_and(|extension| extension == "crl") {
             for list in pem::read_revocation_lists(file)? {
-                let list = summarize_crl(&list).with_context(|| format!("{} cannot be shown", file.display()))?;
+                let list = summarize_crl(&list)
+                    .with_context(|| format!("cannot parse the revocation list {}", file.display()))?;
                 writeln!(report, "{}", file.display())?;
                 writeln!(report, "  issued by    {}", list.issuer)?;
-                writeln!(report, "  made         {}, number {}", list.issued_at, list.number)?;
+                writeln!(report, "  issued at    {}, number {}", list.issued_at, list.number)?;
                 for (serial, since) in &list.revoked {
                     writeln!(report, "  revoked      serial {serial} since {since}")?;
                 }
@@ -29,8 +30,8 @@ pub(super) fn show(dir: &Path, files: Vec<PathBuf>, within: Option<Duration>, no
             continue;
         }
         for certificate in pem::read_certificates(file)? {
-            let summary =
-                summarize_certificate(&certificate).with_context(|| format!("{} cannot be shown", file.display()))?;
+            let summary = summarize_certificate(&certificate)
+                .with_context(|| format!("cannot parse the certificate {}", file.display()))?;
             write_certificate(&mut report, file, &summary, now)?;
             let not_after = summary.validity.not_after;
             if within.is_some_and(|within| not_after < now.after(within)) {
@@ -40,7 +41,7 @@ pub(super) fn show(dir: &Path, files: Vec<PathBuf>, within: Option<Duration>, no
     }
     match (expiring.is_empty(), within) {
         (false, Some(within)) => {
-            bail!("{report}ending within {}: {}", humantime::format_duration(within), expiring.join(", "))
+            bail!("{report}expiring within {}: {}", humantime::format_duration(within), expiring.join(", "))
         }
         _ => Ok(report),
     }
@@ -55,7 +56,7 @@ fn write_certificate(
     let validity = summary.validity;
     writeln!(report, "{}", file.display())?;
     writeln!(report, "  identity     {}", summary.uri)?;
-    writeln!(report, "  may          {}", summary.purposes.join(", "))?;
+    writeln!(report, "  usage        {}", summary.purposes.join(", "))?;
     writeln!(report, "  issued by    {}", summary.issuer)?;
     writeln!(report, "  serial       {}", summary.serial)?;
     if !summary.hosts.is_empty() {
@@ -83,7 +84,7 @@ fn list_files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
         }
     }
     if files.is_empty() {
-        bail!("{} has no certificates; `quorate cert ca` makes an authority there", dir.display());
+        bail!("no certificates found in {}; create a CA with `quorate cert ca`", dir.display());
     }
     let is_leaf = |path: &PathBuf| path.file_stem().is_none_or(|stem| stem != "ca");
     files.sort_by_key(|path| (is_leaf(path), path.clone()));

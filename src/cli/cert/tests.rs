@@ -26,7 +26,7 @@ fn issued_node_client_and_admin_certificates_load() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("certs");
     let report = cert(&dir, &format!("ca --cluster {CLUSTER}")).unwrap();
-    assert!(report.contains(&format!("made the authority of cluster {CLUSTER}")), "{report}");
+    assert!(report.contains(&format!("created the CA of cluster {CLUSTER}")), "{report}");
     assert!(report.contains(&format!("next: quorate cert node n1 --dir {}", dir.display())), "{report}");
 
     let table = [
@@ -74,17 +74,17 @@ fn node_gets_a_random_id() {
 fn errors_include_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let error = format!("{:#}", cert(dir.path(), "node n1").unwrap_err());
-    assert!(error.contains("`quorate cert ca` makes one"), "{error}");
+    assert!(error.contains("create one with `quorate cert ca`"), "{error}");
     assert!(error.contains("ca.crt"), "{error}");
 
     cert(dir.path(), "ca").unwrap();
     let error = cert(dir.path(), "ca").unwrap_err().to_string();
-    assert!(error.contains("is not overwritten") && error.contains("--force"), "{error}");
+    assert!(error.contains("ca.crt already exists") && error.contains("--force"), "{error}");
     cert(dir.path(), "node n1").unwrap();
     let error = cert(dir.path(), "client n1").unwrap_err().to_string();
-    assert!(error.contains("n1.crt exists already"), "{error}");
+    assert!(error.contains("n1.crt already exists"), "{error}");
     let error = cert(dir.path(), "admin Ops").unwrap_err().to_string();
-    assert!(error.contains("the name \"Ops\" is not allowed"), "{error}");
+    assert!(error.contains("invalid name \"Ops\""), "{error}");
     assert!(cert(dir.path(), "node n2 --id 12").unwrap_err().to_string().contains("32 hexadecimal digits"));
 }
 
@@ -97,20 +97,20 @@ fn renew_keeps_identity_and_hosts_and_replaces_the_key() {
     let load = || Credentials::load(&path("n1.crt"), &path("n1.key"), &path("ca.crt")).unwrap();
     let (before, key) = (load(), std::fs::read(path("n1.key")).unwrap());
     let report = cert(dir.path(), "renew n1 --lifetime 700m").unwrap();
-    assert!(report.contains("next: bring both files"), "{report}");
+    assert!(report.contains("next: copy both files"), "{report}");
     let after = load();
     assert_eq!(after.identity(), before.identity());
     assert!(after.not_after() < before.not_after());
     assert_ne!(std::fs::read(path("n1.key")).unwrap(), key);
     let output = cert(dir.path(), "show").unwrap();
     assert!(output.contains("hosts        kv1, 10.0.0.1"), "{output}");
-    assert!(output.contains("may          connect, serve"), "{output}");
+    assert!(output.contains("usage        connect, serve"), "{output}");
     assert!(output.contains("11 h left"), "{output}");
 
     let error = cert(dir.path(), "renew n2").unwrap_err().to_string();
     assert!(error.contains("n2.crt"), "{error}");
     let error = cert(dir.path(), "renew n1 --lifetime 0s").unwrap_err().to_string();
-    assert!(error.contains("use 1s to 36500d"), "{error}");
+    assert!(error.contains("from 1s to 36500d"), "{error}");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn renew_rejects_the_ca_of_another_cluster() {
     cert(other.path(), "ca").unwrap();
     let from = dir.path().join("app.crt").display().to_string();
     let error = cert(other.path(), &format!("renew app --from {from}")).unwrap_err().to_string();
-    assert!(error.contains("use the directory of its authority"), "{error}");
+    assert!(error.contains("pass the directory of the matching CA"), "{error}");
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn force_overwrites_files_and_keeps_the_node_id() {
     assert!(report.contains(NODE), "{report}");
     cert(dir.path(), "ca --force").unwrap();
     let path = |name: &str| dir.path().join(name);
-    assert!(Credentials::load(&path("n1.crt"), &path("n1.key"), &path("ca.crt")).is_err(), "another authority");
+    assert!(Credentials::load(&path("n1.crt"), &path("n1.key"), &path("ca.crt")).is_err(), "the CA was replaced");
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn show_within_fails_for_certificates_that_expire_soon() {
     cert(dir.path(), "client old --days 100").unwrap();
     cert(dir.path(), "show --within 5d").unwrap();
     let error = cert(dir.path(), "show --within 30d").unwrap_err().to_string();
-    assert!(error.contains("ending within 30days: ") && error.contains("app.crt at"), "{error}");
+    assert!(error.contains("expiring within 30days: ") && error.contains("app.crt at"), "{error}");
     assert!(!error.contains("old.crt at"), "{error}");
     assert!(cert(&dir.path().join("nowhere"), "show").unwrap_err().to_string().contains("cannot list"));
 }
@@ -156,7 +156,7 @@ fn show_lists_a_revoked_certificate() {
     cert(dir.path(), "client app").unwrap();
     let file = dir.path().join("app.crt").display().to_string();
     let report = cert(dir.path(), &format!("revoke {file}")).unwrap();
-    assert!(report.contains("is revoked") && report.contains("ca.crl  (1 on it)"), "{report}");
+    assert!(report.contains("is revoked") && report.contains("ca.crl  (1 entry)"), "{report}");
     let output = cert(dir.path(), "show").unwrap();
     let serial = output.lines().skip_while(|line| !line.ends_with("app.crt")).find(|line| line.contains("serial"));
     let serial = serial.unwrap().split_whitespace().last().unwrap();

@@ -39,8 +39,8 @@ impl AdminArgs {
         let key = self.key.unwrap_or_else(|| file(&self.admin, "key"));
         let ca = self.ca.unwrap_or_else(|| file("ca", "crt"));
         Credentials::load(&certificate, &key, &ca).context(
-            "an administrator's certificate is needed: --admin-dir DIR --admin NAME, or --certificate, --key and --ca; \
-             `quorate cert admin NAME` makes one",
+            "cannot load an administrator certificate; pass --admin-dir DIR --admin NAME, or --certificate, --key \
+             and --ca; issue one with `quorate cert admin NAME`",
         )
     }
 }
@@ -74,7 +74,7 @@ impl MemberArgs {
         }
         let nodes = match self.member {
             Some(member) => vec![member],
-            None => profile.context("name a member: --member ADDR, or a --profile that has some")?.nodes,
+            None => profile.context("no member to contact; pass --member ADDR or a --profile")?.nodes,
         };
         Ok((nodes, self.admin.credentials()?, self.timeout))
     }
@@ -93,5 +93,5 @@ pub(super) async fn dial_any(
             Err(error) => errors.push(error.to_string()),
         }
     }
-    bail!("no member answers: {}", errors.join("; "))
+    bail!("cannot reach any member: {}", errors.join("; "))
 }

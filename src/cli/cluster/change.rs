@@ -42,7 +42,7 @@ pub(super) struct ChangeArgs {
     desired: DesiredChange,
     /// Apply the plan if it still produces this layout ID.
     #[arg(long, value_name = "LAYOUT")]
-    commit: Option<LayoutName>,
+    commit: Option<LayoutIdArg>,
     #[command(flatten)]
     member: MemberArgs,
 }
@@ -75,9 +75,9 @@ pub(super) struct UndoArgs {
 
 /// A layout ID as passed to `--commit`, such as `2-9f3c01aa5b2d7e10`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct LayoutName(String);
+struct LayoutIdArg(String);
 
-impl FromStr for LayoutName {
+impl FromStr for LayoutIdArg {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -87,12 +87,12 @@ impl FromStr for LayoutName {
         if is_name {
             Ok(Self(text.to_owned()))
         } else {
-            Err("it is in the last line of the plan, such as 2-9f3c01aa5b2d7e10")
+            Err("expected the layout ID from the last line of the plan, such as 2-9f3c01aa5b2d7e10")
         }
     }
 }
 
-impl LayoutName {
+impl LayoutIdArg {
     /// Returns the sequence number of the layout: the part before the hyphen.
     fn number(&self) -> u32 {
         self.0.split_once('-').and_then(|(number, _)| number.parse().ok()).unwrap_or_default()
@@ -128,7 +128,7 @@ fn apply_change(
         let control = dial_any(&nodes, &credentials, timeout).await?;
         let current = control.metadata().await?;
         let text = match next(&current, admin_name(&credentials)?)? {
-            None => format!("layout {} is like that already\n", current.layout().id()),
+            None => format!("layout {} is already in the requested state\n", current.layout().id()),
             Some(next) => {
                 let committed = control.change_metadata(current.layout().id(), &next).await?;
                 let propagation = propagation_summary(
@@ -150,7 +150,9 @@ fn apply_change(
 fn admin_name(credentials: &Credentials) -> anyhow::Result<&str> {
     match &credentials.identity().role {
         Role::Admin(name) => Ok(name),
-        other => bail!("a cluster is changed by administrators, and the certificate is of {other}"),
+        other => {
+            bail!("changing the cluster requires an administrator certificate, but the certificate belongs to {other}")
+        }
     }
 }
 
@@ -183,7 +185,7 @@ enum Confirmation {
     /// No plan is approved, so the plan is only printed.
     None,
     /// The plan with this layout ID is approved.
-    Layout(LayoutName),
+    Layout(LayoutIdArg),
     /// Any plan that results from the arguments is approved.
     Any,
 }
@@ -199,17 +201,17 @@ async fn change(
     let states: Vec<NodeState> = new_nodes.iter().map(|new_node| new_node.state.clone()).collect();
     let next = desired.apply(&current, &states, admin_name(&credentials)?)?;
     if let (Some(next), Confirmation::Layout(name)) = (&next, confirmation) {
-        check_layout_name(name, &current, next)?;
+        check_commit_id(name, &current, next)?;
     }
     let mut text = match &next {
         Some(next) => preview(desired, &current, next, &credentials, timeout).await?,
-        None => format!("layout {} is like that already\n", current.layout().id()),
+        None => format!("layout {} is already in the requested state\n", current.layout().id()),
     };
     let joining: Vec<&JoiningNode> = new_nodes.iter().filter(|new_node| new_node.state.spec.is_none()).collect();
     if *confirmation == Confirmation::None {
         if next.is_some() || !joining.is_empty() {
             let wanted = next.as_ref().unwrap_or(&current).layout().id();
-            writeln!(text, "nothing was changed; to do it, the same again with  --commit {wanted}")?;
+            writeln!(text, "nothing was changed; to apply this plan, repeat the command with --commit {wanted}")?;
         }
         output::print(text.as_bytes())?;
         return Ok(CommandOutcome::Success);
@@ -222,11 +224,11 @@ async fn change(
         Some(next) => control.change_metadata(current.layout().id(), next).await?,
         None => current.clone(),
     };
-    let spec = control.state().await?.spec.context("the member has forgotten its cluster")?;
+    let spec = control.state().await?.spec.context("the contacted node no longer belongs to a cluster")?;
     for new_node in joining {
         let joined = new_node.control.join(&spec, &committed).await;
-        joined.with_context(|| format!("{} did not join; run the same command again", new_node.name))?;
-        writeln!(text, "{} is a member now", new_node.name)?;
+        joined.with_context(|| format!("node {} failed to join; run the same command again", new_node.name))?;
+        writeln!(text, "{} joined the cluster", new_node.name)?;
     }
     let propagation = propagation_summary(
         &committed,
@@ -265,15 +267,16 @@ async fn preview(
 }
 
 /// Checks that the plan still produces the layout ID that was passed to `--commit`.
-fn check_layout_name(confirmed: &LayoutName, current: &ClusterMetadata, next: &ClusterMetadata) -> anyhow::Result<()> {
+fn check_commit_id(confirmed: &LayoutIdArg, current: &ClusterMetadata, next: &ClusterMetadata) -> anyhow::Result<()> {
     let wanted = next.layout().id();
     let reason = match confirmed.number() <= current.layout().id().number() {
-        true => format!("for {} came before it", describe_latest_change(current)),
-        false => format!("and {} that of another command line", confirmed.0),
+        true => format!("layout {} was committed first", describe_latest_change(current)),
+        false => format!("{} was planned with different arguments", confirmed.0),
     };
     ensure!(
         wanted.to_string() == confirmed.0,
-        "the plan is {wanted} by now, {reason}; nothing was changed: look at it again, without --commit"
+        "--commit does not match the current plan {wanted}: {reason}; nothing was changed; review the plan again \
+         without --commit"
     );
     Ok(())
 }
@@ -294,7 +297,7 @@ async fn connect_new_nodes(
     let mut new_nodes = Vec::new();
     for NameValue { name, value } in nodes {
         let control = AdminClient::connect(credentials, *value, timeout).await;
-        let control = control.with_context(|| format!("nothing was changed: {name} does not answer"))?;
+        let control = control.with_context(|| format!("cannot reach the new node {name}; nothing was changed"))?;
         let state = control.state().await?;
         new_nodes.push(JoiningNode { name: name.clone(), state, control });
     }
@@ -328,16 +331,16 @@ mod tests {
         let roster = Roster::new((1..4).map(member).collect()).unwrap();
         let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
         let first = ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap();
-        let name = |plan: &ClusterMetadata| LayoutName(plan.layout().id().to_string());
+        let name = |plan: &ClusterMetadata| LayoutIdArg(plan.layout().id().to_string());
         let planned = with_weight(&first, 2, "ann");
-        check_layout_name(&name(&planned), &first, &planned).unwrap();
+        check_commit_id(&name(&planned), &first, &planned).unwrap();
         let bobs = with_weight(&first, 3, "bob");
-        let error = check_layout_name(&name(&planned), &bobs, &with_weight(&bobs, 2, "ann")).unwrap_err().to_string();
+        let error = check_commit_id(&name(&planned), &bobs, &with_weight(&bobs, 2, "ann")).unwrap_err().to_string();
         assert!(
-            error.contains(&format!("for {} by bob (n1 with weight 3) came before it", bobs.layout().id())),
+            error.contains(&format!("{} by bob (n1 with weight 3) was committed first", bobs.layout().id())),
             "{error}"
         );
-        let error = check_layout_name(&name(&planned), &first, &with_weight(&first, 9, "ann")).unwrap_err().to_string();
-        assert!(error.contains("another command line") && error.contains("nothing was changed"), "{error}");
+        let error = check_commit_id(&name(&planned), &first, &with_weight(&first, 9, "ann")).unwrap_err().to_string();
+        assert!(error.contains("different arguments") && error.contains("nothing was changed"), "{error}");
     }
 }

@@ -10,27 +10,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 use quorate_protocol::ring::{ClusterMetadata, Layout, MemberRegistry, Removal, RemovedBy, ReplicaSet};
-use quorate_protocol::types::{NodeId, PartitionId};
+use quorate_protocol::types::{NodeId, PartitionId, plural};
 
 use super::label::labels_of;
 use super::members::MemberReport;
 
 /// Returns the members that were removed with `--dead`. Members that drained and left are excluded.
 pub(super) fn dead_members(registry: &MemberRegistry) -> impl Iterator<Item = (NodeId, &Removal)> {
-    let gone = registry.all_members().filter_map(|member| Some((member.id, registry.removal(member.id)?)));
-    gone.filter(|(_, gone)| gone.by != RemovedBy::Itself)
+    let removed = registry.all_members().filter_map(|member| Some((member.id, registry.removal(member.id)?)));
+    removed.filter(|(_, removal)| removal.by != RemovedBy::Itself)
 }
 
 /// Returns the dead members whose data loss has not been accepted.
 pub(super) fn awaiting_loss_approval(registry: &MemberRegistry) -> impl Iterator<Item = NodeId> {
-    dead_members(registry).filter(|(_, gone)| !gone.accept_loss).map(|(node, _)| node)
+    dead_members(registry).filter(|(_, removal)| !removal.accept_loss).map(|(node, _)| node)
 }
 
 /// Marks the data loss of every dead member in the registry as accepted.
 pub(super) fn accept_all(registry: MemberRegistry) -> MemberRegistry {
-    let accepted = |(node, gone): (NodeId, &Removal)| (node, Removal { accept_loss: true, ..gone.clone() });
+    let accepted = |(node, removal): (NodeId, &Removal)| (node, Removal { accept_loss: true, ..removal.clone() });
     let all: Vec<(NodeId, Removal)> = dead_members(&registry).map(accepted).collect();
-    all.into_iter().fold(registry, |registry, (node, gone)| registry.with_removal(node, gone))
+    all.into_iter().fold(registry, |registry, (node, removal)| registry.with_removal(node, removal))
 }
 
 /// Returns the dead and unverified owners of a partition in `layout` if their loss has yet to be accepted.
@@ -64,7 +64,7 @@ pub(super) fn check_data_loss(
         let is_unverified = |node: NodeId| {
             let Some(report) = reports.get(&node).filter(|report| report.moves.is_some()) else { return false };
             // A learner has acknowledged no writes, so it cannot have lost any.
-            let copy = report.copy(partition).filter(|copy| before.is_none() || copy.role != "guest");
+            let copy = report.copy(partition).filter(|copy| before.is_none() || copy.role != "learner");
             !report.is_same_cluster(current.layout()) || copy.is_some_and(|copy| copy.unverified)
         };
         let layouts = before.into_iter().chain([current.layout()]);
@@ -88,11 +88,12 @@ pub(super) fn check_data_loss(
         false => format!(" and unverified or empty members ({})", labels_of(registry, unverified)),
     };
     bail!(
-        "dead members ({}){unverified} held {} of the {replicas} copies of {} partitions, so acknowledged writes may \
-         be lost; nothing was changed: bring back the members that are not removed yet and wait until all are \
-         verified, or add --accept-loss",
+        "dead members ({}){unverified} held {} of {} of {}, so acknowledged writes may \
+         be lost; nothing was changed; bring back the members that are not removed yet and wait until all are \
+         verified, or pass --accept-loss",
         labels_of(registry, dead),
         worst.len(),
-        affected.len()
+        plural(replicas, "replica"),
+        plural(affected.len(), "partition")
     )
 }

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use quorate_protocol::ring::{
-    ClusterMetadata, Layout, LayoutError, LayoutNode, Member, MemberRegistry, Removal, RemovedBy, Roster,
+    ClusterMetadata, DEFAULT_WEIGHT, Layout, LayoutError, LayoutNode, Member, MemberRegistry, Removal, RemovedBy,
+    Roster,
 };
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::NodeState;
@@ -93,26 +94,26 @@ impl DesiredChange {
             // If it were repeated, such a command would remove the node that it added.
             ensure!(
                 self.add.iter().all(|added| added.name != *name),
-                UsageError(format!("{name} is to be added and removed; choose another label for the new node"))
+                UsageError(format!("cannot both add and remove {name}; choose another name for the new node"))
             );
-            let is_gone =
+            let is_removed =
                 |member: &Member| matches_name(member, name) && current.registry().removal(member.id).is_some();
-            if draft.find(name).is_err() && current.registry().all_members().any(is_gone) {
+            if draft.find(name).is_err() && current.registry().all_members().any(is_removed) {
                 continue;
             }
             let node = draft.find(name)?;
             draft.nodes.remove(&node);
             if self.dead {
-                let gone = Removal { by: RemovedBy::Admin(author.to_owned()), accept_loss: false };
+                let removal = Removal { by: RemovedBy::Admin(author.to_owned()), accept_loss: false };
                 // Free the address for a replacement node.
                 draft.members.remove(&node);
                 draft.leaving.remove(&node);
-                draft.registry = std::mem::take(&mut draft.registry).with_removal(node, gone);
+                draft.registry = std::mem::take(&mut draft.registry).with_removal(node, removal);
             } else {
                 draft.leaving.insert(node);
             }
         }
-        ensure!(!draft.nodes.is_empty(), UsageError("nobody would be left to own anything".to_owned()));
+        ensure!(!draft.nodes.is_empty(), UsageError("cannot remove all nodes of the cluster".to_owned()));
         if self.accept_loss {
             draft.registry = data_loss::accept_all(draft.registry);
         }
@@ -139,11 +140,11 @@ impl MetadataDraft {
         let found = self.members.values().find(|member| matches_name(member, name));
         let names = || {
             let names: BTreeSet<&str> = self.members.values().map(|member| member.name.as_str()).collect();
-            names.into_iter().collect::<Vec<_>>().join(" ")
+            names.into_iter().collect::<Vec<_>>().join(", ")
         };
         found
             .map(|member| member.id)
-            .ok_or_else(|| UsageError(format!("there is no member {name}; the members are {}", names())).into())
+            .ok_or_else(|| UsageError(format!("unknown member {name}; the members are {}", names())).into())
     }
 
     fn add(
@@ -154,36 +155,36 @@ impl MetadataDraft {
     ) -> anyhow::Result<()> {
         let NameValue { name, value: address } = requested;
         let node = state.node;
-        if let Some(gone) = current.registry().removal(node) {
+        if let Some(removal) = current.registry().removal(node) {
             bail!(
-                "the node at {address} was a member once: {}; what is on its disk is of the past, so it needs a new \
+                "the node at {address} is a former member ({}) and its data is stale; to rejoin, it needs a new \
                  certificate and an empty data directory",
-                gone.by
+                removal.by
             );
         }
         // Several clusters may share a CA by mistake. Their random hash seeds distinguish them.
         if let Some(spec) = state.spec.as_ref().filter(|it| it.parameters != current.layout().parameters()) {
             bail!(
-                "nothing was changed: the node at {address} belongs to another cluster, with layout {}; if nobody \
-                 needs what it holds, stop it, empty its data directory, and start it again",
+                "the node at {address} belongs to another cluster with layout {}; nothing was changed; if its data \
+                 is not needed, stop it, empty its data directory and restart it",
                 spec.layout
             );
         }
         if let Some(member) = self.members.get(&node) {
-            ensure!(member.name == *name, "the node at {address} is {} already", member.name);
+            ensure!(member.name == *name, "the node at {address} is already a member named {}", member.name);
             ensure!(
                 member.address == *address,
-                "{name} is a member at {}; if it has moved: --address {name}={address}",
+                "{name} is already a member at {}; if it has moved, use --address {name}={address}",
                 member.address
             );
         } else {
             let taken = self.members.values().find(|member| member.name == *name);
-            ensure!(taken.is_none(), "there is another member {name} already; choose another label");
+            ensure!(taken.is_none(), "a member named {name} already exists; choose another name");
         }
         // Weights are relative, so use the median. It is `DEFAULT_WEIGHT` unless weights were set explicitly.
         let mut weights: Vec<u32> = self.nodes.values().map(|layout_node| layout_node.weight).collect();
         weights.sort_unstable();
-        let weight = weights.get(weights.len() / 2).copied().unwrap_or(1);
+        let weight = weights.get(weights.len() / 2).copied().unwrap_or(DEFAULT_WEIGHT);
         let member = self.members.entry(node).or_insert_with(|| Member {
             id: node,
             name: name.clone(),
@@ -218,7 +219,7 @@ impl MetadataDraft {
                 layout.next(layout_nodes, leaving, author).and_then(|next| keep_pause_state(layout, &next, author))
             }
         };
-        let next = next.context("no layout can be made of these nodes")?;
+        let next = next.context("cannot compute a layout for the given nodes")?;
         let registry = self.registry.with_roster(next.id(), &roster);
         Ok(Some(current.next(registry, next)?))
     }
@@ -246,22 +247,23 @@ pub(super) fn set_paused(
 /// Returns metadata that restores the owners, weights and zones of the previous layout.
 pub(super) fn undo(current: &ClusterMetadata, author: &str) -> anyhow::Result<ClusterMetadata> {
     let layout = current.layout();
-    let before =
-        current.previous_layout().context("there is nothing to undo: the layout before this one is not known")?;
+    let before = current.previous_layout().context("nothing to undo: no previous layout is recorded")?;
     let is_same = |partition| before.owners(partition).eq(layout.owners(partition));
     // Reverting to a layout with the same owners would undo nothing.
     ensure!(
         before.layout_nodes() != layout.layout_nodes()
             || before.leaving() != layout.leaving()
             || !layout.partitions().all(is_same),
-        "nothing was changed: layout {} has the owners of the one before it, for it is a pause, the end of one, or \
-         another address; what was before that is not known any more: say what is to be different with `quorate \
-         cluster change`",
+        "cannot undo layout {}: it is only a pause, resume or address change, and earlier layouts are not kept; \
+         nothing was changed; plan a new change with `quorate cluster change`",
         layout.id()
     );
-    if let Some(gone) = before.nodes().iter().find(|node| current.registry().removal(**node).is_some()) {
-        let name = label_of(current.registry(), *gone);
-        bail!("{name} had partitions in layout {} and is gone; plan a new change instead", before.id());
+    if let Some(removed) = before.nodes().iter().find(|node| current.registry().removal(**node).is_some()) {
+        let name = label_of(current.registry(), *removed);
+        bail!(
+            "cannot undo: {name} owned partitions in layout {} and has been removed; plan a new change instead",
+            before.id()
+        );
     }
     let next = keep_pause_state(layout, before, author)?;
     let as_before = |member: &Member| match next.layout_nodes().iter().find(|layout_node| layout_node.node == member.id)

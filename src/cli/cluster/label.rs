@@ -18,9 +18,12 @@ pub(super) fn label_of(registry: &MemberRegistry, node: NodeId) -> String {
     name.filter(|name| is_free(name)).unwrap_or_else(|| node.to_string())
 }
 
-/// Joins the names of several members with "and".
+/// Lists the names of several members in sorted order, as in `n1, n2 and n3`.
 pub(super) fn labels_of(registry: &MemberRegistry, nodes: impl IntoIterator<Item = NodeId>) -> String {
-    nodes.into_iter().map(|node| label_of(registry, node)).collect::<Vec<_>>().join(" and ")
+    let mut labels: Vec<String> = nodes.into_iter().map(|node| label_of(registry, node)).collect();
+    labels.sort_unstable();
+    let last = labels.pop().unwrap_or_default();
+    if labels.is_empty() { last } else { format!("{} and {last}", labels.join(", ")) }
 }
 
 #[cfg(test)]
@@ -42,8 +45,8 @@ mod tests {
             registry.with_roster(LayoutId::new(number, 0), &Roster::new(members).unwrap())
         };
         let registry = register_members(MemberRegistry::default(), 1, vec![member(1, "n1"), member(2, "n2")]);
-        let gone = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
-        let registry = registry.with_removal(NodeId::new(1), gone);
+        let removal = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
+        let registry = registry.with_removal(NodeId::new(1), removal);
         assert_eq!(labels_of(&registry, [1, 2].map(NodeId::new)), "n1 and n2");
         let registry = register_members(registry, 2, vec![member(3, "n1")]);
         let label = label_of(&registry, NodeId::new(1));

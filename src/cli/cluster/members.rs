@@ -7,7 +7,7 @@ use anyhow::ensure;
 use quorate_client::AdminClient;
 use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, RingParameters};
-use quorate_protocol::types::{NodeId, PartitionId};
+use quorate_protocol::types::{NodeId, PartitionId, plural};
 use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 use tokio::task::JoinSet;
 
@@ -112,7 +112,7 @@ pub(super) fn propagation_summary(
     if let Some(newest) = newest {
         ensure!(
             newest.id() <= layout.id() || newest.parent() == layout.id(),
-            "layout {} is overtaken by {}, by {}; plan again",
+            "layout {} was superseded by {} from {}; plan the change again",
             layout.id(),
             newest.id(),
             newest.author()
@@ -123,10 +123,10 @@ pub(super) fn propagation_summary(
     };
     let missing: Vec<NodeId> =
         responses.iter().filter(|(_, metadata)| !is_up_to_date(metadata)).map(|(node, _)| *node).collect();
-    let text = format!("known to {} of {} members", responses.len() - missing.len(), responses.len());
+    let text = format!("committed on {} of {}", responses.len() - missing.len(), plural(responses.len(), "member"));
     Ok(match missing.is_empty() {
         true => text,
-        false => format!("{text}, not yet to {}", labels_of(desired.registry(), missing)),
+        false => format!("{text}, pending on {}", labels_of(desired.registry(), missing)),
     })
 }
 
@@ -166,9 +166,9 @@ mod tests {
         let current = cluster();
         let desired = with_weight(&current, 2, "ann");
         let all = responses_from([Some(&desired), Some(&desired), Some(&desired)]);
-        assert_eq!(propagation_summary(&desired, &all).unwrap(), "known to 3 of 3 members");
+        assert_eq!(propagation_summary(&desired, &all).unwrap(), "committed on 3 of 3 members");
         let some = responses_from([Some(&desired), Some(&current), None]);
-        assert_eq!(propagation_summary(&desired, &some).unwrap(), "known to 1 of 3 members, not yet to n2 and n3");
+        assert_eq!(propagation_summary(&desired, &some).unwrap(), "committed on 1 of 3 members, pending on n2 and n3");
         let later = with_weight(&desired, 3, "bob");
         assert!(
             propagation_summary(&desired, &responses_from([Some(&desired), Some(&later), None]))
@@ -185,9 +185,9 @@ mod tests {
         let both = responses_from([Some(&lost), Some(&won), None]);
         let error = propagation_summary(&lost, &both).unwrap_err().to_string();
         assert!(
-            error.contains(&format!("overtaken by {}, by {}", won.layout().id(), won.layout().author())),
+            error.contains(&format!("superseded by {} from {}", won.layout().id(), won.layout().author())),
             "{error}"
         );
-        assert_eq!(propagation_summary(&won, &both).unwrap(), "known to 1 of 3 members, not yet to n1 and n3");
+        assert_eq!(propagation_summary(&won, &both).unwrap(), "committed on 1 of 3 members, pending on n1 and n3");
     }
 }

@@ -13,7 +13,7 @@ impl<T: FromStr<Err: ToString>> FromStr for NameValue<T> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+        let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
         let value = value.parse().map_err(|error: T::Err| format!("{value:?}: {}", error.to_string()))?;
         Ok(Self { name: name.to_owned(), value })
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use quorate_protocol::ring::{ClusterMetadata, Layout, is_too_coarse};
-use quorate_protocol::types::{NodeId, PartitionId};
+use quorate_protocol::types::{NodeId, PartitionId, plural};
 use quorate_protocol::wire::NodeStatus;
 
 use super::super::output::Colors;
@@ -20,8 +20,8 @@ const COLUMNS: [TableColumn; 6] = [
     TableColumn::text("NODE", 0),
     TableColumn::number("WEIGHT", 4),
     TableColumn::number("PARTITIONS", 0),
-    TableColumn::number("RECEIVES", 1),
-    TableColumn::number("GIVES", 2),
+    TableColumn::number("INCOMING", 1),
+    TableColumn::number("OUTGOING", 2),
     TableColumn::text("DISK AFTER", 3),
 ];
 
@@ -59,7 +59,8 @@ pub(super) fn render_plan(
     next: &ClusterMetadata,
     reports: &BTreeMap<NodeId, MemberReport>,
 ) -> anyhow::Result<String> {
-    let members = next.roster();
+    let mut members = next.roster().members().to_vec();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
     let mut sizes: BTreeMap<PartitionId, u64> = BTreeMap::new();
     for copy in reports.values().filter_map(|reports| reports.moves.as_ref()).flat_map(|moves| &moves.copies) {
         let size = sizes.entry(copy.partition).or_default();
@@ -67,7 +68,7 @@ pub(super) fn render_plan(
     }
     let (before, after) = (current.layout(), next.layout());
     let (mut rows, mut moved, mut moved_bytes, mut max_bytes) = (Vec::new(), 0, 0, 0);
-    for member in members.members() {
+    for member in &members {
         let impact = NodeImpact::new(member.id, before, after, &sizes);
         let status = reports.get(&member.id).and_then(|reports| reports.status.as_ref());
         check_disk_space(&member.name, &impact, status)?;
@@ -75,13 +76,14 @@ pub(super) fn render_plan(
         moved_bytes += impact.incoming_bytes;
         max_bytes = max_bytes.max(impact.incoming_bytes);
         let label = match current.registry().member(member.id) {
-            None => format!("{} new", member.name),
-            Some(_) if after.leaving().contains(&member.id) => format!("{} leaves", member.name),
+            None => format!("{} (new)", member.name),
+            Some(_) if after.leaving().contains(&member.id) => format!("{} (leaving)", member.name),
             Some(_) => member.name.clone(),
         };
         let outgoing = impact.before + impact.incoming - impact.after;
         let number = |count: usize| if count == 0 { TableCell::none() } else { TableCell::new(count.to_string()) };
-        let free = status.map(|status| format!(" of {} free", units::bytes(status.disk_free + status.stored_bytes)));
+        let free =
+            status.map(|status| format!(" of {} available", units::bytes(status.disk_free + status.stored_bytes)));
         rows.push(vec![
             TableCell::new(label),
             TableCell::new(member.weight.to_string()),
@@ -96,7 +98,7 @@ pub(super) fn render_plan(
     let time = Duration::from_secs(max_bytes / ESTIMATED_TRANSFER_RATE + 1);
     writeln!(
         text,
-        "{moved} of {} copies move, the fewest possible: {}, about {} at {}/s for each node.",
+        "replicas to move: {moved} of {} ({}), about {} at {}/s per node",
         after.parameters().partitions as usize * after.replica_set_size(),
         units::bytes(moved_bytes),
         units::age(time),
@@ -121,8 +123,10 @@ fn verified_copies(layout: &Layout, next: &ClusterMetadata, reports: &BTreeMap<N
     let replicas = layout.replica_set_size();
     let short: Vec<usize> = layout.partitions().map(count).filter(|count| *count < replicas).collect();
     match short.iter().min() {
-        None => format!("Every partition has {replicas} of {replicas} copies verified."),
-        Some(fewest) => format!("{} partitions have as few as {fewest} of {replicas} copies verified.", short.len()),
+        None => format!("verified replicas: {replicas} of {replicas} in every partition"),
+        Some(fewest) => {
+            format!("verified replicas: as few as {fewest} of {replicas} in {}", plural(short.len(), "partition"))
+        }
     }
 }
 
@@ -137,40 +141,44 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
         reports.iter().filter(|(node, report)| report.moves.is_none() && next.registry().removal(**node).is_none())
     {
         add(format!(
-            "{} does not answer, so its copies and its disk space were not checked",
+            "warning: {} is not responding, so its replicas and disk space were not checked",
             label_of(next.registry(), *node)
         ));
     }
     if replicas < wanted {
-        add(format!("{replicas} nodes have {replicas} copies of everything, not {wanted}, until there are more nodes"));
+        add(format!("warning: each partition has only {replicas} of {wanted} replicas until you add nodes"));
     }
     if is_too_coarse(partitions, layout.parameters().replicas, layout.nodes().len()) {
         add(format!(
-            "{partitions} partitions are few for {} nodes: shares cannot follow the weights; a cluster with more of \
-             them has to be made anew",
-            layout.nodes().len()
+            "warning: {} cannot be balanced by weight over {}; only a new cluster can \
+             have more partitions",
+            plural(partitions, "partition"),
+            plural(layout.nodes().len(), "node")
         ));
     }
     if layout.is_paused() {
-        add("the cluster is paused, and stays so: nothing begins to move before `quorate cluster resume`".to_owned());
+        add("warning: rebalancing is paused; nothing moves until you run `quorate cluster resume`".to_owned());
     }
     let was_member = |node: &NodeId| current.registry().removal(*node).is_none();
     for (node, _) in data_loss::dead_members(next.registry()).filter(|(node, _)| was_member(node)) {
         // Only the member itself can report what it stores.
         let Some(status) = reports.get(&node).and_then(|reports| reports.status.as_ref()) else { continue };
         add(format!(
-            "{} answers, and keeps {} partitions and {} hints for others; without --dead it gives them away first",
+            "warning: {} is still responding and stores {} and {}; omit --dead to drain it first",
             label_of(next.registry(), node),
-            status.partitions,
-            status.hints
+            plural(status.partitions, "partition"),
+            plural(status.hints, "hint")
         ));
     }
-    let was_accepted = |node: &NodeId| current.registry().removal(*node).is_some_and(|gone| gone.accept_loss);
+    let was_accepted = |node: &NodeId| current.registry().removal(*node).is_some_and(|removal| removal.accept_loss);
     let accepted =
-        data_loss::dead_members(next.registry()).filter(|(node, gone)| gone.accept_loss && !was_accepted(node));
+        data_loss::dead_members(next.registry()).filter(|(node, removal)| removal.accept_loss && !was_accepted(node));
     let accepted: Vec<NodeId> = accepted.map(|(node, _)| node).collect();
     if !accepted.is_empty() {
-        add(format!("what only {} had is lost, and that is accepted", labels_of(next.registry(), accepted)));
+        add(format!(
+            "warning: this accepts the loss of writes that were stored only on {}",
+            labels_of(next.registry(), accepted)
+        ));
     }
     text
 }
@@ -180,7 +188,8 @@ fn check_disk_space(name: &str, impact: &NodeImpact, status: Option<&NodeStatus>
     let available = status.disk_free.saturating_sub(status.disk_reserve);
     ensure!(
         impact.incoming_bytes <= available,
-        "nothing was changed: {name} has room for {} and is to get {}; give it a larger disk, or a smaller --weight",
+        "not enough disk space on {name}: {} available, {} needed; nothing was changed; give it a larger disk or a \
+         smaller --weight",
         units::bytes(available),
         units::bytes(impact.incoming_bytes)
     );

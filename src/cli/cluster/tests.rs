@@ -30,8 +30,8 @@ fn plan_includes_zones_weights_and_tables() {
 #[test]
 fn inconsistent_arguments_are_usage_errors() {
     for (line, words) in [
-        (format!("{NODES} --zone n9=b"), "the command has no node n9"),
-        (format!("{NODES} --weight n9=2"), "the command has no node n9"),
+        (format!("{NODES} --zone n9=b"), "n9 is not one of the listed nodes"),
+        (format!("{NODES} --weight n9=2"), "n9 is not one of the listed nodes"),
         (format!("{NODES} --table T=lww"), "a-z"),
         (format!("{NODES} --table t=lww --table t=siblings"), "twice"),
     ] {
@@ -70,14 +70,14 @@ fn existing_spec_is_reused_only_if_it_matches() {
     assert!(error.contains(&a.layout.to_string()) && error.contains(&b.layout.to_string()), "{error}");
     let other = check(&format!("{NODES} --partitions 128")).unwrap();
     let error = other.cluster_spec(ClusterId::new(7), &partly).unwrap_err().to_string();
-    assert!(error.contains("partitions (64 there)") && error.contains("nothing was changed"), "{error}");
+    assert!(error.contains("partitions (currently 64)") && error.contains("nothing was changed"), "{error}");
 }
 
 #[test]
 fn duplicate_node_is_rejected() {
     let plan = check(NODES).unwrap();
     let error = plan.cluster_spec(ClusterId::new(7), &[state(1, None), state(1, None), state(2, None)]).unwrap_err();
-    assert!(error.to_string().contains("twice"), "{error}");
+    assert!(error.to_string().contains("duplicate node ID"), "{error}");
 }
 
 #[test]
@@ -89,4 +89,15 @@ fn partition_count_follows_grow_to_and_is_optional_on_retry() {
     assert_eq!(created.parameters.partitions, 1_024);
     let one_lost = [state(1, None), state(2, Some(created.clone())), state(3, Some(created.clone()))];
     assert_eq!(check(NODES).unwrap().cluster_spec(ClusterId::new(7), &one_lost).unwrap(), created);
+}
+
+#[test]
+fn created_and_added_nodes_get_the_default_weight() {
+    let plan = check(NODES).unwrap();
+    let roster = plan.roster(&[state(1, None), state(2, None), state(3, None)]).unwrap();
+    let created = ClusterMetadata::initial(&roster, Layout::initial(&roster, plan.parameters(1)).unwrap()).unwrap();
+    let add = DesiredChange::add_node("n4".to_owned(), ([127, 0, 0, 1], 4).into());
+    let grown = add.apply(&created, &[state(4, None)], "ann").unwrap().unwrap();
+    let weights: Vec<u32> = grown.roster().members().iter().map(|member| member.weight).collect();
+    assert_eq!(weights, [DEFAULT_WEIGHT; 4]);
 }

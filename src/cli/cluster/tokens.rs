@@ -26,7 +26,7 @@ use super::admin::AdminArgs;
 /// leaked, for example with a disk or backup, rotate twice. All members must be reachable. The command is safe to
 /// repeat: it completes an interrupted rotation and then performs a new one.
 #[derive(Debug, Args)]
-pub(super) struct RotateArgs {
+pub(super) struct RotateTokensArgs {
     /// Control address of any member, such as 10.0.0.1:7400.
     #[arg(value_name = "ADDR")]
     member: SocketAddr,
@@ -45,7 +45,7 @@ struct MemberKeys {
 }
 
 /// Runs `quorate cluster rotate-tokens`.
-pub(super) fn run(args: RotateArgs) -> anyhow::Result<CommandOutcome> {
+pub(super) fn run(args: RotateTokensArgs) -> anyhow::Result<CommandOutcome> {
     let credentials = args.admin.credentials()?;
     block_on(rotate(args.member, &credentials, args.timeout))
 }
@@ -54,12 +54,12 @@ async fn rotate(member: SocketAddr, credentials: &Credentials, timeout: Duration
     let mut members = connect_all(member, credentials, timeout).await?;
     let mut report = String::new();
     if rotate_once(&mut members).await?.resumed {
-        writeln!(report, "a rotation was begun before: it was finished first")?;
+        writeln!(report, "completed an interrupted rotation first")?;
         // The key of the interrupted rotation may have leaked since, so rotate again.
         rotate_once(&mut members).await?;
     }
     for entry in members {
-        writeln!(report, "  {}: makes context tokens with key {}", entry.name, entry.keys.current.id())?;
+        writeln!(report, "  {}: issues context tokens with key {}", entry.name, entry.keys.current.id())?;
         entry.control.close().await;
     }
     output::print(report.as_bytes())?;
@@ -69,7 +69,7 @@ async fn rotate(member: SocketAddr, credentials: &Credentials, timeout: Duration
 /// Completes an interrupted rotation, or performs a rotation with a new random key.
 async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> {
     let mut secret = [0; 16];
-    getrandom::fill(&mut secret).context("the operating system gives no random bytes")?;
+    getrandom::fill(&mut secret).context("failed to generate a random token key")?;
     let keys: Vec<TokenKeys> = members.iter().map(|member| member.keys).collect();
     let rotation = KeyRotation::plan(&keys, secret).context("the roster has no members")?;
     for all_have_key in [false, true] {
@@ -78,7 +78,8 @@ async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> 
             let rekeyed = member.control.rekey(&RekeyRequest { expected: member.keys, keys: next }).await;
             rekeyed.with_context(|| {
                 format!(
-                    "{} did not take its keys; clients are served as before: run the command again when it answers",
+                    "failed to update the token keys of {}; clients are not affected; run the command again when \
+                     the node is reachable",
                     member.name
                 )
             })?;
@@ -97,13 +98,14 @@ async fn connect_all(
     let first = AdminClient::connect(credentials, member, timeout).await?;
     let spec = first.state().await?.spec;
     first.close().await;
-    let roster = spec.with_context(|| format!("the node at {member} belongs to no cluster yet"))?.roster;
+    let roster = spec.with_context(|| format!("the node at {member} has not joined a cluster"))?.roster;
     let (mut members, mut failures) = (Vec::new(), Vec::new());
     for member in roster.members() {
         let request = async {
             let control = AdminClient::connect(credentials, member.address, timeout).await?;
             let state: NodeState = control.state().await?;
-            let keys = state.spec.context("it belongs to no cluster; repeat `quorate cluster create`")?.token_keys;
+            let keys =
+                state.spec.context("the node has not joined the cluster; repeat `quorate cluster create`")?.token_keys;
             anyhow::Ok(MemberKeys { name: member.name.clone(), control, keys })
         };
         match request.await {
@@ -111,6 +113,6 @@ async fn connect_all(
             Err(error) => failures.push(format!("{}: {error:#}", member.name)),
         }
     }
-    ensure!(failures.is_empty(), "nothing was changed, because not every member answers:\n  {}", failures.join("\n  "));
+    ensure!(failures.is_empty(), "cannot reach all members; nothing was changed:\n  {}", failures.join("\n  "));
     Ok(members)
 }

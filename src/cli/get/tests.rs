@@ -1,10 +1,13 @@
 //! Tests of `cli::get`.
 
 use bytes::Bytes;
+use clap::Parser as _;
+use quorate_client::Context;
 use quorate_protocol::types::{ActorId, Hlc, WallTime, WriteId};
 use quorate_protocol::version::Dot;
 
 use super::*;
+use crate::cli::{Cli, Command};
 
 fn value(bytes: &'static str, counter: u64) -> Value {
     Value {
@@ -36,4 +39,21 @@ fn each_sibling_has_a_header_with_dot_and_time() {
 #[test]
 fn out_of_range_time_is_clamped_to_year_9999() {
     assert_eq!(output::format_time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");
+}
+
+#[test]
+fn context_is_printed_only_on_request_or_with_siblings() {
+    let context = Context::from_token(Bytes::from_static(b"token"));
+    let stderr = |flags: &[&str], values: &[Value]| {
+        let cli = Cli::parse_from(["quorate", "get", "k"].iter().chain(flags));
+        let Command::Get(args) = cli.command else { panic!("expected the get command") };
+        diagnostics(&args, &Versions { context: context.clone(), values: values.to_vec() }, "t/k")
+    };
+    let context_line = format!("context: {context}");
+    let expiring = [Value { expires_at: Some(WallTime::from_millis(1)), ..value("a", 1) }];
+    assert_eq!(stderr(&[], &expiring), [""; 0]);
+    assert_eq!(stderr(&["--print-context"], &expiring), [context_line.as_str()]);
+    assert_eq!(stderr(&[], &[value("a", 1), value("b", 2)]).last(), Some(&context_line));
+    assert!(matches!(stderr(&[], &[]).as_slice(), [line] if line.starts_with("t/k not found")));
+    assert_eq!(stderr(&["--print-context"], &[]).last(), Some(&context_line));
 }

@@ -37,6 +37,7 @@ pub(super) struct ImportCheckpoint {
     pub(super) invalid: u64,
 }
 
+/// The JSON contents of an import's progress file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CheckpointFile {
@@ -61,8 +62,7 @@ impl ImportCheckpoint {
 
     /// Loads a progress file, or returns `None` if it does not exist.
     pub(super) fn load(path: &Path) -> anyhow::Result<Option<Self>> {
-        let parse_error =
-            || format!("{} is no progress file of an import; remove it to begin at line 1", path.display());
+        let parse_error = || format!("invalid import progress file {}; remove it to restart at line 1", path.display());
         let text = match fs::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -77,7 +77,7 @@ impl ImportCheckpoint {
     /// Replaces the progress file atomically and durably.
     pub(super) fn save(&self, path: &Path) -> anyhow::Result<()> {
         let write_error =
-            || format!("cannot write the progress to {}; choose another file with --progress", path.display());
+            || format!("cannot write the progress file {}; choose another path with --progress", path.display());
         let run = self.run_id.to_string();
         let raw = CheckpointFile { digest: format!("{:032x}", self.digest), run, line: self.line, bad: self.invalid };
         let mut temp_path = path.as_os_str().to_owned();

@@ -21,7 +21,7 @@ pub(super) fn is_stream(path: &Path) -> bool {
 
 /// Opens the input. A stream is copied to an unnamed temporary file, so that it can be verified before the first write.
 pub(super) fn open(path: &Path) -> anyhow::Result<File> {
-    anyhow::ensure!(!path.is_dir(), "it is a directory; name a file of JSON lines");
+    anyhow::ensure!(!path.is_dir(), "the input is a directory; pass a file of JSON lines");
     if !is_stream(path) {
         return Ok(File::open(path)?);
     }
@@ -32,7 +32,9 @@ pub(super) fn open(path: &Path) -> anyhow::Result<File> {
         file.rewind().map(|()| file)
     });
     let directory = std::env::temp_dir();
-    copy.with_context(|| format!("failed to copy it to {} (TMPDIR selects another directory)", directory.display()))
+    copy.with_context(|| {
+        format!("failed to copy the input to {}; set TMPDIR to use another directory", directory.display())
+    })
 }
 
 /// Returns the write ID of a line, which stays the same when the run is resumed.
@@ -162,7 +164,7 @@ impl<R: BufRead> ImportReader<R> {
                 continue;
             }
             if is_long {
-                let reason = format!("the line has more than {LINE_BYTES_MAX} bytes, more than any value needs");
+                let reason = format!("the line exceeds the maximum length of {LINE_BYTES_MAX} bytes");
                 return Ok(Some(ParsedLine::Invalid { line, reason }));
             }
             if is_envelope_line(&text) || text.trim_ascii().is_empty() {

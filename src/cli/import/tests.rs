@@ -55,7 +55,7 @@ fn oversized_line_is_invalid_and_the_next_line_is_read() {
     let text = format!("{}\n{{\"key\":\"a\",\"value\":\"1\"}}\n", "x".repeat(LINE_BYTES_MAX + 10));
     let found = entries(&text, 0);
     assert!(
-        matches!(&found[0], ImportEntry::Invalid { line: 1, reason } if reason.contains("more than any value needs"))
+        matches!(&found[0], ImportEntry::Invalid { line: 1, reason } if reason.contains("exceeds the maximum length"))
     );
     assert!(matches!(&found[1], ImportEntry::Item(item) if item.lines() == (2..=2)));
 }

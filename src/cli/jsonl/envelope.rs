@@ -14,8 +14,8 @@ use std::io::{self, BufRead, Read as _, Write};
 
 use anyhow::{Context as _, anyhow, ensure};
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::TableName;
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
+use quorate_protocol::types::{TableName, plural};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -29,18 +29,20 @@ const FORMAT: u32 = 1;
 const REMEDY: &str =
     "use an intact export, or remove the lines that start with {\"export to import the items unchecked";
 
+/// The JSON header or trailer line of an export file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 enum EnvelopeLine {
     #[serde(rename = "export")]
-    Header { format: u32, tables: BTreeMap<String, RawSettings> },
+    Header { format: u32, tables: BTreeMap<String, RawTableSettings> },
     #[serde(rename = "export_end")]
     Trailer { lines: u64, xxh128: String },
 }
 
+/// The settings of one table as serialized in an export header.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawSettings {
+struct RawTableSettings {
     conflicts: String,
     ttl_ms: Option<u64>,
     versions: Option<u16>,
@@ -65,7 +67,7 @@ impl<W: Write> ExportWriter<W> {
         tables: impl IntoIterator<Item = (&'a str, TableSettings)>,
     ) -> io::Result<Self> {
         let tables = tables.into_iter().map(|(name, TableSettings { conflicts, ttl_ms, versions })| {
-            (name.to_owned(), RawSettings { conflicts: conflicts.as_str().to_owned(), ttl_ms, versions })
+            (name.to_owned(), RawTableSettings { conflicts: conflicts.as_str().to_owned(), ttl_ms, versions })
         });
         let header = EnvelopeLine::Header { format: FORMAT, tables: tables.collect() };
         let mut writer = Self { out, hash: Box::default(), lines: 0 };
@@ -108,7 +110,7 @@ pub(in crate::cli) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSum
     let (mut hash, mut chunk) = (Xxh3Default::new(), Vec::new());
     let (mut header, mut has_trailer, mut lines, mut is_line_start) = (None, false, 0, true);
     while (&mut input).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut chunk)? > 0 {
-        ensure!(!has_trailer, "there is data after the end of the export; import each export by itself");
+        ensure!(!has_trailer, "unexpected data after the end of the export; import each export separately");
         if is_line_start && is_envelope_line(&chunk) {
             let line = serde_json::from_slice(&chunk);
             match line.map_err(|error| anyhow!("invalid export header or trailer ({error}); {REMEDY}"))? {
@@ -122,7 +124,11 @@ pub(in crate::cli) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSum
                 }
                 EnvelopeLine::Trailer { lines: expected, xxh128 } => {
                     ensure!(header.is_some(), "the export has no header; {REMEDY}");
-                    ensure!(lines == expected, "the export has {lines} item lines instead of {expected}; {REMEDY}");
+                    ensure!(
+                        lines == expected,
+                        "the export has {} instead of {expected}; {REMEDY}",
+                        plural(lines, "item line")
+                    );
                     ensure!(xxh128 == format_checksum(&hash), "the export does not match its checksum; {REMEDY}");
                     has_trailer = true;
                 }
@@ -135,11 +141,11 @@ pub(in crate::cli) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSum
         chunk.clear();
     }
     ensure!(header.is_some() || lines > 0, "the input is empty; check the command that produced it");
-    ensure!(header.is_none() || has_trailer, "the export is truncated after {lines} item lines; {REMEDY}");
+    ensure!(header.is_none() || has_trailer, "the export is truncated after {}; {REMEDY}", plural(lines, "item line"));
     Ok(InputSummary { digest: hash.digest128(), lines, tables: header.unwrap_or_default() })
 }
 
-fn parse_table((name, raw): (String, RawSettings)) -> anyhow::Result<(TableName, TableSettings)> {
+fn parse_table((name, raw): (String, RawTableSettings)) -> anyhow::Result<(TableName, TableSettings)> {
     let ConflictPolicyArg(conflicts) =
         raw.conflicts.parse().map_err(|error| anyhow!("invalid conflict policy of table {name:?}: {error}"))?;
     let name = TableName::new(name.into()).context("invalid table in the export header")?;

@@ -63,9 +63,9 @@ impl ReplicaState {
             Self::Behind => "behind",
             Self::Absent => "absent",
             Self::Unreadable => "unreadable",
-            Self::NoResponse => "no_answer",
-            Self::HasHints => "keeps_hints",
-            Self::NoHints => "keeps_nothing",
+            Self::NoResponse => "no_response",
+            Self::HasHints => "has_hints",
+            Self::NoHints => "no_hints",
         }
     }
 
@@ -92,7 +92,7 @@ pub(super) fn to_text(
         format!("item       {address:?}"),
         format!("hash       {:016x}", inspection.hash.to_bits()),
         format!("partition  {} of {partitions}", inspection.partition),
-        format!("prefers    {}", preference_list(inspection)),
+        format!("owners     {}", preference_list(inspection)),
         String::new(),
     ];
     let merged = inspection.join();
@@ -108,7 +108,7 @@ pub(super) fn to_text(
         }
         let vector: Vec<Dot> = item.vector().iter().collect();
         if !vector.is_empty() {
-            lines.push(format!("replaced: up to {}", format_dots(&vector)));
+            lines.push(format!("version vector: {}", format_dots(&vector)));
         }
     }
     let mut notes: Vec<String> =
@@ -128,7 +128,7 @@ fn preference_list(inspection: &Inspection) -> String {
     };
     let mut fallbacks = names(false);
     if !inspection.not_queried.is_empty() {
-        fallbacks.push(format!("and {} more, not asked", inspection.not_queried.len()));
+        fallbacks.push(format!("and {} more (not queried)", inspection.not_queried.len()));
     }
     match fallbacks.is_empty() {
         true => names(true).join(", "),
@@ -144,7 +144,7 @@ fn replica_row(replica: &InspectedReplica, merged: &Siblings, now: WallTime) -> 
         true => TableCell::styled(format!("{label}, unverified"), TextStyle::Warn),
         false => TableCell::styled(label, state.style()),
     };
-    let role = if replica.primary { "primary" } else { "fallback" };
+    let role = if replica.primary { "owner" } else { "fallback" };
     let mut cells = vec![TableCell::new(replica.name.clone()), TableCell::new(role), state];
     match &replica.report {
         Ok(ReplicaReport { contents: ReplicaContents::Item(item, lengths), .. }) => {
@@ -195,8 +195,8 @@ fn kind(version: &Version, now: WallTime) -> String {
     match (version.tombstone, version.expires_at.time()) {
         (true, _) => "tombstone".to_owned(),
         (false, None) => "value".to_owned(),
-        (false, Some(expiry)) if expiry <= now => format!("value, over {}", ago(expiry, now)),
-        (false, Some(expiry)) => format!("value for {}", units::age(elapsed(now, expiry))),
+        (false, Some(expiry)) if expiry <= now => format!("value, expired {}", ago(expiry, now)),
+        (false, Some(expiry)) => format!("value, expires in {}", units::age(elapsed(now, expiry))),
     }
 }
 
@@ -204,7 +204,7 @@ fn kind(version: &Version, now: WallTime) -> String {
 fn replica_note(replica: &InspectedReplica, merged: &Siblings) -> Option<String> {
     let name = &replica.name;
     match &replica.report {
-        Err(reason) => return Some(format!("{name} does not answer: {reason}")),
+        Err(reason) => return Some(format!("{name} is not responding: {reason}")),
         Ok(ReplicaReport { contents: ReplicaContents::Unreadable(reason), .. }) => {
             return Some(format!("{name} cannot read its copy: {reason}"));
         }
@@ -213,13 +213,13 @@ fn replica_note(replica: &InspectedReplica, merged: &Siblings) -> Option<String>
     let ReplicaLag { missing, replaced, stale_vector } = replica.lag(merged)?;
     let mut parts = Vec::new();
     if !missing.is_empty() {
-        parts.push(format!("lacks {}", format_dots(&missing)));
+        parts.push(format!("is missing {}", format_dots(&missing)));
     }
     if !replaced.is_empty() {
         parts.push(format!("still has {}, replaced elsewhere", format_dots(&replaced)));
     }
     if stale_vector {
-        parts.push("knows of fewer replaced versions, and shows the same".to_owned());
+        parts.push("has the same versions but an older version vector".to_owned());
     }
     (!parts.is_empty()).then(|| format!("{name} is behind: it {}", parts.join("; it ")))
 }
@@ -253,7 +253,7 @@ pub(super) fn to_json(address: &Address, inspection: &Inspection, now: WallTime)
         "hash": format!("{:016x}", inspection.hash.to_bits()),
         "partition": inspection.partition.as_u16(),
         "replicas": inspection.replicas.iter().map(|replica| replica_json(replica, &merged, now)).collect::<Vec<_>>(),
-        "not_asked": inspection.not_queried,
+        "not_queried": inspection.not_queried,
     })
 }
 
@@ -282,13 +282,13 @@ fn replica_json(replica: &InspectedReplica, merged: &Siblings, now: WallTime) ->
     json!({
         "node": replica.node.to_string(),
         "name": replica.name,
-        "role": if replica.primary { "primary" } else { "fallback" },
+        "role": if replica.primary { "owner" } else { "fallback" },
         "state": ReplicaState::classify(replica, behind.as_ref()).as_str(),
         "error": error,
         "unverified": replica.report.as_ref().is_ok_and(|report| report.unverified),
         "versions": item.map(|item| item.versions().iter().zip(lengths).map(version).collect::<Vec<_>>()),
-        "past": item.map(|item| item.vector().iter().map(|dot| dot.to_string()).collect::<Vec<_>>()),
-        "lacks": behind.as_ref().map(|behind| to_strings(&behind.missing)),
+        "version_vector": item.map(|item| item.vector().iter().map(|dot| dot.to_string()).collect::<Vec<_>>()),
+        "missing": behind.as_ref().map(|behind| to_strings(&behind.missing)),
         "replaced": behind.as_ref().map(|behind| to_strings(&behind.replaced)),
     })
 }
@@ -355,14 +355,14 @@ mod tests {
 item       carts/alice
 hash       3f2a000000000000
 partition  p0015 of 64
-prefers    n1, n2, n3; fallbacks n4, n5, and 1 more, not asked
+owners     n1, n2, n3; fallbacks n4, n5, and 1 more (not queried)
 
-NODE  ROLE      STATE          VERSIONS  BYTES  NEWEST
-n1    primary   up to date            2   12 B  3m ago
-n2    primary   behind                1   12 B  3m ago
-n3    primary   no answer             -      -       -
-n4    fallback  keeps hints           2   12 B  3m ago
-n5    fallback  keeps nothing         -      -       -
+NODE  ROLE      STATE        VERSIONS  BYTES  NEWEST
+n1    owner     up to date          2   12 B  3m ago
+n2    owner     behind              1   12 B  3m ago
+n3    owner     no response         -      -       -
+n4    fallback  has hints           2   12 B  3m ago
+n5    fallback  no hints            -      -       -
 
 on n1, n4
 VERSION             KIND       BYTES     AGE  WRITTEN                   WRITE ID
@@ -373,8 +373,8 @@ on n2
 VERSION             KIND   BYTES     AGE  WRITTEN                   WRITE ID
 0000000000000007:4  value   12 B  3m ago  2023-11-14T22:13:20.000Z  00000000000000000000000000000004
 
-n2 is behind: it lacks 0000000000000007:5
-n3 does not answer: there is no connection
+n2 is behind: it is missing 0000000000000007:5
+n3 is not responding: there is no connection
 ";
         assert_eq!(text, expected);
     }
@@ -389,18 +389,21 @@ n3 does not answer: there is no connection
             super::kind(&version, NOW)
         };
         let now = NOW.as_millis();
-        assert_eq!([0, now + 90_000, now - 59_000].map(&mut kind), ["value", "value for 1m", "value, over 59s ago"]);
+        assert_eq!(
+            [0, now + 90_000, now - 59_000].map(&mut kind),
+            ["value", "value, expires in 1m", "value, expired 59s ago"]
+        );
     }
 
     #[test]
     fn json_includes_states_versions_and_missing_dots() {
         let json = to_json(&address(), &inspection(), NOW);
         let states: Vec<_> = json["replicas"].as_array().unwrap().iter().map(|replica| &replica["state"]).collect();
-        assert_eq!(states, ["up_to_date", "behind", "no_answer", "keeps_hints", "keeps_nothing"]);
+        assert_eq!(states, ["up_to_date", "behind", "no_response", "has_hints", "no_hints"]);
         let first = &json["replicas"][0];
         assert_eq!((&first["versions"][0]["bytes"], &first["versions"][1]["tombstone"]), (&json!(12), &json!(true)));
         assert_eq!(first["versions"][0]["age_ms"], 180_000);
-        assert_eq!(json["replicas"][1]["lacks"], json!(["0000000000000007:5"]));
+        assert_eq!(json["replicas"][1]["missing"], json!(["0000000000000007:5"]));
         assert_eq!((&json["partition"], &json["key"]), (&json!(15), &json!("alice")));
         assert_eq!(json["replicas"][2]["error"], "there is no connection");
     }

@@ -7,6 +7,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use quorate_protocol::types::plural;
 use serde_json::{Value as Json, json};
 
 use super::rates::{NodeRates, OperationRates};
@@ -26,10 +27,10 @@ const COLUMNS: [TableColumn; 13] = [
     TableColumn::number("PUT P50", 6),
     TableColumn::number("PUT P99", 2),
     TableColumn::number("FAILED/S", 5),
-    TableColumn::number("UNDER WAY", 7),
+    TableColumn::number("IN FLIGHT", 7),
     TableColumn::number("QUEUE", 8),
     TableColumn::number("HINTS", 4),
-    TableColumn::number("IN SYNC", 3),
+    TableColumn::number("REPAIR AGE", 3),
 ];
 
 /// The minimum width of a sparkline in characters. With less space, sparklines are omitted.
@@ -109,14 +110,14 @@ impl TopFrame {
     }
 
     fn header(&self, samples: &ClusterSamples) -> String {
-        let (answered, all) = (samples.responding(), samples.nodes.len());
+        let (responding, all) = (samples.responding(), samples.nodes.len());
         let sum = |select: fn(&NodeRates) -> f64| {
             samples.nodes.iter().filter_map(|node| node.rates.as_ref()).map(select).sum::<f64>()
         };
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let cluster: String = samples.id.to_string().chars().take(8).collect();
         let mut parts = vec![
-            format!("{answered} of {all} nodes answer"),
+            format!("{responding} of {} responding", plural(all, "node")),
             format!("{} gets/s", units::count(sum(|rates| rates.gets.started))),
             format!("{} puts/s", units::count(sum(|rates| rates.puts.started))),
             format!("{} failed/s", units::count(sum(NodeRates::failures))),
@@ -124,7 +125,7 @@ impl TopFrame {
             time,
         ];
         if self.glyphs != Glyphs::None {
-            parts.insert(4, "q quits".to_owned());
+            parts.insert(4, "q to quit".to_owned());
         }
         let mut line = String::new();
         for part in parts {
@@ -134,9 +135,9 @@ impl TopFrame {
             }
             line = longer;
         }
-        let style = match all - answered {
+        let style = match all - responding {
             0 => TextStyle::Good,
-            _ if answered == 0 => TextStyle::Bad,
+            _ if responding == 0 => TextStyle::Bad,
             _ => TextStyle::Warn,
         };
         let line = truncate(&line, self.width.unwrap_or(usize::MAX));
@@ -220,12 +221,12 @@ impl TopFrame {
 fn node_row(cluster: &ClusterSamples, node: &NodeSamples) -> Vec<TableCell> {
     let rate_cell = |select: &dyn Fn(&NodeRates) -> TableCell| node.rates.as_ref().map_or_else(TableCell::none, select);
     let mut cells = vec![TableCell::new(node.member.label()), cluster.state_of(node)];
-    for verb in
+    for operation in
         [(|rates: &NodeRates| &rates.gets) as fn(&NodeRates) -> &OperationRates, |rates: &NodeRates| &rates.puts]
     {
-        cells.push(rate_cell(&|rates| TableCell::new(units::count(verb(rates).started))));
-        cells.push(rate_cell(&|rates| latency_cell(verb(rates).p50)));
-        cells.push(rate_cell(&|rates| latency_cell(verb(rates).p99)));
+        cells.push(rate_cell(&|rates| TableCell::new(units::count(operation(rates).started))));
+        cells.push(rate_cell(&|rates| latency_cell(operation(rates).p50)));
+        cells.push(rate_cell(&|rates| latency_cell(operation(rates).p99)));
     }
     cells.push(rate_cell(&|rates| match rates.failures() {
         failed if failed > 0.0 => TableCell::styled(units::count(failed), TextStyle::Bad),
@@ -236,7 +237,7 @@ fn node_row(cluster: &ClusterSamples, node: &NodeSamples) -> Vec<TableCell> {
         rates.queued.map_or_else(TableCell::none, |inputs| TableCell::new(inputs.to_string()))
     }));
     cells.push(node.member.status_cell(member_status::hints_cell));
-    cells.push(node.member.status_cell(member_status::sync_age_cell));
+    cells.push(node.member.status_cell(member_status::repair_age_cell));
     cells
 }
 
@@ -252,7 +253,7 @@ fn latency_cell(time: Option<Duration>) -> TableCell {
 /// Builds the output of `top --once --json`.
 pub(super) fn to_json(cluster: &ClusterSamples, interval: Duration) -> Json {
     let millis = |time: Option<Duration>| time.map(|time| time.as_secs_f64() * 1e3);
-    let verb = |rates: &OperationRates| {
+    let operation = |rates: &OperationRates| {
         json!({
             "per_s": rates.started,
             "failed_per_s": rates.failed,
@@ -268,13 +269,13 @@ pub(super) fn to_json(cluster: &ClusterSamples, interval: Duration) -> Json {
             "address": node.member.address.to_string(),
             "state": cluster.state_of(node).text,
             "error": status.err(),
-            "gets": rates.map(|rates| verb(&rates.gets)),
-            "puts": rates.map(|rates| verb(&rates.puts)),
-            "under_way": rates.map(|rates| rates.in_flight),
+            "gets": rates.map(|rates| operation(&rates.gets)),
+            "puts": rates.map(|rates| operation(&rates.puts)),
+            "in_flight": rates.map(|rates| rates.in_flight),
             "queued_p99": rates.and_then(|rates| rates.queued),
             "hints": status.ok().map(|status| status.hints),
             "hint_bytes": status.ok().map(|status| status.hint_bytes),
-            "in_sync_age_ms": status.ok().and_then(|status| status.in_sync_ms),
+            "repair_age_ms": status.ok().and_then(|status| status.repair_age_ms),
         })
     };
     json!({

@@ -161,7 +161,7 @@ mod tests {
         let before = node(vec![shard(0, 1_000, 100, [100, 0, 0]), shard(1, 900, 0, [0, 0, 0])]);
         let after = node(vec![shard(0, 2_000, 600, [500, 100, 0]), shard(1, 1_400, 250, [250, 0, 0])]);
         let rates = NodeRates::between(&before, &after, SECOND);
-        assert!((rates.gets.started - 1_000.0).abs() < 1e-6, "500 in a second and 250 in half of one: {rates:?}");
+        assert!((rates.gets.started - 1_000.0).abs() < 1e-6, "expected 500 in 1 s plus 250 in 0.5 s: {rates:?}");
         assert!((rates.failures() - 100.0).abs() < 1e-6, "{rates:?}");
         assert_eq!((rates.in_flight, rates.puts.p99), (6, None));
         assert!(rates.gets.p50.is_some_and(|p50| p50 < Duration::from_millis(1)), "{rates:?}");
@@ -195,7 +195,7 @@ mod tests {
         times.add(&[], &buckets([50, 50, 0]));
         assert_eq!((times.quantile(50), times.quantile(75)), (Some(1_000_000), Some(1_500_000)));
         times.add(&[], &buckets([0, 0, 900]));
-        assert_eq!(times.quantile(99), Some(2_000_000), "above 2 ms, nobody knows how far");
+        assert_eq!(times.quantile(99), Some(2_000_000), "the overflow bucket reports its lower bound");
         assert_eq!(LatencyHistogram::default().quantile(99), None);
     }
 }

@@ -52,7 +52,7 @@ impl Terminal {
         terminal.reader = Some(std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
             // If input fails, a signal can still end the program.
             if let Err(error) = read_events(&tx, &stop) {
-                tracing::debug!(%error, "no keys can be read");
+                tracing::debug!(%error, "failed to read terminal input");
             }
         })?);
         Ok(terminal)
@@ -98,11 +98,11 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if self.reader.take().is_some_and(|reader| reader.join().is_err()) {
-            tracing::debug!("the thread that reads keys panicked");
+            tracing::debug!("the terminal input thread panicked");
         }
         let restored = execute!(self.out, Show, LeaveAlternateScreen).and(disable_raw_mode());
         if let Err(error) = restored {
-            tracing::error!(%error, "the terminal was not left as it was; `reset` mends it");
+            tracing::error!(%error, "failed to restore the terminal; run `reset`");
         }
     }
 }

@@ -27,6 +27,7 @@ pub(super) struct ClusterSamples {
     pub(super) nodes: Vec<NodeSamples>,
 }
 
+/// The latest status and rate history of one node in `quorate top`.
 pub(super) struct NodeSamples {
     pub(super) member: MemberStatus,
     /// The rates between the last two polls, or `None` unless the node responded to both.
@@ -37,6 +38,7 @@ pub(super) struct NodeSamples {
     last_counts: Option<(NodeStatsReply, Instant)>,
 }
 
+/// The status and stats that a polled node returned, or an error message.
 type PollResult = Result<(NodeStatus, NodeStatsReply), String>;
 
 impl ClusterMonitor {
@@ -51,7 +53,7 @@ impl ClusterMonitor {
                 node: Some(member.id),
                 address: member.address,
                 zone: member.zone,
-                status: Err("it was not asked yet".to_owned()),
+                status: Err("not polled yet".to_owned()),
             },
             rates: None,
             history: VecDeque::new(),
@@ -79,7 +81,7 @@ impl ClusterMonitor {
                 let result = match request.await {
                     Ok(Ok((session, status, counts))) => (Some(session), Ok((status, counts))),
                     Ok(Err(error)) => (None, Err(error.to_string())),
-                    Err(_) => (None, Err(format!("no answer within {} ms", timeout.as_millis()))),
+                    Err(_) => (None, Err(format!("no response within {} ms", timeout.as_millis()))),
                 };
                 (index, result)
             });
@@ -161,7 +163,7 @@ pub(super) mod tests {
             node.history.iter().map(Option::is_some).collect::<Vec<_>>()
         };
         let (response, at) = responses(0);
-        assert_eq!(record(response, at), [false; 0], "one account makes no rate");
+        assert_eq!(record(response, at), [false; 0], "a rate needs two snapshots");
         let (response, at) = responses(1);
         assert_eq!(record(response, at), [true]);
         assert_eq!(record(Err("no".to_owned()), started + Duration::from_secs(2)), [true, false]);

@@ -18,7 +18,7 @@ async fn values_siblings_and_deletes_round_trip() {
 
     client.put(cart.clone(), "water").context(&absent.context).send().await.unwrap();
     let first = client.put(cart.clone(), "bread").send().await.unwrap();
-    assert_eq!((first.versions, first.stored.copies.len()), (1, 3), "in place of what a quorum shows");
+    assert_eq!((first.versions, first.stored.copies.len()), (1, 3), "the put replaces existing versions");
     let second = client.put(cart.clone(), "milk").sibling().send().await.unwrap();
     assert_eq!(second.versions, 2);
     assert_ne!(first.write_id, second.write_id);
@@ -86,7 +86,7 @@ async fn forwarding_owner_is_tried_last() {
     let owners = cluster.owners(&item);
     owners[0].set_behavior(Behavior::Forwards);
     // The client keeps using the first owner until it is connected to another one.
-    within("another owner is asked", async {
+    within("a request to another owner", async {
         while cluster.take_requests(Kind::Get).iter().all(|requests| requests.node == owners[0].id) {
             client.get(item.clone()).send().await.unwrap();
         }
@@ -162,7 +162,7 @@ async fn corrupt_version_is_detected_and_another_owner_is_tried() {
     let item = address("item");
     client.put(item.clone(), "whole").send().await.unwrap();
     // The retry would skip owners that are not connected yet.
-    wait_until("every owner is connected to", || {
+    wait_until("every owner is connected", || {
         let map = client.0.map();
         let partition = map.partition_of(&item);
         map.owners(partition).all(|(_, node)| matches!(node.reachability(partition), Reachability::Up(_)))
@@ -235,7 +235,7 @@ async fn timeout_error_includes_the_write_id() {
     let id = client.next_write_id();
     let put = client.put(address("item"), "x").write_id(id).timeout(Duration::from_millis(300));
     let error = put.send().await.unwrap_err().to_string();
-    assert!(error.contains("the write may still surface") && error.contains(&id.to_string()), "{error}");
+    assert!(error.contains("the write may still be applied") && error.contains(&id.to_string()), "{error}");
 }
 
 #[tokio::test]
@@ -276,13 +276,13 @@ async fn batch_returns_independent_results_in_request_order() {
     let mut puts = client.batch();
     puts.extend((0..250).map(|n| client.put(address(&format!("key {n}")), format!("value {n}")).into()));
     let written = puts.with(client.put(address("large"), vec![0; 9 << 20])).send().await;
-    assert_eq!(written.len(), 251, "more than are under way at once");
-    assert!(written[..250].iter().all(|answer| matches!(answer, Ok(BatchResponse::Write(_)))), "{written:?}");
+    assert_eq!(written.len(), 251, "a batch can exceed the concurrency limit");
+    assert!(written[..250].iter().all(|reply| matches!(reply, Ok(BatchResponse::Write(_)))), "{written:?}");
     assert!(matches!(written[250], Err(ClientError::TooLarge { .. })), "{:?}", written[250]);
     let mut gets = client.batch();
     gets.extend((0..250).rev().map(|n| client.get(address(&format!("key {n}"))).into()));
-    for (n, answer) in (0..250).rev().zip(gets.send().await) {
-        let Ok(BatchResponse::Read(read)) = answer else { panic!("{answer:?}") };
+    for (n, reply) in (0..250).rev().zip(gets.send().await) {
+        let Ok(BatchResponse::Read(read)) = reply else { panic!("{reply:?}") };
         assert_eq!(read.single().unwrap().bytes, format!("value {n}"));
     }
 }

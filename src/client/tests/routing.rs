@@ -33,9 +33,9 @@ async fn non_owner_is_used_when_no_owner_is_reachable() {
     cluster.owners(&item).iter().for_each(|owner| owner.stop());
     client.put(item.clone(), "x").send().await.unwrap();
     let others: Vec<NodeId> = cluster.non_owners(&item).iter().map(|node| node.id).collect();
-    let took: Vec<NodeId> =
+    let contacted: Vec<NodeId> =
         contacted_nodes(&cluster, Kind::Put).into_iter().filter(|node| others.contains(node)).collect();
-    assert_eq!(took.len(), 1, "one of {others:?} took the write, and was asked once");
+    assert_eq!(contacted.len(), 1, "exactly one of {others:?} should receive the write");
     assert_eq!(client.get(item).send().await.unwrap().single().unwrap().bytes, "x");
 }
 
@@ -91,8 +91,8 @@ async fn next_node_is_tried_after_a_non_owner_fails() {
         other.set_behavior(Behavior::RejectsNext(FailureCode::QuorumNotMet));
     }
     client.put(item.clone(), "x").send().await.unwrap();
-    let took: std::collections::BTreeSet<NodeId> = contacted_nodes(&cluster, Kind::Put).into_iter().collect();
-    assert!(others.iter().all(|other| took.contains(&other.id)), "{took:?}");
+    let contacted: std::collections::BTreeSet<NodeId> = contacted_nodes(&cluster, Kind::Put).into_iter().collect();
+    assert!(others.iter().all(|other| contacted.contains(&other.id)), "{contacted:?}");
 }
 
 #[tokio::test]
@@ -137,18 +137,18 @@ async fn paused_node_is_detected_quickly_and_avoided_until_it_resumes() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    within("the first owner's line", first_is_contacted()).await;
+    within("a connection to the first owner", first_is_contacted()).await;
 
     pause.pause();
     cluster.log.lock().unwrap().clear();
     let (timeout, began) = (Duration::from_secs(20), Instant::now());
     let written = client.put(item.clone(), "x").timeout(timeout).send().await.unwrap();
-    assert!(began.elapsed() < timeout / 4, "{:?}: half of the time would be {:?}", began.elapsed(), timeout / 2);
+    assert!(began.elapsed() < timeout / 4, "contacted {:?}; half of the timeout is {:?}", began.elapsed(), timeout / 2);
     assert_ne!(contacted_nodes(&cluster, Kind::Put), [owner.id]);
     for _ in 0..20 {
         client.get(item.clone()).send().await.unwrap();
     }
-    assert!(!contacted_nodes(&cluster, Kind::Get).contains(&owner.id), "it is not asked meanwhile");
+    assert!(!contacted_nodes(&cluster, Kind::Get).contains(&owner.id), "the paused node should be avoided");
 
     pause.resume();
     within("the first owner again", first_is_contacted()).await;

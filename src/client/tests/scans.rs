@@ -58,7 +58,7 @@ async fn scan_continues_when_a_node_stops() {
             cluster.nodes[0].stop();
         }
         let Some(address) = within("the next address", scan.next()).await.unwrap() else { break };
-        assert!(found.insert(address), "an address came twice");
+        assert!(found.insert(address), "an address was listed twice");
     }
     assert_eq!(found, items);
 }

@@ -14,10 +14,10 @@ use crate::*;
 async fn connect_succeeds_if_any_seed_node_responds() {
     let cluster = FakeCluster::start().await;
     // The first two seeds are an unresponsive port and a stopped node.
-    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let unresponsive = UdpSocket::bind("127.0.0.1:0").unwrap();
     cluster.nodes[0].stop();
     let mut options = cluster.options();
-    options.nodes.insert(0, silent.local_addr().unwrap());
+    options.nodes.insert(0, unresponsive.local_addr().unwrap());
     let client = within("a view", Client::connect(options)).await.unwrap();
     for n in 0..20 {
         client.put(address(&format!("key {n}")), "x").send().await.unwrap();
@@ -30,7 +30,11 @@ async fn every_node_that_was_tried_is_in_the_error() {
     let mut options = cluster.options();
     options.timeouts.connect = Duration::from_millis(400);
     cluster.nodes.iter().for_each(|node| node.stop());
-    let error = within("an end", Client::connect(options.clone())).await.map(drop).unwrap_err().to_string();
+    let error = within("the connection attempt to fail", Client::connect(options.clone()))
+        .await
+        .map(drop)
+        .unwrap_err()
+        .to_string();
     for address in cluster.addresses() {
         assert!(error.contains(&address.to_string()), "{error}");
     }
@@ -97,8 +101,8 @@ async fn bootstrap_requests_require_an_admin_certificate() {
     let client = dial(Role::client("app").unwrap()).await;
     client.ping().await.unwrap();
     assert_eq!(client.node(), Some(cluster.nodes[0].id));
-    let refused = client.state().await.unwrap_err();
-    assert_eq!(refused.code(), Some(FailureCode::NotAllowed), "{refused}");
+    let rejected = client.state().await.unwrap_err();
+    assert_eq!(rejected.code(), Some(FailureCode::NotAllowed), "{rejected}");
 
     let admin = dial(Role::admin("ops").unwrap()).await;
     assert_eq!(admin.state().await.unwrap().spec, None);
@@ -110,16 +114,16 @@ async fn bootstrap_requests_require_an_admin_certificate() {
 #[test]
 fn client_can_be_used_from_another_runtime() {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let (home, away) = (runtime(), runtime());
-    let (_cluster, client) = home.block_on(async {
+    let (own_runtime, other_runtime) = (runtime(), runtime());
+    let (_cluster, client) = own_runtime.block_on(async {
         let cluster = FakeCluster::start().await;
         let client = cluster.client().await;
         (cluster, client)
     });
-    away.block_on(async { client.put(address("item"), "x").send().await.unwrap() });
+    other_runtime.block_on(async { client.put(address("item"), "x").send().await.unwrap() });
     // Requests must fail instead of hanging after the client's runtime has shut down.
-    drop(home);
-    let error = away.block_on(async {
+    drop(own_runtime);
+    let error = other_runtime.block_on(async {
         client.get(address("item")).timeout(Duration::from_millis(200)).send().await.map(drop).unwrap_err()
     });
     assert!(matches!(error, ClientError::NoResponse { .. }), "{error}");

@@ -18,7 +18,7 @@ fn cpu_time() -> Duration {
 }
 
 #[tokio::test]
-#[ignore = "a measurement"]
+#[ignore = "benchmark"]
 async fn cost_of_a_get() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;

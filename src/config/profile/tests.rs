@@ -25,7 +25,7 @@ fn write_profile(text: &str) -> (TempDir, PathBuf) {
 #[track_caller]
 fn assert_rejected(text: &str, expected: &str) {
     let (_dir, path) = write_profile(text);
-    let error = Profile::load(&path).expect_err("the file was taken").to_string();
+    let error = Profile::load(&path).expect_err("the profile should be rejected").to_string();
     assert_eq!(error, format!("{}{expected}", path.display()));
 }
 
@@ -110,33 +110,33 @@ fn missing_explicit_profile_does_not_fall_back_to_default_path() {
     let (dir, _) = write_profile(VALID);
     let missing = dir.path().join("gone.toml");
     let error = Profile::discover_in(Some(&missing), None, dir.path()).unwrap_err().to_string();
-    assert_eq!(error, format!("--profile names {}, but there is no such file", missing.display()));
+    assert_eq!(error, format!("client profile {} (from --profile) does not exist", missing.display()));
     let error = Profile::discover_in(None, Some(missing.clone().into()), dir.path()).unwrap_err().to_string();
-    assert_eq!(error, format!("QUORATE_PROFILE names {}, but there is no such file", missing.display()));
+    assert_eq!(error, format!("client profile {} (from QUORATE_PROFILE) does not exist", missing.display()));
 }
 
 #[test]
 fn profile_errors_name_line_field_and_value() {
     let with = |line: &str| format!("{line}{VALID}");
     assert_rejected(&with("node = []"), ":1: unknown field \"node\"; did you mean \"nodes\"?");
-    assert_rejected(&with("read_quorum = 8"), ":1: read_quorum = 8: use 1 to 7");
-    assert_rejected(&with("write_quorum = 0"), ":1: write_quorum = 0: use 1 to 7");
-    assert_rejected(&with("timeout = \"2h\""), ":1: timeout = \"2h\": use \"1ms\" to \"1m\"");
+    assert_rejected(&with("read_quorum = 8"), ":1: read_quorum = 8: must be between 1 and 7");
+    assert_rejected(&with("write_quorum = 0"), ":1: write_quorum = 0: must be between 1 and 7");
+    assert_rejected(&with("timeout = \"2h\""), ":1: timeout = \"2h\": must be between \"1ms\" and \"1m\"");
     assert_rejected(
         &with("timeout = \"soon\""),
-        ":1: timeout = \"soon\": expected number at 0; write a time such as \"500ms\" or \"2s\"",
+        ":1: timeout = \"soon\": expected number at 0; use a duration such as \"500ms\" or \"2s\"",
     );
     assert_rejected(
         &with("http = [\"127.0.0.1:7480\"]"),
-        ":1: http = \"127.0.0.1:7480\": write a base URL, such as \"http://127.0.0.1:7480\"",
+        ":1: http = \"127.0.0.1:7480\": expected a base URL, such as \"http://127.0.0.1:7480\"",
     );
     assert_rejected(
         &VALID.replace("[::1]:7410", "kv:7410"),
-        ":2: nodes = \"kv:7410\": \"kv:7410\" is no address to dial; write IP:PORT, such as \"127.0.0.1:7400\"",
+        ":2: nodes = \"kv:7410\": invalid node address \"kv:7410\"; expected IP:PORT, such as \"127.0.0.1:7400\"",
     );
     assert_rejected(
         &VALID.replace("\"127.0.0.1:7400\", \"[::1]:7410\"", ""),
-        ":2: nodes = []: it has 0 addresses; write 1 to 64, such as [\"127.0.0.1:7400\"]",
+        ":2: nodes = []: expected 1 to 64 addresses, such as [\"127.0.0.1:7400\"], but found 0",
     );
     assert_rejected(
         &VALID.replace("ca = \"ca.crt\"", ""),

@@ -10,9 +10,9 @@ use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, VALUE_BYTES_M
 use toml::Spanned;
 
 use super::checked::{
-    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LABEL_BYTES_MAX, LogConfig, LogFormat,
-    LogLevel, MEMORY_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig, StorageConfig,
-    WRITE_BUFFERS_MIN, shard_port,
+    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LogConfig, LogFormat, LogLevel, MEMORY_MAX,
+    NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig, StorageConfig, WRITE_BUFFERS_MIN,
+    shard_port,
 };
 use super::raw::{self, Bytes, Text, Time};
 use crate::document::ConfigDocument;
@@ -46,7 +46,7 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
     let listen = document.require(file.listen, "listen", "listen = \"127.0.0.1:7400\"")?;
     let shards = document.int_in_range(file.shards.as_ref(), 1, 1..=SHARDS_MAX)?;
     let (listen, advertise) = addresses(document, &listen, file.advertise.as_ref(), shards)?;
-    let name = label(document, &document.require(file.name, "name", "name = \"n1\"")?)?;
+    let name = node_name(document, &document.require(file.name, "name", "name = \"n1\"")?)?;
     let data_dir = path(document, &document.require(file.data_dir, "data_dir", "data_dir = \"data\"")?)?;
     let (durability, interval) = durability(document, file.durability.as_ref(), &file.interval)?;
     Ok(ServerConfig {
@@ -70,25 +70,27 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
     })
 }
 
-fn label(document: &ConfigDocument, name: &Spanned<String>) -> Result<String, ConfigError> {
+fn node_name(document: &ConfigDocument, name: &Spanned<String>) -> Result<String, ConfigError> {
     let text = name.get_ref();
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    if (1..=LABEL_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed) {
+    if (1..=NODE_NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed) {
         return Ok(text.clone());
     }
-    Err(document.reject(name.span(), format!("use 1 to {LABEL_BYTES_MAX} of a-z 0-9 -")))
+    Err(document.reject(name.span(), format!("must be 1 to {NODE_NAME_BYTES_MAX} characters from a-z, 0-9 and -")))
 }
 
 fn path(document: &ConfigDocument, path: &Spanned<String>) -> Result<PathBuf, ConfigError> {
     if path.get_ref().is_empty() {
-        return Err(document.reject(path.span(), "the path is empty; write one, relative to this file or from /"));
+        return Err(
+            document.reject(path.span(), "the path is empty; use an absolute path or one relative to this file")
+        );
     }
     Ok(document.resolve(path.get_ref()))
 }
 
 fn address(document: &ConfigDocument, text: &Spanned<String>) -> Result<SocketAddr, ConfigError> {
     text.get_ref().parse().map_err(|_| {
-        let reason = "write IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; host names are not looked up";
+        let reason = "expected IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; host names are not supported";
         document.reject(text.span(), reason)
     })
 }
@@ -105,8 +107,8 @@ fn addresses(
     check_ports(document, listen_text, listen, shards)?;
     let Some(advertise_text) = advertise_text else {
         if listen.ip().is_unspecified() {
-            let reason =
-                "peers cannot dial this address; add advertise = \"IP:PORT\" with the address that they can reach";
+            let reason = "peers cannot connect to a wildcard address; add advertise = \"IP:PORT\" with an address that \
+                 they can reach";
             return Err(document.reject(listen_text.span(), reason));
         }
         return Ok((listen, listen));
@@ -114,7 +116,7 @@ fn addresses(
     let advertise = address(document, advertise_text)?;
     check_ports(document, advertise_text, advertise, shards)?;
     if advertise.ip().is_unspecified() || advertise.ip().is_multicast() {
-        let reason = "peers cannot dial this address; write the one address that they can reach";
+        let reason = "peers cannot connect to a wildcard or multicast address; use an address that they can reach";
         return Err(document.reject(advertise_text.span(), reason));
     }
     Ok((listen, advertise))
@@ -127,12 +129,12 @@ fn check_ports(
     shards: u16,
 ) -> Result<(), ConfigError> {
     if address.port() == 0 {
-        let reason = "port 0 would be another one after each start; write a fixed port, such as 7400";
+        let reason = "port 0 selects a different port on every start; use a fixed port, such as 7400";
         return Err(document.reject(text.span(), reason));
     }
     if shard_port(address, shards - 1).is_none() {
         let highest = u16::MAX - shards;
-        let reason = format!("{shards} shards take the ports after it, up to 65535; use a port up to {highest}");
+        let reason = format!("with shards = {shards}, the shard ports would exceed 65535; use a port up to {highest}");
         return Err(document.reject(text.span(), reason));
     }
     Ok(())
@@ -149,8 +151,9 @@ fn durability(
             Ok((Durability::Interval, duration_in_range(document, interval, INTERVAL_DEFAULT, INTERVAL_MAX)?))
         }
         ("sync" | "os", Some(interval), _) => {
-            let reason =
-                format!("it has no effect with durability = \"{word}\"; write durability = \"interval\" or drop it");
+            let reason = format!(
+                "this field has no effect with durability = \"{word}\"; remove it or set durability = \"interval\""
+            );
             Err(document.reject(interval.span(), reason))
         }
         ("os", None, _) => Ok((Durability::Os, INTERVAL_DEFAULT)),
@@ -174,7 +177,7 @@ pub(crate) fn duration_in_range(
         return Ok(duration);
     }
     let max = humantime::format_duration(max);
-    Err(document.reject(value.span(), format!("use \"1ms\" to \"{max}\"")))
+    Err(document.reject(value.span(), format!("must be between \"1ms\" and \"{max}\"")))
 }
 
 /// Validates the request timeout of a server configuration or client profile.
@@ -197,7 +200,7 @@ pub fn validate_purge_after(time: Duration) -> Result<Duration, String> {
         return Ok(time);
     }
     let [min, max] = [PURGE_AFTER_MIN, PURGE_AFTER_MAX].map(humantime::format_duration);
-    Err(format!("use \"{min}\" to \"{max}\""))
+    Err(format!("must be between \"{min}\" and \"{max}\""))
 }
 
 /// Validates a default read or write quorum.
@@ -209,7 +212,7 @@ pub(crate) fn replicas_max() -> u8 {
     u8::try_from(REPLICAS_MAX).unwrap_or(u8::MAX)
 }
 
-fn bytes_in_range(
+fn size_in_range(
     document: &ConfigDocument,
     value: &Bytes,
     default: ByteSize,
@@ -220,14 +223,17 @@ fn bytes_in_range(
     if (min..=max).contains(value.get_ref()) {
         return Ok(*value.get_ref());
     }
-    Err(document.reject(value.span(), format!("use {min} to {max}")))
+    Err(document.reject(value.span(), format!("must be between {min} and {max}")))
 }
 
 fn value_bytes_max(document: &ConfigDocument, value: &Bytes) -> Result<usize, ConfigError> {
     let Some(value) = value else { return Ok(VALUE_BYTES_MAX_DEFAULT) };
     match usize::try_from(value.get_ref().as_bytes()) {
         Ok(bytes) if (1..=VALUE_BYTES_MAX).contains(&bytes) => Ok(bytes),
-        _ => Err(document.reject(value.span(), "use 1 B to 8 MiB; split larger values over several sort keys")),
+        _ => {
+            Err(document
+                .reject(value.span(), "must be between 1 B and 8 MiB; split larger values over several sort keys"))
+        }
     }
 }
 
@@ -251,8 +257,8 @@ fn http(document: &ConfigDocument, http: &raw::Http) -> Result<HttpConfig, Confi
         && !listen.ip().is_loopback()
         && !matches!(data, HttpData::Tls { .. })
     {
-        let reason = "this door asks nobody who they are, so it must be loopback, such as \"127.0.0.1:7480\"; \
-                      to open it wider set mode = \"tls\" under [http.data]";
+        let reason = "this listener is unauthenticated and must use a loopback address, such as \"127.0.0.1:7480\"; to \
+             allow other addresses, set mode = \"tls\" under [http.data]";
         return Err(document.reject(text.span(), reason));
     }
     let hosts = http.hosts.iter().flatten().map(|host| host_name(document, host)).collect::<Result<_, _>>()?;
@@ -270,7 +276,7 @@ fn host_name(document: &ConfigDocument, host: &Spanned<String>) -> Result<String
     if is_valid {
         return Ok(name);
     }
-    let reason = "write a bare host name without scheme and port, such as \"kv1.example.org\" or \"[fd00::1]\"";
+    let reason = "expected a host name without scheme or port, such as \"kv1.example.org\" or \"[fd00::1]\"";
     Err(document.reject(host.span(), reason))
 }
 
@@ -279,18 +285,25 @@ fn http_data(document: &ConfigDocument, data: &raw::Data, http_listen: SocketAdd
     reject_unused_fields(document, data, mode)?;
     match (mode, &data.mode) {
         ("off", _) | (_, None) => Ok(HttpData::Off),
-        ("loopback", Some(origin)) => match &data.token_file {
-            Some(file) => Ok(HttpData::Loopback { token_file: path(document, file)? }),
-            None => Err(document.reject(origin.span(), "it needs a bearer token; add token_file = \"http.token\"")),
-        },
+        ("loopback", Some(origin)) => {
+            match &data.token_file {
+                Some(file) => Ok(HttpData::Loopback { token_file: path(document, file)? }),
+                None => Err(document
+                    .reject(origin.span(), "this mode requires a bearer token; add token_file = \"http.token\"")),
+            }
+        }
         ("unix", Some(origin)) => match &data.socket {
             Some(socket) => Ok(HttpData::Unix { socket: path(document, socket)? }),
-            None => Err(document.reject(origin.span(), "it needs a path; add socket = \"/run/quorate/http.sock\"")),
+            None => Err(document
+                .reject(origin.span(), "this mode requires a socket path; add socket = \"/run/quorate/http.sock\"")),
         },
-        ("tls", Some(origin)) => match &data.listen {
-            Some(text) => data_listen(document, text, http_listen),
-            None => Err(document.reject(origin.span(), "it needs an address; add listen = \"10.0.0.1:7443\"")),
-        },
+        ("tls", Some(origin)) => {
+            match &data.listen {
+                Some(text) => data_listen(document, text, http_listen),
+                None => Err(document
+                    .reject(origin.span(), "this mode requires a listen address; add listen = \"10.0.0.1:7443\"")),
+            }
+        }
         (word, Some(origin)) => {
             Err(document
                 .reject(origin.span(), suggest::unknown_value_message(word, &["off", "loopback", "unix", "tls"])))
@@ -301,7 +314,7 @@ fn http_data(document: &ConfigDocument, data: &raw::Data, http_listen: SocketAdd
 fn data_listen(document: &ConfigDocument, text: &Spanned<String>, taken: SocketAddr) -> Result<HttpData, ConfigError> {
     let listen = address(document, text)?;
     if listen == taken {
-        let reason = "[http] listen has this address already; use another port";
+        let reason = "http.listen already uses this address; choose another port";
         return Err(document.reject(text.span(), reason));
     }
     Ok(HttpData::Tls { listen })
@@ -316,7 +329,8 @@ fn reject_unused_fields(document: &ConfigDocument, data: &raw::Data, mode: &str)
             && field_mode != mode
             && matches!(mode, "off" | "loopback" | "unix" | "tls")
         {
-            let reason = format!("it has no effect with mode = \"{mode}\"; set mode = \"{field_mode}\" or drop it");
+            let reason =
+                format!("this field has no effect with mode = \"{mode}\"; remove it or set mode = \"{field_mode}\"");
             return Err(document.reject(field.span(), reason));
         }
     }
@@ -329,7 +343,8 @@ fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, Confi
         let tls = s3.tls.as_ref().filter(|tls| tls.get_ref() != "node");
         return match tls.or(s3.certificate.as_ref()).or(s3.key.as_ref()) {
             None => Ok(None),
-            Some(unused) => Err(document.reject(unused.span(), "it has no effect without listen; add one, or drop it")),
+            Some(unused) => Err(document
+                .reject(unused.span(), "this field has no effect without s3.listen; remove it or set s3.listen")),
         };
     };
     let listen = address(document, text)?;
@@ -339,12 +354,12 @@ fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, Confi
         && matches!(word, "node" | "off")
         && let Some(unused) = s3.certificate.as_ref().or(s3.key.as_ref())
     {
-        let reason = format!("it has no effect with tls = \"{word}\"; set tls = \"files\" or drop it");
+        let reason = format!("this field has no effect with tls = \"{word}\"; remove it or set tls = \"files\"");
         return Err(document.reject(unused.span(), reason));
     }
     let tls = match (word, &s3.certificate, &s3.key) {
         ("off", ..) if !listen.ip().is_loopback() => {
-            let reason = "others could read what is not encrypted, so without TLS the door must be loopback";
+            let reason = "without TLS, s3.listen must be a loopback address, because the traffic is not encrypted";
             return Err(document.reject(origin.span(), reason));
         }
         ("off", ..) => S3Tls::Off,
@@ -353,7 +368,8 @@ fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, Confi
             S3Tls::Files { certificate: path(document, certificate)?, key: path(document, key)? }
         }
         ("files", ..) => {
-            let reason = "it needs two files; add certificate = \"s3.crt\" and key = \"s3.key\"";
+            let reason =
+                "this mode requires a certificate and a key; add certificate = \"s3.crt\" and key = \"s3.key\"";
             return Err(document.reject(origin.span(), reason));
         }
         _ => {
@@ -365,19 +381,19 @@ fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, Confi
 
 fn storage(document: &ConfigDocument, storage: &raw::Storage) -> Result<StorageConfig, ConfigError> {
     Ok(StorageConfig {
-        block_cache: bytes_in_range(document, &storage.block_cache, MEMORY_DEFAULT, BLOCK_CACHE_MIN, MEMORY_MAX)?,
-        item_cache: bytes_in_range(document, &storage.item_cache, ITEM_CACHE_DEFAULT, ITEM_CACHE_MIN, MEMORY_MAX)?,
-        write_buffers: bytes_in_range(document, &storage.write_buffers, MEMORY_DEFAULT, WRITE_BUFFERS_MIN, MEMORY_MAX)?,
+        block_cache: size_in_range(document, &storage.block_cache, MEMORY_DEFAULT, BLOCK_CACHE_MIN, MEMORY_MAX)?,
+        item_cache: size_in_range(document, &storage.item_cache, ITEM_CACHE_DEFAULT, ITEM_CACHE_MIN, MEMORY_MAX)?,
+        write_buffers: size_in_range(document, &storage.write_buffers, MEMORY_DEFAULT, WRITE_BUFFERS_MIN, MEMORY_MAX)?,
         read_threads: document.int_in_range(
             storage.read_threads.as_ref(),
             READ_THREADS_DEFAULT,
             1..=READ_THREADS_MAX,
         )?,
-        hint_bytes_max: bytes_in_range(document, &storage.hint_bytes_max, HINTS_DEFAULT, HINTS_MIN, MEMORY_MAX)?,
+        hint_bytes_max: size_in_range(document, &storage.hint_bytes_max, HINTS_DEFAULT, HINTS_MIN, MEMORY_MAX)?,
         disk_reserve: match storage.disk_reserve {
             None => None,
             Some(_) => {
-                Some(bytes_in_range(document, &storage.disk_reserve, DISK_RESERVE_MIN, DISK_RESERVE_MIN, MEMORY_MAX)?)
+                Some(size_in_range(document, &storage.disk_reserve, DISK_RESERVE_MIN, DISK_RESERVE_MIN, MEMORY_MAX)?)
             }
         },
     })
@@ -405,7 +421,7 @@ fn slow_requests(document: &ConfigDocument, value: Option<&Spanned<String>>) -> 
     match humantime::parse_duration(value.get_ref()) {
         Ok(duration) if (MILLISECOND..=max).contains(&duration) => Ok(Some(duration)),
         Ok(duration) if duration.is_zero() => Ok(None),
-        _ => Err(document.reject(value.span(), "use \"1ms\" to \"1m\", such as \"500ms\", or \"off\"")),
+        _ => Err(document.reject(value.span(), "must be \"off\" or a duration between \"1ms\" and \"1m\"")),
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_protocol::types::Durability;
 use crate::units::ByteSize;
 
 /// Maximum length of a node name in bytes. Names are kept short because they appear in metrics and logs.
-pub const LABEL_BYTES_MAX: usize = 32;
+pub const NODE_NAME_BYTES_MAX: usize = 32;
 
 /// Maximum number of shards per node. Each shard is a thread, so more shards than cores only add contention.
 pub const SHARDS_MAX: u16 = 64;

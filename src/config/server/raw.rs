@@ -10,10 +10,15 @@ use toml::Spanned;
 use crate::field::{FieldKind, FieldSpec, ReferenceStyle, SectionSpec};
 use crate::units::{ByteSize, ConfigDuration};
 
+/// An optional string field of the configuration, with its source position.
 pub(super) type Text = Option<Spanned<String>>;
+/// An optional integer field of the configuration, with its source position.
 pub(super) type Number = Option<Spanned<i64>>;
+/// An optional size field of the configuration, with its source position.
 pub(super) type Bytes = Option<Spanned<ByteSize>>;
+/// An optional duration field of the configuration, with its source position.
 pub(super) type Time = Option<Spanned<ConfigDuration>>;
+/// An optional string list field of the configuration, with its source position.
 pub(super) type List = Option<Vec<Spanned<String>>>;
 
 /// Declares a configuration section. Each field is written as `name: FieldKind = ReferenceStyle "TOML value"`, with its

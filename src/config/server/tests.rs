@@ -79,7 +79,7 @@ fn parse(text: &str) -> Result<ServerConfig, ConfigError> {
 /// Asserts that parsing `text` fails with the file path followed by `expected`.
 #[track_caller]
 fn assert_rejected(text: &str, expected: &str) {
-    let error = parse(text).expect_err("the file was taken").to_string();
+    let error = parse(text).expect_err("the configuration should be rejected").to_string();
     assert_eq!(error, format!("{PATH}:{expected}"));
 }
 
@@ -203,13 +203,16 @@ fn missing_unreadable_or_oversized_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("server.toml");
     let error = ServerConfig::load(&path, []).unwrap_err().to_string();
-    assert_eq!(error, format!("there is no file {}; check the path, or write the file", path.display()));
+    assert_eq!(
+        error,
+        format!("configuration file {} does not exist; check the path or create the file", path.display())
+    );
     let error = ServerConfig::load(dir.path(), []).unwrap_err();
     assert!(matches!(error, ConfigError::Unreadable { .. }), "{error}");
     fs::write(&path, [0xff, 0xfe]).unwrap();
     assert!(ServerConfig::load(&path, []).unwrap_err().to_string().contains("is not UTF-8 text"));
     fs::write(&path, " ".repeat((1 << 20) + 1)).unwrap();
-    assert!(ServerConfig::load(&path, []).unwrap_err().to_string().contains("has more than 1 MiB"));
+    assert!(ServerConfig::load(&path, []).unwrap_err().to_string().contains("is larger than 1 MiB"));
     fs::write(&path, MINIMAL).unwrap();
     assert_eq!(ServerConfig::load(&path, []).unwrap().config.data_dir, dir.path().join("data"));
 }
@@ -241,7 +244,7 @@ fn unknown_field_error_suggests_a_similar_name() {
     );
     assert_rejected(
         &with_section("[log]\nzookeeper = 1"),
-        "11: unknown field \"zookeeper\" in [log]; the fields here are level, format, slow_requests",
+        "11: unknown field \"zookeeper\" in [log]; expected one of level, format, slow_requests",
     );
     assert_rejected(
         &with_section("[storag]\nread_threads = 1"),
@@ -261,49 +264,57 @@ fn syntax_errors_name_the_line() {
 fn type_errors_quote_the_value() {
     assert_rejected(
         &with_line("shards = \"two\""),
-        "1: shards = \"two\": invalid type: string \"two\", expected a whole number",
+        "1: shards = \"two\": invalid type: string \"two\", expected an integer",
     );
-    assert_rejected(
-        &with_line("http = 1"),
-        "1: http = 1: invalid type: integer `1`, expected a section with fields of its own",
-    );
+    assert_rejected(&with_line("http = 1"), "1: http = 1: invalid type: integer `1`, expected a section");
     assert_rejected(&with_line("name = 1"), "1: name = 1: invalid type: integer `1`, expected a string");
     assert_rejected(
         &with_line("request_timeout = 2"),
-        "1: request_timeout = 2: invalid type: integer `2`, expected a time with its unit in quotes, \
-         such as \"500ms\" or \"2s\"",
+        "1: request_timeout = 2: invalid type: integer `2`, expected a quoted duration, such as \"500ms\" or \"2s\"",
     );
     assert_rejected(
         &with_line("value_bytes_max = \"4 MB\""),
-        "1: value_bytes_max = \"4 MB\": write whole bytes, or a whole number with B, KiB, MiB or GiB, \
-         such as \"4 MiB\"",
+        "1: value_bytes_max = \"4 MB\": invalid size; expected an integer with an optional unit (B, KiB, MiB or \
+         GiB), such as \"4 MiB\"",
     );
 }
 
 #[test]
 fn out_of_range_errors_give_the_valid_range() {
-    assert_rejected(&with_line("shards = 0"), "1: shards = 0: use 1 to 64");
-    assert_rejected(&with_line("shards = 65"), "1: shards = 65: use 1 to 64");
-    assert_rejected(&with_line("shards = -1"), "1: shards = -1: use 1 to 64");
-    assert_rejected(&with_line("read_quorum = 8"), "1: read_quorum = 8: use 1 to 7");
-    assert_rejected(&with_line("write_quorum = 0"), "1: write_quorum = 0: use 1 to 7");
+    assert_rejected(&with_line("shards = 0"), "1: shards = 0: must be between 1 and 64");
+    assert_rejected(&with_line("shards = 65"), "1: shards = 65: must be between 1 and 64");
+    assert_rejected(&with_line("shards = -1"), "1: shards = -1: must be between 1 and 64");
+    assert_rejected(&with_line("read_quorum = 8"), "1: read_quorum = 8: must be between 1 and 7");
+    assert_rejected(&with_line("write_quorum = 0"), "1: write_quorum = 0: must be between 1 and 7");
     for line in ["purge_after = \"999ms\"", "purge_after = \"31days\""] {
-        assert_rejected(&with_line(line), &format!("1: {line}: use \"1s\" to \"30days\""));
+        assert_rejected(&with_line(line), &format!("1: {line}: must be between \"1s\" and \"30days\""));
     }
-    assert_rejected(&with_line("request_timeout = \"61s\""), "1: request_timeout = \"61s\": use \"1ms\" to \"1m\"");
-    assert_rejected(&with_line("request_timeout = \"0s\""), "1: request_timeout = \"0s\": use \"1ms\" to \"1m\"");
-    let value = "use 1 B to 8 MiB; split larger values over several sort keys";
+    assert_rejected(
+        &with_line("request_timeout = \"61s\""),
+        "1: request_timeout = \"61s\": must be between \"1ms\" and \"1m\"",
+    );
+    assert_rejected(
+        &with_line("request_timeout = \"0s\""),
+        "1: request_timeout = \"0s\": must be between \"1ms\" and \"1m\"",
+    );
+    let value = "must be between 1 B and 8 MiB; split larger values over several sort keys";
     assert_rejected(&with_line("value_bytes_max = \"9 MiB\""), &format!("1: value_bytes_max = \"9 MiB\": {value}"));
     assert_rejected(&with_line("value_bytes_max = 0"), &format!("1: value_bytes_max = 0: {value}"));
-    assert_rejected(&with_section("[storage]\nread_threads = 0"), "11: storage.read_threads = 0: use 1 to 64");
+    assert_rejected(
+        &with_section("[storage]\nread_threads = 0"),
+        "11: storage.read_threads = 0: must be between 1 and 64",
+    );
     assert_rejected(
         &with_section("[storage]\nblock_cache = \"1 MiB\""),
-        "11: storage.block_cache = \"1 MiB\": use 8 MiB to 1024 GiB",
+        "11: storage.block_cache = \"1 MiB\": must be between 8 MiB and 1024 GiB",
     );
-    assert_rejected(&with_section("[storage]\nitem_cache = 0"), "11: storage.item_cache = 0: use 1 MiB to 1024 GiB");
+    assert_rejected(
+        &with_section("[storage]\nitem_cache = 0"),
+        "11: storage.item_cache = 0: must be between 1 MiB and 1024 GiB",
+    );
     assert_rejected(
         &with_section("[storage]\nwrite_buffers = 1"),
-        "11: storage.write_buffers = 1: use 16 MiB to 1024 GiB",
+        "11: storage.write_buffers = 1: must be between 16 MiB and 1024 GiB",
     );
 }
 
@@ -311,23 +322,23 @@ fn out_of_range_errors_give_the_valid_range() {
 fn unknown_value_errors_list_the_valid_values() {
     assert_rejected(
         &with_line("durability = \"snyc\""),
-        "1: durability = \"snyc\": did you mean \"sync\"? it is one of \"sync\", \"interval\", \"os\"",
+        "1: durability = \"snyc\": did you mean \"sync\"? expected one of \"sync\", \"interval\", \"os\"",
     );
     assert_rejected(
         &with_section("[log]\nlevel = \"loud\""),
-        "11: log.level = \"loud\": use one of \"error\", \"warn\", \"info\", \"debug\"",
+        "11: log.level = \"loud\": expected one of \"error\", \"warn\", \"info\", \"debug\"",
     );
     assert_rejected(
         &with_section("[log]\nslow_requests = \"2h\""),
-        "11: log.slow_requests = \"2h\": use \"1ms\" to \"1m\", such as \"500ms\", or \"off\"",
+        "11: log.slow_requests = \"2h\": must be \"off\" or a duration between \"1ms\" and \"1m\"",
     );
     assert_rejected(
         &with_section("[log]\nformat = \"jsn\""),
-        "11: log.format = \"jsn\": did you mean \"json\"? it is one of \"auto\", \"text\", \"json\", \"journal\"",
+        "11: log.format = \"jsn\": did you mean \"json\"? expected one of \"auto\", \"text\", \"json\", \"journal\"",
     );
     assert_rejected(
         &with_section("[http.data]\nmode = \"tsl\""),
-        "11: http.data.mode = \"tsl\": did you mean \"tls\"? it is one of \"off\", \"loopback\", \"unix\", \"tls\"",
+        "11: http.data.mode = \"tsl\": did you mean \"tls\"? expected one of \"off\", \"loopback\", \"unix\", \"tls\"",
     );
 }
 
@@ -336,12 +347,12 @@ fn invalid_names_and_empty_paths_are_rejected() {
     for name in ["", "N1", "n_1", &"n".repeat(33)] {
         assert_rejected(
             &with_line(&format!("name = \"{name}\"")),
-            &format!("1: name = \"{name}\": use 1 to 32 of a-z 0-9 -"),
+            &format!("1: name = \"{name}\": must be 1 to 32 characters from a-z, 0-9 and -"),
         );
     }
     assert_rejected(
         &with_line("data_dir = \"\""),
-        "1: data_dir = \"\": the path is empty; write one, relative to this file or from /",
+        "1: data_dir = \"\": the path is empty; use an absolute path or one relative to this file",
     );
 }
 
@@ -349,20 +360,20 @@ fn invalid_names_and_empty_paths_are_rejected() {
 fn unusable_addresses_are_rejected() {
     assert_rejected(
         &with_line("listen = \"localhost:7400\""),
-        "1: listen = \"localhost:7400\": write IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; \
-         host names are not looked up",
+        "1: listen = \"localhost:7400\": expected IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; host \
+         names are not supported",
     );
     assert_rejected(
         &with_line("listen = \"10.0.0.1:0\""),
-        "1: listen = \"10.0.0.1:0\": port 0 would be another one after each start; write a fixed port, such as 7400",
+        "1: listen = \"10.0.0.1:0\": port 0 selects a different port on every start; use a fixed port, such as 7400",
     );
     assert_rejected(
         &with_line("listen = \"0.0.0.0:7400\""),
-        "1: listen = \"0.0.0.0:7400\": peers cannot dial this address; \
-         add advertise = \"IP:PORT\" with the address that they can reach",
+        "1: listen = \"0.0.0.0:7400\": peers cannot connect to a wildcard address; add advertise = \"IP:PORT\" \
+         with an address that they can reach",
     );
     for advertise in ["0.0.0.0:7400", "[::]:7400", "224.0.0.1:7400"] {
-        let reason = "peers cannot dial this address; write the one address that they can reach";
+        let reason = "peers cannot connect to a wildcard or multicast address; use an address that they can reach";
         assert_rejected(
             &with_line(&format!("advertise = \"{advertise}\"")),
             &format!("1: advertise = \"{advertise}\": {reason}"),
@@ -374,7 +385,7 @@ fn unusable_addresses_are_rejected() {
 fn shard_ports_above_65535_are_rejected() {
     let highest = with_line("listen = \"10.0.0.1:65531\"").replace("[tls]", "shards = 4\n[tls]");
     assert_eq!(parse(&highest).unwrap().shard_address(3).unwrap().port(), 65535);
-    let reason = "4 shards take the ports after it, up to 65535; use a port up to 65531";
+    let reason = "with shards = 4, the shard ports would exceed 65535; use a port up to 65531";
     let above = with_line("listen = \"10.0.0.1:65532\"").replace("[tls]", "shards = 4\n[tls]");
     assert_rejected(&above, &format!("1: listen = \"10.0.0.1:65532\": {reason}"));
     let advertised = with_line("advertise = \"10.0.0.9:65535\"").replace("[tls]", "shards = 4\n[tls]");
@@ -383,20 +394,20 @@ fn shard_ports_above_65535_are_rejected() {
 
 #[test]
 fn interval_requires_interval_durability() {
-    let reason = "it has no effect with durability = \"sync\"; write durability = \"interval\" or drop it";
+    let reason = "this field has no effect with durability = \"sync\"; remove it or set durability = \"interval\"";
     assert_rejected(&with_line("interval = \"10ms\""), &format!("1: interval = \"10ms\": {reason}"));
     let both = with_line("durability = \"interval\"");
     let config = parse(&both).unwrap();
     assert_eq!((config.durability, config.interval), (Durability::Interval, Duration::from_millis(100)));
     let long = both.replace("[tls]", "interval = \"11s\"\n[tls]");
-    assert!(parse(&long).unwrap_err().to_string().ends_with("interval = \"11s\": use \"1ms\" to \"10s\""));
+    assert!(parse(&long).unwrap_err().to_string().ends_with("interval = \"11s\": must be between \"1ms\" and \"10s\""));
     assert_eq!(parse(&with_line("durability = \"os\"")).unwrap().durability, Durability::Os);
 }
 
 #[test]
 fn non_loopback_http_address_requires_tls_mode() {
-    let reason = "this door asks nobody who they are, so it must be loopback, such as \"127.0.0.1:7480\"; \
-                  to open it wider set mode = \"tls\" under [http.data]";
+    let reason = "this listener is unauthenticated and must use a loopback address, such as \"127.0.0.1:7480\"; to \
+         allow other addresses, set mode = \"tls\" under [http.data]";
     for address in ["0.0.0.0:7480", "10.0.0.1:7480", "[::]:7480"] {
         let section = format!("[http]\nlisten = \"{address}\"");
         assert_rejected(&with_section(&section), &format!("11: http.listen = \"{address}\": {reason}"));
@@ -408,7 +419,7 @@ fn non_loopback_http_address_requires_tls_mode() {
 fn hosts_with_scheme_port_or_path_are_rejected() {
     for host in ["http://kv", "kv:7480", "", "[kv]", "a/b"] {
         let error = parse(&with_section(&format!("[http]\nhosts = [\"{host}\"]"))).unwrap_err().to_string();
-        assert!(error.contains(&format!("http.hosts = \"{host}\": write a bare host name")), "{error}");
+        assert!(error.contains(&format!("http.hosts = \"{host}\": expected a host name")), "{error}");
     }
 }
 
@@ -418,21 +429,22 @@ fn data_mode_requires_its_own_field_and_rejects_others() {
         let text = with_section(&format!("[http.data]\nmode = \"{mode}\""));
         assert_rejected(&text, &format!("11: http.data.mode = \"{mode}\": {expected}"));
     };
-    needs("loopback", "it needs a bearer token; add token_file = \"http.token\"");
-    needs("unix", "it needs a path; add socket = \"/run/quorate/http.sock\"");
-    needs("tls", "it needs an address; add listen = \"10.0.0.1:7443\"");
+    needs("loopback", "this mode requires a bearer token; add token_file = \"http.token\"");
+    needs("unix", "this mode requires a socket path; add socket = \"/run/quorate/http.sock\"");
+    needs("tls", "this mode requires a listen address; add listen = \"10.0.0.1:7443\"");
 
     assert_rejected(
         &with_section("[http.data]\ntoken_file = \"t\""),
-        "11: http.data.token_file = \"t\": it has no effect with mode = \"off\"; set mode = \"loopback\" or drop it",
+        "11: http.data.token_file = \"t\": this field has no effect with mode = \"off\"; remove it or set mode = \
+         \"loopback\"",
     );
     assert_rejected(
         &with_section("[http.data]\nmode = \"tls\"\nsocket = \"s\"\nlisten = \"10.0.0.1:1\""),
-        "12: http.data.socket = \"s\": it has no effect with mode = \"tls\"; set mode = \"unix\" or drop it",
+        "12: http.data.socket = \"s\": this field has no effect with mode = \"tls\"; remove it or set mode = \"unix\"",
     );
     assert_rejected(
         &with_section("[http.data]\nmode = \"tls\"\nlisten = \"127.0.0.1:7480\""),
-        "12: http.data.listen = \"127.0.0.1:7480\": [http] listen has this address already; use another port",
+        "12: http.data.listen = \"127.0.0.1:7480\": http.listen already uses this address; choose another port",
     );
 }
 
@@ -444,10 +456,10 @@ fn s3_rejects_public_plaintext_listener_and_unused_fields() {
     let local = parse(&section("listen = \"127.0.0.1:7490\"\ntls = \"off\"")).unwrap().s3;
     assert_eq!(local.unwrap().tls, S3Tls::Off);
     for (text, expected) in [
-        ("listen = \"10.0.0.1:7490\"\ntls = \"off\"", "must be loopback"),
-        ("tls = \"off\"", "no effect without listen"),
+        ("listen = \"10.0.0.1:7490\"\ntls = \"off\"", "must be a loopback address"),
+        ("tls = \"off\"", "no effect without s3.listen"),
         ("listen = \"10.0.0.1:7490\"\nkey = \"s3.key\"", "set tls = \"files\""),
-        ("listen = \"10.0.0.1:7490\"\ntls = \"files\"\nkey = \"s3.key\"", "it needs two files"),
+        ("listen = \"10.0.0.1:7490\"\ntls = \"files\"\nkey = \"s3.key\"", "requires a certificate and a key"),
         ("listen = \"10.0.0.1:7490\"\ntls = \"nod\"", "did you mean \"node\"?"),
     ] {
         let error = parse(&section(text)).unwrap_err().to_string();

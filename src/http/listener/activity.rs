@@ -10,11 +10,11 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody};
+use axum::body::HttpBody;
 use axum::http::HeaderValue;
 use axum::http::header::CONNECTION;
 use axum::response::Response;
@@ -37,7 +37,6 @@ pub(crate) struct ConnectionActivity {
     header_bytes: AtomicUsize,
     /// Whether to close the connection after the next response.
     close_after_response: AtomicBool,
-    response_state: AtomicU8,
     /// Notified when the connection is evicted.
     evicted: Notify,
     /// Notified when the connection becomes idle.
@@ -46,10 +45,6 @@ pub(crate) struct ConnectionActivity {
 
 /// The value of `header_bytes` once the request headers are complete and further bytes belong to the body.
 const HEADER_COMPLETE: usize = usize::MAX;
-
-const RESPONSE_NONE: u8 = 0;
-const RESPONSE_STREAMING: u8 = 1;
-const RESPONSE_BUFFERED: u8 = 2;
 
 impl ConnectionActivity {
     /// Creates the state of a new connection. `changed` is notified whenever the connection becomes idle.
@@ -61,7 +56,6 @@ impl ConnectionActivity {
             has_request: AtomicBool::new(false),
             header_bytes: AtomicUsize::new(0),
             close_after_response: AtomicBool::new(false),
-            response_state: AtomicU8::new(RESPONSE_NONE),
             evicted: Notify::new(),
             changed,
         };
@@ -120,26 +114,15 @@ impl ConnectionActivity {
 
     /// Records that the response is ready, which makes the connection evictable again. Adds `Connection: close` if the
     /// connection is marked for closing.
-    pub(crate) fn on_response(self: &Arc<Self>, mut response: Response) -> Response {
+    pub(crate) fn on_response(&self, mut response: Response) -> Response {
         self.header_bytes.store(0, Ordering::Relaxed);
         if self.close_after_response.load(Ordering::Relaxed) {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        self.response_state.store(RESPONSE_STREAMING, Ordering::Relaxed);
         self.touch();
         self.is_busy.store(false, Ordering::Relaxed);
         self.changed.notify_one();
-        response.map(|body| Body::new(TrackedResponseBody { body, activity: self.clone() }))
-    }
-
-    pub(crate) fn on_flush(&self) {
-        if self.response_state.load(Ordering::Relaxed) == RESPONSE_BUFFERED {
-            self.response_state.store(RESPONSE_NONE, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn is_flushed(&self) -> bool {
-        self.response_state.load(Ordering::Relaxed) == RESPONSE_NONE
+        response
     }
 }
 
@@ -179,37 +162,5 @@ impl<B: HttpBody + Unpin> HttpBody for TrackedRequestBody<B> {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-#[derive(Debug)]
-struct TrackedResponseBody {
-    body: Body,
-    activity: Arc<ConnectionActivity>,
-}
-
-impl HttpBody for TrackedResponseBody {
-    type Data = <Body as HttpBody>::Data;
-    type Error = <Body as HttpBody>::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-impl Drop for TrackedResponseBody {
-    fn drop(&mut self) {
-        self.activity.response_state.store(RESPONSE_BUFFERED, Ordering::Relaxed);
     }
 }

@@ -49,6 +49,7 @@ pub(crate) struct BodyBudget {
     timeout: Duration,
 }
 
+/// The request bodies that are waiting for memory or have been granted it.
 #[derive(Debug, Default)]
 struct UploadQueue {
     /// The waiting uploads of each client, keyed by size and ID so that the smallest is admitted first.
@@ -191,18 +192,18 @@ impl Upload {
     /// Awaits `future`, or fails with `BodyTimedOut` if the upload is evicted or reaches its deadline first.
     pub(crate) async fn run<T>(&self, future: impl Future<Output = T>) -> Result<T, ApiError> {
         let timed_out = |what: String| {
-            let text = format!("the body {what}; nothing was written; send it again, faster");
+            let text = format!("the request body {what}; nothing was written; retry with a faster upload");
             Err(ApiError::new(ErrorCode::BodyTimedOut, text))
         };
         select! {
             biased;
             output = future => Ok(output),
             () = self.reservation.signals.evicted.notified() => timed_out(format!(
-                "came slower than {} bytes a second while others waited for the memory that it held",
+                "arrived at less than {} bytes per second while other requests waited for its memory",
                 self.reservation.min_rate()
             )),
             () = sleep_until(self.deadline) => timed_out(format!(
-                "was not complete within {} and a second for each {BYTES_PER_SECOND_MIN} bytes",
+                "was not complete within {} plus one second per {BYTES_PER_SECOND_MIN} bytes",
                 humantime::format_duration(self.reservation.budget.timeout)
             )),
         }
@@ -272,7 +273,7 @@ mod tests {
         let task = tokio::spawn(async move { stopped.run(std::future::pending::<()>()).await });
         let other = body_budget.admit(&CLIENT_A, 50).await.unwrap();
         let error = task.await.unwrap().unwrap_err();
-        assert!(error.code == ErrorCode::BodyTimedOut && error.message.contains("others waited"), "{error:?}");
+        assert!(error.code == ErrorCode::BodyTimedOut && error.message.contains("other requests waited"), "{error:?}");
         drop(other.finish(50));
         assert_eq!(body_budget.free(), 100);
     }
@@ -292,10 +293,10 @@ mod tests {
         let error = body_budget.admit(&CLIENT_A, 600_000).await.unwrap_err();
         assert_eq!(error.code, ErrorCode::Failed(FailureCode::Overloaded));
         assert!(started.elapsed() < ADMISSION_TIMEOUT * 2, "{:?}", started.elapsed());
-        assert!(!task.is_finished(), "it was sent away");
+        assert!(!task.is_finished(), "the progressing upload was evicted");
         // Another client is within its quota. Admitting it must not evict the larger upload, which is on time.
         drop(body_budget.admit(&CLIENT_B, 400_000).await.unwrap());
-        assert!(!task.is_finished(), "it was sent away");
+        assert!(!task.is_finished(), "the progressing upload was evicted");
         task.abort();
     }
 
@@ -337,7 +338,7 @@ mod tests {
         let body_budget = body_budget(100);
         let _slow = body_budget.admit(&CLIENT_B, 10).await.unwrap();
         let reservation = body_budget.admit(&CLIENT_A, 60).await.unwrap().finish(60);
-        assert!(body_budget.admit(&CLIENT_A, 30).await.is_err(), "nobody went for it");
+        assert!(body_budget.admit(&CLIENT_A, 30).await.is_err(), "the other client's upload must not be evicted");
         assert_eq!(body_budget.free(), 30);
         drop(reservation);
     }

@@ -46,10 +46,10 @@ use super::body_budget::BodyBudget;
 use super::connection_limit::ConnectionLimit;
 use super::header_budget::{HEADER_BYTES_TOTAL_MAX, HeaderBudgetStream};
 use super::memory_budget::{HttpMemoryBudget, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
+use super::rejection::{ErrorFormat, encode_error_response};
 use super::unix_socket::SocketFile;
 use super::write_timeout::WriteTimeoutStream;
 use super::{BoundListener, BoundSocket, Listeners};
-use crate::bare::{ErrorBodyStream, ErrorFormat, encode_error_response};
 use crate::error::ApiError;
 use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
 use crate::log_limit::RateLimitedLog;
@@ -104,7 +104,7 @@ impl Listeners {
         }
         if let Some(socket) = self.s3 {
             let (acceptor, router, timeouts) = (Acceptor::from_socket(socket)?, self.s3_router, self.timeouts);
-            let format = ErrorFormat::S3;
+            let format = self.s3_error_format;
             let cx = ListenerContext {
                 router,
                 format,
@@ -116,11 +116,11 @@ impl Listeners {
             };
             loops.spawn(cx.accept_loop(acceptor));
         }
-        let mut cut_off = 0;
+        let mut aborted = 0;
         while let Some(result) = loops.join_next().await {
-            cut_off += result.map_err(io::Error::other)?;
+            aborted += result.map_err(io::Error::other)?;
         }
-        Ok(cut_off)
+        Ok(aborted)
     }
 }
 
@@ -243,7 +243,7 @@ impl ListenerContext {
                 Ok(stream) => stream,
                 Err(error) => {
                     if let Some(times) = self.logs.accept_failed.record() {
-                        tracing::warn!(%error, times, "the HTTP door could not accept a connection");
+                        tracing::warn!(%error, times, "failed to accept an HTTP connection");
                     }
                     // If file descriptors ran out, closing an idle connection frees one.
                     limit.evict_idlest();
@@ -274,10 +274,10 @@ impl ListenerContext {
         if timeout(self.timeouts.shutdown, drain).await.is_ok() {
             return 0;
         }
-        let cut_off = connections.len();
-        tracing::warn!(cut_off, "the HTTP door closes with requests under way");
+        let aborted = connections.len();
+        tracing::warn!(aborted, "HTTP shutdown timed out; aborting requests in progress");
         connections.shutdown().await;
-        cut_off
+        aborted
     }
 
     async fn handle_connection(self, stream: AcceptedStream, activity: Arc<ConnectionActivity>) {
@@ -297,7 +297,7 @@ impl ListenerContext {
                     )
                     .await;
                 }
-                Err(error) => tracing::debug!(%error, "whoever connected to the unix socket is gone"),
+                Err(error) => tracing::debug!(%error, "cannot identify the Unix socket client"),
             },
             AcceptedStream::ServerOnlyTls(stream, remote, acceptor) => {
                 drop(stream.set_nodelay(true));
@@ -310,7 +310,7 @@ impl ListenerContext {
                         )
                         .await;
                     }
-                    failed => tracing::debug!(in_time = failed.is_ok(), "a TLS handshake at the S3 door failed"),
+                    failed => tracing::debug!(timed_out = failed.is_err(), "TLS handshake failed on the S3 listener"),
                 }
             }
             AcceptedStream::Tls(stream, acceptor, reloads) => {
@@ -320,7 +320,7 @@ impl ListenerContext {
                 match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                     Ok(stream) => match chain_identity(stream.get_ref().1.peer_certificates()) {
                         Ok(identity) => {
-                            tracing::debug!(%identity, "HTTP client");
+                            tracing::debug!(%identity, "HTTP client authenticated");
                             let expires_at = connection_deadline(stream.get_ref().1.peer_certificates());
                             let client = ClientIdentity::Certificate(identity.role);
                             self.serve_http(
@@ -334,7 +334,7 @@ impl ListenerContext {
                     },
                     Err(error) => {
                         if let Some(times) = self.logs.handshake_failed.record() {
-                            tracing::info!(%error, times, "a TLS handshake at the HTTP door failed");
+                            tracing::info!(%error, times, "TLS handshake failed on the HTTP listener");
                         }
                     }
                 }
@@ -361,7 +361,7 @@ impl ListenerContext {
         });
         let stream = WriteTimeoutStream::new(stream, activity.clone(), self.timeouts.write_stall);
         let stream = HeaderBudgetStream::new(stream, (client, activity.clone()), self.header_memory);
-        let io = TokioIo::new(ErrorBodyStream::new(stream, activity.clone(), self.format));
+        let io = TokioIo::new(stream);
         let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.timeouts.header)
@@ -383,9 +383,9 @@ impl ListenerContext {
             poll_fn(|cx| connection.poll_without_shutdown(cx)).await
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "an HTTP connection ended early");
+            tracing::debug!(%error, "HTTP connection ended with an error");
         }
-        let (stream, rejection) = connection.into_parts().io.into_inner().into_inner().into_parts();
+        let (stream, rejection) = connection.into_parts().io.into_inner().into_parts();
         close_stream(stream, rejection, self.format, linger).await;
     }
 }
@@ -400,9 +400,9 @@ async fn tls_handshake(
     // An HTTP method starts with an uppercase letter, whereas TLS starts with a record type.
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0].is_ascii_uppercase() {
-        let text = "TLS is spoken at this port: write https:// instead of http://; nothing was done";
+        let text = "this port requires TLS; use https:// instead of http://";
         close_stream(stream, Some(ApiError::failed(FailureCode::BadInput, text)), format, true).await;
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the client speaks HTTP without TLS"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the client sent plain HTTP to a TLS port"));
     }
     acceptor.accept(stream).await
 }
@@ -436,6 +436,6 @@ fn log_task_panic(result: Result<(), JoinError>) {
     if let Err(error) = result
         && error.is_panic()
     {
-        tracing::error!(%error, "serving an HTTP connection panicked; report this");
+        tracing::error!(%error, "an HTTP connection task panicked; please report this bug");
     }
 }

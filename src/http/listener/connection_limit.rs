@@ -28,6 +28,7 @@ pub(crate) struct ConnectionLimit {
     clock: Arc<AtomicU64>,
 }
 
+/// The open connections of a listener, keyed by permit ID.
 #[derive(Debug, Default)]
 struct ConnectionTable {
     entries: BTreeMap<u64, Arc<ConnectionActivity>>,
@@ -91,12 +92,8 @@ impl ConnectionLimit {
             activity.evict();
         }
         if let Some(times) = self.full_log.record() {
-            let places = self.max;
-            tracing::warn!(
-                places,
-                times,
-                "the HTTP door is full: the longest idle connection was closed for a new one"
-            );
+            let limit = self.max;
+            tracing::warn!(limit, times, "HTTP connection limit reached; closed the longest-idle connection");
         }
         true
     }

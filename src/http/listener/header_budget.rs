@@ -70,7 +70,7 @@ impl<T> HeaderBudgetStream<T> {
             }
             Err(error) => {
                 self.rejection = Some(error);
-                Err(io::Error::new(io::ErrorKind::OutOfMemory, "no memory for the head of a request"))
+                Err(io::Error::new(io::ErrorKind::OutOfMemory, "request header budget exhausted"))
             }
         }
     }

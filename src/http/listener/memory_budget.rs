@@ -36,6 +36,7 @@ const _: () = assert!(FRAME_BYTES_MAX + FRAME_BYTES_MAX.div_ceil(3) * 4 <= REPLY
 #[derive(Debug, Clone)]
 pub struct HttpMemoryBudget(Arc<BudgetState>);
 
+/// The total and per-client byte counts shared by the clones of an `HttpMemoryBudget`.
 #[derive(Debug)]
 struct BudgetState {
     total: usize,
@@ -69,9 +70,9 @@ impl HttpMemoryBudget {
     pub fn try_charge(&self, client: &ClientIdentity, bytes: usize) -> Option<MemoryCharge> {
         let client_used = self.0.clients.get_or_create(client);
         let limit = if bytes <= SMALL_BYTES { self.0.total + self.0.total / MARGIN_DIVISOR } else { self.0.total };
-        let has_room =
+        let within_quota =
             within_fair_share(client_used.load(Ordering::Relaxed), self.0.used.load(Ordering::Relaxed), limit);
-        if !has_room && bytes > 0 {
+        if !within_quota && bytes > 0 {
             return None;
         }
         client_used.fetch_add(bytes, Ordering::Relaxed);
@@ -95,8 +96,8 @@ impl HttpMemoryBudget {
         self.record_rejected();
         let (client_used, used) = (self.used_by(client), self.0.used.load(Ordering::Relaxed));
         let text = format!(
-            "{used} of {} bytes for values in flight at this door are taken, {client_used} of them by {client}, and \
-             nobody may have more than is left; ask again, with fewer or smaller requests at once",
+            "HTTP memory quota exceeded: {used} of {} bytes are in use, {client_used} of them by {client}, and a \
+             client may use at most as much as remains free; retry with fewer or smaller concurrent requests",
             self.0.total
         );
         ApiError::failed(FailureCode::Overloaded, text)
@@ -129,7 +130,7 @@ impl MemoryCharge {
 
     /// Absorbs another charge of the same budget and client.
     pub(crate) fn merge(&mut self, mut other: Self) {
-        debug_assert!(Arc::ptr_eq(&self.client_used, &other.client_used), "each visitor pays for its own");
+        debug_assert!(Arc::ptr_eq(&self.client_used, &other.client_used), "charges must have the same client");
         self.bytes += std::mem::take(&mut other.bytes);
     }
 
@@ -150,6 +151,7 @@ impl Drop for MemoryCharge {
     }
 }
 
+/// A buffer that holds its memory charge until it is dropped.
 struct ChargedBytes {
     bytes: Bytes,
     _charge: MemoryCharge,
@@ -189,6 +191,6 @@ mod tests {
         let message = memory.charge(&greedy, 10 * MIB).unwrap_err().message;
         assert!(message.contains("52428800 of them by user 1"), "{message}");
         assert!(memory.charge(&modest, 40 * MIB).is_ok());
-        assert!(memory.charge(&greedy, 100).is_ok(), "a small one");
+        assert!(memory.charge(&greedy, 100).is_ok(), "a small charge can use the margin");
     }
 }

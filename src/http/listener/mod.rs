@@ -19,6 +19,7 @@ pub(crate) mod connection;
 pub(crate) mod connection_limit;
 pub(crate) mod header_budget;
 pub(crate) mod memory_budget;
+pub(crate) mod rejection;
 pub(crate) mod unix_socket;
 pub(crate) mod write_timeout;
 
@@ -32,6 +33,7 @@ use axum::Router;
 
 use crate::auth::{AccessMode, Authorizer};
 use crate::listener::bind_error::BindError;
+use crate::listener::rejection::{ErrorFormat, S3ErrorEncoder};
 use crate::listener::unix_socket::SocketFile;
 use crate::token::BearerToken;
 use crate::{DataAccess, HttpTimeouts, ListenerConfig, TlsSource};
@@ -63,16 +65,18 @@ pub struct Listeners {
     /// The socket of the S3 API, which `s3_router` serves.
     pub(crate) s3: Option<BoundSocket>,
     pub(crate) s3_router: Router,
+    pub(crate) s3_error_format: ErrorFormat,
     pub(crate) connections_max: usize,
     pub(crate) request_timeout: Duration,
     pub(crate) timeouts: HttpTimeouts,
 }
 
 impl Listeners {
-    /// Sets the router that serves the S3 listener.
+    /// Sets the router that serves the S3 listener, and the encoder for errors that occur before routing.
     #[must_use]
-    pub fn with_s3_router(mut self, router: Router) -> Self {
+    pub fn with_s3_router(mut self, router: Router, encode_error: S3ErrorEncoder) -> Self {
         self.s3_router = router;
+        self.s3_error_format = ErrorFormat::S3(encode_error);
         self
     }
 
@@ -129,8 +133,8 @@ pub fn bind(config: &ListenerConfig) -> Result<Listeners, BindError> {
         Some((address, Some(tls))) => Some(BoundSocket::ServerOnlyTls(listen_tcp(*address, S3_FIELD)?, tls.clone())),
     };
     let ListenerConfig { request_timeout, timeouts, connections_max, .. } = *config;
-    let s3_router = Router::new();
-    Ok(Listeners { http, s3, s3_router, connections_max, request_timeout, timeouts })
+    let (s3_router, s3_error_format) = (Router::new(), ErrorFormat::Json);
+    Ok(Listeners { http, s3, s3_router, s3_error_format, connections_max, request_timeout, timeouts })
 }
 
 fn bind_unix(config: &ListenerConfig, path: &Path) -> Result<BoundListener, BindError> {
@@ -160,13 +164,13 @@ fn listen_tcp(address: SocketAddr, field: &'static str) -> Result<TcpListener, B
 }
 
 fn data_off_message() -> String {
-    "data over HTTP is off; to open it set mode under [http.data] of the node's configuration to \"loopback\" (with a \
-     token_file), \"unix\" or \"tls\", or use the command line or the Rust client"
+    "data over HTTP is off; to enable it, set mode under [http.data] in the node's configuration to \"loopback\" \
+     (with a token_file), \"unix\" or \"tls\", or use the command line or the Rust client"
         .to_owned()
 }
 
 fn data_elsewhere_message(location: &str) -> String {
-    format!("data is not served at this address, but {location}")
+    format!("data is not served at this address; it is available {location}")
 }
 
 fn unix_location(path: &Path) -> String {

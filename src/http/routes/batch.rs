@@ -96,7 +96,7 @@ pub(crate) struct OperationFields<'a> {
     r: Option<u8>,
     #[serde(default, deserialize_with = "deserialize_integer")]
     w: Option<u8>,
-    beside: Option<bool>,
+    sibling: Option<bool>,
     #[serde(default, deserialize_with = "deserialize_integer")]
     ttl_ms: Option<u64>,
 }
@@ -113,6 +113,7 @@ struct Operations<'a>(Vec<Operation<'a>>);
 
 impl<'de> Deserialize<'de> for Operations<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        /// Deserializes the list of batch operations and enforces its maximum length.
         struct OperationsVisitor;
         impl<'de> serde::de::Visitor<'de> for OperationsVisitor {
             type Value = Operations<'de>;
@@ -136,7 +137,7 @@ impl<'de> Deserialize<'de> for Operations<'de> {
     }
 }
 
-const TOO_MANY: &str = "it has more than 100 operations; send several batches";
+const TOO_MANY: &str = "the batch has more than 100 operations; split it into several batches";
 
 /// The reply to a successful batch operation, with the memory charge of a read.
 enum OperationResult {
@@ -144,8 +145,9 @@ enum OperationResult {
     Write(PutReply),
 }
 
+/// The result of one batch operation: the versions read, a write result or an error.
 #[derive(Serialize, JsonSchema)]
-#[schemars(rename = "Done")]
+#[schemars(rename = "BatchResult")]
 #[serde(untagged)]
 pub(crate) enum BatchResultJson {
     Read(VersionsJson),
@@ -170,7 +172,7 @@ async fn run_batch<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -
     let buffered = body::read(body, BODY_BYTES_MAX, &state.body_budget, client).await.map_err(|api_error| {
         match api_error.code {
             ErrorCode::Failed(FailureCode::TooLarge) => {
-                let text = format!("the batch has more than {BODY_BYTES_MAX} bytes; send several");
+                let text = format!("the batch has more than {BODY_BYTES_MAX} bytes; split it into several batches");
                 ApiError::failed(FailureCode::TooLarge, text)
             }
             _ => api_error,
@@ -200,8 +202,8 @@ fn parse_operations(body: &[u8]) -> Result<Operations<'_>, ApiError> {
             return ApiError::failed(FailureCode::TooLarge, TOO_MANY);
         }
         bad_input(format!(
-            "the batch cannot be read ({text}); nothing of it was done; write a list such as \
-             [{{\"get\": {{\"table\": \"t\", \"key\": \"k\"}}}}]"
+            "invalid batch ({text}); no operation was executed; send a list such as [{{\"get\": {{\"table\": \
+             \"t\", \"key\": \"k\"}}}}]"
         ))
     })
 }
@@ -231,7 +233,7 @@ impl Operation<'_> {
             Self::Delete(fields) => (fields, true),
         };
         let write_id = match &fields.write_id {
-            Some(text) => text.parse().map_err(|error| bad_input(format!("write_id is wrong: {error}")))?,
+            Some(text) => text.parse().map_err(|error| bad_input(format!("invalid write_id: {error}")))?,
             None => new_write_id(),
         };
         let attempt = if fields.write_id.is_some() { Attempt::Repeat } else { Attempt::First };
@@ -247,10 +249,10 @@ impl Operation<'_> {
 impl OperationFields<'_> {
     fn to_get(&self) -> Result<GetRequest, ApiError> {
         let has_write_fields =
-            self.value.is_some() || self.context.is_some() || self.write_id.is_some() || self.beside.is_some();
+            self.value.is_some() || self.context.is_some() || self.write_id.is_some() || self.sibling.is_some();
         if has_write_fields || self.w.is_some() || self.ttl_ms.is_some() {
             return Err(bad_input(
-                "value, context, write_id, beside, ttl_ms and w are for writes; a get knows its item, r and quorum",
+                "value, context, write_id, sibling, ttl_ms and w apply only to writes; a get accepts r and quorum",
             ));
         }
         let r = self.r.map_or(Ok(0), |r| parse_quorum(RequestKind::Read, &r.to_string()))?;
@@ -259,18 +261,18 @@ impl OperationFields<'_> {
 
     fn to_put(&self, is_delete: bool, write_id: WriteId, value_bytes_max: usize) -> Result<PutRequest, ApiError> {
         if self.r.is_some() {
-            return Err(bad_input("r is for gets; a write knows w"));
+            return Err(bad_input("r applies only to gets; use w for a write"));
         }
         let value = match (&self.value, is_delete) {
-            (Some(_), true) => return Err(bad_input("a delete has no value; use put to write one")),
-            (None, false) => return Err(bad_input("a put needs a value, in base64; \"\" is an empty one")),
+            (Some(_), true) => return Err(bad_input("a delete cannot have a value; use put to write one")),
+            (None, false) => return Err(bad_input("a put needs a value in base64; use \"\" for an empty value")),
             (text, _) => decode_base64("value", text.as_deref().unwrap_or_default())?,
         };
         if value.len() > value_bytes_max {
             return Err(body::too_large(&format!("{} bytes", value.len()), value_bytes_max));
         }
         let token = self.context.as_deref().map_or(Ok(Bytes::new()), |text| parse_token("context", text))?;
-        let want = write_mode(is_delete, token.is_empty(), self.beside.unwrap_or(false))?;
+        let mode = write_mode(is_delete, token.is_empty(), self.sibling.unwrap_or(false))?;
         let w = self.w.map_or(Ok(0), |w| parse_quorum(RequestKind::Write, &w.to_string()))?;
         let (address, strictness) = (self.address()?, self.strictness()?);
         let expires_at = expiry_from_ttl(is_delete, self.ttl_ms.map(Duration::from_millis))?;
@@ -278,7 +280,7 @@ impl OperationFields<'_> {
         Ok(PutRequest {
             address,
             write_id,
-            mode: want,
+            mode,
             w,
             strictness,
             token,
@@ -303,9 +305,7 @@ impl OperationFields<'_> {
 /// Parses a key or sort key that is given as text or as base64. Returns empty bytes if both are absent.
 fn parse_key_part(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Bytes, ApiError> {
     match (text, base64) {
-        (Some(_), Some(_)) => {
-            Err(bad_input(format!("{name} and {name}_base64 name one thing twice; leave out one of them")))
-        }
+        (Some(_), Some(_)) => Err(bad_input(format!("cannot set both {name} and {name}_base64; omit one of them"))),
         (_, Some(base64)) => decode_base64(&format!("{name}_base64"), base64),
         (text, None) => Ok(Bytes::copy_from_slice(text.unwrap_or_default().as_bytes())),
     }
@@ -313,7 +313,7 @@ fn parse_key_part(name: &str, text: Option<&str>, base64: Option<&str>) -> Resul
 
 fn decode_base64(name: &str, base64: &str) -> Result<Bytes, ApiError> {
     let decoded = STANDARD.decode(base64).map(Bytes::from);
-    decoded.map_err(|error| bad_input(format!("{name} is no base64 ({error}); \"x\" is \"eA==\"")))
+    decoded.map_err(|error| bad_input(format!("{name} is not valid base64 ({error}); for example, \"x\" is \"eA==\"")))
 }
 
 fn bad_input(message: impl Into<String>) -> ApiError {

@@ -46,6 +46,7 @@ const KEYS_DEFAULT: u16 = 100;
 /// The maximum number of keys that are checked for live items concurrently.
 const CONCURRENT_KEYS_MAX: usize = 32;
 
+/// One page of the keys of a table.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "KeysPage")]
 pub(crate) struct KeysJson {
@@ -54,6 +55,7 @@ pub(crate) struct KeysJson {
     next: Option<String>,
 }
 
+/// A key in a table listing, as text or base64.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Key")]
 struct KeyJson {
@@ -79,7 +81,7 @@ pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, req
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {
         (Err(error), _) => Err(error),
         (Ok(()), &(Method::GET | Method::HEAD)) => list(&state, &parts).await,
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Keys, "a list of keys")),
+        (Ok(()), _) => Err(ApiError::no_such_method(Route::Keys, "a key listing")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
@@ -98,12 +100,12 @@ async fn list<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Res
     }
     let Some(view) = state.backend.view() else {
         let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-        return Err(ApiError::failed(FailureCode::Uninitialised, text));
+        return Err(ApiError::failed(FailureCode::Uninitialized, text));
     };
     let mut listing = Listing::new(&view.layout, Some(&table));
     if let Some(last) = after.as_ref().map(KeysCursor::last) {
         if *last.table() != table {
-            return Err(bad_input(format!("the cursor is one of the table {}; send it there", last.table().as_str())));
+            return Err(bad_input(format!("the cursor belongs to another table ({})", last.table().as_str())));
         }
         listing.skip_key(last);
     }
@@ -144,7 +146,7 @@ impl<D: Backend> KeyScan<'_, D> {
             match (stopped, &last) {
                 (Some(NextKey::End), _) => return Ok((keys, None)),
                 (Some(_), None) => {
-                    let text = "no key was found in time; the table may have few of them: ask with a longer timeout_ms";
+                    let text = "no key was found before the timeout; the table may have few keys; increase timeout_ms";
                     return Err(ApiError::failed(FailureCode::TimedOut, text));
                 }
                 (None, _) if keys.len() < limit => {}

@@ -82,10 +82,10 @@ pub(crate) async fn get<D: Backend>(
     let address = &request.address;
     if let Some(corrupt) = reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
         let dot = corrupt.dot;
-        tracing::error!(?address, %dot, "a version does not match its end-to-end checksum; it is not shown");
+        tracing::error!(?address, %dot, "rejected a version that fails its end-to-end checksum");
         let text = format!(
-            "the version {dot} does not match its checksum: it was damaged on its way to this door, and is not shown; \
-             ask again, or another node"
+            "version {dot} does not match its checksum: it was corrupted on its way to the HTTP listener; retry on \
+             this or another node"
         );
         return Err(ApiError::failed(FailureCode::Unreadable, text));
     }
@@ -110,11 +110,11 @@ async fn write_with_id<D: Backend>(
     let parameters = QueryParams::parse(parts.uri.query(), kind, state.request_timeout)?;
     let token = context_header(&parts.headers)?;
     if parts.headers.contains_key(CONTENT_RANGE) {
-        return Err(bad_input("a value is written whole; leave Content-Range out"));
+        return Err(bad_input("partial writes are not supported; omit Content-Range"));
     }
-    let want = write_mode(is_delete, token.is_empty(), parameters.sibling)?;
+    let mode = write_mode(is_delete, token.is_empty(), parameters.sibling)?;
     if is_delete && body.size_hint().lower() > 0 {
-        return Err(bad_input("a delete has no body; use PUT to write a value"));
+        return Err(bad_input("a delete cannot have a body; use PUT to write a value"));
     }
     let expires_at = expiry_from_ttl(is_delete, parameters.ttl)?;
     let limit = if is_delete { 0 } else { state.backend.value_bytes_max() };
@@ -127,7 +127,7 @@ async fn write_with_id<D: Backend>(
         value: buffered.value.clone(),
         address,
         write_id,
-        mode: want,
+        mode,
         token,
         expires_at,
         preserved_time: None,
@@ -140,7 +140,7 @@ async fn write_with_id<D: Backend>(
 pub(crate) fn expiry_from_ttl(is_delete: bool, ttl: Option<Duration>) -> Result<Expiry, ApiError> {
     match ttl {
         None => Ok(Expiry::NEVER),
-        Some(_) if is_delete => Err(bad_input("a delete leaves nothing that could live for a time; leave ttl_ms out")),
+        Some(_) if is_delete => Err(bad_input("a delete cannot have a TTL; omit ttl_ms")),
         Some(ttl) => Ok(Expiry::relative(ttl)?),
     }
 }
@@ -148,10 +148,10 @@ pub(crate) fn expiry_from_ttl(is_delete: bool, ttl: Option<Duration>) -> Result<
 /// Selects the `WriteMode` of a put or delete. Rejects `sibling` on a delete or together with a context.
 pub(crate) fn write_mode(is_delete: bool, has_no_context: bool, sibling: bool) -> Result<WriteMode, ApiError> {
     Ok(match (is_delete, has_no_context, sibling) {
-        (true, _, true) => return Err(bad_input("a delete has nothing beside it; leave beside out")),
+        (true, _, true) => return Err(bad_input("a delete cannot add a sibling; omit the sibling option")),
         (false, false, true) => {
             return Err(bad_input(
-                "beside=true replaces nothing, Quorate-Context what was read; leave out one of them",
+                "cannot combine sibling=true, which replaces nothing, with a context; omit one of them",
             ));
         }
         (false, true, false) => WriteMode::Replace,
@@ -176,7 +176,7 @@ pub(crate) async fn put<D: Backend>(
 
 /// Returns the client identity that the connection attached to the request.
 pub(crate) fn client_identity(parts: &Parts) -> Result<&ClientIdentity, ApiError> {
-    let unknown = || ApiError::new(ErrorCode::Internal, "the request came without its visitor; report this");
+    let unknown = || ApiError::new(ErrorCode::Internal, "the request has no client identity; please report this bug");
     parts.extensions.get().ok_or_else(unknown)
 }
 
@@ -184,17 +184,19 @@ pub(crate) fn client_identity(parts: &Parts) -> Result<&ClientIdentity, ApiError
 pub(crate) async fn call_backend<D: Backend>(
     state: &AppState<D>,
     client: &ClientIdentity,
-    (question, expected): (Kind, Kind),
+    (request_kind, expected): (Kind, Kind),
     body: Bytes,
     attempt: Attempt,
     timeout: Duration,
 ) -> Result<Bytes, ApiError> {
-    let result =
-        tokio::time::timeout(timeout + REPLY_GRACE, state.backend.request(client, (question, body), attempt, timeout))
-            .await;
+    let result = tokio::time::timeout(
+        timeout + REPLY_GRACE,
+        state.backend.request(client, (request_kind, body), attempt, timeout),
+    )
+    .await;
     let Ok(reply) = result else {
         let text = format!(
-            "the node did not answer in {} ms; a write may still surface; retry it with the same write id",
+            "the node did not reply within {} ms; a write may still take effect; retry it with the same write ID",
             timeout.as_millis()
         );
         return Err(ApiError::failed(FailureCode::TimedOut, text));
@@ -208,17 +210,20 @@ pub(crate) async fn call_backend<D: Backend>(
         }
         _ => {
             let kind = reply.header.kind;
-            tracing::error!(?question, kind, "the node answered the door with the wrong kind of frame");
-            Err(ApiError::new(ErrorCode::Internal, format!("the node answered with frame kind {kind}; report this")))
+            tracing::error!(?request_kind, kind, "unexpected frame kind in the reply to an HTTP request");
+            Err(ApiError::new(
+                ErrorCode::Internal,
+                format!("the node replied with unexpected frame kind {kind}; please report this bug"),
+            ))
         }
     }
 }
 
 /// Logs a reply from the node that cannot be decoded, and returns an `Internal` error.
-#[expect(clippy::needless_pass_by_value, reason = "it is what map_err hands over")]
+#[expect(clippy::needless_pass_by_value, reason = "`map_err` passes the error by value")]
 pub(crate) fn malformed_reply(error: WireError) -> ApiError {
-    tracing::error!(%error, "the node's answer to the door is malformed");
-    ApiError::new(ErrorCode::Internal, format!("the node's answer is malformed ({error}); report this"))
+    tracing::error!(%error, "the node's reply to an HTTP request is malformed");
+    ApiError::new(ErrorCode::Internal, format!("the node's reply is malformed ({error}); please report this bug"))
 }
 
 /// Returns the write ID that the client supplied, or a new one.

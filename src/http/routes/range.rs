@@ -36,6 +36,7 @@ use crate::reply::{VersionsJson, page_response, response_bytes};
 use crate::state::AppState;
 use crate::{Backend, parameter_names, parameters, path};
 
+/// One page of the items of a range read.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "RangePage")]
 pub(crate) struct PageJson {
@@ -44,6 +45,7 @@ pub(crate) struct PageJson {
     next: Option<String>,
 }
 
+/// An item in a range read, with its sort key and versions.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "RangeItem")]
 struct ItemJson {
@@ -110,7 +112,7 @@ fn parse_request(key: &Address, query: Option<&str>, timeout: Duration) -> Resul
     let at = |sort: Bytes| path::address(key.table().as_bytes().clone(), key.key().clone(), sort);
     request = match bounds {
         (Some(_), Some(_), _) | (Some(_), _, Some(_)) => {
-            return Err(bad_input("prefix stands for both bounds; leave it out, or from and until".to_owned()));
+            return Err(bad_input("cannot combine prefix with from or until".to_owned()));
         }
         (Some(prefix), None, None) => RangeRequest { first: at(prefix)?, ..request }.within_prefix(),
         (None, from, until) => {

@@ -104,7 +104,7 @@ async fn write_with_id<D: Backend>(
 /// Parses a JSON object of attributes into a record update. Unless `replace_all` is set, null removes an attribute.
 fn parse_changes(body: &[u8], replace_all: bool) -> Result<RecordUpdate, ApiError> {
     let attributes: Map<String, Value> = serde_json::from_slice(body).map_err(|error| {
-        bad_input(format!("the body is no object of attributes ({error}); write {{\"name\": \"value\"}}"))
+        bad_input(format!("the body is not a JSON object of attributes ({error}); send {{\"name\": \"value\"}}"))
     })?;
     let mut changes = RecordUpdate::default();
     changes.replace = replace_all;
@@ -113,7 +113,7 @@ fn parse_changes(body: &[u8], replace_all: bool) -> Result<RecordUpdate, ApiErro
             Value::Null if !replace_all => changes.remove(name),
             value => match json::from_json(&value) {
                 Ok(value) => changes.set(name, value),
-                Err(error) => return Err(bad_input(format!("the attribute {:?}: {error}", truncate(&name)))),
+                Err(error) => return Err(bad_input(format!("invalid attribute {:?}: {error}", truncate(&name)))),
             },
         }
     }

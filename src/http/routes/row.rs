@@ -52,8 +52,8 @@ pub(crate) struct CellsJson {
 
 /// The result of deleting cells from a row.
 #[derive(Serialize, JsonSchema)]
-#[schemars(rename = "Deleted")]
-pub(crate) struct DeletedJson {
+#[schemars(rename = "DeleteResult")]
+pub(crate) struct DeleteResultJson {
     /// The number of cells that were deleted.
     deleted: usize,
 }
@@ -124,7 +124,7 @@ async fn write_with_id<D: Backend>(
     let (client, params) =
         (client_identity(parts)?, RowParams::parse(parts, &parameter_names::CELL_WRITE, state.request_timeout)?);
     let CellSelection::Column(Column { family, name }) = &params.selection else {
-        return Err(bad_input("a cell is written to a column; write /v1/cell/{table}/{key}/{family}/{column}"));
+        return Err(bad_input("writing a cell requires a column; use /v1/cell/{table}/{key}/{family}/{column}"));
     };
     let versions = match params.versions {
         Some(versions) => versions,
@@ -145,7 +145,7 @@ async fn delete<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<R
     let params = RowParams::parse(parts, &parameter_names::DELETE, state.request_timeout)?;
     let cells = params.cells(HttpItemStore::new(state, client_identity(parts)?, params.timeout));
     let deleted = cells.delete(&params.selection).await?;
-    Ok(response::json(StatusCode::OK, &DeletedJson { deleted }))
+    Ok(response::json(StatusCode::OK, &DeleteResultJson { deleted }))
 }
 
 impl RowParams {
@@ -186,7 +186,7 @@ impl RowParams {
             (Some(family), None, None) => CellSelection::Family(family),
             (None, _, None) => CellSelection::Row,
             (None, _, Some(_)) => {
-                return Err(bad_input("columns belong to a family; write /v1/row/{table}/{key}/{family}?columns=.."));
+                return Err(bad_input("columns requires a family; use /v1/row/{table}/{key}/{family}?columns=.."));
             }
         };
         Ok(params)

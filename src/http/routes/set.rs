@@ -68,7 +68,7 @@ pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, req
             Ok(write_id) => write(&state, &parts, body, write_id).await.map_err(|error| error.with_write_id(write_id)),
             Err(error) => Err(error),
         },
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Values, "a set of values")),
+        (Ok(()), _) => Err(ApiError::no_such_method(Route::Values, "a set")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
@@ -91,9 +91,9 @@ async fn write<D: Backend>(
         (client_identity(parts)?, SetParams::parse(parts, &parameter_names::VALUE_WRITE, state.request_timeout)?);
     let buffered = body::read(body, state.backend.value_bytes_max(), &state.body_budget, client).await?;
     let (address, content) = set::item(&params.key, buffered.value.clone());
-    let (want, content) =
+    let (mode, content) =
         if params.remove { (WriteMode::DeleteCurrent, Bytes::new()) } else { (WriteMode::Replace, content) };
-    let request = params.options.put((address, write_id), want, (content, Expiry::NEVER), Bytes::new());
+    let request = params.options.put((address, write_id), mode, (content, Expiry::NEVER), Bytes::new());
     let reply = put(state, client, &request, attempt_of(&parts.headers), params.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }

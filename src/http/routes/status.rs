@@ -45,7 +45,7 @@ pub struct NodeCondition {
     shards: u16,
     durability: String,
     unverified: bool,
-    /// The level of free disk space: `plenty`, `reserve` or `emergency`.
+    /// The level of free disk space: `normal`, `reserve` or `emergency`.
     disk: String,
     disk_free_bytes: u64,
     disk_reserve_bytes: u64,
@@ -54,11 +54,11 @@ pub struct NodeCondition {
     hint_bytes: u64,
     /// The repair age: milliseconds since every partition on this node last matched its other owners' copies. Null
     /// until all of them have matched once.
-    in_sync_age_ms: Option<u64>,
+    repair_age_ms: Option<u64>,
     /// The number of partitions that have not yet been compared with all of their other owners.
-    never_in_sync: u32,
+    unrepaired_partitions: u32,
     /// The offset of this node's clock from that of most members, in milliseconds. Positive means ahead.
-    clock_error_ms: i64,
+    clock_skew_ms: i64,
     uptime_s: u64,
     generation: u64,
     /// The state of tombstone purging. Null until the node is a member.
@@ -81,9 +81,9 @@ impl From<NodeStatus> for NodeCondition {
             stored_bytes: status.stored_bytes,
             hints: status.hints,
             hint_bytes: status.hint_bytes,
-            in_sync_age_ms: status.in_sync_ms,
-            never_in_sync: status.never_in_sync,
-            clock_error_ms: status.clock_error_ms,
+            repair_age_ms: status.repair_age_ms,
+            unrepaired_partitions: status.unrepaired_partitions,
+            clock_skew_ms: status.clock_skew_ms,
             uptime_s: status.uptime_s,
             generation: status.generation.as_u64(),
         }
@@ -184,7 +184,7 @@ struct MemberJson {
     error: Option<String>,
     /// The member's state according to the serving node's failure detector: `alive`, `suspect` or `unreachable`. Empty
     /// while unknown.
-    standing: String,
+    liveness: String,
 }
 
 impl StatusJson {
@@ -220,7 +220,7 @@ fn member_json(member: &Member, status: &NodeStatus, view: Option<&View>) -> Mem
         primaries: first,
         connected: member.id == status.node || peer.is_some_and(|peer| peer.connected),
         error: peer.and_then(|peer| peer.error.clone()),
-        standing: match member.id == status.node {
+        liveness: match member.id == status.node {
             true => "alive".to_owned(),
             false => peer.map(|peer| peer.liveness.clone()).unwrap_or_default(),
         },

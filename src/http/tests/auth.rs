@@ -36,11 +36,11 @@ fn host_header_must_be_a_configured_name() {
     for host in ["evil.example.org", "localhost.evil.org", "127.0.0.2", "localhost.", "example.org:80", "a@localhost"] {
         for target in ["/healthz", "/v1/kv/t/k", "/nowhere"] {
             let reply = server.send(&get(target).header("Host", host));
-            reply.assert_error(403, "not_allowed", &["not a name of this node", "kv1.example.org", "[http]"]);
+            reply.assert_error(403, "not_allowed", &["not a name of this node", "kv1.example.org", "http.hosts"]);
         }
     }
     for host in ["", "localhost:x", "[::1", "localhost:123456"] {
-        server.send(&get("/healthz").header("Host", host)).assert_error(400, "bad_input", &["malformed"]);
+        server.send(&get("/healthz").header("Host", host)).assert_error(400, "bad_input", &["invalid Host"]);
     }
     let twice = get("/healthz").header("Host", "localhost").header("Host", "localhost");
     server.send(&twice).assert_error(400, "bad_input", &["more than once"]);
@@ -54,7 +54,7 @@ fn host_header_must_be_a_configured_name() {
 fn missing_host_is_rejected_except_in_http_1_0() {
     let server = TestServer::open();
     let bare = b"GET /healthz HTTP/1.1\r\nConnection: close\r\n\r\n";
-    exchange(connect(server.address), bare).assert_error(400, "bad_input", &["no Host", "Host: localhost"]);
+    exchange(connect(server.address), bare).assert_error(400, "bad_input", &["missing Host", "Host: localhost"]);
     exchange(connect(server.address), b"GET /healthz HTTP/1.0\r\n\r\n").assert_status(200);
 }
 
@@ -63,17 +63,17 @@ fn cross_origin_requests_are_rejected() {
     let server = TestServer::open();
     let host = format!("localhost:{}", server.address.port());
     let own = format!("http://{host}");
-    let ask = |header: &str, value: &str| server.send(&get("/v1/kv/t/k").header("Host", &host).header(header, value));
-    ask("Origin", &own).assert_status(404);
+    let send = |header: &str, value: &str| server.send(&get("/v1/kv/t/k").header("Host", &host).header(header, value));
+    send("Origin", &own).assert_status(404);
     for origin in
         ["null", "http://evil.example.org", "http://localhost", &format!("https://{host}"), "http://localhost:1"]
     {
-        ask("Origin", origin).assert_error(403, "not_allowed", &["other origins"]);
+        send("Origin", origin).assert_error(403, "not_allowed", &["cross-origin"]);
     }
-    ask("Sec-Fetch-Site", "same-origin").assert_status(404);
-    ask("Sec-Fetch-Site", "none").assert_status(404);
+    send("Sec-Fetch-Site", "same-origin").assert_status(404);
+    send("Sec-Fetch-Site", "none").assert_status(404);
     for site in ["cross-site", "same-site", "whatever"] {
-        ask("Sec-Fetch-Site", site).assert_error(403, "not_allowed", &["Sec-Fetch-Site"]);
+        send("Sec-Fetch-Site", site).assert_error(403, "not_allowed", &["Sec-Fetch-Site"]);
     }
     let form = call("POST", "/healthz").header("Origin", "http://evil.example.org");
     server.send(&form).assert_error(403, "not_allowed", &[]);
@@ -148,11 +148,11 @@ fn unix_socket_has_mode_0660_serves_data_and_is_removed_on_stop() {
     let server = TestServer::with(&with_data(DataAccess::Unix { socket: socket.clone() }));
     let metadata = fs::symlink_metadata(&socket).unwrap();
     assert_eq!(metadata.permissions().mode() & 0o7777, 0o660);
-    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "the passing name is gone");
-    let ask = |call: &super::TestRequest| exchange(UnixStream::connect(&socket).unwrap(), &call.to_bytes());
-    ask(&put("/v1/kv/t/k", "x")).assert_status(200);
-    assert_eq!(ask(&get("/v1/kv/t/k")).assert_status(200).text(), "x");
-    ask(&get("/v1/kv/t/k").header("Host", "evil.example.org")).assert_error(403, "not_allowed", &[]);
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "the temporary name must be removed");
+    let send = |call: &super::TestRequest| exchange(UnixStream::connect(&socket).unwrap(), &call.to_bytes());
+    send(&put("/v1/kv/t/k", "x")).assert_status(200);
+    assert_eq!(send(&get("/v1/kv/t/k")).assert_status(200).text(), "x");
+    send(&get("/v1/kv/t/k").header("Host", "evil.example.org")).assert_error(403, "not_allowed", &[]);
     let at_tcp = server.send(&get("/v1/kv/t/k"));
     at_tcp.assert_error(403, "not_allowed", &["curl --unix-socket", socket.to_str().unwrap()]);
     assert_eq!(server.stop().0, 0);
@@ -175,7 +175,7 @@ fn unusable_socket_path_fails_bind_and_is_left_unchanged() {
     assert!(matches!(error, BindError::NotASocket { .. }), "{error}");
     assert_eq!(fs::read(&socket).unwrap(), b"a file");
     let error = unix(&directory.path().join("missing/http.sock")).unwrap_err();
-    assert!(error.to_string().contains("its directory must be there"), "{error}");
+    assert!(error.to_string().contains("its directory must exist"), "{error}");
     let error = unix(&directory.path().join("x".repeat(100))).unwrap_err();
     assert!(matches!(error, BindError::SocketPathTooLong { .. }), "{error}");
 }

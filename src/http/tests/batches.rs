@@ -31,7 +31,7 @@ fn batch_results_are_in_operation_order() {
     assert_eq!(json[3]["versions"], json!([]));
     assert!(
         json[3]["context"].as_str().is_some_and(|context| !context.is_empty()),
-        "nothing is something to have seen"
+        "a missing item must also have a context"
     );
     assert_eq!(server.send(&get("/v1/kv/t/new/%FF%00")).assert_status(200).text(), "zz");
     server.send(&get("/v1/kv/t/gone")).assert_error(404, "not_found", &["deleted"]);
@@ -49,26 +49,26 @@ fn invalid_operation_fails_without_affecting_the_others() {
     let large = "eHh4".repeat(VALUE_BYTES_MAX / 3 + 1);
     let wrong = [
         (json!({"get": {"table": "t"}}), "bad_input", "key"),
-        (json!({"get": {"table": "t", "key": "k", "value": "eA=="}}), "bad_input", "for writes"),
-        (json!({"get": {"table": "t", "key": "k", "key_base64": "eA=="}}), "bad_input", "leave out one of them"),
+        (json!({"get": {"table": "t", "key": "k", "value": "eA=="}}), "bad_input", "only to writes"),
+        (json!({"get": {"table": "t", "key": "k", "key_base64": "eA=="}}), "bad_input", "omit one of them"),
         (json!({"get": {"table": "t", "key": "k", "r": 0}}), "bad_input", "at least 1 replica"),
         (json!({"put": {"table": "t", "key": "k"}}), "bad_input", "needs a value"),
-        (json!({"put": {"table": "t", "key": "k", "value": "x"}}), "bad_input", "no base64"),
+        (json!({"put": {"table": "t", "key": "k", "value": "x"}}), "bad_input", "not valid base64"),
         (json!({"put": {"table": "t", "key": "k", "value": large}}), "too_large", "value_bytes_max"),
         (json!({"put": {"table": "t", "key": "k", "value": "", "context": ""}}), "bad_input", "context is empty"),
-        (json!({"put": {"table": "t", "key": "k", "value": "", "write_id": "7"}}), "bad_input", "write_id is wrong"),
-        (json!({"delete": {"table": "t", "key": "k", "value": "eA=="}}), "bad_input", "has no value"),
-        (json!({"delete": {"table": "t", "key": "k", "beside": true}}), "bad_input", "leave beside out"),
-        (json!({"delete": {"table": "t", "key": "k", "ttl_ms": 1}}), "bad_input", "leave ttl_ms out"),
-        (json!({"put": {"table": "t", "key": "k", "value": "", "ttl_ms": 0}}), "bad_input", "no time at all"),
+        (json!({"put": {"table": "t", "key": "k", "value": "", "write_id": "7"}}), "bad_input", "invalid write_id"),
+        (json!({"delete": {"table": "t", "key": "k", "value": "eA=="}}), "bad_input", "cannot have a value"),
+        (json!({"delete": {"table": "t", "key": "k", "sibling": true}}), "bad_input", "omit the sibling option"),
+        (json!({"delete": {"table": "t", "key": "k", "ttl_ms": 1}}), "bad_input", "omit ttl_ms"),
+        (json!({"put": {"table": "t", "key": "k", "value": "", "ttl_ms": 0}}), "bad_input", "greater than zero"),
     ];
     let mut operations: Vec<Value> = wrong.iter().map(|(operation, ..)| operation.clone()).collect();
     operations.push(json!({"put": {"table": "t", "key": "right", "value": "eA=="}}));
     let json = batch(&server, &Value::from(operations)).assert_status(200).json();
-    for (json, (operation, code, says)) in json.as_array().unwrap().iter().zip(&wrong) {
+    for (json, (operation, code, expected)) in json.as_array().unwrap().iter().zip(&wrong) {
         let message = json["error"]["message"].as_str().unwrap_or_default();
         assert_eq!(json["error"]["code"], *code, "{operation}: {json}");
-        assert!(message.contains(says), "{operation}: {message}");
+        assert!(message.contains(expected), "{operation}: {message}");
     }
     assert_eq!(server.send(&get("/v1/kv/t/right")).assert_status(200).text(), "x");
 }
@@ -80,7 +80,7 @@ fn malformed_batch_is_rejected_before_any_operation_runs() {
     let many = Value::from(vec![put.clone(); 101]);
     batch(&server, &many).assert_error(413, "too_large", &["more than 100 operations", "several"]);
     let unknown = json!([put, {"put": {"table": "t", "key": "k", "vaule": "eA=="}}]);
-    batch(&server, &unknown).assert_error(400, "bad_input", &["vaule", "nothing of it was done", r#"{"get""#]);
+    batch(&server, &unknown).assert_error(400, "bad_input", &["vaule", "no operation was executed", r#"{"get""#]);
     batch(&server, &json!([put, {"post": {}}])).assert_error(400, "bad_input", &["post", "`get`, `put`"]);
     batch(&server, &put).assert_error(400, "bad_input", &["a list of operations"]);
     let large = format!("[{}]", " ".repeat(8 << 20));

@@ -96,7 +96,7 @@ pub(super) struct TestResponse {
 impl TestResponse {
     pub(super) fn parse(bytes: &[u8]) -> Self {
         let end = bytes.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or_else(|| {
-            panic!("no answer in {:?}", String::from_utf8_lossy(bytes));
+            panic!("no HTTP response in {:?}", String::from_utf8_lossy(bytes));
         });
         let head = std::str::from_utf8(&bytes[..end]).unwrap();
         let mut lines = head.split("\r\n");

@@ -37,7 +37,7 @@ pub(super) enum ScriptedReply {
 pub(super) struct RecordedRequest {
     pub(super) quorum: u8,
     pub(super) strictness: Strictness,
-    pub(super) want: Option<WriteMode>,
+    pub(super) mode: Option<WriteMode>,
     pub(super) timeout: Duration,
 }
 
@@ -108,12 +108,12 @@ impl FakeBackend {
     }
 
     pub(super) fn last_request(&self) -> RecordedRequest {
-        self.state.lock().unwrap().requests.last().expect("nothing was asked").clone()
+        self.state.lock().unwrap().requests.last().expect("no request was sent").clone()
     }
 
     /// Returns the client that sent the latest request.
     pub(super) fn last_client(&self) -> ClientIdentity {
-        self.state.lock().unwrap().clients.last().expect("nothing was asked").clone()
+        self.state.lock().unwrap().clients.last().expect("no request was sent").clone()
     }
 
     pub(super) fn last_attempt(&self) -> Attempt {
@@ -139,7 +139,7 @@ impl FakeBackend {
 
     fn execute(&self, kind: Kind, body: Bytes, timeout: Duration) -> Result<Frame, Failure> {
         let Some(view) = &self.view else {
-            return Err(Failure::new(FailureCode::Uninitialised, "this node waits for `quorate cluster create`"));
+            return Err(Failure::new(FailureCode::Uninitialized, "this node waits for `quorate cluster create`"));
         };
         let mut state = self.state.lock().unwrap();
         let bad = |text: String| Failure::new(FailureCode::BadInput, text);
@@ -149,7 +149,7 @@ impl FakeBackend {
             Kind::Get => {
                 let request = GetRequest::decode(body).map_err(|error| bad(error.to_string()))?;
                 let recorded =
-                    RecordedRequest { quorum: request.r, strictness: request.strictness, want: None, timeout };
+                    RecordedRequest { quorum: request.r, strictness: request.strictness, mode: None, timeout };
                 state.requests.push(recorded);
                 Quorum::new(3, or(request.r), 2).map_err(|error| bad(error.to_string()))?;
                 let item = state.items.get(&request.address).cloned().unwrap_or_default();
@@ -171,8 +171,8 @@ impl FakeBackend {
 
 fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) -> Result<PutReply, Failure> {
     let bad = |text: String| Failure::new(FailureCode::BadInput, text);
-    let (quorum, strictness, want) = (request.w, request.strictness, Some(request.mode));
-    state.requests.push(RecordedRequest { quorum, strictness, want, timeout });
+    let (quorum, strictness, mode) = (request.w, request.strictness, Some(request.mode));
+    state.requests.push(RecordedRequest { quorum, strictness, mode, timeout });
     let w = if request.w == 0 { 2 } else { request.w };
     Quorum::new(3, 2, w).map_err(|error| bad(error.to_string()))?;
     let tombstone = request.mode.is_delete();
@@ -258,15 +258,15 @@ impl Backend for FakeBackend {
             shards: 1,
             durability: "sync".to_owned(),
             unverified: false,
-            disk_level: "plenty".to_owned(),
+            disk_level: "normal".to_owned(),
             disk_free: 1 << 40,
             disk_reserve: 1 << 30,
             stored_bytes: 3 << 20,
             hints: 4,
             hint_bytes: 5_000,
-            in_sync_ms: Some(6_000),
-            never_in_sync: 0,
-            clock_error_ms: 0,
+            repair_age_ms: Some(6_000),
+            unrepaired_partitions: 0,
+            clock_skew_ms: 0,
             uptime_s: 5,
             purge: None,
             generation: BootGeneration::new(3),

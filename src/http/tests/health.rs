@@ -36,7 +36,7 @@ fn status_shows_nodes_partitions_and_layout() {
     assert_eq!(status["node"]["name"], "n1");
     assert_eq!(status["node"]["role"], "member");
     assert_eq!(status["node"]["generation"], 3);
-    let figures = ["stored_bytes", "hints", "hint_bytes", "in_sync_age_ms", "never_in_sync"];
+    let figures = ["stored_bytes", "hints", "hint_bytes", "repair_age_ms", "unrepaired_partitions"];
     assert_eq!(figures.map(|name| status["node"][name].as_u64()), [3 << 20, 4, 5_000, 6_000, 0].map(Some));
     let nodes = status["nodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 3);
@@ -44,10 +44,10 @@ fn status_shows_nodes_partitions_and_layout() {
     assert_eq!((sum("partitions"), sum("primaries")), (24, 8));
     assert_eq!(nodes[1]["id"], node(2).to_string());
     assert_eq!(nodes[1]["address"], "127.0.0.1:7402");
-    let last_key: Vec<_> = nodes.iter().map(|node| (node["connected"].clone(), node["error"].clone())).collect();
-    assert_eq!(last_key[0], (json!(true), json!(null)));
-    assert_eq!(last_key[1], (json!(true), json!(null)));
-    assert_eq!(last_key[2], (json!(false), json!("connection refused")));
+    let links: Vec<_> = nodes.iter().map(|node| (node["connected"].clone(), node["error"].clone())).collect();
+    assert_eq!(links[0], (json!(true), json!(null)));
+    assert_eq!(links[1], (json!(true), json!(null)));
+    assert_eq!(links[2], (json!(false), json!("connection refused")));
 }
 
 #[test]
@@ -56,8 +56,8 @@ fn node_without_cluster_reports_waiting_and_rejects_data() {
     let status = server.send(&get("/v1/cluster/status")).assert_status(200).json();
     assert_eq!((&status["cluster"], &status["layout"]), (&json!(null), &json!(null)));
     assert_eq!((&status["nodes"], &status["node"]["role"]), (&json!([]), &json!("waiting")));
-    server.send(&get("/v1/kv/t/k")).assert_error(503, "uninitialised", &["quorate cluster create"]);
-    server.send(&put("/v1/kv/t/k", "x")).assert_error(503, "uninitialised", &[]);
+    server.send(&get("/v1/kv/t/k")).assert_error(503, "uninitialized", &["quorate cluster create"]);
+    server.send(&put("/v1/kv/t/k", "x")).assert_error(503, "uninitialized", &[]);
 }
 
 #[test]

@@ -43,11 +43,11 @@ fn invalid_item_path_is_rejected() {
 fn invalid_query_parameters_are_rejected() {
     let server = TestServer::open();
     for (query, expected) in [
-        ("x=1", &["unknown name \"x\"", "knows r, quorum and timeout_ms"][..]),
-        ("w=1", &["unknown name \"w\"", "a read knows r"]),
+        ("x=1", &["unknown query parameter \"x\"", "accepts r, quorum and timeout_ms"][..]),
+        ("w=1", &["unknown query parameter \"w\"", "a read accepts r"]),
         ("timeout=1", &["timeout_ms"]),
-        ("r=1&r=1", &["names r twice"]),
-        ("quorum=strict&quorum=strict", &["names quorum twice"]),
+        ("r=1&r=1", &["duplicate query parameter r"]),
+        ("quorum=strict&quorum=strict", &["duplicate query parameter quorum"]),
         ("r=0", &["r = 0", "at least 1"]),
         ("r=8", &["r = \"8\"", "at most 7"]),
         ("r=-1", &["out of range"]),
@@ -59,7 +59,7 @@ fn invalid_query_parameters_are_rejected() {
         ("timeout_ms=60001", &["1 to 60000"]),
         ("timeout_ms=1e3", &["1 to 60000"]),
         ("r=%3", &["invalid percent-encoding"]),
-        ("r=%ff", &["not UTF-8"]),
+        ("r=%ff", &["not valid UTF-8"]),
     ] {
         server.send(&get(format!("/v1/kv/t/k?{query}"))).assert_error(400, "bad_input", expected);
     }
@@ -98,12 +98,12 @@ fn malformed_forged_or_foreign_context_is_rejected() {
         ("", "empty"),
         ("!!!", "not base64url"),
         ("a b", "not base64url"),
-        ("AQE", "cut short"),
+        ("AQE", "invalid length"),
         (cut, "context"),
-        (&changed(20, "A"), "forged or damaged"),
+        (&changed(20, "A"), "forged or corrupt"),
         (&changed(0, "B"), "format"),
         (&other, "belongs to another"),
-        (&"A".repeat(135_000), "cut short or padded"),
+        (&"A".repeat(135_000), "invalid length"),
     ] {
         for call in [put("/v1/kv/t/k", "y"), delete("/v1/kv/t/k")] {
             let reply = server.send(&call.header("Quorate-Context", text));
@@ -119,7 +119,7 @@ fn malformed_forged_or_foreign_context_is_rejected() {
 fn oversized_value_is_rejected_with_or_without_content_length() {
     let server = TestServer::open();
     let limit = super::fake_node::VALUE_BYTES_MAX;
-    let expected: &[&str] = &["the limit here is 65536", "value_bytes_max"];
+    let expected: &[&str] = &["limit is 65536", "value_bytes_max"];
     server.send(&put("/v1/kv/t/k", vec![7; limit])).assert_status(200);
     server.send(&put("/v1/kv/t/k", vec![7; limit + 1])).assert_error(413, "too_large", expected);
     server.send(&put("/v1/kv/t/k", vec![7; 4 << 20])).assert_error(413, "too_large", expected);
@@ -142,10 +142,14 @@ fn oversized_value_is_rejected_with_or_without_content_length() {
 fn malformed_unexpected_or_partial_body_is_rejected() {
     let server = TestServer::open();
     let chunked = call("PUT", "/v1/kv/t/k").header("Transfer-Encoding", "chunked");
-    server.send(&chunked.body("zz\r\n")).assert_error(400, "bad_input", &["malformed", "nothing was written"]);
-    server.send(&delete("/v1/kv/t/k").body("x")).assert_error(400, "bad_input", &["a delete has no body"]);
+    server.send(&chunked.body("zz\r\n")).assert_error(
+        400,
+        "bad_input",
+        &["encoding is invalid", "nothing was written"],
+    );
+    server.send(&delete("/v1/kv/t/k").body("x")).assert_error(400, "bad_input", &["a delete cannot have a body"]);
     let part = put("/v1/kv/t/k", "x").header("Content-Range", "bytes 0-0/2");
-    server.send(&part).assert_error(400, "bad_input", &["written whole"]);
+    server.send(&part).assert_error(400, "bad_input", &["partial writes are not supported"]);
     assert_eq!(server.backend.request_count(), 0);
 }
 

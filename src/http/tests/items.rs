@@ -39,9 +39,9 @@ fn get_returns_the_written_value_and_a_context() {
 fn siblings_return_300_and_are_resolved_with_their_context() {
     let server = TestServer::open();
     server.send(&put("/v1/kv/t/k", "x")).assert_status(200);
-    assert_eq!(server.backend.last_request().want, Some(WriteMode::Replace));
-    assert_eq!(server.send(&put("/v1/kv/t/k?beside=true", "y")).assert_status(200).json()["versions"], 2);
-    assert_eq!(server.backend.last_request().want, Some(WriteMode::Put));
+    assert_eq!(server.backend.last_request().mode, Some(WriteMode::Replace));
+    assert_eq!(server.send(&put("/v1/kv/t/k?sibling=true", "y")).assert_status(200).json()["versions"], 2);
+    assert_eq!(server.backend.last_request().mode, Some(WriteMode::Put));
     let both = server.send(&get("/v1/kv/t/k"));
     let json = both.assert_status(300).json();
     assert_eq!(both.header("quorate-versions"), Some("2"));
@@ -64,7 +64,7 @@ fn accept_json_returns_versions_with_status_200() {
         let one = server.send(&get("/v1/kv/t/k").header("Accept", accept)).assert_status(200).json();
         assert_eq!(one["versions"][0]["value"], "eA==");
     }
-    server.send(&put("/v1/kv/t/k?beside=true", "y")).assert_status(200);
+    server.send(&put("/v1/kv/t/k?sibling=true", "y")).assert_status(200);
     let both = server.send(&get("/v1/kv/t/k").header("Accept", "application/json"));
     assert_eq!(both.assert_status(200).json()["versions"].as_array().unwrap().len(), 2);
     assert_eq!(server.send(&get("/v1/kv/t/k").header("Accept", "*/*")).status, 300);
@@ -78,18 +78,18 @@ fn put_without_context_replaces_and_sibling_misuse_is_rejected() {
     }
     let read = server.send(&get("/v1/kv/t/greeting"));
     assert_eq!(read.assert_status(200).text(), "b");
-    let both = put("/v1/kv/t/greeting?beside=true", "c").header("Quorate-Context", read.context());
-    server.send(&both).assert_error(400, "bad_input", &["beside=true", "Quorate-Context"]);
-    server.send(&put("/v1/kv/t/greeting?beside=1", "c")).assert_error(400, "bad_input", &["true or false"]);
-    server.send(&delete("/v1/kv/t/greeting?beside=true")).assert_error(
+    let both = put("/v1/kv/t/greeting?sibling=true", "c").header("Quorate-Context", read.context());
+    server.send(&both).assert_error(400, "bad_input", &["sibling=true", "with a context"]);
+    server.send(&put("/v1/kv/t/greeting?sibling=1", "c")).assert_error(400, "bad_input", &["true or false"]);
+    server.send(&delete("/v1/kv/t/greeting?sibling=true")).assert_error(
         400,
         "bad_input",
-        &["unknown name", "a delete knows"],
+        &["unknown query parameter", "a delete accepts"],
     );
-    server.send(&get("/v1/kv/t/greeting?beside=true")).assert_error(
+    server.send(&get("/v1/kv/t/greeting?sibling=true")).assert_error(
         400,
         "bad_input",
-        &["unknown name", "a read knows"],
+        &["unknown query parameter", "a read accepts"],
     );
 }
 
@@ -106,10 +106,10 @@ fn value_with_ttl_reports_its_expiry() {
     assert_eq!(
         server.send(&get("/v1/kv/t/k")).assert_status(200).header("quorate-expires"),
         None,
-        "whatever the one before had"
+        "a new value must not inherit the TTL"
     );
     for (ttl, expected) in
-        [("1h", "an hour is 3600000"), ("0", "no time at all"), ("400000000000", "3653 days at most")]
+        [("1h", "3600000 for one hour"), ("0", "greater than zero"), ("400000000000", "limit of 3653 days")]
     {
         server.send(&put(format!("/v1/kv/t/k?ttl_ms={ttl}"), "z")).assert_error(400, "bad_input", &[expected]);
     }
@@ -119,7 +119,7 @@ fn value_with_ttl_reports_its_expiry() {
 fn missing_and_deleted_items_return_404_with_a_context() {
     let server = TestServer::open();
     let absent = server.send(&get("/v1/kv/t/k"));
-    absent.assert_error(404, "not_found", &["no such item"]);
+    absent.assert_error(404, "not_found", &["does not exist"]);
     server.send(&get("/v1/kv/t/k").header("Accept", "application/json")).assert_error(404, "not_found", &[]);
     // Two clients create the item concurrently, each after reading that it is missing.
     for value in ["bread", "milk"] {
@@ -129,7 +129,7 @@ fn missing_and_deleted_items_return_404_with_a_context() {
     server.send(&put("/v1/kv/t/k", "x")).assert_status(200);
     let deleted = server.send(&delete("/v1/kv/t/k"));
     assert_eq!(deleted.assert_status(200).json()["versions"], 0);
-    assert_eq!(server.backend.last_request().want, Some(WriteMode::DeleteCurrent));
+    assert_eq!(server.backend.last_request().mode, Some(WriteMode::DeleteCurrent));
     let gone = server.send(&get("/v1/kv/t/k"));
     gone.assert_error(404, "not_found", &["deleted"]);
     server.send(&put("/v1/kv/t/k", "y").header("Quorate-Context", gone.context())).assert_status(200);
@@ -140,9 +140,9 @@ fn missing_and_deleted_items_return_404_with_a_context() {
 fn delete_with_context_removes_only_covered_versions() {
     let server = TestServer::open();
     let first = server.send(&put("/v1/kv/t/k", "x"));
-    server.send(&put("/v1/kv/t/k?beside=true", "y")).assert_status(200);
+    server.send(&put("/v1/kv/t/k?sibling=true", "y")).assert_status(200);
     server.send(&delete("/v1/kv/t/k").header("Quorate-Context", first.context())).assert_status(200);
-    assert_eq!(server.backend.last_request().want, Some(WriteMode::Delete));
+    assert_eq!(server.backend.last_request().mode, Some(WriteMode::Delete));
     assert_eq!(server.send(&get("/v1/kv/t/k")).assert_status(200).text(), "y", "the unseen version stays");
 }
 
@@ -178,18 +178,18 @@ fn query_parameters_are_passed_to_the_node() {
 fn write_responses_include_the_supplied_or_generated_write_id() {
     let server = TestServer::open();
     let id = "000102030405060708090a0b0c0d0e0f";
-    let brought = server.send(&put("/v1/kv/t/k", "x").header("Quorate-Write-Id", id));
-    assert_eq!(brought.assert_status(200).json()["write_id"], id);
-    assert_eq!(brought.header("quorate-write-id"), Some(id));
-    let made = |reply: &TestResponse| reply.header("quorate-write-id").unwrap().to_owned();
+    let supplied = server.send(&put("/v1/kv/t/k", "x").header("Quorate-Write-Id", id));
+    assert_eq!(supplied.assert_status(200).json()["write_id"], id);
+    assert_eq!(supplied.header("quorate-write-id"), Some(id));
+    let write_id_of = |reply: &TestResponse| reply.header("quorate-write-id").unwrap().to_owned();
     let (one, two) = (server.send(&put("/v1/kv/t/k", "x")), server.send(&delete("/v1/kv/t/k")));
-    assert_ne!(made(&one), made(&two));
-    assert_eq!(made(&one).len(), 32);
+    assert_ne!(write_id_of(&one), write_id_of(&two));
+    assert_eq!(write_id_of(&one).len(), 32);
     server.backend.fail(FailureCode::TimedOut, "too slow", vec![]);
     let failed = server.send(&put("/v1/kv/t/k", "x"));
-    assert_eq!(failed.assert_error(504, "timed_out", &[]).json()["error"]["write_id"], made(&failed));
-    let refused = server.send(&put("/v1/kv/t/k?w=0", "x").header("Quorate-Write-Id", id));
-    assert_eq!(refused.assert_error(400, "bad_input", &[]).json()["error"]["write_id"], id);
+    assert_eq!(failed.assert_error(504, "timed_out", &[]).json()["error"]["write_id"], write_id_of(&failed));
+    let rejected = server.send(&put("/v1/kv/t/k?w=0", "x").header("Quorate-Write-Id", id));
+    assert_eq!(rejected.assert_error(400, "bad_input", &[]).json()["error"]["write_id"], id);
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn failure_codes_map_to_http_statuses() {
         (QuorumNotMet, 503, true),
         (TimedOut, 504, true),
         (Stale, 503, true),
-        (Uninitialised, 503, true),
+        (Uninitialized, 503, true),
         (Unreadable, 503, true),
         (Stopping, 503, true),
         (Unsupported, 400, false),
@@ -238,7 +238,7 @@ fn corrupt_version_is_not_returned() {
     for accept in ["*/*", "application/json"] {
         server.backend.script(ScriptedReply::Corrupt);
         let reply = server.send(&get("/v1/kv/t/k").header("Accept", accept));
-        reply.assert_error(503, "unreadable", &["checksum", "not shown"]);
+        reply.assert_error(503, "unreadable", &["checksum", "was corrupted"]);
         assert_eq!(reply.header("quorate-context"), None);
     }
     assert_eq!(server.send(&get("/v1/kv/t/k")).assert_status(200).text(), "precious");
@@ -253,7 +253,7 @@ fn malformed_node_reply_returns_500_and_no_reply_504() {
         server.send(&get("/v1/kv/t/k")).assert_error(500, "internal", &["report this"]);
     }
     server.backend.script(ScriptedReply::Hang);
-    server.send(&put("/v1/kv/t/k?timeout_ms=1", "x")).assert_error(504, "timed_out", &["1 ms", "same write id"]);
+    server.send(&put("/v1/kv/t/k?timeout_ms=1", "x")).assert_error(504, "timed_out", &["1 ms", "same write ID"]);
 }
 
 #[test]

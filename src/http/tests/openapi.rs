@@ -46,7 +46,7 @@ pub(super) fn assert_documented(call: &TestRequest, reply: &TestResponse) {
     let documented = &operation["responses"][&status];
     let location = format!("openapi.rs, {} {}: {status}", call.method, call.target);
     assert!(documented.is_object(), "{location} is not described; {}", reply.text());
-    let content = if reply.status >= 400 { &DOCUMENT["components"]["responses"]["Refusal"] } else { documented };
+    let content = if reply.status >= 400 { &DOCUMENT["components"]["responses"]["Error"] } else { documented };
     if call.method != "HEAD" {
         let kind = reply.header("content-type").unwrap_or_default().split(';').next().unwrap_or_default();
         assert!(content["content"][kind].is_object(), "{location} as {kind} is not described");
@@ -88,15 +88,15 @@ fn every_documented_query_parameter_is_accepted() {
             for name in param_names(operation, "query") {
                 let reply = server.send(&call(method, format!("{path}?{name}=%01")).body(""));
                 // The invalid value may be rejected, but the name must be recognized.
-                assert!(!reply.text().contains("unknown name"), "{method} {path} {name}: {}", reply.text());
+                assert!(!reply.text().contains("unknown query"), "{method} {path} {name}: {}", reply.text());
                 checked += 1;
             }
             let reply = server.send(&call(method, format!("{path}?no_such_name=1")).body(""));
             let takes_names = !param_names(operation, "query").is_empty();
-            assert_eq!(reply.text().contains("unknown name"), takes_names, "{method} {path}: {}", reply.text());
+            assert_eq!(reply.text().contains("unknown query"), takes_names, "{method} {path}: {}", reply.text());
         }
     }
-    assert!(checked > 20, "the description was not understood: {checked} names");
+    assert!(checked > 20, "found only {checked} parameters in the document");
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn patch_updates_attributes_and_put_replaces_them() {
     assert_eq!(json["versions"], 1);
     assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"bread": "2", "milk": "1 l"}}));
     server.send(&put(CART, r#"{"photo": {"base64": "/wA="}}"#)).assert_status(200);
-    assert_eq!(server.backend.last_request().want, Some(WriteMode::Replace));
+    assert_eq!(server.backend.last_request().mode, Some(WriteMode::Replace));
     assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"photo": {"base64": "/wA="}}}));
     // A record is deleted like any other item.
     server.send(&call("DELETE", "/v1/kv/carts/ann")).assert_status(200);
@@ -32,10 +32,10 @@ fn patch_updates_attributes_and_put_replaces_them() {
 fn sloppy_update_writes_a_sibling_when_its_read_fails() {
     let server = TestServer::open();
     server.send(&patch(&json!({"bread": "2", "milk": "1 l"}))).assert_status(200);
-    server.backend.fail(FailureCode::QuorumNotMet, "the owners are away", Vec::new());
+    server.backend.fail(FailureCode::QuorumNotMet, "the owners are unreachable", Vec::new());
     assert_eq!(server.send(&patch(&json!({"bread": "3", "milk": null}))).assert_status(200).json()["versions"], 2);
     assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"bread": "3"}}));
-    server.backend.fail(FailureCode::QuorumNotMet, "the owners are away", Vec::new());
+    server.backend.fail(FailureCode::QuorumNotMet, "the owners are unreachable", Vec::new());
     let strict = call("PATCH", format!("{CART}?quorum=strict")).body("{}");
     // A strict update reads again instead, and so merges the siblings.
     assert_eq!(server.send(&strict).assert_status(200).json()["versions"], 1);
@@ -47,20 +47,24 @@ fn sloppy_update_writes_a_sibling_when_its_read_fails() {
 fn invalid_body_or_plain_item_is_rejected_without_a_write() {
     let server = TestServer::open();
     for (body, expected) in [
-        ("", "the body is no object of attributes"),
-        ("[]", "the body is no object of attributes"),
-        (r#"{"age": 7}"#, "write numbers and all else as text"),
-        (r#"{"": "7"}"#, "the name of an attribute has 0 bytes"),
+        ("", "not a JSON object of attributes"),
+        ("[]", "not a JSON object of attributes"),
+        (r#"{"age": 7}"#, "write numbers and other values as strings"),
+        (r#"{"": "7"}"#, "invalid attribute name of 0 bytes"),
     ] {
         server.send(&call("PATCH", CART).body(body)).assert_error(400, "bad_input", &[expected]);
     }
-    server.send(&put(CART, r#"{"age": null}"#)).assert_error(400, "bad_input", &["null is neither text nor"]);
+    server.send(&put(CART, r#"{"age": null}"#)).assert_error(400, "bad_input", &["null is neither a string nor"]);
     server.send(&put("/v1/kv/carts/ann", "plain")).assert_status(200);
     for call in [get(CART), patch(&json!({"bread": "2"}))] {
-        server.send(&call).assert_error(409, "conflict", &["the item is no record", "an ordinary get"]);
+        server.send(&call).assert_error(409, "conflict", &["the item is not a record", "an ordinary get"]);
     }
     assert_eq!(server.send(&get("/v1/kv/carts/ann")).assert_status(200).text(), "plain");
-    server.send(&patch(&json!({})).header("Quorate-Context", "AQF5")).assert_error(400, "bad_input", &["leave out"]);
+    server.send(&patch(&json!({})).header("Quorate-Context", "AQF5")).assert_error(
+        400,
+        "bad_input",
+        &["omit Quorate-Context"],
+    );
     server.send(&call("POST", CART).body("{}")).assert_error(405, "no_such_method", &["PATCH"]);
 }
 
@@ -77,11 +81,11 @@ fn record_ttl_comes_from_its_latest_update() {
     server.send(&call("PATCH", format!("{CART}?ttl_ms=3600000")).body(r#"{"bread": "2"}"#)).assert_status(200);
     assert!(ends());
     server.send(&patch(&json!({"bread": "3"}))).assert_status(200);
-    assert!(!ends(), "a change that names no time gives none");
+    assert!(!ends(), "an update without a TTL must clear the expiry");
     server.send(&call("PATCH", format!("{CART}?ttl_ms=0")).body("{}")).assert_error(
         400,
         "bad_input",
-        &["no time at all"],
+        &["greater than zero"],
     );
 }
 
@@ -89,7 +93,7 @@ fn record_ttl_comes_from_its_latest_update() {
 fn invalid_row_and_cell_paths_are_rejected() {
     let server = TestServer::open();
     for path in ["/v1/cell/t/k/f", "/v1/cell/t/k/f/c/d", "/v1/row/t/k/f/c", "/v1/row/t"] {
-        server.send(&get(path)).assert_error(400, "bad_input", &["neither a row nor a cell", "/{family}/{column}"]);
+        server.send(&get(path)).assert_error(400, "bad_input", &["invalid row or cell path", "/{family}/{column}"]);
     }
-    server.send(&get("/v1/row/t/k?columns=a")).assert_error(400, "bad_input", &["belong to a family"]);
+    server.send(&get("/v1/row/t/k?columns=a")).assert_error(400, "bad_input", &["requires a family"]);
 }

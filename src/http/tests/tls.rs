@@ -18,25 +18,25 @@ use crate::{ClientIdentity, DataAccess, ListenerConfig, tls_config};
 const HOUR: Duration = Duration::from_secs(3600);
 const NODE: NodeId = NodeId::new(1);
 
-fn authority() -> Authority {
+fn ca() -> Authority {
     Authority::generate(ClusterId::new(7), 10 * HOUR, CertTime::now()).unwrap()
 }
 
-fn credentials(authority: &Authority, role: Role) -> Credentials {
-    let leaf = authority.issue("x", role, HOUR, CertTime::now()).unwrap();
-    Credentials::from_leaf(authority, &leaf, CertTime::now()).unwrap()
+fn credentials(ca: &Authority, role: Role) -> Credentials {
+    let leaf = ca.issue("x", role, HOUR, CertTime::now()).unwrap();
+    Credentials::from_leaf(ca, &leaf, CertTime::now()).unwrap()
 }
 
 pub(super) fn server_tls() -> Arc<rustls::ServerConfig> {
-    tls_config(&credentials(&authority(), Role::Node(NODE))).unwrap()
+    tls_config(&credentials(&ca(), Role::Node(NODE))).unwrap()
 }
 
 fn client(credentials: &Credentials) -> ClientConfig {
     client_config(credentials, ALPN_HTTP, ExpectedNode::Node(NODE)).unwrap()
 }
 
-fn tls_server(authority: &Authority) -> (TestServer, watch::Sender<Arc<rustls::ServerConfig>>) {
-    let config = tls_config(&credentials(authority, Role::Node(NODE))).unwrap();
+fn tls_server(ca: &Authority) -> (TestServer, watch::Sender<Arc<rustls::ServerConfig>>) {
+    let config = tls_config(&credentials(ca, Role::Node(NODE))).unwrap();
     let (reload, tls) = watch::channel(config);
     (TestServer::with(&ListenerConfig { data: DataAccess::Tls { listen: ANY_PORT, tls }, ..open_config() }), reload)
 }
@@ -53,10 +53,10 @@ fn stream(server: &TestServer, client: ClientConfig) -> StreamOwned<ClientConnec
 
 #[test]
 fn every_role_of_the_cluster_may_use_data() {
-    let authority = authority();
-    let (server, _reload) = tls_server(&authority);
+    let ca = ca();
+    let (server, _reload) = tls_server(&ca);
     for role in [Role::client("app").unwrap(), Role::admin("ops").unwrap(), Role::Node(NodeId::new(2))] {
-        let client = client(&credentials(&authority, role.clone()));
+        let client = client(&credentials(&ca, role.clone()));
         send(&server, client.clone(), &put("/v1/kv/t/k", "x")).assert_status(200);
         assert_eq!(server.backend.last_client(), ClientIdentity::Certificate(role));
         send(&server, client.clone(), &get("/healthz")).assert_status(200);
@@ -73,10 +73,10 @@ fn every_role_of_the_cluster_may_use_data() {
 
 #[test]
 fn client_without_a_cluster_certificate_is_rejected() {
-    let authority = authority();
-    let (server, _reload) = tls_server(&authority);
+    let ca = ca();
+    let (server, _reload) = tls_server(&ca);
     let other_ca = Authority::generate(ClusterId::new(7), 10 * HOUR, CertTime::now()).unwrap();
-    let good = client(&credentials(&authority, Role::client("app").unwrap()));
+    let good = client(&credentials(&ca, Role::client("app").unwrap()));
     // The client trusts the server, but its own certificate is from another CA with the same cluster ID.
     let mut wrong = good.clone();
     let leaf = other_ca.issue("x", Role::client("app").unwrap(), HOUR, CertTime::now()).unwrap();
@@ -96,7 +96,7 @@ fn client_without_a_cluster_certificate_is_rejected() {
     plain.write_all(&get("/healthz").to_bytes()).unwrap();
     let mut response = String::new();
     plain.read_to_string(&mut response).unwrap();
-    assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("write https://"), "{response}");
+    assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("use https://"), "{response}");
     send(&server, good, &get("/healthz")).assert_status(200);
     assert_eq!(server.backend.request_count(), 0);
 }
@@ -116,21 +116,21 @@ impl rustls::client::ResolvesClientCert for NoCertificate {
 
 #[test]
 fn renewed_certificate_applies_to_new_connections() {
-    let authority = authority();
-    let (server, reload) = tls_server(&authority);
-    let first = client(&credentials(&authority, Role::client("app").unwrap()));
+    let ca = ca();
+    let (server, reload) = tls_server(&ca);
+    let first = client(&credentials(&ca, Role::client("app").unwrap()));
     send(&server, first.clone(), &get("/healthz")).assert_status(200);
     let second = NodeId::new(5);
-    reload.send(tls_config(&credentials(&authority, Role::Node(second))).unwrap()).unwrap();
-    let expecting = credentials(&authority, Role::client("app").unwrap());
+    reload.send(tls_config(&credentials(&ca, Role::Node(second))).unwrap()).unwrap();
+    let expecting = credentials(&ca, Role::client("app").unwrap());
     let client = client_config(&expecting, ALPN_HTTP, ExpectedNode::Node(second)).unwrap();
     send(&server, client, &get("/healthz")).assert_status(200);
 }
 
 #[test]
 fn tls_listener_needs_a_node_certificate_and_a_free_port() {
-    let client = credentials(&authority(), Role::client("app").unwrap());
-    assert!(tls_config(&client).unwrap_err().to_string().contains("certificate of a node"));
+    let client = credentials(&ca(), Role::client("app").unwrap());
+    assert!(tls_config(&client).unwrap_err().to_string().contains("needs a node certificate"));
     let (_, tls) = watch::channel(server_tls());
     let taken = std::net::TcpListener::bind(ANY_PORT).unwrap();
     let listen = taken.local_addr().unwrap();

@@ -17,28 +17,28 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     #[error(transparent)]
     Labels(LabelError),
     /// The bucket does not exist. Nothing changed.
-    #[error("there is no bucket {0}")]
+    #[error("the bucket {0} does not exist")]
     NoSuchBucket(BucketName),
     /// The bucket to create already exists. Nothing changed.
-    #[error("the bucket {0} is there already")]
+    #[error("the bucket {0} already exists")]
     BucketExists(BucketName),
     /// The bucket to delete still contains objects. Nothing changed.
-    #[error("the bucket {0} has objects; delete them first")]
+    #[error("the bucket {0} is not empty; delete its objects first")]
     BucketNotEmpty(BucketName),
     /// The bucket has no object of that name. Nothing changed.
     #[error("the bucket {0} has no object {1:?}")]
     NoSuchObject(BucketName, ObjectName),
     /// The multipart upload does not exist, or expired after a week of inactivity. The object is unchanged.
-    #[error("there is no such upload under way: it was finished, given up, or rested for longer than a week")]
+    #[error("the upload does not exist: it was completed, aborted, or inactive for more than a week")]
     NoSuchUpload,
     /// A selected part was not uploaded or has a different `ETag`. The object is unchanged.
-    #[error("part {0} did not arrive, or has another ETag; list the parts to see those that did")]
+    #[error("part {0} was not uploaded or has a different ETag; list the parts to see which exist")]
     NoSuchPart(u16),
     /// The part numbers are missing, out of range or not ascending. The object is unchanged.
-    #[error("the parts are out of order, or none; name them by rising numbers from 1 to {PARTS_MAX}")]
+    #[error("invalid part numbers; specify at least one part, in ascending order from 1 to {PARTS_MAX}")]
     InvalidPartOrder,
     /// A part other than the last is below the minimum size. The object is unchanged.
-    #[error("part {number} has {found} bytes; every part but the last has at least {min}")]
+    #[error("part {number} is too small (size {found}); every part except the last needs at least {min} bytes")]
     PartTooSmall {
         /// The part number.
         number: u16,
@@ -48,24 +48,22 @@ pub enum ObjectError<E: std::error::Error + 'static> {
         min: u64,
     },
     /// The upload exceeds the maximum object size. The stored object is unchanged.
-    #[error("the object has more than {OBJECT_BYTES_MAX} bytes, which is the limit; store it as several")]
+    #[error("the object exceeds the limit of {OBJECT_BYTES_MAX} bytes; split it into several objects")]
     TooLarge,
     /// The source stream failed, or its data did not match what the sender declared. The object is unchanged.
-    #[error("the object's bytes could not be read: {0}")]
+    #[error("failed to read the data to upload: {0}")]
     Source(io::Error),
     /// The upload was so slow that object GC treated it as abandoned. The object may have changed, so check it before
     /// retrying.
-    #[error(
-        "nothing was heard of this upload for so long that it was given up; look at the object, and upload it anew"
-    )]
+    #[error("the upload was inactive for too long and was aborted; check the object's state, then upload it again")]
     UploadAbandoned,
     /// The object was replaced or deleted during the read, and its old chunks were collected. A retry reads the current
     /// object.
-    #[error("the object was replaced or deleted more than an hour ago, while it was read; read it again")]
+    #[error("the object being read was replaced or deleted more than an hour ago; read it again")]
     Replaced,
     /// A chunk that the object still references cannot be read. Retry when more nodes are available.
     #[error(
-        "{found} bytes of a chunk were found where {expected} should be; too few of its owners answer, or it is lost"
+        "an object chunk has length {found} instead of {expected}; too few of its owners are reachable, or it is lost"
     )]
     Incomplete {
         /// The number of bytes that were read.

@@ -90,7 +90,7 @@ pub(super) fn slices(extents: Vec<Extent>, range: Range<u64>) -> impl Iterator<I
 /// Returns the address of the item that stores chunk `number` of an extent.
 pub(super) fn chunk_address(extent: u128, number: u32) -> Address {
     let key = [extent.to_be_bytes().as_slice(), number.to_be_bytes().as_slice()].concat();
-    Address::new(CHUNKS_TABLE.into(), key.into(), Bytes::new()).expect("a key of 20 bytes is none too long")
+    Address::new(CHUNKS_TABLE.into(), key.into(), Bytes::new()).expect("a 20-byte key is within the limit")
 }
 
 #[cfg(test)]

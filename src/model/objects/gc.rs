@@ -77,7 +77,7 @@ impl<I: ItemStore> ObjectStore<I> {
         while let Some(from) = next {
             let until = gc_record_address(bucket, WallTime::from_millis(now.as_millis() + 1), 0);
             let first = Address::new(until.table().as_bytes().clone(), until.key().clone(), from);
-            let first = first.map_err(|_| malformed("note of garbage"))?;
+            let first = first.map_err(|_| malformed("GC record"))?;
             let range = RangeRequest { until: until.sort().clone(), ..RangeRequest::from(first) };
             let (records, rest) = self.read_page(range).await?;
             for (sort, found) in records {
@@ -117,7 +117,7 @@ impl<I: ItemStore> ObjectStore<I> {
         let (first, mut next) = (gc_record_address(bucket, WallTime::from_millis(0), 0), Some(Bytes::new()));
         while let Some(from) = next {
             let first = Address::new(first.table().as_bytes().clone(), first.key().clone(), from);
-            let first = first.map_err(|_| malformed("note of garbage"))?;
+            let first = first.map_err(|_| malformed("GC record"))?;
             let (records, rest) = self.read_page(RangeRequest { limit: 1, ..RangeRequest::from(first) }).await?;
             if !records.is_empty() {
                 return Ok(true);

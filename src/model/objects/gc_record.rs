@@ -151,14 +151,14 @@ impl GcRecord {
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        record::decode("note of garbage", value)
+        record::decode("GC record", value)
     }
 }
 
 /// Returns the address of the GC record for `upload` that is due at `due`.
 pub(super) fn gc_record_address(bucket: &BucketName, due: WallTime, upload: u128) -> Address {
     let sort = [due.as_millis().to_be_bytes().as_slice(), upload.to_be_bytes().as_slice()].concat();
-    Address::new(GC_TABLE.into(), bucket.to_key(), sort.into()).expect("a sort key of 24 bytes")
+    Address::new(GC_TABLE.into(), bucket.to_key(), sort.into()).expect("a 24-byte sort key is within the limit")
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ impl<I: ItemStore> ObjectStore<I> {
 
 /// The maximum number of items per range read in a listing with a delimiter.
 const DELIMITED_PAGE_ITEMS: usize = 100;
-const OBJECT_NAME: &str = "name of an object";
+const OBJECT_NAME: &str = "object name";
 
 /// Returns the first valid address at or after the sort key `from`. A key that is too long is truncated and its last
 /// byte incremented.

@@ -42,7 +42,7 @@ pub enum LabelError {
     #[error("the object's headers have {0} bytes of names and values; the limit is {HEADER_BYTES_MAX}")]
     Headers(usize),
     /// The object has too many headers and metadata entries in total.
-    #[error("the object has {0} headers and entries of metadata; the limit is {ENTRIES_MAX}")]
+    #[error("the object has {0} headers and metadata entries; the limit is {ENTRIES_MAX}")]
     Entries(usize),
 }
 
@@ -165,8 +165,8 @@ pub(super) fn decode_extents(value: &[u8], size: u64) -> Result<Vec<Extent>, For
     Ok(extents)
 }
 
-const MANIFEST: &str = "object's manifest";
-const EXTENT_LIST: &str = "object's list of parts";
+const MANIFEST: &str = "object manifest";
+const EXTENT_LIST: &str = "object part list";
 
 #[cfg(test)]
 mod tests {
@@ -188,11 +188,11 @@ mod tests {
             let value = manifest.encode();
             assert_eq!(Manifest::decode(&value), Ok(manifest));
             for end in 0..value.len() {
-                assert!(Manifest::decode(&value[..end]).is_err(), "torn at {end}");
+                assert!(Manifest::decode(&value[..end]).is_err(), "truncated at {end}");
             }
         }
         let short = manifest(ManifestContent::Inline(b"ab".to_vec()));
-        assert!(Manifest::decode(&short.encode()).is_err(), "it says three bytes and has two");
+        assert!(Manifest::decode(&short.encode()).is_err(), "the size must match the inline content");
         let huge = Manifest { size: OBJECT_BYTES_MAX + 1, ..manifest(ManifestContent::Extent(7)) };
         assert!(Manifest::decode(&huge.encode()).is_err());
     }

@@ -269,7 +269,7 @@ impl<I: ItemStore> ObjectStore<I> {
         bucket: &BucketName,
     ) -> Result<Vec<(Address, Bytes, Upload)>, StoreError<I>> {
         let address = |sort: Bytes| {
-            Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort).map_err(|_| malformed("record of an upload"))
+            Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort).map_err(|_| malformed("upload record"))
         };
         let (mut all, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(from) = next {
@@ -347,4 +347,4 @@ fn select_parts<E: std::error::Error + 'static>(
     }
 }
 
-const PART_RECORD: &str = "record of a part";
+const PART_RECORD: &str = "upload part record";

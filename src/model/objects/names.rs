@@ -15,18 +15,18 @@ const NAME_BYTES_MAX: usize = SORT_KEY_BYTES_MAX;
 pub enum NameError {
     /// The bucket name violates the S3 naming rules.
     #[error(
-        "{0:?} cannot be a bucket: use 3 to 63 of a-z 0-9 . - that begin and end with a letter or digit, without two \
-         dots in a row, and no IP address"
+        "invalid bucket name {0:?}: use 3 to 63 characters from a-z 0-9 . - and begin and end with a letter or \
+         digit; consecutive dots and IP addresses are not allowed"
     )]
     InvalidBucket(String),
     /// The object name is empty.
-    #[error("the object has no name; it needs 1 to {NAME_BYTES_MAX} bytes")]
+    #[error("the object name is empty; use 1 to {NAME_BYTES_MAX} bytes")]
     Empty,
     /// The object name is too long. Holds its length in bytes.
-    #[error("the object's name has {0} bytes; the limit is {NAME_BYTES_MAX}")]
+    #[error("the object name has {0} bytes; the limit is {NAME_BYTES_MAX}")]
     TooLong(usize),
     /// The object name contains a zero byte, which is reserved as a terminator in sort keys.
-    #[error("the object's name has a zero byte; leave it out")]
+    #[error("the object name cannot contain a zero byte")]
     NulByte,
 }
 
@@ -131,6 +131,6 @@ mod tests {
         assert_eq!(ObjectName::new(""), Err(NameError::Empty));
         assert_eq!(ObjectName::new("a\0b"), Err(NameError::NulByte));
         assert_eq!(ObjectName::new(&"a".repeat(1025)), Err(NameError::TooLong(1025)));
-        assert!(ObjectName::new(&"\u{fc}".repeat(512)).is_ok(), "bytes count, not letters");
+        assert!(ObjectName::new(&"\u{fc}".repeat(512)).is_ok(), "the limit is in bytes, not characters");
     }
 }

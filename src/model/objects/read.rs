@@ -46,6 +46,7 @@ pub struct Object<I> {
     data: ObjectData,
 }
 
+/// The content of an open object: inline bytes, or the extents to read.
 #[derive(Debug, Clone)]
 enum ObjectData {
     Inline(Bytes),
@@ -54,7 +55,7 @@ enum ObjectData {
 
 /// Returns the address of an object's manifest.
 pub(super) fn manifest_address(bucket: &BucketName, name: &ObjectName) -> Address {
-    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), name.to_sort_key()).expect("both names were checked")
+    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), name.to_sort_key()).expect("both names are already validated")
 }
 
 impl ObjectInfo {

@@ -11,7 +11,7 @@ const FORMAT: u8 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     /// The record has an unknown format, because a newer version of Quorate wrote it.
-    #[error("the {what} is written in format {found}, which this program does not know: it is older than its writer")]
+    #[error("the {what} has format {found}, which is not supported; it was written by a newer version of Quorate")]
     UnsupportedFormat {
         /// The kind of record, such as `object manifest`.
         what: &'static str,
@@ -19,7 +19,7 @@ pub enum FormatError {
         found: u8,
     },
     /// The record is invalid. Its checksum matched, so it was written that way rather than corrupted.
-    #[error("the {what} makes no sense; something else than this program has written it")]
+    #[error("the stored {what} is malformed; it was not written by Quorate's object store")]
     Malformed {
         /// The kind of record, such as `object manifest`.
         what: &'static str,
@@ -29,7 +29,7 @@ pub enum FormatError {
 /// Encodes a record of the object store as an item value.
 pub(super) fn encode(record: &impl Serialize) -> Bytes {
     let out = postcard::to_extend(record, vec![FORMAT]);
-    out.expect("our own records have no type that postcard cannot write").into()
+    out.expect("postcard can serialize every object store record").into()
 }
 
 /// Decodes a record of the object store from an item value. `what` names the kind of record in errors.

@@ -44,8 +44,9 @@ struct BucketRecord {
 /// The table that stores bucket records, all under one key.
 const BUCKETS_TABLE: &str = "quorate.buckets";
 const BUCKETS_KEY: &str = "all";
-const BUCKET_RECORD: &str = "record of a bucket";
+const BUCKET_RECORD: &str = "bucket record";
 
+/// The error type of an object store that is built on the item store `I`.
 pub(super) type StoreError<I> = ObjectError<<I as ItemStore>::Error>;
 
 /// Returns the sibling with the latest write time, which is the one that readers of the object store see.
@@ -55,7 +56,7 @@ pub(super) fn newest(versions: &[Version]) -> Option<&Version> {
 
 fn bucket_address(name: &str) -> Address {
     let sort = Bytes::copy_from_slice(name.as_bytes());
-    Address::new(BUCKETS_TABLE.into(), BUCKETS_KEY.into(), sort).expect("no bucket's name is too long")
+    Address::new(BUCKETS_TABLE.into(), BUCKETS_KEY.into(), sort).expect("a bucket name fits in a sort key")
 }
 
 impl<I: ItemStore> ObjectStore<I> {
@@ -94,20 +95,20 @@ impl<I: ItemStore> ObjectStore<I> {
 
     /// Deletes the versions covered by `token`. With an empty token, deletes those that a majority read finds.
     pub(super) async fn remove(&self, address: Address, token: Bytes) -> Result<(), StoreError<I>> {
-        let want = if token.is_empty() { WriteMode::DeleteCurrent } else { WriteMode::Delete };
-        self.put_item(address, want, Bytes::new(), token).await.map(drop)
+        let mode = if token.is_empty() { WriteMode::DeleteCurrent } else { WriteMode::Delete };
+        self.put_item(address, mode, Bytes::new(), token).await.map(drop)
     }
 
     async fn put_item(
         &self,
         address: Address,
-        want: WriteMode,
+        mode: WriteMode,
         value: Bytes,
         token: Bytes,
     ) -> Result<PutReply, StoreError<I>> {
         let write_id = self.items.new_write_id();
         // Objects never expire, because a manifest must be deleted before its chunks. Their tables have no default TTL.
-        let request = self.quorum().put((address, write_id), want, (value, Expiry::NEVER), token);
+        let request = self.quorum().put((address, write_id), mode, (value, Expiry::NEVER), token);
         self.items.put(request).await.map_err(store_error)
     }
 

@@ -98,7 +98,7 @@ pub struct ListedPart {
 #[must_use]
 pub fn first_manifest_address(bucket: &BucketName) -> Address {
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), Bytes::from_static(FIRST_NAME))
-        .expect("a bucket's name is a key")
+        .expect("a bucket name is a valid key")
 }
 
 /// Returns the address of an upload record.
@@ -107,7 +107,7 @@ pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -
     let name = name.get(..NAME_BYTES).unwrap_or(name);
     let sort = [&[ZERO], name, &[ZERO], id.to_be_bytes().as_slice()].concat();
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort.into())
-        .expect("the name was cut to what there is room for")
+        .expect("the name was truncated to fit the sort key")
 }
 
 /// Returns the address of the record of one attempt to upload a part.
@@ -123,7 +123,7 @@ pub(super) fn part_list_address(upload: u128, hash: u128) -> Address {
 
 pub(super) fn parts_table_address(upload: u128, sort: Bytes) -> Address {
     let key = Bytes::copy_from_slice(&upload.to_be_bytes());
-    Address::new(PARTS_TABLE.into(), key, sort).expect("a key and a sort key of a few bytes")
+    Address::new(PARTS_TABLE.into(), key, sort).expect("the key and sort key are within their limits")
 }
 
 /// Parses the part number and extent ID from a sort key. Returns `None` for a part list or an invalid key.
@@ -139,7 +139,7 @@ impl Upload {
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        record::decode("record of an upload", value)
+        record::decode("upload record", value)
     }
 }
 
@@ -149,7 +149,7 @@ impl PartRecord {
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        record::decode("record of a part", value)
+        record::decode("upload part record", value)
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
         let bucket = BucketName::new("photos").unwrap();
         let sort_key = |name: &str, id| upload_address(&bucket, &ObjectName::new(name).unwrap(), id).sort().clone();
         let long = "x".repeat(SORT_KEY_BYTES_MAX);
-        assert!(sort_key("a", u128::MAX) < sort_key("a!", 0), "the shorter name first, whatever the numbers");
+        assert!(sort_key("a", u128::MAX) < sort_key("a!", 0), "the shorter name sorts first, regardless of ID");
         assert!(sort_key("a!", 9) < sort_key(&long, 1) && sort_key(&long, 1) < sort_key(&long, 2));
         assert!(sort_key(&long, u128::MAX).as_ref() < FIRST_NAME);
     }
@@ -171,6 +171,6 @@ mod tests {
     fn part_key_round_trips_and_excludes_part_lists() {
         assert_eq!(parse_part_key(part_address(7, 10_000, u128::MAX).sort()), Some((10_000, u128::MAX)));
         assert_eq!(parse_part_key(part_list_address(7, 1).sort()), None);
-        assert_eq!(parse_part_key(part_address(7, 0, 1).sort()), None, "parts count from one");
+        assert_eq!(parse_part_key(part_address(7, 0, 1).sort()), None, "part numbers start at 1");
     }
 }

@@ -133,10 +133,10 @@ fn later_change_wins_though_a_clock_was_ahead() {
     let of = |stamp: WriteStamp, value: &Bytes| Attributes::read([(stamp, value)]).unwrap();
     let next = (stamp(5, 2), set("a", "next").apply_to(&of(far.0, &far.1)).unwrap());
     // A concurrent writer that read the old version changes another attribute.
-    let concurrent = (stamp(6, 3), set("b", "beside").apply_to(&of(far.0, &far.1)).unwrap());
+    let concurrent = (stamp(6, 3), set("b", "sibling").apply_to(&of(far.0, &far.1)).unwrap());
     let both = Attributes::read([(next.0, &next.1), (concurrent.0, &concurrent.1)]).unwrap();
     assert_eq!(both.get("a").unwrap(), "next");
-    assert_eq!(both.get("b").unwrap(), "beside");
+    assert_eq!(both.get("b").unwrap(), "sibling");
 }
 
 /// With siblings, the record exists until the longest-lived one expires.
@@ -184,7 +184,7 @@ fn blind_removal_wins_over_an_older_sibling() {
     let both = Attributes::read([(blind.0, &blind.1), (old.0, &old.1)]).unwrap();
     assert_eq!(both.to_json(), *serde_json::json!({"b": "new"}).as_object().unwrap());
     let error = Attributes::read([(old.0, &Bytes::from_static(b"plain"))]).unwrap_err().to_string();
-    assert!(error.contains("the item is no record"), "{error}");
+    assert!(error.contains("the item is not a record"), "{error}");
 }
 
 /// Applies `update` to the merge of `versions`, and returns the version that it leaves as write number `counter`.

@@ -61,12 +61,12 @@ fn existing_files_are_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap();
     let error = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap_err().to_string();
-    assert!(error.contains("ca.crt exists already and is not overwritten"), "{error}");
+    assert!(error.contains("ca.crt already exists"), "{error}");
 
     let leaf = authority.issue("n1", Role::Node(NodeId::new(1)), LEAF_LIFETIME, CertTime::now()).unwrap();
     fs::write(dir.path().join("n1.key"), "precious").unwrap();
     let error = leaf.write(dir.path(), "n1").unwrap_err().to_string();
-    assert!(error.contains("n1.key exists already"), "{error}");
+    assert!(error.contains("n1.key already exists"), "{error}");
     assert_eq!(fs::read_to_string(dir.path().join("n1.key")).unwrap(), "precious");
     assert!(!dir.path().join("n1.crt").exists(), "half of a pair was written");
     // A leaf named `ca` would overwrite the CA's files.

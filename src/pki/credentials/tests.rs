@@ -40,7 +40,7 @@ impl CertDir {
 /// Asserts that loading fails with an error that contains `expected` and the path `named`.
 #[track_caller]
 fn assert_rejected(paths: &CredentialFiles, now: CertTime, named: &Path, expected: &str) {
-    let error = Credentials::load_at(paths, now).expect_err("the credentials were taken").to_string();
+    let error = Credentials::load_at(paths, now).expect_err("the credentials should be rejected").to_string();
     assert!(error.contains(expected), "{error}");
     assert!(error.contains(&named.display().to_string()), "{error}");
 }
@@ -71,20 +71,15 @@ fn errors_for_missing_and_invalid_files_include_the_path() {
     let (certificate, key) = (good.certificate.clone(), good.key.clone());
     let swapped =
         CredentialFiles { certificate: key.clone(), key: certificate.clone(), ca: good.ca.clone(), crl: None };
-    assert_rejected(&swapped, now, &key, "has no certificate in PEM form");
+    assert_rejected(&swapped, now, &key, "has no certificate in PEM format");
     let twice = CredentialFiles { key: certificate.clone(), ..good.clone() };
-    assert_rejected(&twice, now, &certificate, "has no private key in PEM form");
+    assert_rejected(&twice, now, &certificate, "has no private key in PEM format");
 
-    let corrupt = fixture.path("damaged.crt");
+    let corrupt = fixture.path("corrupt.crt");
     fs::write(&corrupt, "-----BEGIN CERTIFICATE-----\n!!!!\n-----END CERTIFICATE-----\n").unwrap();
-    assert_rejected(&CredentialFiles { certificate: corrupt.clone(), ..good.clone() }, now, &corrupt, "is damaged");
+    assert_rejected(&CredentialFiles { certificate: corrupt.clone(), ..good.clone() }, now, &corrupt, "is corrupt");
     fs::write(&corrupt, "x".repeat(1 << 21)).unwrap();
-    assert_rejected(
-        &CredentialFiles { certificate: corrupt.clone(), ..good },
-        now,
-        &corrupt,
-        "more than 1048576 bytes",
-    );
+    assert_rejected(&CredentialFiles { certificate: corrupt.clone(), ..good }, now, &corrupt, "over 1048576 bytes");
 }
 
 #[test]
@@ -104,7 +99,7 @@ fn key_accessible_to_other_users_is_rejected() {
 fn key_of_another_certificate_is_rejected() {
     let (fixture, other) = (CertDir::new(CLUSTER), CertDir::new(CLUSTER));
     let paths = CredentialFiles { key: other.path("n1.key"), ..fixture.paths() };
-    assert_rejected(&paths, CertTime::now(), &paths.key, "does not belong to the certificate");
+    assert_rejected(&paths, CertTime::now(), &paths.key, "does not match the certificate");
 }
 
 #[test]
@@ -126,14 +121,14 @@ fn certificate_outside_its_validity_period_is_rejected() {
 fn different_ca_of_the_same_cluster_is_rejected() {
     let (fixture, other) = (CertDir::new(CLUSTER), CertDir::new(CLUSTER));
     let paths = CredentialFiles { ca: other.path("ca.crt"), ..fixture.paths() };
-    assert_rejected(&paths, CertTime::now(), &paths.ca, "is not signed by the authority");
+    assert_rejected(&paths, CertTime::now(), &paths.ca, "cannot verify the certificate");
 }
 
 #[test]
 fn trust_domain_mismatch_error_names_both_clusters() {
     let (fixture, other) = (CertDir::new(CLUSTER), CertDir::new(OTHER));
     let paths = CredentialFiles { ca: other.path("ca.crt"), ..fixture.paths() };
-    let expected = format!("is of trust domain {CLUSTER}, but the authority");
+    let expected = format!("belongs to cluster {CLUSTER}, but the CA");
     assert_rejected(&paths, CertTime::now(), &paths.certificate, &expected);
     assert_rejected(&paths, CertTime::now(), &paths.ca, &OTHER.to_string());
 }
@@ -149,7 +144,7 @@ fn ca_bundle_must_belong_to_one_cluster() {
     };
     assert_eq!(Credentials::load_at(&bundle(&second), CertTime::now()).unwrap().roots().len(), 2);
     let paths = bundle(&other_cluster);
-    assert_rejected(&paths, CertTime::now(), &paths.ca, "has authorities of two clusters");
+    assert_rejected(&paths, CertTime::now(), &paths.ca, "contains the CAs of two clusters");
 }
 
 #[test]
@@ -164,7 +159,7 @@ fn certificate_without_identity_is_rejected() {
 fn leaf_certificate_as_ca_is_rejected() {
     let fixture = CertDir::new(CLUSTER);
     let paths = CredentialFiles { ca: fixture.path("n1.crt"), ..fixture.paths() };
-    assert_rejected(&paths, CertTime::now(), &paths.ca, "is not a Quorate authority");
+    assert_rejected(&paths, CertTime::now(), &paths.ca, "is not a Quorate CA certificate");
 }
 
 #[test]

@@ -36,14 +36,14 @@ fn non_canonical_identities_are_rejected() {
         (format!("spiffe://{CLUSTER}/node/{NODE}0"), "does not end in"),
         (format!("spiffe://{CLUSTER}/node/{NODE}/x"), "does not end in"),
         (format!("spiffe://{CLUSTER}/god/{NODE}"), "does not end in"),
-        (format!("spiffe://{cluster_upper}/node/{NODE}"), "is not a cluster id"),
-        (format!("spiffe://short/node/{NODE}"), "is not a cluster id"),
-        (format!("spiffe:///node/{NODE}"), "is not a cluster id"),
-        (format!("spiffe://{CLUSTER}/client/"), "is not allowed"),
-        (format!("spiffe://{CLUSTER}/client/App"), "is not allowed"),
-        (format!("spiffe://{CLUSTER}/client/a/b"), "is not allowed"),
-        (format!("spiffe://{CLUSTER}/admin/.."), "is not allowed"),
-        (format!("spiffe://{CLUSTER}/admin/{long}"), "is not allowed"),
+        (format!("spiffe://{cluster_upper}/node/{NODE}"), "is not a cluster ID"),
+        (format!("spiffe://short/node/{NODE}"), "is not a cluster ID"),
+        (format!("spiffe:///node/{NODE}"), "is not a cluster ID"),
+        (format!("spiffe://{CLUSTER}/client/"), "invalid name"),
+        (format!("spiffe://{CLUSTER}/client/App"), "invalid name"),
+        (format!("spiffe://{CLUSTER}/client/a/b"), "invalid name"),
+        (format!("spiffe://{CLUSTER}/admin/.."), "invalid name"),
+        (format!("spiffe://{CLUSTER}/admin/{long}"), "invalid name"),
     ];
     for (text, expected) in table {
         let error = parse(&text).expect_err(&text).to_string();
@@ -83,7 +83,7 @@ fn corrupt_certificates_never_cause_a_panic() {
     let der = leaf.certificate().as_ref();
     for end in 0..der.len() {
         let cut = CertificateDer::from(&der[..end]);
-        assert!(Identity::from_certificate(&cut).is_err(), "cut at {end}");
+        assert!(Identity::from_certificate(&cut).is_err(), "truncated at {end}");
         let mut corrupt = der.to_vec();
         corrupt[end] ^= 0x55;
         // Parsing may succeed, for example if the byte is in the signature, but it must not panic.
@@ -92,5 +92,5 @@ fn corrupt_certificates_never_cause_a_panic() {
     let mut long = der.to_vec();
     long.push(0);
     let error = Identity::from_certificate(&CertificateDer::from(long)).unwrap_err();
-    assert_eq!(error, IdentityError::Certificate("1 bytes follow it".to_owned()));
+    assert_eq!(error, IdentityError::Certificate("1 byte after the end of the certificate".to_owned()));
 }

@@ -143,18 +143,18 @@ fn foreign_and_corrupt_crls_are_rejected() {
     let app = other.issue("app", Role::Client("app".to_owned()));
     fixture.issue("n1", Role::Node(NodeId::new(1)));
     let foreign = revoke(&fixture.authority, fixture.dir.path(), app.certificate(), CertTime::now()).unwrap_err();
-    assert!(foreign.to_string().contains("was not issued by this authority"), "{foreign}");
+    assert!(foreign.to_string().contains("was not issued by this CA"), "{foreign}");
 
     let list = other.revoke(&app).crl_path;
     let files = CredentialFiles { crl: Some(list.clone()), ..fixture.files("n1", false) };
     let error = Credentials::load_at(&files, CertTime::now()).unwrap_err().to_string();
-    assert!(error.contains(&list.display().to_string()) && error.contains("is not of an authority in"), "{error}");
+    assert!(error.contains(&list.display().to_string()) && error.contains("was not issued by a CA in"), "{error}");
 
     fs::write(&list, "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n").unwrap();
     let error = Credentials::load_at(&files, CertTime::now()).unwrap_err().to_string();
-    assert!(error.contains("is damaged"), "{error}");
+    assert!(error.contains("is corrupt"), "{error}");
     let error = revoke(&other.authority, other.dir.path(), app.certificate(), CertTime::now()).unwrap_err().to_string();
-    assert!(error.contains("cannot be used"), "{error}");
+    assert!(error.contains("cannot use the revocation list"), "{error}");
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn expired(authority: &Authority, role: Role) -> Credentials {
 /// Returns a server configuration that presents an arbitrary certificate, as an attacker could.
 fn rogue_server(trusting: &Credentials, leaf: &Leaf) -> ServerConfig {
     let key = crate::provider::certified_key(vec![leaf.certificate().clone()], leaf.key());
-    let Ok(key) = key else { panic!("the leaf does not fit its key") };
+    let Ok(key) = key else { panic!("the certificate does not match its key") };
     let mut config = server_config(trusting, ALPN_QUIC).unwrap();
     config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
     config
@@ -143,7 +143,7 @@ fn client_rejects_an_unexpected_node() {
 fn client_rejects_another_trust_domain() {
     let (ours, theirs) = (authority(CLUSTER), authority(OTHER));
     let server = server_config(&node(&theirs, N1), ALPN_QUIC).unwrap();
-    let message = format!("the peer's certificate is of trust domain {OTHER}, ours is {CLUSTER}");
+    let message = format!("the peer's certificate belongs to cluster {OTHER}, expected {CLUSTER}");
     assert_client_rejects(&client(&ours), ExpectedNode::AnyNode, server, &message);
 }
 
@@ -151,7 +151,7 @@ fn client_rejects_another_trust_domain() {
 fn client_rejects_same_cluster_id_signed_by_another_ca() {
     let (ours, theirs) = (authority(CLUSTER), authority(CLUSTER));
     let server = server_config(&node(&theirs, N1), ALPN_QUIC).unwrap();
-    assert_client_rejects(&client(&ours), ExpectedNode::Node(N1), server, "is not signed by our authority");
+    assert_client_rejects(&client(&ours), ExpectedNode::Node(N1), server, "is not signed by a trusted CA");
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn client_rejects_another_trust_domain_signed_by_its_ca() {
     let uri = Identity { cluster: OTHER, role: Role::Node(N1) }.to_string();
     let forged = authority.forge(&[&uri], &[ExtendedKeyUsagePurpose::ServerAuth]);
     let server = rogue_server(&node(&authority, N1), &forged);
-    assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, server, "is of trust domain");
+    assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, server, "belongs to cluster");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn client_rejects_a_server_with_a_client_or_admin_certificate() {
     let authority = authority(CLUSTER);
     let honest = node(&authority, N1);
     for role in [Role::client("app").unwrap(), Role::admin("ops").unwrap()] {
-        let message = format!("the peer is {role}, but only a node may serve");
+        let message = format!("the peer is {role}, but only a node may accept connections");
         let leaf = authority.issue("x", role.clone(), HOUR, CertTime::now()).unwrap();
         assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, rogue_server(&honest, &leaf), &message);
         // The role is rejected even if the certificate has `serverAuth`.
@@ -214,8 +214,8 @@ fn server_rejects_foreign_and_expired_certificates() {
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(presented.key().clone()));
         config
     };
-    assert_server_rejects(trusting(&client(&theirs)), &server, "is of trust domain");
-    assert_server_rejects(trusting(&client(&forged)), &server, "is not signed by our authority");
+    assert_server_rejects(trusting(&client(&theirs)), &server, "belongs to cluster");
+    assert_server_rejects(trusting(&client(&forged)), &server, "is not signed by a trusted CA");
     assert_server_rejects(trusting(&expired(&ours, Role::Node(N2))), &server, "expired at");
 }
 
@@ -245,7 +245,7 @@ fn unknown_alpn_protocol_is_rejected() {
 fn only_a_node_gets_a_server_configuration() {
     let authority = authority(CLUSTER);
     let error = server_config(&client(&authority), ALPN_HTTP).unwrap_err().to_string();
-    assert!(error.contains("a server needs the certificate of a node, but this one is of client app"), "{error}");
+    assert!(error.contains("a server needs a node certificate, but this one belongs to client app"), "{error}");
 }
 
 #[test]
@@ -345,7 +345,7 @@ fn dial(
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.expect("nothing happened before the deadline")
+    tokio::time::timeout(DEADLINE, future).await.expect("timed out")
 }
 
 #[tokio::test]
@@ -385,7 +385,7 @@ async fn rejection_by_the_client_is_described_on_both_sides() {
         format!("the peer is node {N2} but {N1} was expected at this address; check the roster and the addresses");
     assert_eq!(describe_close(&error), message);
     let error = within(accepted).await.unwrap().unwrap_err();
-    assert_eq!(describe_close(&error), format!("the peer refused this end: {message}"));
+    assert_eq!(describe_close(&error), format!("rejected by the peer: {message}"));
 }
 
 #[tokio::test]
@@ -403,8 +403,8 @@ async fn rejection_by_the_server_is_described_on_both_sides() {
         Err(error) => error,
     };
     let message = describe_close(&within(accepted).await.unwrap().unwrap_err());
-    assert!(message.contains(&format!("is of trust domain {OTHER}, ours is {CLUSTER}")), "{message}");
-    assert_eq!(describe_close(&error), format!("the peer refused this end: {message}"));
+    assert!(message.contains(&format!("belongs to cluster {OTHER}, expected {CLUSTER}")), "{message}");
+    assert_eq!(describe_close(&error), format!("rejected by the peer: {message}"));
 }
 
 #[tokio::test]

@@ -100,6 +100,7 @@ struct LeafCursor {
     requested: bool,
 }
 
+/// The current phase of an anti-entropy exchange.
 #[derive(Debug)]
 enum ExchangeStage {
     Inner,
@@ -292,7 +293,7 @@ impl Exchange {
     fn diff_leaves(&self, ours: &MerkleTree, theirs: &[u64]) -> BTreeMap<u16, (u64, u64)> {
         let mut differing = BTreeMap::new();
         for (inner, theirs) in self.inner.iter().zip(theirs.chunks(FANOUT)) {
-            let first = u16::from(*inner) * u16::try_from(FANOUT).expect("64 fits");
+            let first = u16::from(*inner) * u16::try_from(FANOUT).expect("FANOUT fits in a u16");
             for (leaf, (ours, theirs)) in (first..).zip(ours.leaves(usize::from(*inner)).iter().zip(theirs)) {
                 if ours != theirs {
                     differing.insert(leaf, (*ours, *theirs));

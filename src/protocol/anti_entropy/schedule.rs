@@ -22,6 +22,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent exchanges per shard. An exchange spends most of its time waiting.
 pub const RUNNING_MAX: usize = 16;
 
+/// The anti-entropy scheduling state of one partition and peer.
 #[derive(Debug, Clone, Copy)]
 struct ScheduleEntry {
     due: Instant,

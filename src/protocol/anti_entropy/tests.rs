@@ -47,7 +47,7 @@ fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (ExchangeOutcome, Vec<
     let mut synced = Vec::new();
     let mut listed = 0;
     for _ in 0..100_000 {
-        match exchange.next_step().expect("an exchange that waits for nothing is over") {
+        match exchange.next_step().expect("an unfinished exchange has a next step") {
             ExchangeStep::Compare(inner) => {
                 let theirs = tree(theirs);
                 let sums = match inner.is_empty() {
@@ -81,7 +81,7 @@ fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (ExchangeOutcome, Vec<
             ExchangeStep::Done(outcome) => return (outcome, synced, listed),
         }
     }
-    panic!("the exchange does not end");
+    panic!("the exchange did not terminate");
 }
 
 fn maps() -> impl Strategy<Value = (Map, Map)> {
@@ -133,7 +133,7 @@ fn only_the_page_that_differs_is_listed() {
     theirs.insert(wide(200_000), 1);
     let (_, synced, listed) = run(&mut ours, &mut theirs, 1_024);
     assert_eq!(synced, [wide(200_000)]);
-    assert!(listed <= 1_024, "{listed} items were listed for one behind the last");
+    assert!(listed <= 1_024, "{listed} items were listed for one appended item");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn in_flight_write_is_not_synced() {
     let ours: Map = [(key(1), 1)].into();
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(vec![])));
     exchange.handle_sums(&tree(&ours), &tree(&Map::new()).inner());
-    let Some(ExchangeStep::Compare(inner)) = exchange.next_step() else { panic!("the leaves are asked for") };
+    let Some(ExchangeStep::Compare(inner)) = exchange.next_step() else { panic!("expected a request for leaves") };
     exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Pause));
     exchange.handle_pause();
@@ -191,7 +191,7 @@ fn wrong_sum_count_or_unready_tree_fails_the_exchange() {
     let mut exchange = Exchange::new();
     exchange.next_step();
     exchange.handle_sums(&MerkleTree::new(), &[0; FANOUT]);
-    assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)), "our own tree is not ready");
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)), "local tree is not ready");
 }
 
 #[test]
@@ -239,19 +239,15 @@ fn every_pair_runs_and_dirty_pairs_run_early() {
         assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(expected));
         schedule.finish(expected, true, now, 512);
     }
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), None, "all agree");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), None, "all pairs are in sync");
     now = now.after(Duration::from_secs(1));
     schedule.mark_peer_dirty(2, now);
     assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 2)));
-    assert_eq!(
-        schedule.start_next(now, |pair| pair.peer != 2, |_| false),
-        None,
-        "nobody compares with whom it cannot reach"
-    );
+    assert_eq!(schedule.start_next(now, |pair| pair.peer != 2, |_| false), None, "unreachable peers are skipped");
     schedule.finish(pair(0, 2), false, now, 0);
     assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(1, 2)));
     let due = schedule.next_due(|_| true).unwrap();
-    assert!(due > now && due <= now.after(Duration::from_secs(1)), "a failed one is tried again soon");
+    assert!(due > now && due <= now.after(Duration::from_secs(1)), "a failed exchange is retried soon");
     assert!(schedule.partition_synced_at(PartitionId::new(0)).is_some());
 }
 
@@ -277,7 +273,7 @@ fn removing_partition_during_exchange_releases_its_slot() {
     schedule.remove(PartitionId::new(0));
     assert_eq!(schedule.running(), 0);
     schedule.finish(pair(0, 1), false, now, 0);
-    assert_eq!(schedule.running(), 0, "the exchange ends after its pair");
+    assert_eq!(schedule.running(), 0, "a late finish is ignored");
 }
 
 #[test]
@@ -307,9 +303,9 @@ fn dirty_pairs_run_first_without_starving_others() {
     assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(1, 1)), "as after an unclean start");
     schedule.finish(pair(1, 1), true, now, 0);
     schedule.mark_dirty(pair(2, 1), now);
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(2, 1)), "pair 0 was due before");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(2, 1)), "pair 2 overtakes pair 0");
     schedule.finish(pair(2, 1), true, now, 0);
     now = now.after(Duration::from_secs(30));
     schedule.mark_dirty(pair(1, 1), now);
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 1)), "it has waited long enough");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 1)), "pair 0 is overdue");
 }

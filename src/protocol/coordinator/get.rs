@@ -54,7 +54,7 @@ pub enum GetResponse {
     /// The quorum cannot be met.
     Fail {
         /// The number of replies that counted toward R.
-        answers: u8,
+        counted: u8,
         /// The slots of the replicas that failed or are unverified.
         unknown: Vec<Slot>,
     },
@@ -88,6 +88,7 @@ pub struct ReadQuorum {
     lending: bool,
 }
 
+/// One replica's recorded reply to a read, and whether it counts toward R.
 #[derive(Debug, Clone)]
 struct SlotReply {
     counts: bool,
@@ -142,7 +143,7 @@ impl ReadQuorum {
         if self.has_replied(slot) {
             return self.handle_fetch_miss(slot, reply);
         }
-        let answer = match reply {
+        let recorded = match reply {
             ReplicaRead::Unknown => SlotReply { counts: false, item: None },
             ReplicaRead::Full { item, unverified } => SlotReply { counts: !unverified, item: Some(item) },
             ReplicaRead::Header { item, missing_values, unverified } => {
@@ -150,15 +151,15 @@ impl ReadQuorum {
                 SlotReply { counts: !unverified, item: Some(item) }
             }
         };
-        if let Some(item) = &answer.item {
+        if let Some(item) = &recorded.item {
             merge_into(&mut self.merged, item, self.policy);
         }
-        self.replies.push((slot, answer));
+        self.replies.push((slot, recorded));
     }
 
     fn remerge(&mut self) {
         self.merged = self.fallback_merged.clone();
-        for item in self.replies.iter().filter_map(|(_, answer)| answer.item.as_ref()) {
+        for item in self.replies.iter().filter_map(|(_, recorded)| recorded.item.as_ref()) {
             merge_into(&mut self.merged, item, self.policy);
         }
     }
@@ -168,7 +169,7 @@ impl ReadQuorum {
         if !self.fetches.iter().any(|fetch| fetch.from == slot) {
             return;
         }
-        let answer = match reply {
+        let recorded = match reply {
             ReplicaRead::Full { item, unverified } => SlotReply { counts: !unverified, item: Some(item) },
             // The replica cannot deliver the values that its header listed.
             ReplicaRead::Unknown => SlotReply { counts: false, item: None },
@@ -179,7 +180,7 @@ impl ReadQuorum {
         self.replies
             .iter_mut()
             .filter(|(reply_slot, _)| *reply_slot == slot)
-            .for_each(|(_, existing)| *existing = answer.clone());
+            .for_each(|(_, existing)| *existing = recorded.clone());
         self.remerge();
     }
 
@@ -190,7 +191,7 @@ impl ReadQuorum {
             .replies
             .iter_mut()
             .find(|(reply_slot, _)| *reply_slot == slot)
-            .and_then(|(_, answer)| answer.item.as_mut());
+            .and_then(|(_, recorded)| recorded.item.as_mut());
         if let Some(item) = item {
             item.fill_values(values);
             self.merged.fill_values(item);
@@ -216,16 +217,16 @@ impl ReadQuorum {
     pub fn next_fetch(&mut self) -> Option<(Slot, Vec<Dot>)> {
         let is_in_flight = |dot: &Dot| self.fetches.iter().any(|fetch| !fetch.slow && fetch.dots.contains(dot));
         let unrequested: Vec<Dot> = self.missing_values().filter(|dot| !is_in_flight(dot)).collect();
-        let has = |answer: &SlotReply, dot: Dot| {
-            answer.item.as_ref().is_some_and(|item| item.versions().iter().any(|version| version.dot == dot))
+        let has = |recorded: &SlotReply, dot: Dot| {
+            recorded.item.as_ref().is_some_and(|item| item.versions().iter().any(|version| version.dot == dot))
         };
         let is_fetching = |slot: Slot| self.fetches.iter().any(|fetch| fetch.from == slot);
         let from = unrequested.iter().find_map(|dot| {
-            let holder = |(slot, answer): &&(Slot, SlotReply)| !is_fetching(*slot) && has(answer, *dot);
-            self.replies.iter().find(holder).map(|(slot, answer)| (*slot, answer))
+            let holder = |(slot, recorded): &&(Slot, SlotReply)| !is_fetching(*slot) && has(recorded, *dot);
+            self.replies.iter().find(holder).map(|(slot, recorded)| (*slot, recorded))
         });
-        let (slot, answer) = from?;
-        let dots: Vec<Dot> = unrequested.into_iter().filter(|dot| has(answer, *dot)).collect();
+        let (slot, recorded) = from?;
+        let dots: Vec<Dot> = unrequested.into_iter().filter(|dot| has(recorded, *dot)).collect();
         self.fetches.push(ValueFetch { from: slot, dots: dots.clone(), slow: false });
         Some((slot, dots))
     }
@@ -255,8 +256,8 @@ impl ReadQuorum {
         }
         merge_into(&mut self.fallback_merged, item, self.policy);
         merge_into(&mut self.merged, item, self.policy);
-        if let Some((_, answer)) = self.replies.iter_mut().find(|(_, answer)| !answer.counts) {
-            answer.counts = true;
+        if let Some((_, recorded)) = self.replies.iter_mut().find(|(_, recorded)| !recorded.counts) {
+            recorded.counts = true;
         }
     }
 
@@ -275,14 +276,14 @@ impl ReadQuorum {
     /// Returns whether the slot's reply counts toward R.
     #[must_use]
     pub fn is_counted(&self, slot: Slot) -> bool {
-        self.replies.iter().any(|(reply_slot, answer)| *reply_slot == slot && answer.counts)
+        self.replies.iter().any(|(reply_slot, recorded)| *reply_slot == slot && recorded.counts)
     }
 
     /// Returns the number of replies that count toward R.
     #[must_use]
-    pub fn answers(&self) -> u8 {
-        let count = self.replies.iter().filter(|(_, answer)| answer.counts).count();
-        u8::try_from(count).expect("a slot answers once, and there are at most SLOTS_MAX of them")
+    pub fn counted(&self) -> u8 {
+        let count = self.replies.iter().filter(|(_, recorded)| recorded.counts).count();
+        u8::try_from(count).expect("there are at most SLOTS_MAX replies")
     }
 
     /// Returns the number of further replies needed if all outstanding reads in `queried` succeed, and the slots that
@@ -296,8 +297,8 @@ impl ReadQuorum {
     /// Splits the slots that have replied into those that count toward R and those that do not.
     fn classify_slots(&self) -> (SlotSet, SlotSet) {
         let (mut counting, mut uncounted) = (SlotSet::default(), SlotSet::default());
-        for (slot, answer) in &self.replies {
-            if answer.counts { counting.insert(*slot) } else { uncounted.insert(*slot) }
+        for (slot, recorded) in &self.replies {
+            if recorded.counts { counting.insert(*slot) } else { uncounted.insert(*slot) }
         }
         (counting, uncounted)
     }
@@ -330,13 +331,13 @@ impl ReadQuorum {
     #[must_use]
     pub fn response(&self) -> GetResponse {
         if self.status() != QuorumStatus::Met {
-            let unknown = |(_, answer): &&(Slot, SlotReply)| !answer.counts;
+            let unknown = |(_, recorded): &&(Slot, SlotReply)| !recorded.counts;
             let unknown = self.replies.iter().filter(unknown).map(|(slot, _)| *slot).collect();
-            return GetResponse::Fail { answers: self.answers(), unknown };
+            return GetResponse::Fail { counted: self.counted(), unknown };
         }
         let holders: Vec<Slot> = self.slots_where(|item| item.same_metadata(&self.merged));
         let differs = |item: &Siblings| !item.same_metadata(&self.merged);
-        let differ = self.replies.iter().any(|(_, answer)| answer.item.as_ref().is_some_and(differs));
+        let differ = self.replies.iter().any(|(_, recorded)| recorded.item.as_ref().is_some_and(differs));
         if differ { GetResponse::Store { holders } } else { GetResponse::Reply }
     }
 
@@ -348,7 +349,8 @@ impl ReadQuorum {
     }
 
     fn slots_where(&self, predicate: impl Fn(&Siblings) -> bool) -> Vec<Slot> {
-        let with = |(slot, answer): &(Slot, SlotReply)| answer.item.as_ref().is_some_and(&predicate).then_some(*slot);
+        let with =
+            |(slot, recorded): &(Slot, SlotReply)| recorded.item.as_ref().is_some_and(&predicate).then_some(*slot);
         self.replies.iter().filter_map(with).collect()
     }
 }

@@ -33,8 +33,8 @@ impl Slot {
     /// Panics if `at` is not below [`SLOTS_MAX`].
     #[must_use]
     pub fn new(at: usize) -> Self {
-        assert!(at < SLOTS_MAX, "slot {at} is beyond {SLOTS_MAX}");
-        Self(u8::try_from(at).expect("SLOTS_MAX fits a byte"))
+        assert!(at < SLOTS_MAX, "slot {at} is not below {SLOTS_MAX}");
+        Self(u8::try_from(at).expect("SLOTS_MAX fits in a u8"))
     }
 
     /// Returns the slot as an index into the list of owners.
@@ -51,14 +51,14 @@ pub struct SlotSet(u32);
 /// The maximum number of distinct owners across a partition's current and pending replica sets.
 pub const SLOTS_MAX: usize = 32;
 const _: () = assert!(REPLICAS_MAX <= SLOTS_MAX);
-const _: () = assert!(SLOTS_MAX <= u32::BITS as usize, "a slot is a bit");
+const _: () = assert!(SLOTS_MAX <= u32::BITS as usize, "SlotSet needs one bit per slot");
 
 impl SlotSet {
     /// Returns the set of slots 0 to `count - 1`.
     #[must_use]
     pub fn first(count: usize) -> Self {
-        assert!(count <= SLOTS_MAX, "{count} slots are more than {SLOTS_MAX}");
-        Self(u32::try_from((1_u64 << count) - 1).expect("SLOTS_MAX bits fit"))
+        assert!(count <= SLOTS_MAX, "slot count {count} exceeds {SLOTS_MAX}");
+        Self(u32::try_from((1_u64 << count) - 1).expect("SLOTS_MAX bits fit in a u32"))
     }
 
     /// Adds a slot to the set.
@@ -128,7 +128,7 @@ impl JointQuorum {
     /// Creates a quorum of `required` out of `n` owners, for a partition that is not moving.
     #[must_use]
     pub fn single(n: u8, required: u8) -> Self {
-        assert!(required >= 1 && required <= n, "a quorum is 1 to n owners, checked when the request was accepted");
+        assert!(required >= 1 && required <= n, "the quorum was validated to be between 1 and n");
         Self { required, current: SlotSet::first(usize::from(n)), pending: Vec::new() }
     }
 
@@ -136,8 +136,8 @@ impl JointQuorum {
     /// needs all of its owners.
     #[must_use]
     pub fn joint(required: u8, current: SlotSet, pending: Vec<SlotSet>) -> Self {
-        assert!(required >= 1, "a quorum has somebody in it");
-        assert!(pending.iter().chain([&current]).all(|set| set.count() > 0), "a partition has owners");
+        assert!(required >= 1, "a quorum must be at least 1");
+        assert!(pending.iter().chain([&current]).all(|set| set.count() > 0), "a replica set must not be empty");
         Self { required, current, pending }
     }
 

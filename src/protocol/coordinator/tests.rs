@@ -72,10 +72,10 @@ fn unknown_is_not_absent() {
     let mut get = get(2);
     get.add_result(slot(0), ReplicaRead::Unknown);
     get.add_result(slot(1), copy(Siblings::default()));
-    assert_eq!(get.status(), QuorumStatus::Pending, "one absent and one unknown are one answer");
+    assert_eq!(get.status(), QuorumStatus::Pending, "an absent item counts, an unknown one does not");
     get.add_result(slot(2), ReplicaRead::Unknown);
     assert_eq!(get.status(), QuorumStatus::Failed);
-    assert_eq!(get.response(), GetResponse::Fail { answers: 1, unknown: vec![slot(0), slot(2)] });
+    assert_eq!(get.response(), GetResponse::Fail { counted: 1, unknown: vec![slot(0), slot(2)] });
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn empty_fallback_reply_does_not_count() {
     get.add_result(slot(2), ReplicaRead::Unknown);
     assert_eq!(get.status(), QuorumStatus::Pending);
     get.add_fallback(&Siblings::default());
-    assert_eq!(get.answers(), 1);
+    assert_eq!(get.counted(), 1);
     get.add_fallback(&item(1));
     assert_eq!(get.status(), QuorumStatus::Met);
 }
@@ -172,13 +172,13 @@ proptest! {
     fn quorum_status_is_independent_of_reply_order(
         n in 1_u8..6,
         quorum in 1_u8..6,
-        answers in prop::collection::vec((0_usize..6, any::<bool>()), 0..20),
+        replies in prop::collection::vec((0_usize..6, any::<bool>()), 0..20),
     ) {
         prop_assume!(quorum <= n);
         let mut get = ReadQuorum::new(n, quorum, ConflictPolicy::Siblings);
         let mut put = WriteQuorum::new(n, quorum, Strictness::Strict);
         let mut first = std::collections::BTreeMap::new();
-        for (at, useful) in answers.into_iter().filter(|(at, _)| *at < usize::from(n)) {
+        for (at, useful) in replies.into_iter().filter(|(at, _)| *at < usize::from(n)) {
             if first.contains_key(&at) {
                 continue;
             }
@@ -408,7 +408,7 @@ proptest! {
         while let Some((from, required)) = mixed.next_fetch() {
             prop_assert!(heads[from.as_index()]);
             let visible = |dot: &Dot| full.merged().versions().iter().any(|version| version.dot == *dot);
-            prop_assert!(required.iter().all(visible), "{required:?} is shown to nobody");
+            prop_assert!(required.iter().all(visible), "fetched {required:?}, which is not in the result");
             asked += 1;
             prop_assert!(asked <= 3);
             if late && asked == 1 {
@@ -442,7 +442,7 @@ proptest! {
         get.add_result(from, ReplicaRead::Unknown);
         prop_assert!(get.is_complete());
         prop_assert_eq!(get.merged(), &items[0]);
-        prop_assert_eq!((get.answers(), get.status()), (1, QuorumStatus::Pending));
+        prop_assert_eq!((get.counted(), get.status()), (1, QuorumStatus::Pending));
         get.add_result(slot(2), copy(items[2].clone()));
         let mut expected = items[0].clone();
         expected.join(&items[2], ConflictPolicy::Siblings);

@@ -146,8 +146,8 @@ impl EpochTracker {
     /// # Errors
     /// Returns an error if a stored record cannot be decoded.
     pub fn new(now: Instant, disk_status: &DiskStatus, records: &EpochRecords) -> Result<Self, WireError> {
-        let previous = records.history.as_ref().map(|record| decode_control(record, "lives")).transpose()?;
-        let members = records.members.as_ref().map(|record| decode_control(record, "members' lives")).transpose()?;
+        let previous = records.history.as_ref().map(|record| decode_control(record, "disk epochs")).transpose()?;
+        let members = records.members.as_ref().map(|record| decode_control(record, "peer disk epochs")).transpose()?;
         let mut tracker = Self {
             verification: Verification::from_record(records.verification.as_deref()),
             history: EpochHistory::new(previous.unwrap_or_default(), disk_status.process),

@@ -42,7 +42,7 @@ impl TestCluster {
         };
         (0..3).for_each(|node| cluster.start_on(node, CLEAN_DISK, true));
         cluster.deliver_all();
-        assert_eq!(cluster.verifications(), [Verification::Verified; 3], "nobody knows another disk");
+        assert_eq!(cluster.verifications(), [Verification::Verified; 3], "no node had an earlier disk");
         cluster
     }
 
@@ -52,7 +52,7 @@ impl TestCluster {
     }
 
     fn verification(&self, node: usize) -> Verification {
-        self.trackers[node].as_ref().expect("it runs").verification()
+        self.trackers[node].as_ref().expect("node is running").verification()
     }
 
     fn start(&mut self, node: usize) {
@@ -81,8 +81,8 @@ impl TestCluster {
             match output {
                 EpochOutput::Persist(record, bytes) => self.disks[node].put(record, bytes),
                 EpochOutput::SendCheck(to, check) => {
-                    assert!(self.disks[node].history.is_some(), "a life is on the disk before anybody hears of it");
-                    checks.push(((0..3).find(|other| id(*other) == to).expect("a member"), check));
+                    assert!(self.disks[node].history.is_some(), "an epoch must be persisted before it is sent");
+                    checks.push(((0..3).find(|other| id(*other) == to).expect("recipient is a member"), check));
                 }
                 EpochOutput::SetVerification(..) => {}
             }
@@ -104,7 +104,8 @@ impl TestCluster {
         }
         loop {
             let checks: Vec<_> = (0..3).map(|node| (node, self.apply_outputs(node))).collect();
-            let checks = checks.into_iter().flat_map(|(from, checks)| checks.into_iter().map(move |ask| (from, ask)));
+            let checks =
+                checks.into_iter().flat_map(|(from, checks)| checks.into_iter().map(move |check| (from, check)));
             let checks: Vec<_> = checks.collect();
             if checks.is_empty() {
                 return;
@@ -113,9 +114,10 @@ impl TestCluster {
                 if !self.is_connected(from, to) {
                     continue;
                 }
-                let reply = self.trackers[to].as_mut().expect("it runs").handle_check(self.now, id(from), &check);
-                assert!(self.apply_outputs(to).is_empty(), "an answer asks nothing");
-                self.trackers[from].as_mut().expect("it runs").handle_check_reply(self.now, id(to), &reply);
+                let reply =
+                    self.trackers[to].as_mut().expect("node is running").handle_check(self.now, id(from), &check);
+                assert!(self.apply_outputs(to).is_empty(), "handling a check must not send a check");
+                self.trackers[from].as_mut().expect("node is running").handle_check_reply(self.now, id(to), &reply);
             }
         }
     }
@@ -140,9 +142,9 @@ fn restarted_node_is_verified_without_waiting_for_a_down_peer() {
     cluster.advance(60, &[0, 2]);
     cluster.stop(2);
     cluster.start(2);
-    assert_eq!(cluster.verification(2), Verification::Resumed, "nobody has answered yet");
+    assert_eq!(cluster.verification(2), Verification::Resumed, "no peer has replied yet");
     cluster.deliver_all();
-    assert_eq!(cluster.verification(2), Verification::Verified, "n1 says that n2 is gone");
+    assert_eq!(cluster.verification(2), Verification::Verified, "n1 reports that n2 is down");
 }
 
 #[test]
@@ -154,7 +156,7 @@ fn cluster_is_verified_after_power_loss_with_one_node_down() {
     cluster.start_on(0, offline, false);
     cluster.start_on(2, offline, false);
     cluster.deliver_all();
-    assert_eq!([cluster.verification(0), cluster.verification(2)], [Verification::Resumed; 2], "n2 may be slower");
+    assert_eq!([cluster.verification(0), cluster.verification(2)], [Verification::Resumed; 2], "n2 may yet start");
     cluster.advance(3, &[]);
     assert_eq!([cluster.verification(0), cluster.verification(2)], [Verification::Verified; 2]);
 }
@@ -240,7 +242,7 @@ fn moved_directory_stays_unverified_across_confirmations_and_restarts() {
     cluster.stop(2);
     cluster.start(2);
     cluster.deliver_all();
-    assert_eq!(cluster.verification(2), Verification::Lost, "it lies where it was, and was never compared");
+    assert_eq!(cluster.verification(2), Verification::Lost, "a restart must not replace verification");
     cluster.trackers[2].as_mut().unwrap().handle_verified();
     cluster.apply_outputs(2);
     cluster.stop(2);
@@ -257,13 +259,13 @@ fn power_loss_is_evaluated_with_the_previous_durability() {
     for durability in [Durability::Os, Durability::Interval] {
         assert_eq!(reason(DiskStatus { durability, ..offline }), Some(UnverifiedReason::PowerLoss));
         assert_eq!(reason(DiskStatus { durability, same_kernel_boot: true, ..offline }), None, "killed");
-        assert_eq!(reason(DiskStatus { durability, clean_shutdown: true, ..offline }), None, "shut down");
+        assert_eq!(reason(DiskStatus { durability, clean_shutdown: true, ..offline }), None, "clean shutdown");
         let failed = DiskStatus { durability, clean_shutdown: false, fsync_failed: true, ..CLEAN_DISK };
         assert_eq!(reason(failed), Some(UnverifiedReason::DiskFailed));
         assert_eq!(
             reason(DiskStatus { durability: Durability::Sync, ..failed }),
             None,
-            "nothing of it was acknowledged"
+            "unsynced writes were never acknowledged"
         );
     }
 }
@@ -276,7 +278,7 @@ fn replaced_disk_is_reported_until_it_records_the_missing_epochs() {
     cluster.cut = vec![(0, 2), (1, 2)];
     cluster.start_on(2, CLEAN_DISK, true);
     cluster.advance(60, &[2]);
-    assert_eq!(cluster.verification(2), Verification::Fresh, "a new disk waits for everybody, however long");
+    assert_eq!(cluster.verification(2), Verification::Fresh, "a new disk must wait for all peers");
     cluster.cut = vec![(1, 2)];
     cluster.deliver_all();
     assert_eq!(cluster.verification(2), Verification::Lost);
@@ -304,7 +306,7 @@ fn check_without_a_reply_is_resent() {
     let tracker = cluster.trackers[2].as_mut().unwrap();
     tracker.handle_link(cluster.now, id(0), true);
     tracker.handle_link(cluster.now, id(1), true);
-    assert_eq!(cluster.apply_outputs(2).len(), 2, "asked, and never heard");
+    assert_eq!(cluster.apply_outputs(2).len(), 2, "two checks are sent and lost");
     cluster.advance(1, &[]);
     assert_eq!(cluster.verification(2), Verification::Verified);
 }
@@ -333,7 +335,7 @@ fn two_processes_on_clones_of_one_directory_are_detected() {
     let disk = std::mem::replace(&mut cluster.disks[2], clone);
     cluster.start(2);
     cluster.deliver_all();
-    assert_eq!(cluster.verification(2), Verification::Lost, "the clone has missed what the first process wrote");
+    assert_eq!(cluster.verification(2), Verification::Lost, "the clone lacks the writes of the first process");
     // The first process replaces the clone again, and lacks the clone's writes.
     (cluster.trackers[2], cluster.disks[2]) = (first, disk);
     cluster.advance(10, &[2]);
@@ -353,7 +355,7 @@ fn accept_loss_marks_an_unverified_disk_as_verified() {
     cluster.stop(2);
     cluster.start(2);
     cluster.advance(3, &[]);
-    assert_eq!(cluster.verification(2), Verification::Verified, "once is enough");
+    assert_eq!(cluster.verification(2), Verification::Verified, "an accepted loss must survive a restart");
 }
 
 #[test]
@@ -371,7 +373,7 @@ fn history_is_bounded_and_an_idle_epoch_is_not_renewed() {
     assert_eq!(renewals(&cluster), 1);
     cluster.advance(60, &[]);
     cluster.advance(60, &[]);
-    assert_eq!(renewals(&cluster), 1, "its own records are nothing to renew it for");
+    assert_eq!(renewals(&cluster), 1, "the tracker's own writes must not cause a renewal");
 }
 
 /// Regression test: a peer that kept reporting invented epochs made the history and the checks grow without bound.
@@ -389,7 +391,7 @@ fn history_stays_bounded_when_a_peer_invents_epochs() {
                 EpochOutput::Persist(..) | EpochOutput::SetVerification(..) => None,
             })
             .collect();
-        assert!(checks.iter().all(|tracker| *tracker <= 256), "questions with {checks:?} lives in round {round}");
+        assert!(checks.iter().all(|tracker| *tracker <= 256), "checks with {checks:?} epochs in round {round}");
     }
     assert_eq!(cluster.verification(2), Verification::Lost);
 }

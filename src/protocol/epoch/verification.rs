@@ -57,17 +57,17 @@ impl fmt::Display for UnverifiedReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Moved => {
-                "this data directory was restored, moved or had a damaged log: this may be an older copy of it"
+                "the data directory may be an older copy: it was restored or moved, or its write-ahead log is corrupt"
             }
-            Self::PowerLoss => "the machine went down, and the node ran without `sync` durability then",
+            Self::PowerLoss => "the machine went down while the node ran without `sync` durability",
             Self::DiskFailed => "an fsync failed while the node ran without `sync` durability",
-            Self::RolledBack => "this node had another disk before, or this is an older copy of it",
+            Self::RolledBack => "a peer reports that this node's disk was replaced or rolled back to an older copy",
         })
     }
 }
 
 /// The results of the startup checks of a data directory, which run before the node contacts any peer.
-#[expect(clippy::struct_excessive_bools, reason = "things to see, each of which may be so or not")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskStatus {
     /// The random ID of this process's disk epoch.

@@ -81,14 +81,14 @@ impl Default for MembershipConfig {
 impl MembershipConfig {
     /// Panics if the settings are inconsistent. They come from the program, never from a peer.
     pub(super) fn validate(&self) {
-        assert!(!self.probe_timeout.is_zero(), "an answer needs time");
-        assert!(self.probe_timeout < self.probe_interval, "the helpers need the rest of the interval");
-        assert!(!self.gossip_interval.is_zero(), "rumours need an interval");
-        assert!(!self.compare_interval.is_zero(), "comparisons need an interval");
-        assert!(!self.retry_min.is_zero(), "a retry needs a wait");
-        assert!(self.retry_min <= self.retry_max, "the longest wait is at least the first");
-        assert!(self.suspicion_multiplier >= 1, "a suspicion needs time to be refuted");
-        assert!(self.suspicion_multiplier_max >= 1, "the longest suspicion is at least the shortest");
+        assert!(!self.probe_timeout.is_zero(), "probe_timeout must not be zero");
+        assert!(self.probe_timeout < self.probe_interval, "probe_timeout must be less than probe_interval");
+        assert!(!self.gossip_interval.is_zero(), "gossip_interval must not be zero");
+        assert!(!self.compare_interval.is_zero(), "compare_interval must not be zero");
+        assert!(!self.retry_min.is_zero(), "retry_min must not be zero");
+        assert!(self.retry_min <= self.retry_max, "retry_min must not exceed retry_max");
+        assert!(self.suspicion_multiplier >= 1, "suspicion_multiplier must be at least 1");
+        assert!(self.suspicion_multiplier_max >= 1, "suspicion_multiplier_max must be at least 1");
     }
 
     /// Returns the number of times that each update is sent: `retransmit_multiplier * ceil(log10(members + 1))`.

@@ -24,6 +24,7 @@ pub(super) const BROADCASTS_MAX: usize = 4_096;
 /// The null slot index, which marks the end of a list.
 const NONE: u32 = u32::MAX;
 
+/// A queued gossip update about one member, with its transmit count and list links.
 #[derive(Debug, Clone, Copy)]
 struct Broadcast {
     subject: MemberIndex,
@@ -135,7 +136,7 @@ impl BroadcastQueue {
         if self.by_member.len() <= member {
             self.by_member.resize(member + 1, NONE);
         }
-        let slot = u32::try_from(self.entries.insert(broadcast)).expect("at most BROADCASTS_MAX");
+        let slot = u32::try_from(self.entries.insert(broadcast)).expect("slot is below BROADCASTS_MAX");
         self.by_member[member] = slot;
         slot
     }
@@ -184,7 +185,7 @@ impl BroadcastQueue {
 }
 
 fn index(number: u32) -> usize {
-    usize::try_from(number).expect("an index of memory")
+    usize::try_from(number).expect("u32 fits in usize")
 }
 
 #[cfg(test)]
@@ -264,7 +265,7 @@ mod tests {
                         let mut previous_counts = Vec::new();
                         for subject in transmit(&mut broadcasts, 3, capacity) {
                             let at = model.iter().position(|(member, _)| *member == subject);
-                            let (_, times) = model.remove(at.expect("one that waits"));
+                            let (_, times) = model.remove(at.expect("sent update is queued in the model"));
                             previous_counts.push(times);
                             if times + 1 < 3 {
                                 model.push((subject, times + 1));

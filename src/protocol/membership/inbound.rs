@@ -56,9 +56,9 @@ impl Membership {
             }
             MessageKind::Nack => {
                 if let Some(probe) = self.probe.as_mut().filter(|probe| probe.sequence == sequence)
-                    && let ProbeStage::Indirect { requested: asked, nacks } = &mut probe.stage
+                    && let ProbeStage::Indirect { requested, nacks } = &mut probe.stage
                 {
-                    *nacks = nacks.saturating_add(1).min(*asked);
+                    *nacks = nacks.saturating_add(1).min(*requested);
                 }
             }
             MessageKind::Compare if message.digests != self.digests() => self.send(sender, MessageKind::Gossip, 0),

@@ -125,7 +125,7 @@ impl DatagramBuilder {
     }
 
     pub(super) fn finish(self) -> Vec<u8> {
-        assert!(self.0.len() <= DATAGRAM_BYTES_MAX, "every piece of news was measured before it was added");
+        assert!(self.0.len() <= DATAGRAM_BYTES_MAX, "datagram exceeds DATAGRAM_BYTES_MAX");
         self.0
     }
 }

@@ -44,7 +44,7 @@ impl ProbeOrder {
 /// Returns a random number in `0..bound`. `bound` must be at least 1.
 pub(super) fn random_below(rng: &mut impl Rng, bound: usize) -> usize {
     let wide = u128::from(rng.next_u64()) * bound as u128;
-    usize::try_from(wide >> 64).expect("below a usize")
+    usize::try_from(wide >> 64).expect("result is below a usize bound")
 }
 
 /// The stage of a SWIM probe: waiting for a direct ack or for an indirect one.
@@ -97,7 +97,7 @@ impl RelayedProbes {
 
     /// Adds a relayed probe. All have the same timeout, so insertion order is deadline order.
     pub(super) fn insert(&mut self, sequence: u32, relay: RelayedProbe, nack_at: Instant) {
-        assert!(!self.is_full(), "the caller refuses what is beyond the bound");
+        assert!(!self.is_full(), "caller must check is_full before inserting");
         self.pending.insert(sequence, relay);
         self.due.push_back((nack_at, sequence));
     }

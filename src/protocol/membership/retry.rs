@@ -83,5 +83,5 @@ pub(super) fn jittered(wait: Duration, rng: &mut impl Rng) -> Duration {
     let nanos = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);
     let half = nanos / 2;
     let drawn = (u128::from(rng.next_u64()) * u128::from(nanos - half + 1)) >> 64;
-    Duration::from_nanos(half + u64::try_from(drawn).expect("at most half of a u64"))
+    Duration::from_nanos(half + u64::try_from(drawn).expect("jitter is at most half of a u64"))
 }

@@ -102,7 +102,7 @@ impl MemberIndex {
     }
 
     pub(super) fn as_index(self) -> usize {
-        usize::try_from(self.0).expect("an index of memory")
+        usize::try_from(self.0).expect("u32 fits in usize")
     }
 }
 

@@ -44,7 +44,7 @@ impl MerkleTree {
         out.put_u8(metadata.partition_bits);
         out.put_u64(metadata.sequence);
         out.put_u64(metadata.verified_ms);
-        out.put_u16(u16::try_from(leaves.len()).expect("a tree has 4,096 leaves"));
+        out.put_u16(u16::try_from(leaves.len()).expect("LEAVES fits in a u16"));
         for (leaf, sum) in leaves {
             out.put_u16(leaf);
             out.put_u64(sum);

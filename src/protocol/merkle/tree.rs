@@ -122,7 +122,7 @@ impl MerkleTree {
 
     /// Creates a fully built Merkle tree from its leaf sums.
     pub(super) fn ready(sums: Vec<u64>) -> Self {
-        assert_eq!(sums.len(), LEAVES, "one sum a leaf");
+        assert_eq!(sums.len(), LEAVES, "expected one sum per leaf");
         let root = sums.iter().fold(0, |root: u64, sum| root.wrapping_add(*sum));
         Self { sums, root, progress: BuildProgress::Ready }
     }

@@ -38,7 +38,7 @@ fn id(at: usize) -> NodeId {
 impl Cluster {
     fn new(size: usize) -> Self {
         let mut cluster = Self { nodes: (0..size).map(|_| Node::default()).collect(), ..Self::default() };
-        (0..size).for_each(|at| cluster.start(at, DiskOrigin::Founder));
+        (0..size).for_each(|at| cluster.start(at, DiskOrigin::Bootstrap));
         cluster
     }
 

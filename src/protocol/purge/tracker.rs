@@ -40,7 +40,7 @@ pub struct PurgeConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskOrigin {
     /// The directory belongs to an initial member of a new cluster.
-    Founder,
+    Bootstrap,
     /// The directory is where the previous process left it.
     Resumed,
     /// The directory is empty or was restored from a copy.
@@ -171,7 +171,7 @@ impl PurgeTracker {
             bug: None,
         };
         let kept_disk = origin == DiskOrigin::Resumed && tracker.record.admitted;
-        if kept_disk || origin == DiskOrigin::Founder || config.accept_loss {
+        if kept_disk || origin == DiskOrigin::Bootstrap || config.accept_loss {
             tracker.admit_as_is(now);
         } else if std::mem::take(&mut tracker.record.admitted) {
             // The next process cannot tell that the directory was restored.

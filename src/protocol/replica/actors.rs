@@ -4,7 +4,7 @@
 //! only a record that contains all of its earlier writes. Otherwise a client that reads the new version would replace
 //! the missing ones without having seen them.
 //!
-//! A missing record cannot be told from one that never existed, so every record that does not yet contain one of this
+//! A missing record looks the same as one that never existed, so every record that does not yet contain one of this
 //! node's actors gets a new one, as with Riak's per-key actor epochs. A node that has silently lost a record thus
 //! starts a new history for it, which is concurrent with the copies on the other replicas.
 

@@ -21,6 +21,7 @@ use super::{Batch, ItemKey, Mutation, ReadError};
 use crate::types::{PartitionId, WallTime, WriteId};
 use crate::version::{Dot, RequestFingerprint, Version};
 
+/// A hash index of the writes in a change log, by write ID and item key.
 #[expect(clippy::disallowed_types, reason = "the table is unseeded, and lookup results are sorted")]
 type UseIndex = hashbrown::HashTable<u32>;
 
@@ -43,6 +44,7 @@ struct WriteIdUse {
     key_hash: u64,
 }
 
+/// The metadata of one change log entry, which holds the writes of one commit.
 #[derive(Debug)]
 struct LogEntry {
     sequence: u64,

@@ -116,7 +116,7 @@ impl Listing {
 fn last_item_key(address: &Address, hash_seed: u64) -> Bytes {
     let sort = Bytes::from_static(&[u8::MAX; SORT_KEY_BYTES_MAX]);
     let last = Address::new(address.table().as_bytes().clone(), address.key().clone(), sort);
-    let last = last.expect("a table and a key of an address, and the longest sort key");
+    let last = last.expect("a valid address stays valid with the longest sort key");
     ItemKey::new(&last, KeyHash::of(&last, hash_seed)).as_bytes().clone()
 }
 

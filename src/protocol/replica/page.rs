@@ -32,6 +32,7 @@ pub struct RangePage {
     pub more: bool,
 }
 
+/// The offsets and hash of one item in the buffer of a [`RangePage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RowSpan {
     start: usize,

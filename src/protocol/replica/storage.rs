@@ -27,7 +27,7 @@ impl ReadId {
 
 /// A failure to read from local storage. It must never be treated as "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the local copy cannot be read: {0}")]
+#[error("cannot read the local copy: {0}")]
 pub struct ReadError(pub String);
 
 /// The result of a non-blocking storage lookup, which is either ready or pending.

@@ -104,7 +104,7 @@ fn retry_finds_its_write_in_the_log_until_the_window_ends() {
         |log: &ChangeLog, id: u128, name: &str| log.uses_of(WriteId::new(id), &key(name)).map(|(dot, _)| dot).next();
     turn(&mut log, 1, 1000);
     assert_eq!(find(&log, 1, "k"), Some(dot(1, 1)));
-    assert_eq!(find(&log, 1, "other"), None, "a write id names a write of one item");
+    assert_eq!(find(&log, 1, "other"), None, "a write ID is scoped to one item");
     turn(&mut log, 2, 1000 + RETRY_WINDOW_MS);
     assert_eq!(find(&log, 1, "k"), Some(dot(1, 1)));
     turn(&mut log, 3, 1001 + RETRY_WINDOW_MS);
@@ -157,7 +157,7 @@ fn copy_with_a_flipped_bit_is_unreadable() {
     item.put(&CausalContext::default(), version(dot(1, 1), 1), ConflictPolicy::default());
     let record = item.to_record();
     assert_eq!(decode_verified(&address("k"), &record), Ok(item));
-    assert!(decode_verified(&address("l"), &record).is_err(), "a copy under another address is no copy of it");
+    assert!(decode_verified(&address("l"), &record).is_err(), "the checksum must cover the address");
     for at in 0..record.len() {
         let mut corrupt = record.to_vec();
         corrupt[at] ^= 4;

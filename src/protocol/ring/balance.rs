@@ -172,7 +172,7 @@ impl<R: PlacementRule> Balancer<R> {
             return step;
         }
         self.compute_distances();
-        find(self).expect("shares are those of a plan that exists, so that a chain leads to every node below its own")
+        find(self).expect("fair shares are feasible, so a chain leads to every node below its goal")
     }
 
     fn apply(&mut self, Reassignment { partition, leaving, joining }: Reassignment) {

@@ -52,7 +52,7 @@ impl Layout {
     ) -> Result<Self, LayoutError> {
         let layout = Self::from_record(record)?;
         if layout.id != claimed || layout.parameters() != parameters {
-            return Err(LayoutError::UnexpectedLayout { claimed, shown: layout.id });
+            return Err(LayoutError::UnexpectedLayout { claimed, received: layout.id });
         }
         match layout.nodes.iter().find(|node| roster.member(**node).is_none()) {
             Some(non_member) => Err(LayoutError::NotMember(*non_member)),
@@ -244,7 +244,7 @@ impl From<LayoutRecord> for Layout {
 /// Panics if `layout_nodes` is empty.
 #[must_use]
 pub fn replan(current: &Layout, layout_nodes: &[LayoutNode]) -> Vec<u16> {
-    assert!(!layout_nodes.is_empty(), "somebody has to own the partitions");
+    assert!(!layout_nodes.is_empty(), "a layout needs at least one node");
     let index_of = |node: NodeId| {
         let at = layout_nodes.binary_search_by_key(&node, |layout_node| layout_node.node).ok()?;
         u16::try_from(at).ok()

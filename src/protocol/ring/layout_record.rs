@@ -30,6 +30,8 @@ pub struct LayoutNode {
 pub(super) const ZONE_BYTES_MAX: usize = 64;
 /// Maximum weight of a node.
 pub(super) const WEIGHT_MAX: u32 = 1_000_000;
+/// The weight of a node for which none is specified.
+pub const DEFAULT_WEIGHT: u32 = 1;
 /// Maximum length in bytes of a layout author's name, which matches the limit for names in certificates.
 const AUTHOR_BYTES_MAX: usize = 64;
 /// The format version, stored in the first byte of an encoded layout.
@@ -94,7 +96,7 @@ impl LayoutRecord {
     }
 
     pub(super) fn to_record(&self, id: LayoutId) -> Vec<u8> {
-        postcard::to_allocvec(&(FORMAT, id.hash(), self)).expect("postcard can write every type of a layout")
+        postcard::to_allocvec(&(FORMAT, id.hash(), self)).expect("a layout is always serializable")
     }
 
     /// Decodes a layout and validates its fields and hash. Allocation is bounded by the record's length, because
@@ -230,13 +232,13 @@ impl RingParameters {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
     /// The partition count is not a power of two, or is too large.
-    #[error("{0} partitions: use a power of two from 1 to {PARTITIONS_MAX}")]
+    #[error("invalid partition count {0}; use a power of two from 1 to {PARTITIONS_MAX}")]
     Partitions(u32),
     /// The replication factor is zero or too large.
-    #[error("{0} replicas: use 1 to {REPLICAS_MAX}")]
+    #[error("invalid replication factor {0}; use 1 to {REPLICAS_MAX}")]
     Replicas(u8),
     /// Planning the first layout locally produced a different ID than the one received.
-    #[error("layout {claimed} does not follow from its roster and parameters, which give {computed}; it is refused")]
+    #[error("layout ID {claimed} does not match the member list and ring parameters, which produce {computed}")]
     IdMismatch {
         /// The layout ID that was received.
         claimed: LayoutId,
@@ -244,24 +246,24 @@ pub enum LayoutError {
         computed: LayoutId,
     },
     /// The decoded layout does not have the ID or the parameters that were sent with it.
-    #[error("layout {shown} was shown in place of layout {claimed}; it is refused")]
+    #[error("received layout {received} does not match the expected layout {claimed} or its ring parameters")]
     UnexpectedLayout {
         /// The expected layout ID.
         claimed: LayoutId,
         /// The ID of the decoded layout.
-        shown: LayoutId,
+        received: LayoutId,
     },
     /// The layout refers to a node that is not a member.
-    #[error("the layout gives partitions to node {0}, which is no member; it is refused")]
+    #[error("invalid layout: node {0} is not a member of the cluster")]
     NotMember(NodeId),
     /// The layout has an unknown format version, probably from a newer release.
-    #[error("the layout has format {0}, which this program does not know: it needs a newer one")]
+    #[error("layout format version {0} is not supported; upgrade quorate")]
     Format(u8),
     /// The bytes cannot be decoded as a layout.
-    #[error("the layout's record is malformed")]
+    #[error("cannot decode the layout: the record is malformed")]
     Malformed,
     /// The stored hash does not match the layout's content.
-    #[error("the layout's record is damaged: it says {claimed} and holds {computed}")]
+    #[error("the layout record is corrupt: its stored ID is {claimed}, but its content hashes to {computed}")]
     Corrupt {
         /// The layout ID stored in the record.
         claimed: LayoutId,
@@ -269,7 +271,7 @@ pub enum LayoutError {
         computed: LayoutId,
     },
     /// The layout's number does not follow its parent's, or a first layout has fields that only later ones may have.
-    #[error("layout {number} cannot come after layout {parent}")]
+    #[error("invalid layout: number {number} cannot come after parent layout {parent}")]
     Parent {
         /// The layout's sequence number.
         number: u32,
@@ -277,7 +279,7 @@ pub enum LayoutError {
         parent: LayoutId,
     },
     /// The layout has no node that can own partitions, or has too many nodes.
-    #[error("the layout has {owning} nodes, and {leaving} that leave; use 1 to {NODES_MAX}")]
+    #[error("invalid node count in layout: {owning} owning, {leaving} leaving; use 1 to {NODES_MAX} nodes")]
     Nodes {
         /// The number of nodes that may own partitions.
         owning: usize,
@@ -285,16 +287,18 @@ pub enum LayoutError {
         leaving: usize,
     },
     /// The layout's nodes are not sorted by ID, or one has an invalid zone or weight.
-    #[error("the layout's nodes are out of order, or beyond the limits of zone and weight")]
+    #[error("invalid layout: nodes are out of order, or a zone name or weight is outside its limits")]
     InvalidNodes,
     /// The leaving nodes are not sorted by ID, or one of them may still own partitions.
-    #[error("the layout's leaving nodes are out of order, or are to stay")]
+    #[error("invalid layout: leaving nodes are out of order or also listed as owners")]
     Leaving,
     /// The author's name is too long.
-    #[error("the layout's author has a name of {0} bytes")]
+    #[error("invalid layout: the author's name has {0} bytes; the limit is {AUTHOR_BYTES_MAX}")]
     Author(usize),
     /// The length of the owner list does not match the number of partitions and replicas.
-    #[error("the layout names {found} owners; {partitions} partitions with {size} each have another number")]
+    #[error(
+        "invalid layout: the owner list has length {found}, expected {partitions} x {size} (partitions x replicas)"
+    )]
     Owners {
         /// The length of the owner list.
         found: usize,
@@ -304,7 +308,7 @@ pub enum LayoutError {
         size: usize,
     },
     /// A partition has a duplicate owner, or an owner that is not a node of the layout.
-    #[error("partition {partition} of the layout does not have {size} different owners among its nodes")]
+    #[error("invalid layout: partition {partition} has a duplicate or unknown owner in its replica set of {size}")]
     InvalidReplicaSet {
         /// The index of the invalid partition.
         partition: usize,

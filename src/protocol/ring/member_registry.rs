@@ -45,8 +45,8 @@ pub enum RemovedBy {
 impl fmt::Display for RemovedBy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Admin(name) => write!(f, "administrator {name} gave it up as dead"),
-            Self::Itself => f.write_str("it has given away what it held, and left"),
+            Self::Admin(name) => write!(f, "administrator {name} declared it dead"),
+            Self::Itself => f.write_str("it handed over its data and left"),
         }
     }
 }
@@ -55,10 +55,10 @@ impl fmt::Display for RemovedBy {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RegistryError {
     /// The registry has an unknown format version, probably from a newer release.
-    #[error("the register of members has format {0}, which this program does not know: it needs a newer one")]
+    #[error("member registry format version {0} is not supported; upgrade quorate")]
     Format(u8),
     /// The bytes cannot be decoded as a member registry.
-    #[error("the register of members is malformed")]
+    #[error("cannot decode the member registry: the record is malformed")]
     Malformed,
     /// A member has an invalid name, zone or weight.
     #[error(transparent)]
@@ -129,9 +129,7 @@ impl MemberRegistry {
     pub fn removals_digest(&self) -> u64 {
         match self.removed.is_empty() {
             true => 0,
-            false => {
-                xxh3_64(&postcard::to_allocvec(&self.removed).expect("postcard can write every type of a register"))
-            }
+            false => xxh3_64(&postcard::to_allocvec(&self.removed).expect("removals are always serializable")),
         }
     }
 
@@ -155,7 +153,7 @@ impl MemberRegistry {
     /// Encodes the registry for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        postcard::to_allocvec(&(FORMAT, self)).expect("postcard can write every type of a register")
+        postcard::to_allocvec(&(FORMAT, self)).expect("a member registry is always serializable")
     }
 
     /// Decodes and validates a registry that [`MemberRegistry::to_record`] encoded. Only the record's length limits the

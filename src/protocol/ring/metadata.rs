@@ -21,10 +21,10 @@ pub struct ClusterMetadata {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
     /// The metadata has an unknown format version, probably from a newer release.
-    #[error("the cluster's charter has format {0}, which this program does not know: it needs a newer one")]
+    #[error("cluster metadata format version {0} is not supported; upgrade quorate")]
     Format(u8),
     /// The bytes cannot be decoded as cluster metadata.
-    #[error("the cluster's charter is malformed")]
+    #[error("cannot decode the cluster metadata: the record is malformed")]
     Malformed,
     /// The member registry is invalid.
     #[error(transparent)]
@@ -133,7 +133,7 @@ impl ClusterMetadata {
     pub fn to_record(&self) -> Vec<u8> {
         let previous = self.previous_layout.as_ref().map(Layout::to_record);
         let parts = (FORMAT, self.registry.to_record(), self.layout.to_record(), previous);
-        let mut record = postcard::to_allocvec(&parts).expect("postcard can write bytes");
+        let mut record = postcard::to_allocvec(&parts).expect("byte vectors are always serializable");
         record.extend_from_slice(&self.tables.to_record());
         record
     }
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(joined.roster().members().len(), 5, "both new nodes stay members");
         assert_eq!(joined.layout(), &a.layout().clone().join(b.layout().clone()));
         assert_ne!(joined.digests(), a.digests());
-        assert_eq!(joined.previous_layout(), Some(initial().layout()), "how it is undone");
+        assert_eq!(joined.previous_layout(), Some(initial().layout()), "the parent layout is kept for undo");
         assert_eq!(ClusterMetadata::from_record(&joined.to_record()).unwrap(), joined);
     }
 
@@ -220,7 +220,7 @@ mod tests {
         let settings = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ..TableSettings::default() };
         let change = initial().tables().change(&name, Some(settings), "ann", WallTime::from_millis(1)).unwrap();
         let changed = initial().with_tables(change);
-        assert_ne!(changed.digests().0, initial().digests().0, "members find out that they differ");
+        assert_ne!(changed.digests().0, initial().digests().0, "the digest must cover table settings");
         assert_eq!(ClusterMetadata::from_record(&changed.to_record()), Ok(changed.clone()));
         for joined in [changed.clone().join(grown(&initial(), 4)), grown(&initial(), 4).join(changed.clone())] {
             assert_eq!(joined.tables().settings("carts"), settings);

@@ -28,7 +28,7 @@ mod tables;
 
 pub use hash::{KeyHash, partition_of};
 pub use layout::{Layout, replan};
-pub use layout_record::{LayoutError, LayoutId, LayoutNode, RingParameters};
+pub use layout_record::{DEFAULT_WEIGHT, LayoutError, LayoutId, LayoutNode, RingParameters};
 pub use member_registry::{MemberRegistry, RegistryError, Removal, RemovedBy};
 pub use metadata::{ClusterMetadata, MetadataError};
 pub use ownership::{Action, CatchUpStatus, Ownership, PeerView, ReplicaRole};

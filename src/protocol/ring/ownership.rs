@@ -297,7 +297,7 @@ impl Ownership {
             ReplicaRole::Learner if self.paused => Vec::new(),
             ReplicaRole::Learner => self.config.current().owners().to_vec(),
             ReplicaRole::Leaving => self.config.owners(),
-            ReplicaRole::Owner | ReplicaRole::Joining if self.newcomers(peers).contains(&self.me) => {
+            ReplicaRole::Owner | ReplicaRole::Joining if self.new_owners(peers).contains(&self.me) => {
                 self.config.owners()
             }
             ReplicaRole::Owner | ReplicaRole::Joining | ReplicaRole::NotOwner => Vec::new(),
@@ -320,12 +320,12 @@ impl Ownership {
         if !uncompared.is_empty() || self.role() != ReplicaRole::Owner {
             return uncompared;
         }
-        let newcomers = self.newcomers(peers);
+        let new_owners = self.new_owners(peers);
         let learners = self.desired.owners().iter().filter(|owner| !self.config.owners().contains(owner));
-        match newcomers.is_empty() {
+        match new_owners.is_empty() {
             true if self.paused => Vec::new(),
             true => learners.copied().filter(|learner| !self.warm.contains(learner)).collect(),
-            false => newcomers.into_iter().filter(|node| !self.ready.contains(node)).collect(),
+            false => new_owners.into_iter().filter(|node| !self.ready.contains(node)).collect(),
         }
     }
 
@@ -382,7 +382,7 @@ impl Ownership {
 
     /// Returns the nodes of the newest pending set that must run exchanges with all replica sets: those that may lack
     /// writes, or all of its nodes if none does.
-    fn newcomers(&self, peers: PeerView<'_>) -> Vec<NodeId> {
+    fn new_owners(&self, peers: PeerView<'_>) -> Vec<NodeId> {
         let lagging: Vec<NodeId> = self.incoming_owners(peers).filter(|node| self.needs_catch_up(*node)).collect();
         if lagging.is_empty() { self.incoming_owners(peers).collect() } else { lagging }
     }
@@ -426,7 +426,7 @@ impl Ownership {
             self.required_comparisons(replica_set, peers)
                 .is_some_and(|needed| needed < self.blocking_quorum(replica_set))
         };
-        self.config.replica_sets().any(is_short) && self.newcomers(peers).contains(&self.me)
+        self.config.replica_sets().any(is_short) && self.new_owners(peers).contains(&self.me)
     }
 
     fn can_promote(&self, peers: PeerView<'_>) -> bool {

@@ -38,7 +38,7 @@ fn balance_primaries(assignment: &mut [Vec<u16>], nodes: usize, size: usize) {
     let rule = OwnersOnly(assignment.to_vec());
     let primaries = Balancer::new(rule, loads.iter().map(share).collect(), 1, primaries.clone(), primaries).solve();
     for (owners, first) in assignment.iter_mut().zip(primaries.concat()) {
-        let at = owners.iter().position(|node| *node == first).expect("the first is one of the owners");
+        let at = owners.iter().position(|node| *node == first).expect("the primary is one of the owners");
         owners[..=at].rotate_right(1);
     }
 }

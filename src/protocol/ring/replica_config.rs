@@ -82,16 +82,16 @@ pub struct ReplicaConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicaConfigError {
     /// The configuration has an unknown format version, probably from a newer release.
-    #[error("the holding has format {0}, which this program does not know: it needs a newer one")]
+    #[error("replica configuration format version {0} is not supported; upgrade quorate")]
     Format(u8),
     /// The bytes cannot be decoded as a replica configuration.
-    #[error("the holding's record is malformed")]
+    #[error("cannot decode the replica configuration: the record is malformed")]
     Malformed,
     /// A replica set is empty, is too large, or has a duplicate owner.
-    #[error("the holding's crew of layout {0} does not have 1 to {REPLICAS_MAX} different owners")]
+    #[error("invalid replica configuration: the set of layout {0} must have 1 to {REPLICAS_MAX} distinct owners")]
     InvalidReplicaSet(LayoutId),
     /// The replica sets are not in ascending layout order.
-    #[error("the holding's crews are out of order")]
+    #[error("invalid replica configuration: the replica sets are not in layout order")]
     Order,
 }
 
@@ -210,7 +210,7 @@ impl ReplicaConfig {
     /// Encodes the replica configuration for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        postcard::to_allocvec(&(FORMAT, self)).expect("postcard can write every type of a holding")
+        postcard::to_allocvec(&(FORMAT, self)).expect("a replica configuration is always serializable")
     }
 
     /// Decodes and validates a configuration that [`ReplicaConfig::to_record`] encoded. Only the record's length limits

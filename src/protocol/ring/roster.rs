@@ -29,13 +29,13 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RosterError {
     /// The roster has no members.
-    #[error("the roster is empty; name at least one node")]
+    #[error("the member list is empty; specify at least one node")]
     Empty,
     /// The roster has more members than are supported.
-    #[error("the roster has {0} nodes; the limit is {NODES_MAX}")]
+    #[error("the member list has {0} nodes; the limit is {NODES_MAX}")]
     TooManyNodes(usize),
     /// Two members have the same node ID.
-    #[error("node id {id} is in the roster twice ({first} and {second}); give each node a certificate of its own")]
+    #[error("duplicate node ID {id} ({first} and {second}); give each node its own certificate")]
     DuplicateId {
         /// The duplicate node ID.
         id: NodeId,
@@ -45,19 +45,19 @@ pub enum RosterError {
         second: String,
     },
     /// Two members have the same name.
-    #[error("the name {0:?} is in the roster twice; names are labels, but people must be able to tell them apart")]
+    #[error("duplicate node name {0:?}; give each node a unique name")]
     DuplicateName(String),
     /// Two members have the same network address.
-    #[error("the address {0} is in the roster twice; each node needs its own")]
+    #[error("duplicate node address {0}; give each node its own address")]
     DuplicateAddress(SocketAddr),
     /// A node name is empty, is too long, or contains an invalid character.
-    #[error("{0:?} is no node name; use 1 to 32 of a-z 0-9 -")]
+    #[error("invalid node name {0:?}; use 1 to 32 characters from a-z, 0-9 and -")]
     Name(String),
     /// A member's zone name is too long.
-    #[error("the zone of {0} has more than 64 bytes")]
+    #[error("the zone name of node {0} is too long; the limit is 64 bytes")]
     Zone(String),
     /// A member's weight is zero or too large.
-    #[error("{name} has weight {weight}; use 1 to 1000000")]
+    #[error("invalid weight {weight} for node {name}; use 1 to 1000000")]
     Weight {
         /// The member's name.
         name: String,

@@ -49,20 +49,20 @@ pub struct Tables(BTreeMap<String, TableEntry>);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TablesError {
     /// The default TTL is zero or too long.
-    #[error("a ttl of {0} ms cannot be; use 1 ms to {limit} days, or leave it out", limit = TTL_MAX.as_secs() / 86_400)]
+    #[error("invalid TTL of {0} ms; use 1 ms to {limit} days, or omit it", limit = TTL_MAX.as_secs() / 86_400)]
     Ttl(u64),
     /// The number of cell versions to keep is zero or too large.
-    #[error("{0} versions of a cell cannot be kept; use 1 to {VERSIONS_KEPT_MAX}")]
+    #[error("cannot keep {0} versions of a cell; use 1 to {VERSIONS_KEPT_MAX}")]
     Versions(u16),
     /// The limit on table entries is reached. Dropped tables count, because their entries prevent an outdated node from
     /// restoring old settings.
-    #[error("this cluster has given settings to {TABLES_MAX} tables, and remembers no more; use one of their names")]
+    #[error("cannot configure more than {TABLES_MAX} tables, including dropped ones; reuse an existing table name")]
     Full,
     /// The table's entry has the maximum timestamp, so no change can supersede it.
-    #[error("the last change of this table has the last stamp that there is, which no clock gives; use another name")]
+    #[error("cannot change the table: its last change has the maximum possible timestamp; use another table name")]
     LastStamp,
     /// The bytes from a peer or from disk cannot be decoded as table settings.
-    #[error("the settings of the cluster's tables are malformed")]
+    #[error("cannot decode the table settings: the record is malformed")]
     Malformed,
 }
 
@@ -175,7 +175,7 @@ impl Tables {
     /// Encodes all table entries for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("postcard can write every type of a table's entry").into()
+        postcard::to_allocvec(self).expect("table entries are always serializable").into()
     }
 
     /// Decodes and validates table entries that [`Tables::to_record`] encoded.

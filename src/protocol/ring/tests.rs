@@ -24,13 +24,13 @@ pub(super) fn roster(weights_and_zones: &[(u32, u8)]) -> Roster {
 
 #[test]
 fn roster_digest_differs_with_every_field_of_a_member() {
-    let whole = roster(&[(1, 0), (2, 1), (3, 2)]);
+    let original = roster(&[(1, 0), (2, 1), (3, 2)]);
     let changed = |change: fn(&mut Member)| {
-        let mut members = whole.members().to_vec();
+        let mut members = original.members().to_vec();
         change(&mut members[1]);
         Roster::new(members).unwrap().digest()
     };
-    assert_eq!(changed(|_| ()), whole.digest());
+    assert_eq!(changed(|_| ()), original.digest());
     let fields: [fn(&mut Member); 5] = [
         |member| member.id = NodeId::new(77),
         |member| member.name = "other".to_owned(),
@@ -38,7 +38,7 @@ fn roster_digest_differs_with_every_field_of_a_member() {
         |member| member.weight = 9,
         |member| member.address.set_port(9_999),
     ];
-    let digests: BTreeSet<u64> = fields.into_iter().map(changed).chain([whole.digest()]).collect();
+    let digests: BTreeSet<u64> = fields.into_iter().map(changed).chain([original.digest()]).collect();
     assert_eq!(digests.len(), 6);
 }
 
@@ -74,13 +74,13 @@ proptest! {
         let layout = Layout::initial(&roster, parameters(8, 3)).unwrap();
         let total: u32 = nodes.iter().sum();
         for member in roster.members() {
-            let held = layout.owned_by(member.id).count() as f64;
+            let owned = layout.owned_by(member.id).count() as f64;
             let fair = 256.0 * 3.0 * f64::from(member.weight) / f64::from(total);
             // A node cannot own a partition twice, so the excess share of a heavy node goes to the others.
             if roster.members().iter().all(|m| 3.0 * f64::from(m.weight) <= f64::from(total)) {
-                prop_assert!((held - fair).abs() <= (fair * 0.03).max(1.0), "{held} held, {fair} fair");
+                prop_assert!((owned - fair).abs() <= (fair * 0.03).max(1.0), "owns {owned}, fair share is {fair}");
             } else {
-                prop_assert!(held <= 256.0);
+                prop_assert!(owned <= 256.0);
             }
         }
     }
@@ -92,10 +92,10 @@ proptest! {
         let nodes: Vec<_> = zones.iter().map(|zone| (100, *zone)).collect();
         let layout = Layout::initial(&roster(&nodes), parameters(6, 3)).unwrap();
         let zone_of = |id: NodeId| zones[usize::try_from((id.as_u128() - 1) / 7919).unwrap()];
-        let there_are: BTreeSet<_> = zones.iter().collect();
+        let all_zones: BTreeSet<_> = zones.iter().collect();
         for partition in layout.partitions() {
             let used: BTreeSet<_> = layout.owners(partition).map(zone_of).collect();
-            prop_assert_eq!(used.len(), there_are.len().min(3));
+            prop_assert_eq!(used.len(), all_zones.len().min(3));
         }
     }
 
@@ -125,8 +125,8 @@ fn first_layout_is_deterministic_and_depends_on_every_input() {
         Layout::initial(&three, RingParameters { hash_seed: 43, ..parameters(6, 3) }).unwrap(),
     ] {
         assert_ne!(layout.id(), other.id());
-        let refused = Layout::verified(&three, parameters(6, 3), other.id()).unwrap_err();
-        assert!(matches!(refused, LayoutError::IdMismatch { .. }), "{refused}");
+        let error = Layout::verified(&three, parameters(6, 3), other.id()).unwrap_err();
+        assert!(matches!(error, LayoutError::IdMismatch { .. }), "{error}");
     }
 }
 

@@ -9,7 +9,7 @@
 //! ```
 
 #![expect(clippy::disallowed_methods, reason = "the environment selects seed and rounds")]
-#![allow(clippy::unwrap_used, reason = "tests say with a panic what is wrong")]
+#![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -44,7 +44,7 @@ const ROUNDS: u64 = 1_000_000;
 const BYTES_MAX: usize = 4096;
 
 fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
+    std::env::var(name).ok().map_or(default, |text| text.parse().expect("the variable must be a number"))
 }
 
 /// Mutates the corpus and hands every result to the target, which must not panic.
@@ -62,12 +62,12 @@ fn fuzz(corpus: &[Vec<u8>], target: impl Fn(&Bytes)) {
         bytes.truncate(BYTES_MAX);
         let bytes = Bytes::from(bytes);
         let outcome = catch_unwind(AssertUnwindSafe(|| target(&bytes)));
-        assert!(outcome.is_ok(), "seed {seed}, round {round}: a panic on {}", bytes.escape_ascii());
+        assert!(outcome.is_ok(), "seed {seed}, round {round}: panicked on {}", bytes.escape_ascii());
     }
 }
 
 fn below(rng: &mut Xoshiro256PlusPlus, bound: usize) -> usize {
-    usize::try_from(rng.next_u64() % bound.max(1) as u64).expect("below a usize")
+    usize::try_from(rng.next_u64() % bound.max(1) as u64).expect("the result is below a usize bound")
 }
 
 fn byte(rng: &mut Xoshiro256PlusPlus) -> u8 {
@@ -406,9 +406,9 @@ fn control() {
         drop(decode_control::<Failure>(bytes, "error"));
         drop(decode_control::<NodeState>(bytes, "state"));
         drop(decode_control::<NodeStatus>(bytes, "status"));
-        drop(decode_control::<NodeStatsReply>(bytes, "counts"));
-        drop(decode_control::<EpochCheckReply>(bytes, "vouched"));
-        drop(decode_control::<EpochCheck>(bytes, "vouch"));
+        drop(decode_control::<NodeStatsReply>(bytes, "stats"));
+        drop(decode_control::<EpochCheckReply>(bytes, "epoch check reply"));
+        drop(decode_control::<EpochCheck>(bytes, "epoch check"));
         drop(decode_control::<PurgeGossip>(bytes, "purge gossip"));
         drop(Layout::from_record(bytes));
         // Without a layout record, the layout is computed. Malicious parameters must not crash the node.

@@ -10,19 +10,19 @@ use super::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// The table name is empty.
-    #[error("the table name is empty; use 1 to {TABLE_BYTES_MAX} of a-z 0-9 . _ -")]
+    #[error("the table name is empty; use 1 to {TABLE_BYTES_MAX} characters from a-z 0-9 . _ -")]
     TableEmpty,
     /// The table name is too long. Holds its length in bytes.
     #[error("the table name has {0} bytes; the limit is {TABLE_BYTES_MAX}")]
     TableTooLong(usize),
     /// The table name contains an invalid character.
-    #[error("the table name has the character {0:?}; use a-z 0-9 . _ -")]
+    #[error("the table name contains the invalid character {0:?}; use a-z 0-9 . _ -")]
     TableCharacter(char),
     /// The key is empty.
-    #[error("the key is empty; it needs 1 to {KEY_BYTES_MAX} bytes")]
+    #[error("the key is empty; it must have 1 to {KEY_BYTES_MAX} bytes")]
     KeyEmpty,
     /// The key is too long. Holds its length in bytes.
-    #[error("the key has {0} bytes; the limit is {KEY_BYTES_MAX}; put long names into the value")]
+    #[error("the key has {0} bytes; the limit is {KEY_BYTES_MAX}; store long names in the value")]
     KeyTooLong(usize),
     /// The sort key is too long. Holds its length in bytes.
     #[error("the sort key has {0} bytes; the limit is {SORT_KEY_BYTES_MAX}")]

@@ -24,16 +24,16 @@ pub struct Expiry(u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ExpiryError {
     /// The TTL is zero.
-    #[error("a value cannot live for no time at all; leave the ttl out, or delete the item")]
+    #[error("the TTL must be greater than zero; omit the TTL or delete the item")]
     Zero,
     /// The TTL exceeds [`TTL_MAX`], probably because of a wrong unit. Holds the TTL in days.
     #[error(
-        "a value can live for {limit} days at most, not for {0}; leave the ttl out to keep it for ever",
+        "a TTL of {0} days exceeds the limit of {limit} days; omit the TTL to keep the value forever",
         limit = days(TTL_MAX)
     )]
     TooLong(u64),
     /// The expiry time is this many seconds in the past, so the value would never be visible.
-    #[error("the value was over {0} s ago by this node's clock; correct the writer's clock, or name a later time")]
+    #[error("the expiry time is {0} s in the past by this node's clock; fix the client's clock or use a later time")]
     AlreadyExpired(u64),
 }
 
@@ -161,7 +161,7 @@ mod tests {
         assert_eq!([59_999, 60_000, 60_001].map(|millis| end.is_expired(at(millis))), [false, true, true]);
         assert!(!Expiry::NEVER.is_expired(WallTime::from_millis(u64::MAX)));
         assert_eq!((Expiry::NEVER.time(), end.time()), (None, Some(at(60_000))));
-        assert_eq!(Expiry::after(Duration::from_nanos(1), NOW).unwrap().time(), Some(at(1)), "never becomes for ever");
+        assert_eq!(Expiry::after(Duration::from_nanos(1), NOW).unwrap().time(), Some(at(1)), "rounds up to 1 ms");
     }
 
     #[test]
@@ -169,11 +169,11 @@ mod tests {
         assert_eq!(Expiry::after(Duration::ZERO, NOW), Err(ExpiryError::Zero));
         assert!(Expiry::after(TTL_MAX, NOW).unwrap().validate(NOW).is_ok());
         let long = Expiry::after(TTL_MAX + Duration::from_secs(1), NOW).unwrap_err().to_string();
-        assert!(long.starts_with("a value can live for 3653 days at most, not for 3654;"), "{long}");
+        assert!(long.starts_with("a TTL of 3654 days exceeds the limit of 3653 days;"), "{long}");
         let in_micros = Expiry::from_millis(NOW.as_millis() * 100).unwrap();
         assert!(matches!(in_micros.validate(NOW), Err(ExpiryError::TooLong(_))));
         let ago = |time: Duration| Expiry::from_millis(NOW.as_millis() - u64::try_from(time.as_millis()).unwrap());
-        assert_eq!(ago(HLC_AHEAD_MAX).unwrap().validate(NOW), Ok(()), "clocks differ");
+        assert_eq!(ago(HLC_AHEAD_MAX).unwrap().validate(NOW), Ok(()), "clock skew is tolerated");
         assert_eq!(ago(Duration::from_secs(3_600)).unwrap().validate(NOW), Err(ExpiryError::AlreadyExpired(3_600)));
         assert_eq!(Expiry::from_millis(1 << 48), None);
         assert_eq!(Expiry::EXPLICIT_NEVER.validate(NOW), Ok(()));

@@ -84,7 +84,7 @@ pub struct Histogram<S> {
 }
 
 impl<S: Scale> Histogram<S> {
-    const FITS: () = assert!(S::BOUNDS.len() < BUCKETS_MAX, "a scale has fewer bounds than a histogram has buckets");
+    const FITS: () = assert!(S::BOUNDS.len() < BUCKETS_MAX, "a scale must have fewer than BUCKETS_MAX bounds");
 
     /// Records one sample, in the scale's recording unit.
     pub fn record(&mut self, value: u64) {
@@ -193,7 +193,7 @@ mod tests {
         let cumulative: Vec<_> = versions.cumulative().collect();
         let expected = [(0, 1), (1, 3), (2, 4), (3, 4), (4, 4), (8, 5), (16, 5), (32, 5), (64, 6)];
         assert_eq!(cumulative, expected.map(|(bound, count)| (f64::from(bound), count)));
-        assert_eq!(versions.count(), 7, "65 is above the last bound and counted all the same");
+        assert_eq!(versions.count(), 7, "65 is counted in the overflow bucket");
         let buckets: Vec<_> = versions.buckets().filter(|(_, count)| *count > 0).collect();
         assert_eq!(buckets, [(0, 1), (1, 2), (2, 1), (8, 1), (64, 1), (u64::MAX, 1)]);
     }

@@ -62,23 +62,23 @@ macro_rules! id128 {
 id128!(
     /// The random 128-bit ID of a node, bound to its certificate and displayed as 32 hexadecimal digits.
     NodeId,
-    "a node id"
+    "a node ID"
 );
 id128!(
     /// The ID of a cluster, which is also the trust domain of its certificates. It is displayed as 32 hexadecimal
     /// digits.
     ClusterId,
-    "a cluster id"
+    "a cluster ID"
 );
 id128!(
     /// The ID of a data directory, generated on first use. A copy of the directory has the same ID.
     DiskId,
-    "a disk id"
+    "a disk ID"
 );
 id128!(
     /// A client-chosen ID that is the same in every retry of a write. It is displayed as 32 hexadecimal digits.
     WriteId,
-    "a write id"
+    "a write ID"
 );
 
 impl WriteId {

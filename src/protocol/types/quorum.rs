@@ -17,10 +17,10 @@ pub struct Quorum {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QuorumError {
     /// The replication factor is zero or exceeds [`REPLICAS_MAX`].
-    #[error("n = {0} replicas is out of range; use 1 to {REPLICAS_MAX}")]
+    #[error("replication factor n = {0} is out of range; use 1 to {REPLICAS_MAX}")]
     ReplicaCount(u8),
     /// The read quorum is zero or exceeds N.
-    #[error("r = {r} is out of range; a read asks 1 to n = {n} replicas")]
+    #[error("read quorum r = {r} is out of range; use 1 to n = {n}, the replication factor")]
     Read {
         /// The requested read quorum.
         r: u8,
@@ -28,7 +28,7 @@ pub enum QuorumError {
         n: u8,
     },
     /// The write quorum is zero or exceeds N.
-    #[error("w = {w} is out of range; a write needs 1 to n = {n} replicas")]
+    #[error("write quorum w = {w} is out of range; use 1 to n = {n}, the replication factor")]
     Write {
         /// The requested write quorum.
         w: u8,

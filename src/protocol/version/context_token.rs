@@ -44,16 +44,16 @@ pub enum ContextError {
     #[error("the context is not base64url text; send it back exactly as it was received")]
     Text,
     /// The token's length is out of range or does not match its entry count.
-    #[error("the context is cut short or padded ({0} bytes); send it back exactly as it was received")]
+    #[error("the context has an invalid length ({0}); send it back exactly as it was received")]
     Length(usize),
     /// The token was issued by a Quorate version with a different format.
-    #[error("the context has format {0}; this node reads format {FORMAT}; read the item again")]
+    #[error("context format {0} is not supported (expected {FORMAT}); read the item again")]
     Format(u8),
     /// The token was signed with a key that has been rotated out, or by another cluster.
-    #[error("the context was made with key {0}, which this cluster does not have any more; read the item again")]
+    #[error("the context was signed with key {0}, which this cluster no longer has; read the item again")]
     Key(u8),
     /// The token was modified or forged.
-    #[error("the context is forged or damaged: its MAC does not match; send it back exactly as it was received")]
+    #[error("the context is forged or corrupt: its MAC does not match; send it back exactly as it was received")]
     Mac,
     /// The token belongs to a different item.
     #[error("the context belongs to another table, key or sort key; use the one that was read from this item")]

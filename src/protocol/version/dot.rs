@@ -28,7 +28,7 @@ impl Dot {
 
     /// Decodes the result of [`Dot::to_bits`].
     #[must_use]
-    #[expect(clippy::cast_possible_truncation, reason = "each half is taken by itself")]
+    #[expect(clippy::cast_possible_truncation, reason = "the casts extract the two 64-bit halves")]
     pub const fn from_bits(bits: u128) -> Self {
         Self::new(ActorId::new((bits >> 64) as u64), bits as u64)
     }

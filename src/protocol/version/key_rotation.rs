@@ -110,7 +110,7 @@ mod tests {
                 let finished = run_rotation(&mut members, [secret; 16], stop);
                 if finished {
                     prop_assert!(members.iter().all(|keys| *keys == members[0]));
-                    prop_assert!(members[0].all().any(|known| known == before), "the last key is still believed");
+                    prop_assert!(members[0].all().any(|known| known == before), "the previous key must be accepted");
                 }
             }
             prop_assert!(run_rotation(&mut members, [99; 16], usize::MAX));
@@ -126,7 +126,7 @@ mod tests {
         for (one, two) in [(1, 2), (2, 1)] {
             let mut members = [started(one), started(two), TokenKeys { current: old, previous: Some(key(4)) }];
             assert!(run_rotation(&mut members, [3; 16], usize::MAX));
-            assert!(members.iter().all(|keys| keys.all().any(|known| known == old)), "clients hold contexts of it");
+            assert!(members.iter().all(|keys| keys.all().any(|known| known == old)), "the old key is still in use");
         }
     }
 

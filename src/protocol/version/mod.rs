@@ -37,7 +37,7 @@ pub use dot::Dot;
 pub use fingerprint::RequestFingerprint;
 pub use key_rotation::KeyRotation;
 pub use purge::DueTimes;
-pub use receipts::{Evicted, Receipt, Receipts};
+pub use receipts::{EvictedReceipts, Receipt, Receipts};
 pub use record::{ItemHeader, RecordError, has_no_live_value};
 pub use siblings::{Siblings, Version, VisibleItem, checksum};
 pub use single_value::SingleValue;

@@ -47,7 +47,7 @@ impl Receipt {
 
 /// A summary of the receipts with time-ordered IDs that a record has evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Evicted {
+pub struct EvictedReceipts {
     /// The highest of their IDs.
     pub write_id: WriteId,
     /// The highest of their timestamps.
@@ -59,12 +59,12 @@ pub struct Evicted {
 pub struct Receipts {
     entries: Vec<Receipt>,
     /// Boxed because it is almost always absent, and items are moved often.
-    evicted: Option<Box<Evicted>>,
+    evicted: Option<Box<EvictedReceipts>>,
 }
 
 impl Receipts {
     /// Creates the set from decoded parts. Returns `None` unless the entries are strictly ascending.
-    pub(super) fn from_sorted(entries: Vec<Receipt>, evicted: Option<Evicted>) -> Option<Self> {
+    pub(super) fn from_sorted(entries: Vec<Receipt>, evicted: Option<EvictedReceipts>) -> Option<Self> {
         entries
             .is_sorted_by(|a, b| a.identity() < b.identity())
             .then(|| Self { entries, evicted: evicted.map(Box::new) })
@@ -78,7 +78,7 @@ impl Receipts {
 
     /// Returns the summary of the evicted receipts.
     #[must_use]
-    pub fn evicted(&self) -> Option<Evicted> {
+    pub fn evicted(&self) -> Option<EvictedReceipts> {
         self.evicted.as_deref().copied()
     }
 
@@ -149,14 +149,15 @@ impl Receipts {
         for Receipt { write_id, stamp, .. } in self.entries.split_off(RECEIPTS_MAX) {
             // An ID from a clock that is far ahead would make the item reject the writes of all other clients.
             if write_id.created_at().is_some_and(|time| Hlc::at(time).ahead_of(stamp.wall_time()) <= HLC_AHEAD_MAX) {
-                self.add_evicted(Evicted { write_id, stamp });
+                self.add_evicted(EvictedReceipts { write_id, stamp });
             }
         }
         self.entries.sort_unstable_by_key(Receipt::identity);
     }
 
-    fn add_evicted(&mut self, other: Evicted) {
+    fn add_evicted(&mut self, other: EvictedReceipts) {
         let evicted = self.evicted.get_or_insert_with(|| Box::new(other));
-        **evicted = Evicted { write_id: evicted.write_id.max(other.write_id), stamp: evicted.stamp.max(other.stamp) };
+        **evicted =
+            EvictedReceipts { write_id: evicted.write_id.max(other.write_id), stamp: evicted.stamp.max(other.stamp) };
     }
 }

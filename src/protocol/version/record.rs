@@ -22,7 +22,9 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Dot, Evicted, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector};
+use super::{
+    Dot, EvictedReceipts, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector,
+};
 use crate::types::limits::{MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX};
 use crate::types::{Expiry, Hlc, WallTime, WriteId};
 
@@ -48,16 +50,16 @@ const EXPIRES_BITS: u32 = 48;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The record is shorter than its length fields indicate.
-    #[error("the record is cut short")]
+    #[error("the item record is truncated")]
     Truncated,
     /// The record is this many bytes longer than its length fields indicate.
-    #[error("the record has {0} bytes too many")]
+    #[error("the item record has trailing data of length {0}")]
     Trailing(usize),
     /// The record has an unknown format version.
-    #[error("the record has format {0}; this program reads format {FORMAT}")]
+    #[error("item record format {0} is not supported (expected {FORMAT})")]
     Format(u8),
     /// A count in the record exceeds its limit.
-    #[error("the record claims {found} {what}; the bound is {bound}")]
+    #[error("the item record declares {found} {what}; the limit is {bound}")]
     Bound {
         /// The name of the counted elements.
         what: &'static str,
@@ -67,10 +69,10 @@ pub enum RecordError {
         bound: usize,
     },
     /// The item header does not match its checksum.
-    #[error("the record's header does not match its checksum")]
+    #[error("the item record's header does not match its checksum")]
     Checksum,
     /// The record has unsorted entries, an unknown flag, a zero counter or a tombstone with a value.
-    #[error("the record is not canonical: {0}")]
+    #[error("invalid item record: {0}")]
     Canonical(&'static str),
 }
 
@@ -277,7 +279,7 @@ const fn version_bytes(flags: u8) -> usize {
 
 /// Extracts the expiry from the `u64` that it shares with the context hash.
 fn expiry_of(hash_and_expiry: u64) -> Expiry {
-    Expiry::from_millis(hash_and_expiry & ((1 << EXPIRES_BITS) - 1)).expect("it has no more bits than that")
+    Expiry::from_millis(hash_and_expiry & ((1 << EXPIRES_BITS) - 1)).expect("the value is masked to 48 bits")
 }
 
 pub(super) fn header_of(record: &[u8]) -> Result<&[u8], RecordError> {
@@ -304,7 +306,7 @@ pub(super) fn payload_bytes(record: &[u8]) -> Result<usize, RecordError> {
 fn decode_vector(header: &mut &[u8]) -> Result<VersionVector, RecordError> {
     let count = decode_count(header, "vector entries", VECTOR_ENTRIES_MAX, ENTRY_BYTES)?;
     let entries = (0..count).map(|_| VectorEntry::decode(header)).collect();
-    VersionVector::from_sorted(entries).ok_or(RecordError::Canonical("vector entries do not rise by actor"))
+    VersionVector::from_sorted(entries).ok_or(RecordError::Canonical("vector entries are not sorted by actor"))
 }
 
 impl VectorEntry {
@@ -354,7 +356,7 @@ fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
     let evicted = match rest.len() {
         0 => None,
         EVICTED_BYTES => {
-            Some(Evicted { write_id: WriteId::new(rest.get_u128()), stamp: Hlc::from_bits(rest.get_u64()) })
+            Some(EvictedReceipts { write_id: WriteId::new(rest.get_u128()), stamp: Hlc::from_bits(rest.get_u64()) })
         }
         trailing => return Err(RecordError::Trailing(trailing)),
     };
@@ -396,17 +398,17 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     let checksum = header.get_u64();
     let preserved_time = (flags & FLAG_PRESERVED_TIME != 0).then(|| Hlc::from_bits(header.get_u64()));
     if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED | FLAG_PRESERVED_TIME) != 0 {
-        return Err(RecordError::Canonical("unknown flag of a version"));
+        return Err(RecordError::Canonical("unknown version flag"));
     }
     if dot.counter() == 0 {
-        return Err(RecordError::Canonical("a dot counts from 1"));
+        return Err(RecordError::Canonical("a dot has counter 0"));
     }
     if length > VALUE_BYTES_MAX {
         return Err(RecordError::Bound { what: "value bytes", found: length, bound: VALUE_BYTES_MAX });
     }
     let (tombstone, policy_flipped) = (flags & FLAG_TOMBSTONE != 0, flags & FLAG_POLICY_FLIPPED != 0);
     if tombstone && length > 0 {
-        return Err(RecordError::Canonical("a tombstone with a value"));
+        return Err(RecordError::Canonical("a tombstone has a value"));
     }
     Ok((
         Version {
@@ -432,9 +434,9 @@ const fn flags_of(version: &Version) -> u8 {
 }
 
 fn length_u32(length: usize) -> u32 {
-    u32::try_from(length).expect("an item in memory is below 4 GiB: its parts are bounded when decoded")
+    u32::try_from(length).expect("decoding limits keep an item below 4 GiB")
 }
 
 fn count_u16(count: usize) -> u16 {
-    u16::try_from(count).expect("vector and versions are bounded by 4,096 when decoded and by 64 when put")
+    u16::try_from(count).expect("decoding and write limits keep counts within a u16")
 }

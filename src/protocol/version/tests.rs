@@ -152,7 +152,7 @@ fn assert_laws(a: &Siblings, b: &Siblings, c: &Siblings, policy: ConflictPolicy)
     let left = joined(&joined(a, b, policy), c, policy);
     let right = joined(a, &joined(b, c, policy), policy);
     assert_eq!(left, right, "associative");
-    assert!(!joined(&left, a, policy).ne(&left), "the join is above its parts");
+    assert!(!joined(&left, a, policy).ne(&left), "the join absorbs its inputs");
 }
 
 proptest! {
@@ -221,7 +221,7 @@ proptest! {
             filled.fill_values(&item);
             prop_assert_eq!(&filled, &item);
             prop_assert_eq!(
-                ItemHeader::decode(&record).is_ok(), item.value_bytes() == 0, "a record with values is no head"
+                ItemHeader::decode(&record).is_ok(), item.value_bytes() == 0, "a header must not contain values"
             );
         }
     }
@@ -241,7 +241,10 @@ proptest! {
     }
 
     #[test]
-    fn truncated_record_is_rejected(steps in prop::collection::vec(step(), 5..40), cut in any::<prop::sample::Index>()) {
+    fn truncated_record_is_rejected(
+        steps in prop::collection::vec(step(), 5..40),
+        cut in any::<prop::sample::Index>(),
+    ) {
         let record = run(&steps, ConflictPolicy::Siblings, true).items[0].to_record();
         let torn = record.slice(..cut.index(record.len()));
         prop_assert!(Siblings::decode(&torn).is_err());
@@ -319,7 +322,7 @@ fn replacing_one_duplicate_replaces_both_but_no_other_sibling() {
     }
     let mut state = item(&[], vec![one.clone(), two]);
     state.put(&CausalContext::default(), version(dot(3, 1), 2), ConflictPolicy::Siblings);
-    assert_eq!(state.versions().len(), 3, "who has seen neither replaces neither");
+    assert_eq!(state.versions().len(), 3, "an empty context replaces neither duplicate");
 }
 
 #[test]

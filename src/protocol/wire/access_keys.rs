@@ -147,7 +147,7 @@ mod tests {
         let both = ann.clone().join(bob.clone());
         assert_eq!(both, bob.clone().join(ann.clone()));
         let without = both.clone().join(both.revoked("ann"));
-        assert_eq!(without, both.revoked("A").join(both.clone()), "whoever is told first");
+        assert_eq!(without, both.revoked("A").join(both.clone()), "the join is commutative");
         assert_eq!(without.clone().join(both.clone()), without);
         assert_ne!(without.digest(), both.digest());
         assert_eq!(without.iter().map(|(id, _)| id).collect::<Vec<_>>(), ["B"]);

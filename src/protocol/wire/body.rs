@@ -83,11 +83,11 @@ impl Body for Address {
 }
 
 pub(super) fn put_bytes_u16(out: &mut impl Sink, bytes: &[u8]) {
-    out.put_u16(u16::try_from(bytes.len()).expect("what is sent with a u16 length was bounded by 1 KiB when made"));
+    out.put_u16(u16::try_from(bytes.len()).expect("key limits keep the length within a u16"));
     out.put_slice(bytes);
 }
 
 pub(super) fn put_bytes_u32(out: &mut impl Sink, bytes: &[u8]) {
-    out.put_u32(u32::try_from(bytes.len()).expect("what is sent is bounded by the frame limit of 64 MiB"));
+    out.put_u32(u32::try_from(bytes.len()).expect("the frame limit keeps the length within a u32"));
     out.put_slice(bytes);
 }

@@ -13,13 +13,13 @@ pub const PROTOCOL_VERSION: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The frame ends within the named field.
-    #[error("the frame is cut short in its {0}")]
+    #[error("the frame is truncated in its {0} field")]
     Truncated(&'static str),
     /// The frame has this many bytes after the end of its message.
-    #[error("the frame has {0} bytes after its end")]
+    #[error("the frame has trailing data of length {0}")]
     Trailing(usize),
     /// The frame exceeds the size limit for its sender.
-    #[error("a frame of {found} bytes was announced; the limit here is {limit}")]
+    #[error("a frame of {found} bytes exceeds the limit of {limit} bytes")]
     Oversized {
         /// The length in the frame's header, in bytes.
         found: usize,
@@ -27,10 +27,10 @@ pub enum WireError {
         limit: usize,
     },
     /// The frame has an unsupported protocol version.
-    #[error("the frame speaks protocol version {0}; this node speaks {PROTOCOL_VERSION}")]
+    #[error("protocol version {0} is not supported; this node uses version {PROTOCOL_VERSION}")]
     Version(u8),
     /// A field has an invalid value.
-    #[error("the frame's {what} cannot be {found}")]
+    #[error("the frame has an invalid {what}: {found}")]
     Field {
         /// The name of the field.
         what: &'static str,

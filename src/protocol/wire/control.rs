@@ -256,7 +256,7 @@ pub struct NodeStatus {
     pub durability: String,
     /// Whether the node may have lost acknowledged writes, so that its replies do not count toward R.
     pub unverified: bool,
-    /// The free disk space level: `plenty`, `reserve` (new values are rejected) or `emergency` (replicated writes that
+    /// The free disk space level: `normal`, `reserve` (new values are rejected) or `emergency` (replicated writes that
     /// enlarge an item are rejected too).
     pub disk_level: String,
     /// The free disk space in bytes.
@@ -271,12 +271,12 @@ pub struct NodeStatus {
     pub hint_bytes: u64,
     /// The milliseconds since every local partition last agreed with its other owners, or `None` until anti-entropy has
     /// covered them all.
-    pub in_sync_ms: Option<u64>,
+    pub repair_age_ms: Option<u64>,
     /// The number of partitions that have not yet been compared with all their other owners.
-    pub never_in_sync: u32,
+    pub unrepaired_partitions: u32,
     /// The offset of the node's clock from most members' clocks in milliseconds: positive if ahead, negative if behind,
     /// 0 if unknown.
-    pub clock_error_ms: i64,
+    pub clock_skew_ms: i64,
     /// The process uptime in seconds.
     pub uptime_s: u64,
     /// The number of times that the node's data directory has been opened.
@@ -302,7 +302,7 @@ pub struct PurgeSummary {
 
 /// Encodes a control message with postcard.
 pub fn encode_control<T: Serialize>(message: &T) -> Bytes {
-    postcard::to_allocvec(message).expect("our own control messages have no type that postcard cannot write").into()
+    postcard::to_allocvec(message).expect("control messages are serializable with postcard").into()
 }
 
 /// Encodes a message that names a layout, followed by the layout's record.

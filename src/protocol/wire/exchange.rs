@@ -186,11 +186,11 @@ impl KeysReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let status = match reader.u8("reach")? {
+        let status = match reader.u8("page status")? {
             0 => PageStatus::All,
             1 => PageStatus::More,
             2 => PageStatus::Same,
-            other => return Err(WireError::Field { what: "reach", found: u64::from(other) }),
+            other => return Err(WireError::Field { what: "page status", found: u64::from(other) }),
         };
         let count = reader.count(10, "items")?;
         let mut items = Vec::with_capacity(count);

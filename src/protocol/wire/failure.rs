@@ -24,7 +24,7 @@ pub enum FailureCode {
     /// The sender's layout differs from this node's. Nothing was applied; fetch the current layout and retry.
     Stale,
     /// The node does not belong to a cluster yet.
-    Uninitialised,
+    Uninitialized,
     /// The node cannot read its own copy of the item, or its clock is too skewed for a last-writer-wins write. Another
     /// owner may be able to serve the request.
     Unreadable,
@@ -54,7 +54,7 @@ impl FailureCode {
         Self::QuorumNotMet,
         Self::TimedOut,
         Self::Stale,
-        Self::Uninitialised,
+        Self::Uninitialized,
         Self::Unreadable,
         Self::Stopping,
         Self::Unsupported,
@@ -75,7 +75,7 @@ impl FailureCode {
             Self::QuorumNotMet => "quorum_not_met",
             Self::TimedOut => "timed_out",
             Self::Stale => "stale_layout",
-            Self::Uninitialised => "uninitialised",
+            Self::Uninitialized => "uninitialized",
             Self::Unreadable => "unreadable",
             Self::Stopping => "stopping",
             Self::Unsupported => "unsupported",
@@ -94,7 +94,7 @@ impl FailureCode {
             | Self::QuorumNotMet
             | Self::TimedOut
             | Self::Stale
-            | Self::Uninitialised
+            | Self::Uninitialized
             | Self::Unreadable
             | Self::Stopping
             | Self::DiskFull => true,

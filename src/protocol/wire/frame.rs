@@ -40,7 +40,7 @@ pub struct Header {
     pub correlation: u64,
     /// The time that the sender will wait for the reply, in milliseconds from sending.
     pub budget_ms: u32,
-    /// The number of the newest layout that the sender knows; 0 for none.
+    /// The number of the sender's layout, or 0 for none. Replicas send their replica configuration's ID instead.
     pub layout_number: u32,
     /// The first 64 bits of the hash of the sender's layout.
     pub layout_hash: u64,
@@ -218,7 +218,7 @@ impl Frame {
     /// Panics if the header is invalid. Use a [`FrameDecoder`] for untrusted input.
     #[must_use]
     pub fn from_trusted(mut bytes: Bytes) -> Self {
-        let header = Header::decode(&mut bytes).expect("this program speaks its own protocol");
+        let header = Header::decode(&mut bytes).expect("a locally encoded frame has a valid header");
         Self { header, body: bytes }
     }
 
@@ -247,7 +247,7 @@ impl Frame {
         let mut out = Vec::with_capacity(HEADER_BYTES + body_bytes);
         header.encode(body_bytes, &mut out);
         write_body(&mut out);
-        assert_eq!(out.len(), HEADER_BYTES + body_bytes, "a message's length is computed before it is laid");
+        assert_eq!(out.len(), HEADER_BYTES + body_bytes, "the body must have its precomputed length");
         out.into()
     }
 }

@@ -108,7 +108,7 @@ impl InspectReply {
             2 => {
                 let reason = reader.rest();
                 if reason.len() > REASON_BYTES_MAX {
-                    return Err(WireError::Field { what: "length of a reason", found: reason.len() as u64 });
+                    return Err(WireError::Field { what: "reason length", found: reason.len() as u64 });
                 }
                 InspectResult::Unreadable(String::from_utf8_lossy(&reason).into_owned())
             }

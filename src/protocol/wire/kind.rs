@@ -82,9 +82,9 @@ kinds! {
     /// The roster, layout and default quorums: a [`super::ViewReply`].
     ViewReply = 23,
     /// Requests a node's request counters and latency histograms.
-    Counts = 24,
+    Stats = 24,
     /// The node's counters and histograms: a [`super::NodeStatsReply`].
-    CountsReply = 25,
+    StatsReply = 25,
     /// Replaces a member's context token keys. The reply is a [`Kind::StateReply`].
     Rekey = 26,
     /// Changes the cluster's members or layout. The reply contains the cluster metadata.
@@ -176,7 +176,7 @@ impl Kind {
             | Self::Ping
             | Self::View
             | Self::Status
-            | Self::Counts
+            | Self::Stats
             | Self::Moves
             | Self::Tables
             | Self::Get
@@ -210,7 +210,7 @@ impl Kind {
             | Self::StateReply
             | Self::StatusReply
             | Self::ViewReply
-            | Self::CountsReply
+            | Self::StatsReply
             | Self::MovesReply
             | Self::TablesReply
             | Self::AccessKeysReply
@@ -245,7 +245,7 @@ impl Kind {
                 | Self::StateReply
                 | Self::StatusReply
                 | Self::ViewReply
-                | Self::CountsReply
+                | Self::StatsReply
                 | Self::MovesReply
                 | Self::TablesReply
                 | Self::AccessKeysReply

@@ -96,7 +96,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<AccessKeysRequest>(body, "access keys").is_ok(),
         decode_control::<AccessKeys>(body, "access keys").is_ok(),
         decode_control::<NodeStatus>(body, "status").is_ok(),
-        decode_control::<NodeStatsReply>(body, "counts").is_ok(),
+        decode_control::<NodeStatsReply>(body, "stats").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),
         decode_control::<crate::purge::PurgeGossip>(body, "purge gossip").is_ok(),
         decode_control::<Failure>(body, "error").is_ok(),

@@ -49,7 +49,7 @@ impl PreReadRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let write_id = WriteId::new(reader.u128("write id")?);
+        let write_id = WriteId::new(reader.u128("write ID")?);
         Ok(Self { write_id, read: ReadRequest::decode(reader.rest())? })
     }
 }
@@ -64,14 +64,14 @@ impl PreReadReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let count = reader.count(USE_BYTES, "uses of the write id")?;
+        let count = reader.count(USE_BYTES, "write ID uses")?;
         if count > USES_MAX {
-            return Err(WireError::Field { what: "number of uses of a write id", found: count as u64 });
+            return Err(WireError::Field { what: "number of write ID uses", found: count as u64 });
         }
         let mut uses = Vec::with_capacity(count);
         for _ in 0..count {
             let dot = reader.dot()?;
-            uses.push((dot, RequestFingerprint::from_bits(reader.u64("mark")?)));
+            uses.push((dot, RequestFingerprint::from_bits(reader.u64("fingerprint")?)));
         }
         Ok(Self { uses, read: reader.rest() })
     }
@@ -85,7 +85,7 @@ struct PreReadReplyRef<'a> {
 
 impl Body for PreReadReplyRef<'_> {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u16(u16::try_from(self.uses.len()).expect("at most 64"));
+        out.put_u16(u16::try_from(self.uses.len()).expect("there are at most USES_MAX uses"));
         for (dot, fingerprint) in self.uses {
             out.put_u128(dot.to_bits());
             out.put_u64(fingerprint.to_bits());

@@ -124,10 +124,10 @@ pub struct RangeDigestReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CursorError {
     /// The text is not an encoded cursor.
-    #[error("the cursor is none; send it back exactly as it was received")]
+    #[error("invalid cursor; send it back exactly as it was received")]
     Text,
     /// The cursor belongs to a different range.
-    #[error("the cursor lies outside of the range; use one that the same range has handed out")]
+    #[error("the cursor is outside the requested range; use a cursor that was returned for the same range")]
     Outside,
 }
 
@@ -230,7 +230,7 @@ impl RangeRequest {
         let mut reader = Reader::new(body);
         let (first, until, flags) = (reader.address()?, reader.bytes_u16("upper bound")?, reader.u8("flags")?);
         if flags & !(FLAG_AFTER | FLAG_REVERSE | FLAG_NO_VALUES) != 0 {
-            return Err(WireError::Field { what: "flags of a range", found: u64::from(flags) });
+            return Err(WireError::Field { what: "set of range flags", found: u64::from(flags) });
         }
         let has = |flag: u8| flags & flag != 0;
         let out = Self {
@@ -263,7 +263,7 @@ impl RangeReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let (end, last_sort_key) = (reader.u8("end")? != 0, reader.bytes_u16("reach")?);
+        let (end, last_sort_key) = (reader.u8("end")? != 0, reader.bytes_u16("last sort key")?);
         let count = reader.count(3, "items")?;
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
@@ -271,7 +271,7 @@ impl RangeReply {
             let reply = match reader.u8("state")? {
                 0 => Some(GetReply::decode(reader.bytes_u32("item")?)?),
                 1 => None,
-                other => return Err(WireError::Field { what: "state of an item", found: u64::from(other) }),
+                other => return Err(WireError::Field { what: "item state", found: u64::from(other) }),
             };
             items.push((sort, reply));
         }

@@ -57,11 +57,11 @@ impl ReplicaConfigRequest {
         let mut reader = Reader::new(body);
         let partition = PartitionId::new(reader.u16("partition")?);
         let from = NodeId::new(reader.u128("node")?);
-        let catch_up = match reader.u8("claim")? {
+        let catch_up = match reader.u8("catch-up status")? {
             0 => None,
             1 => Some(CatchUpStatus::Warm),
             2 => Some(CatchUpStatus::Ready),
-            other => return Err(WireError::Field { what: "claim", found: other.into() }),
+            other => return Err(WireError::Field { what: "catch-up status", found: other.into() }),
         };
         Ok(Self { partition, from, catch_up, config: read_config(reader)? })
     }

@@ -212,7 +212,7 @@ impl HintRequest {
     /// Decodes the message from a frame body, leaving the item record encoded.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let target = NodeId::new(reader.u128("home node")?);
+        let target = NodeId::new(reader.u128("hint target")?);
         let address = reader.address()?;
         Ok(Self { target, address, record: reader.rest() })
     }

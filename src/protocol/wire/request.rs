@@ -289,7 +289,7 @@ impl GetReply {
             versions.push(Version {
                 dot: reader.dot()?,
                 hlc: Hlc::from_bits(reader.u64("hlc")?),
-                write_id: WriteId::new(reader.u128("write id")?),
+                write_id: WriteId::new(reader.u128("write ID")?),
                 tombstone: false,
                 expires_at: Expiry::NEVER,
                 context_hash: 0,
@@ -344,13 +344,13 @@ impl PutRequest {
         let mut reader = Reader::new(body);
         let out = Self {
             address: reader.address()?,
-            write_id: WriteId::new(reader.u128("write id")?),
-            mode: match reader.u8("want")? {
+            write_id: WriteId::new(reader.u128("write ID")?),
+            mode: match reader.u8("write mode")? {
                 0 => WriteMode::Put,
                 1 => WriteMode::Delete,
                 2 => WriteMode::DeleteCurrent,
                 3 => WriteMode::Replace,
-                other => return Err(WireError::Field { what: "want", found: u64::from(other) }),
+                other => return Err(WireError::Field { what: "write mode", found: u64::from(other) }),
             },
             w: reader.u8("w")?,
             strictness: strictness(&mut reader)?,
@@ -367,10 +367,10 @@ impl PutRequest {
         };
         reader.finish()?;
         if out.mode.is_delete() && !out.value.is_empty() {
-            return Err(WireError::Field { what: "value of a delete (bytes)", found: out.value.len() as u64 });
+            return Err(WireError::Field { what: "value length for a delete", found: out.value.len() as u64 });
         }
         if out.mode.is_delete() && out.expires_at != Expiry::NEVER {
-            return Err(WireError::Field { what: "expiry of a delete", found: out.expires_at.as_millis() });
+            return Err(WireError::Field { what: "expiry for a delete", found: out.expires_at.as_millis() });
         }
         Ok(out)
     }
@@ -399,7 +399,7 @@ impl PutReply {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let dot = reader.dot()?;
-        let write_id = WriteId::new(reader.u128("write id")?);
+        let write_id = WriteId::new(reader.u128("write ID")?);
         let versions = reader.u16("versions")?;
         let token = reader.bytes_u32("context")?;
         let count = reader.count(COPY_BYTES, "copies")?;
@@ -463,7 +463,7 @@ impl ScanReply {
         let advances = page.keys.first().is_none_or(|first| *first > request.after);
         match advances && page.keys.is_sorted_by(|a, b| a < b) {
             true => Ok(page),
-            false => Err(WireError::Field { what: "order of keys", found: 0 }),
+            false => Err(WireError::Field { what: "key order", found: 0 }),
         }
     }
 

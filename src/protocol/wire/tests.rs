@@ -275,7 +275,7 @@ fn read_with_zero_or_too_many_dots_is_rejected() {
     assert!(with(2, 2).is_ok());
     assert_eq!(with(0, 0), Err(WireError::Field { what: "number of versions", found: 0 }));
     assert_eq!(with(4097, 4097), Err(WireError::Field { what: "number of versions", found: 4097 }));
-    assert_eq!(with(3, 2), Err(WireError::Truncated("versions")), "a count is believed only when the bytes are there");
+    assert_eq!(with(3, 2), Err(WireError::Truncated("versions")), "the count exceeds the input");
     assert_eq!(with(1, 2), Err(WireError::Trailing(16)));
 }
 
@@ -302,7 +302,7 @@ fn decoder_buffers_one_frame_and_releases_it_on_delivery() {
         );
     }
     let frame = decoder.next_frame().unwrap().unwrap();
-    assert!(frame.body.is_unique(), "an idle session pins the last large value that it sent");
+    assert!(frame.body.is_unique(), "the decoder must not pin a delivered frame");
     assert_eq!((frame.body.len(), decoder.buffer_bytes()), (100_000, 0));
 }
 
@@ -320,7 +320,7 @@ fn small_frame_does_not_pin_an_adjacent_large_frame() {
             frames.extend(std::iter::from_fn(|| decoder.next_frame().unwrap()));
         }
         assert_eq!(frames.iter().map(|frame| frame.body.len()).collect::<Vec<_>>(), sizes);
-        assert!(frames.iter().all(|frame| frame.body.is_unique()), "{sizes:?}: one keeps another");
+        assert!(frames.iter().all(|frame| frame.body.is_unique()), "{sizes:?}: frames share an allocation");
         assert_eq!(decoder.buffer_bytes(), 0);
     }
 }
@@ -335,11 +335,7 @@ fn discarded_frame_is_skipped_and_next_frame_is_intact() {
     for cut in [HEADER_BYTES, HEADER_BYTES + 1, 20_000, 50_000 + HEADER_BYTES - 1] {
         let mut decoder = FrameDecoder::new(100_000);
         decoder.extend(&stream[..HEADER_BYTES - 1]);
-        assert_eq!(
-            (decoder.next_frame(), decoder.discard_partial()),
-            (Ok(None), Ok(None)),
-            "whose it is, is not known yet"
-        );
+        assert_eq!((decoder.next_frame(), decoder.discard_partial()), (Ok(None), Ok(None)), "the header is incomplete");
         decoder.extend(&stream[HEADER_BYTES - 1..cut]);
         assert_eq!((decoder.next_frame(), decoder.partial_frame_bytes()), (Ok(None), Some(50_000 + HEADER_BYTES)));
         assert_eq!(decoder.discard_partial(), Ok(Some(refused.header)));
@@ -389,7 +385,7 @@ fn long_reason_is_truncated_on_encode_and_rejected_on_decode() {
     assert_eq!(reply_body(&long), InspectResult::Unreadable("\u{e9}".repeat(256)));
     assert_eq!(reply_body(&format!("x{long}")), InspectResult::Unreadable(format!("x{}", "\u{e9}".repeat(255))));
     let refused = InspectReply::decode(Bytes::from([&[2, 0][..], &[b'x'; 513]].concat()));
-    assert_eq!(refused, Err(WireError::Field { what: "length of a reason", found: 513 }));
+    assert_eq!(refused, Err(WireError::Field { what: "reason length", found: 513 }));
     assert_eq!(InspectReply::decode(Bytes::from_static(&[1, 0, 9])), Err(WireError::Trailing(1)));
 }
 
@@ -408,9 +404,9 @@ fn node_stats_round_trip() {
     };
     let counts = NodeStatsReply { shards: vec![shard; 64] };
     let body = encode_control(&counts);
-    assert!(body.len() < 64 * 1_024, "{} bytes of 64 shards", body.len());
-    assert_eq!(decode_control::<NodeStatsReply>(&body, "counts"), Ok(counts));
-    assert!(decode_control::<NodeStatsReply>(&body[..body.len() - 1], "counts").is_err());
+    assert!(body.len() < 64 * 1_024, "{} bytes for 64 shards", body.len());
+    assert_eq!(decode_control::<NodeStatsReply>(&body, "stats"), Ok(counts));
+    assert!(decode_control::<NodeStatsReply>(&body[..body.len() - 1], "stats").is_err());
 }
 
 #[test]

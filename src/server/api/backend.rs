@@ -120,7 +120,7 @@ impl NodeBackend {
             commit: self.shared.commit,
             shards: reports.map(|report| report.stats(now)).collect(),
             node_names: names.collect(),
-            layouts_live: u64::from(view.is_some()),
+            layout_loaded: u64::from(view.is_some()),
             moves: self.moves(view.as_deref()),
             gossip: gossip.map(Gossip::counters).unwrap_or_default(),
             member_counts: gossip.map(Gossip::member_counts).unwrap_or_default(),
@@ -180,18 +180,22 @@ impl Backend for NodeBackend {
 
     fn readiness(&self) -> Result<(), String> {
         let Some(view) = self.shared.view() else {
-            return Err("waiting: run `quorate cluster create`".to_owned());
+            return Err("waiting to join a cluster; run `quorate cluster create`".to_owned());
         };
         if !self.shared.is_admitted() {
-            return Err("this node has an empty or restored data directory and waits for the purge epoch".to_owned());
+            return Err(
+                "this node has an empty or restored data directory and is waiting to learn the purge epoch from \
+                 other members"
+                    .to_owned(),
+            );
         }
         if self.shared.verification() == Verification::Lost {
-            return Err("this node may have lost acknowledged writes; its answers do not count toward R".to_owned());
+            return Err("this node may have lost acknowledged writes; it does not count toward read quorums".to_owned());
         }
         if let Some(offset_ms) = self.shared.peer_clocks.excessive_offset_ms(self.shared.clock.now()) {
             let (offset, limit) = (offset_ms.unsigned_abs() / 1_000, HLC_AHEAD_MAX.as_secs());
             return Err(format!(
-                "this node's clock differs from most members' by {offset} s; the limit is {limit} s: correct the clock"
+                "this node's clock differs from most members' by {offset} s (limit {limit} s); correct the system clock"
             ));
         }
         // A node that is merely below its reserve stays ready, since it still serves reads, deletes and replication.
@@ -201,7 +205,9 @@ impl Backend for NodeBackend {
         let connected = self.status().peers.iter().filter(|peer| peer.connected).count();
         let (reachable, quorum) = (connected + 1, usize::from(view.read_quorum.max(view.write_quorum)));
         if reachable < quorum {
-            return Err(format!("this node reaches {reachable} members with itself; a quorum is {quorum}"));
+            return Err(format!(
+                "too few reachable members: {reachable} including this node, but a quorum needs {quorum}"
+            ));
         }
         Ok(())
     }

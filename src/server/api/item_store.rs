@@ -146,7 +146,7 @@ fn encode_put(request: PutRequest) -> Bytes {
 }
 
 /// The error for a reply in which a version fails its checksum.
-const CHECKSUM_MISMATCH: WireError = WireError::Field { what: "checksum of a version", found: 0 };
+const CHECKSUM_MISMATCH: WireError = WireError::Field { what: "version checksum", found: 0 };
 
 fn is_intact(reply: &GetReply, address: &Address) -> bool {
     reply.versions.iter().all(|version| version.has_valid_checksum(address))
@@ -154,8 +154,8 @@ fn is_intact(reply: &GetReply, address: &Address) -> bool {
 
 /// Logs a malformed reply and returns a retryable failure, because another owner may have an intact copy.
 fn malformed_reply(error: &WireError) -> Failure {
-    tracing::error!(%error, "an answer within this node makes no sense");
-    Failure::new(FailureCode::Unreadable, format!("the answer was damaged on its way ({error}); ask again"))
+    tracing::error!(%error, "received a malformed reply from a local shard");
+    Failure::new(FailureCode::Unreadable, format!("the reply was corrupted in transit ({error}); retry the request"))
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
             Ok(buckets) => buckets,
             Err(error) => {
                 shared.objects.record_gc_failure();
-                tracing::debug!(%error, "the buckets cannot be read; they are swept another time");
+                tracing::debug!(%error, "object GC failed to list the buckets; will retry");
                 continue;
             }
         };
@@ -43,12 +43,17 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
             match objects.collect_garbage_from(bucket, cursors.entry(bucket.clone()).or_default()).await {
                 Ok(stats) if stats.chunks + stats.abandoned > 0 => {
                     shared.objects.record_gc(&stats);
-                    tracing::info!(%bucket, chunks = stats.chunks, abandoned = stats.abandoned, "a bucket was swept");
+                    tracing::info!(
+                        %bucket,
+                        chunks = stats.chunks,
+                        abandoned = stats.abandoned,
+                        "object GC cleaned up a bucket"
+                    );
                 }
                 Ok(_) => {}
                 Err(error) => {
                     shared.objects.record_gc_failure();
-                    tracing::debug!(%bucket, %error, "not all of a bucket could be swept");
+                    tracing::debug!(%bucket, %error, "object GC failed to finish a bucket; will retry");
                 }
             }
         }
@@ -57,7 +62,7 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
             continue;
         }
         if let Err(error) = objects.collect_deleted_buckets().await {
-            tracing::debug!(%error, "what deleted buckets have left is looked at another time");
+            tracing::debug!(%error, "object GC failed to clean up deleted buckets; will retry");
         }
         check_deleted_at = started + started.elapsed() * DELETED_BUCKETS_PAUSE_FACTOR;
     }

@@ -33,8 +33,8 @@ impl HttpThread {
                 let gc = backend.clone();
                 tokio::spawn(async move { gc.run_object_gc().await });
                 match listeners.serve(backend, stopped).await {
-                    Ok(cut_off) => tracing::debug!(cut_off, "the HTTP door is closed"),
-                    Err(error) => tracing::error!(%error, "the HTTP door has closed by itself"),
+                    Ok(aborted) => tracing::debug!(aborted, "the HTTP server stopped"),
+                    Err(error) => tracing::error!(%error, "the HTTP server stopped unexpectedly"),
                 }
             });
             drop(runtime);
@@ -48,7 +48,7 @@ impl HttpThread {
     pub(crate) async fn shutdown(self) {
         self.stop.send_replace(true);
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.done_rx).await.is_err() {
-            tracing::warn!("the HTTP door takes too long to close; the node ends without it");
+            tracing::warn!("timed out waiting for the HTTP server to stop; continuing the shutdown");
         }
     }
 }

@@ -39,6 +39,7 @@ impl PeerProcess {
     }
 }
 
+/// The members that may connect to this node, and the currently connected process of each.
 #[derive(Debug, Default)]
 struct AuthorizerState {
     roster: Option<Roster>,
@@ -68,7 +69,7 @@ impl RosterAuthorizer {
             let keep = has_left || roster.member(*node).is_some();
             if !keep {
                 let connections = process.open_connections();
-                connections.for_each(|it| close(it, CloseCode::Unauthorized, "this node is no member any more"));
+                connections.for_each(|it| close(it, CloseCode::Unauthorized, "this node is no longer a member"));
             }
             keep
         });
@@ -100,17 +101,17 @@ impl AuthPolicy for RosterAuthorizer {
         match (&identity.role, &state.roster) {
             (Role::Admin(_), _) | (Role::Client(_), Some(_)) => Ok(()),
             (role, None) => Err(format!(
-                "this node waits for `quorate cluster create` and talks to administrators only; the \
-                 certificate is of {role}"
+                "this node accepts only administrators until `quorate cluster create` has run; the certificate \
+                 belongs to {role}"
             )),
             (Role::Node(node), Some(_)) if *node == self.me => {
-                Err("this node's own certificate is in use elsewhere; give each node one of its own".to_owned())
+                Err("another process is using this node's certificate; give each node its own certificate".to_owned())
             }
             (Role::Node(node), Some(roster)) if roster.member(*node).is_none() => {
                 if let Some(removal) = state.registry.removal(*node) {
-                    return Err(format!("node {node} is no member any more: {}", removal.by));
+                    return Err(format!("node {node} is no longer a member: {}", removal.by));
                 }
-                Err(format!("node {node} is not on the roster; an administrator has to add it first"))
+                Err(format!("node {node} is not a cluster member; an administrator must add it first"))
             }
             (Role::Node(_), Some(_)) => Ok(()),
         }
@@ -130,9 +131,9 @@ impl AuthPolicy for RosterAuthorizer {
             return Ok(());
         };
         if process.open_connections().any(|connection| connection.remote_address() == from) {
-            tracing::info!(member = %node, %from, "it has restarted; the sessions of the process before are ended");
+            tracing::info!(member = %node, %from, "member restarted; closing the sessions of its previous process");
             for connection in process.open_connections() {
-                close(connection, CloseCode::Done, "another process has the port of this one");
+                close(connection, CloseCode::Done, "replaced by a new process on the same port");
             }
             state.processes.insert(node, PeerProcess::from_hello(hello));
             return Ok(());
@@ -142,14 +143,19 @@ impl AuthPolicy for RosterAuthorizer {
         }
         for connection in process.open_connections() {
             if let Err(error) = connection.send_datagram(Bytes::from_static(LIVENESS_PROBE)) {
-                tracing::trace!(%error, "a data connection takes no datagrams; its keep-alive will tell");
+                tracing::trace!(%error, "cannot send a liveness probe; relying on the keep-alive");
             }
         }
-        let (boot, before) = (hello.generation.as_u64(), process.generation.as_u64());
-        tracing::warn!(member = %node, boot, before, "a second process of it was refused while the first is connected");
+        let (boot, previous_boot) = (hello.generation.as_u64(), process.generation.as_u64());
+        tracing::warn!(
+            member = %node,
+            boot,
+            previous_boot,
+            "rejected a second process of a member that is already connected"
+        );
         Err(format!(
-            "another process of node {node} is connected (boot {before}, this is boot {boot}); if both run, stop \
-             one and give it a node id and a data directory of its own"
+            "another process of node {node} is already connected (boot {previous_boot}; this is boot {boot}); if both \
+             are running, stop one and give it its own certificate and data directory"
         ))
     }
 }

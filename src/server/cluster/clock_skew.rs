@@ -24,7 +24,7 @@ pub(crate) fn send_ping(shared: &NodeShared, node: NodeId, link: &Link) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(Kind::Ping, CORRELATION, 5_000, layout), Bytes::new()).to_bytes();
     if let Err(error) = link.send(StreamClass::Normal, frame) {
-        tracing::debug!(member = %node, %error, "not asked for the time");
+        tracing::debug!(member = %node, %error, "failed to send a clock ping");
     }
 }
 
@@ -52,11 +52,11 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
             tracing::error!(
                 ahead_s = offset_ms / 1_000,
                 limit_s = HLC_AHEAD_MAX.as_secs(),
-                "the clock of this node is not that of most members: until it is corrected, other owners coordinate \
-                 the writes of last-writer-wins tables and requests with a TTL, and this node is not ready"
+                "this node's clock differs from most members'; until it is corrected, the node is not ready, and \
+                 other owners coordinate last-writer-wins writes and requests with a TTL"
             );
         } else if was_skewed && !is_skewed {
-            tracing::info!("the clock of this node is that of most members again");
+            tracing::info!("this node's clock agrees with most members again");
         }
         was_skewed = is_skewed;
     }

@@ -19,8 +19,8 @@ use crate::state::NodeShared;
 pub(crate) const fn record_name(record: EpochRecordKind) -> &'static str {
     match record {
         EpochRecordKind::Verification => "verification",
-        EpochRecordKind::History => "lives",
-        EpochRecordKind::Members => "members-lives",
+        EpochRecordKind::History => "disk-epochs",
+        EpochRecordKind::Members => "peer-disk-epochs",
     }
 }
 
@@ -53,11 +53,14 @@ pub(crate) fn open(
     let before = Verification::from_record(records.verification.as_deref());
     match (before, epochs.verification()) {
         (_, Verification::Verified) => {
-            tracing::warn!("--accept-loss: acknowledged writes may be missing here, and its answers count again");
+            tracing::warn!(
+                "--accept-loss: this node counts toward read quorums again, although acknowledged writes may be \
+                 missing"
+            );
         }
         (Verification::Lost, Verification::Lost) => tracing::error!(
-            "this node may have lost acknowledged writes: its answers add data but do not count toward R until it was \
-             compared with all other owners; start it once with --accept-loss to take the loss into account"
+            "this node may have lost acknowledged writes; it does not count toward read quorums until anti-entropy \
+             has compared it with all other owners; to accept the loss instead, start it once with --accept-loss"
         ),
         (_, _) => {}
     }
@@ -111,9 +114,11 @@ pub(crate) async fn persist_records(store: &Store, records: Vec<(&'static str, B
 fn log_verification(verification: Verification, reason: Option<&UnverifiedReason>) {
     match (verification, reason) {
         (_, Some(reason)) => {
-            tracing::error!("{reason}: until its copies are restored its answers do not count toward R");
+            tracing::error!(
+                "{reason}; this node does not count toward read quorums until anti-entropy has repaired it"
+            );
         }
-        (Verification::Verified, None) => tracing::info!("this node's answers count toward R"),
+        (Verification::Verified, None) => tracing::info!("this node is verified and counts toward read quorums"),
         (_, None) => {}
     }
 }
@@ -125,6 +130,6 @@ fn send_epoch_check(shared: &NodeShared, node: NodeId, check: &EpochCheck) {
     let frame = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), encode_control(check)).to_bytes();
     let link = shared.links().get(&node).cloned();
     if let Some(Err(error)) = link.map(|link| link.send(StreamClass::Normal, frame)) {
-        tracing::debug!(member = %node, %error, "not asked what it remembers of this disk");
+        tracing::debug!(member = %node, %error, "failed to send a disk epoch check");
     }
 }

@@ -35,7 +35,7 @@ fn handle_output(shared: &NodeShared, output: GossipOutput) {
             // Drop the datagram if the link is down. Links reconnect automatically, and the state machine tracks their
             // state.
             if let Some(Err(error)) = link.map(|link| link.send_datagram(bytes)) {
-                tracing::trace!(%to, %error, "gossip not sent");
+                tracing::trace!(%to, %error, "failed to send a gossip datagram");
             }
         }
         GossipOutput::Changed { node, state } => handle_state_change(shared, node, state),
@@ -68,10 +68,10 @@ pub(crate) fn send_request(shared: &NodeShared, from: NodeId, (kind, correlation
 fn handle_state_change(shared: &NodeShared, node: NodeId, state: MemberState) {
     match state {
         MemberState::Unreachable => {
-            tracing::warn!(member = %node, "member unreachable: it does not answer, nor to others");
+            tracing::warn!(member = %node, "member unreachable: no reply to direct or indirect probes");
         }
         MemberState::Alive => tracing::info!(member = %node, "member alive"),
-        MemberState::Suspect => tracing::info!(member = %node, "member suspected: it does not answer"),
+        MemberState::Suspect => tracing::info!(member = %node, "member suspected: no reply to a probe"),
     }
     let Some(peer) = shared.view().and_then(|view| view.peer_of(node)) else { return };
     let reachable = state != MemberState::Unreachable;

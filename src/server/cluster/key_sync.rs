@@ -54,7 +54,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
             if link.is_up()
                 && let Err(error) = link.send(StreamClass::Normal, frame.clone())
             {
-                tracing::debug!(%member, %error, "not asked for access keys");
+                tracing::debug!(%member, %error, "failed to request access keys");
             }
         }
     }

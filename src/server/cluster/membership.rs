@@ -79,10 +79,10 @@ impl Gossip {
         let mut mismatches = Vec::new();
         for (what, theirs, ours) in [("roster", theirs.roster, ours.roster), ("layout", theirs.layout, ours.layout)] {
             if theirs != ours {
-                mismatches.push(format!("{what} {theirs:016x}, not {ours:016x} as here"));
+                mismatches.push(format!("{what} {theirs:016x} (local: {ours:016x})"));
             }
         }
-        Some(format!("it has {}", mismatches.join(" and ")))
+        Some(format!("metadata mismatch: the member has {}", mismatches.join(" and ")))
     }
 
     /// Returns the number of alive, suspect and unreachable members.
@@ -122,6 +122,7 @@ impl Gossip {
     }
 }
 
+/// The failure detector state that all [`Gossip`] handles share.
 #[derive(Debug)]
 struct GossipInner {
     clock: Clock,

@@ -64,6 +64,7 @@ impl PeerClocks {
     }
 }
 
+/// The clock samples from other members and the pings that await a reply.
 #[derive(Debug, Default)]
 struct PeerClockState {
     skew: ClockSkew,

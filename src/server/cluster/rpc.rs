@@ -126,10 +126,10 @@ impl ControlHandler {
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, encode_control(&shared.status())))),
-            Some(Kind::Counts) => Ok(Some((Kind::CountsReply, encode_control(&shared.counts())))),
+            Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Metadata) if peer.node().is_some() && !frame.body.is_empty() => {
-                let metadata = ClusterMetadata::from_record(&frame.body).map_err(|error| bad_input(&error))?;
+                let metadata = ClusterMetadata::from_record(&frame.body).map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::Metadata(Box::new(metadata), Some(reply_tx));
                 self.submit(sender, correlation, command, |metadata| Ok((Kind::MetadataReply, metadata)));
                 Ok(None)
@@ -139,9 +139,8 @@ impl ControlHandler {
                 Ok(Some((Kind::MetadataReply, metadata.to_record().into())))
             }
             Some(Kind::Change) => {
-                let (expected, record) =
-                    decode_with_layout(&frame.body, "change").map_err(|error| bad_input(&error))?;
-                let metadata = ClusterMetadata::from_record(record).map_err(|error| bad_input(&error))?;
+                let (expected, record) = decode_with_layout(&frame.body, "change").map_err(bad_input)?;
+                let metadata = ClusterMetadata::from_record(record).map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::ChangeLayout(expected, Box::new(metadata), reply_tx);
                 self.submit(sender, correlation, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
                 Ok(None)
@@ -151,10 +150,9 @@ impl ControlHandler {
                 Ok(Some((Kind::TablesReply, view.tables().to_record())))
             }
             Some(Kind::ChangeTable) => {
-                let change: TableChange =
-                    decode_control(&frame.body, "change of a table").map_err(|error| bad_input(&error))?;
+                let change: TableChange = decode_control(&frame.body, "table change").map_err(bad_input)?;
                 let Role::Admin(author) = peer.identity().role.clone() else {
-                    return Err(Failure::new(FailureCode::NotAllowed, "tables are changed by administrators"));
+                    return Err(Failure::new(FailureCode::NotAllowed, "only administrators can change tables"));
                 };
                 let command = |reply_tx| ControlCommand::ChangeTable(author, change, reply_tx);
                 self.submit(sender, correlation, command, |tables| Ok((Kind::TablesReply, tables?)));
@@ -171,27 +169,23 @@ impl ControlHandler {
                 Ok(None)
             }
             Some(kind @ (Kind::Create | Kind::Join)) => {
-                let (spec, record) = decode_with_layout(&frame.body, "create").map_err(|error| bad_input(&error))?;
+                let (spec, record) = decode_with_layout(&frame.body, "create").map_err(bad_input)?;
                 let bootstrap = match kind {
-                    Kind::Join => Bootstrap::joining(
-                        &spec,
-                        ClusterMetadata::from_record(record).map_err(|error| bad_input(&error))?,
-                    ),
-                    _ => Bootstrap::new(spec, record).map_err(|error| bad_input(&error))?,
+                    Kind::Join => Bootstrap::joining(&spec, ClusterMetadata::from_record(record).map_err(bad_input)?),
+                    _ => Bootstrap::new(spec, record).map_err(bad_input)?,
                 };
                 let command = |reply_tx| ControlCommand::Create(Box::new(bootstrap), reply_tx);
                 self.submit(sender, correlation, command, |state| Ok((Kind::Created, encode_control(&state?))));
                 Ok(None)
             }
             Some(Kind::Rekey) => {
-                let rekey: RekeyRequest = decode_control(&frame.body, "rekey").map_err(|error| bad_input(&error))?;
+                let rekey: RekeyRequest = decode_control(&frame.body, "rekey").map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::Rekey(Box::new(rekey), reply_tx);
                 self.submit(sender, correlation, command, |state| Ok((Kind::StateReply, encode_control(&state?))));
                 Ok(None)
             }
             Some(Kind::AccessKeys) => {
-                let request: AccessKeysRequest =
-                    decode_control(&frame.body, "access keys").map_err(|error| bad_input(&error))?;
+                let request: AccessKeysRequest = decode_control(&frame.body, "access keys").map_err(bad_input)?;
                 let keys = shared.access_keys();
                 if keys.as_ref().clone().join(request.updates.clone()) == *keys {
                     let missing =
@@ -208,8 +202,10 @@ impl ControlHandler {
             }
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
             Some(Kind::EpochCheck) => {
-                let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes have disks"))?;
-                let request: EpochCheck = decode_control(&frame.body, "vouch").map_err(|error| bad_input(&error))?;
+                let node = peer
+                    .node()
+                    .ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can send disk epoch checks"))?;
+                let request: EpochCheck = decode_control(&frame.body, "epoch check").map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
                 self.submit(sender, correlation, command, |check_reply| {
                     Ok((Kind::EpochCheckReply, encode_control(&check_reply)))
@@ -218,14 +214,18 @@ impl ControlHandler {
             }
             _ => Err(Failure::new(
                 FailureCode::Unsupported,
-                format!("a frame of kind {} belongs on a shard's port, this is the control port", frame.header.kind),
+                format!(
+                    "frame kind {} is not supported on the control port; send it to a shard port",
+                    frame.header.kind
+                ),
             )),
         }
     }
 
     fn handle_purge_gossip(&self, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
-        let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes have purge epochs"))?;
-        let gossip = decode_control(&frame.body, "purge gossip").map_err(|error| bad_input(&error))?;
+        let node =
+            peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can send purge gossip"))?;
+        let gossip = decode_control(&frame.body, "purge gossip").map_err(bad_input)?;
         // Gossip is sent periodically, so a full queue only delays it.
         drop(self.0.commands.try_send(ControlCommand::PurgeGossip(node, gossip)));
         Ok(())
@@ -243,10 +243,10 @@ impl ControlHandler {
         let sent = self.0.commands.try_send(command(reply_tx));
         let handler = Self(self.0.clone());
         tokio::spawn(async move {
-            let stopping = || Failure::new(FailureCode::Stopping, "this node is stopping");
+            let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
             let reply = match sent {
                 Err(mpsc::error::TrySendError::Full(_)) => {
-                    let text = format!("{COMMAND_QUEUE_MAX} orders wait for this node already; ask again, slower");
+                    let text = format!("the node's control queue is full ({COMMAND_QUEUE_MAX} commands); retry later");
                     Err(Failure::overloaded(text, COMMAND_RETRY_AFTER))
                 }
                 Err(mpsc::error::TrySendError::Closed(_)) => Err(stopping()),
@@ -260,10 +260,10 @@ impl ControlHandler {
 
 fn uninitialized() -> Failure {
     let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-    Failure::new(FailureCode::Uninitialised, text)
+    Failure::new(FailureCode::Uninitialized, text)
 }
 
-fn bad_input(error: &impl ToString) -> Failure {
+fn bad_input(error: impl std::fmt::Display) -> Failure {
     Failure::new(FailureCode::BadInput, error.to_string())
 }
 
@@ -304,7 +304,7 @@ struct ControlLink {
 impl LinkOwner for ControlLink {
     fn connect_options(&self) -> ConnectOptions {
         let crypto = quic_client_config(&self.cx.credentials.current(), ExpectedNode::Node(self.node))
-            .expect("the credentials made a client configuration when they were loaded");
+            .expect("credentials are validated for TLS when they are loaded");
         let config = client_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On);
         ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.shared.hello() }
     }
@@ -341,7 +341,7 @@ impl LinkOwner for ControlLink {
             match ClusterMetadata::from_record(&frame.body) {
                 // Dropping the command on a full queue is safe, because gossip detects the mismatch again.
                 Ok(metadata) => drop(self.cx.commands.try_send(ControlCommand::Metadata(Box::new(metadata), None))),
-                Err(error) => tracing::warn!(member = %self.node, %error, "its charter cannot be followed"),
+                Err(error) => tracing::warn!(member = %self.node, %error, "received invalid cluster metadata"),
             }
         }
         if frame.kind() == Some(Kind::AccessKeysReply)
@@ -355,7 +355,7 @@ impl LinkOwner for ControlLink {
             super::clock_skew::handle_pong(&self.cx.shared, self.node, &frame);
         }
         if frame.kind() == Some(Kind::EpochCheckReply)
-            && let Ok(check_reply) = decode_control::<EpochCheckReply>(&frame.body, "vouched")
+            && let Ok(check_reply) = decode_control::<EpochCheckReply>(&frame.body, "epoch check reply")
         {
             // A closed queue means that the node is stopping. A full queue is harmless, because unanswered checks are
             // resent.
@@ -368,7 +368,7 @@ impl LinkOwner for ControlLink {
             gossip.handle_link(self.node, false);
         }
         self.links_changed();
-        tracing::info!(member = %self.node, reason, "no control link to a member");
+        tracing::info!(member = %self.node, reason, "control link to a member is down");
     }
 
     fn reloads(&self) -> Option<CredentialsWatch> {

@@ -68,7 +68,7 @@ impl Acceptor {
                 HandshakeDecision::Retry => {
                     acceptor.accept_policy.stats.record_challenged();
                     if let Err(error) = incoming.retry() {
-                        tracing::debug!(%error, "an address that was not checked cannot be");
+                        tracing::debug!(%error, "failed to send a QUIC Retry packet");
                     }
                 }
                 HandshakeDecision::Ignore => {
@@ -141,7 +141,7 @@ impl AuthPolicy for ConnectionPolicy<'_> {
     fn authorize_hello(&self, identity: &Identity, hello: &Hello, from: SocketAddr) -> Result<(), String> {
         self.acceptor.accept_policy.authorizer.authorize_hello(identity, hello, from)?;
         let permit = self.acceptor.sessions.try_acquire(&identity.role)?;
-        self.permit.set(permit).expect("a connection is greeted once");
+        self.permit.set(permit).expect("a connection has only one handshake");
         Ok(())
     }
 }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use quorate_http::ClientIdentity;
 use quorate_pki::Role;
+use quorate_protocol::types::plural;
 use quorate_protocol::wire::Failure;
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 use tokio::time::{Instant, sleep};
@@ -182,17 +183,21 @@ impl RequesterAdmission {
                 let (requests, bytes) =
                     (MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX, MEMBER_LIMIT_FACTOR * NODE_REQUEST_BYTES_MAX);
                 return format!(
-                    "{} requests with {} bytes are under way on this node; the limits for members are {requests} and \
-                     {bytes}; ask again, slower",
-                    total.0, total.1
+                    "node overloaded: {} ({} bytes) in flight; the limits for members are {requests} requests and \
+                     {bytes} bytes; retry with backoff",
+                    plural(total.0, "request"),
+                    total.1
                 );
             }
         };
         format!(
-            "{} requests with {} bytes are under way on this node, {} with {} bytes of {name}; the limits are \
-             {NODE_REQUESTS_MAX} and {NODE_REQUEST_BYTES_MAX}, and nobody may have more than is left; ask again, \
-             slower",
-            total.0, total.1, own.0, own.1
+            "node overloaded: {} ({} bytes) in flight, including {} ({} bytes) from {name}; the limits are \
+             {NODE_REQUESTS_MAX} requests and {NODE_REQUEST_BYTES_MAX} bytes, and a client may use at most as much \
+             as remains free; retry with backoff",
+            plural(total.0, "request"),
+            total.1,
+            own.0,
+            own.1
         )
     }
 }
@@ -259,12 +264,12 @@ mod tests {
         assert_eq!(permits.len(), NODE_REQUESTS_MAX / 2);
         let failure = admission.for_role(&client("app")).admit(100).unwrap_err();
         assert_eq!((failure.code, failure.retry_after_ms), (FailureCode::Overloaded, 100));
-        assert!(failure.message.contains("8192 with 819200 bytes of client app"), "{failure}");
+        assert!(failure.message.contains("8192 (819200 bytes) from client app"), "{failure}");
         assert!(admission.for_role(&client("other")).admit(100).is_ok());
         assert!(admission.for_http_client(&ClientIdentity::UnixUser(1)).admit(100).is_ok());
         assert!(
             admission.for_http_client(&ClientIdentity::Certificate(client("app"))).admit(100).is_err(),
-            "the same name over HTTP"
+            "the same quota must apply over HTTP"
         );
         drop(permits);
         let (permits, _) = fill(&admission.for_role(&client("app")), MIB);
@@ -281,7 +286,7 @@ mod tests {
         let mut permits: Vec<AdmissionPermit> =
             (0..NODE_REQUEST_BYTES_MAX / MIB).map(|_| member.admit(MIB).unwrap()).collect();
         let failure = admission.for_role(&client("app")).admit(1).unwrap_err();
-        assert!(failure.message.contains("0 with 0 bytes of client app"), "{failure}");
+        assert!(failure.message.contains("0 (0 bytes) from client app"), "{failure}");
         let (more, failure) = fill(&member, MIB);
         assert_eq!(more.len(), permits.len());
         assert!(failure.message.contains("the limits for members"), "{failure}");
@@ -297,7 +302,7 @@ mod tests {
         join_all((0..count).map(async |number| {
             let permit = requester.admit_queued(MIB).await.unwrap();
             admitted.lock().unwrap().push(number);
-            assert!(requester.admit(100).is_ok(), "a small one");
+            assert!(requester.admit(100).is_ok(), "a small request must still be admitted");
             sleep(POLL_INTERVAL).await;
             drop(permit);
         }))

@@ -86,7 +86,9 @@ impl<H> RateLimitedHandler<H> {
             return Ok(());
         };
         self.pause();
-        let text = format!("{scope} may ask this node's control port {per_second} times a second; ask again, slower");
+        let text = format!(
+            "control port rate limit exceeded: {scope} may send {per_second} requests per second; retry with backoff"
+        );
         Err(Failure::overloaded(text, PAUSE))
     }
 
@@ -107,7 +109,7 @@ impl<H: RequestHandler> RequestHandler for RateLimitedHandler<H> {
     fn admit(&self, peer: &Peer, sender: &FrameSender, correlation: u64) -> bool {
         let Err(failure) = self.try_acquire(&peer.identity().role) else { return true };
         if let Err(error) = sender.try_send(failure_frame(correlation, &failure)) {
-            tracing::trace!(%error, "the asker does not take its refusal");
+            tracing::trace!(%error, "failed to send a rate limit error");
         }
         false
     }
@@ -137,7 +139,7 @@ mod tests {
         // A name's token bucket exists only while it has a connection, so keep one reference alive.
         let _first = limiter.0.by_role.get_or_create(&app);
         let greedy: usize = (0..100).map(|_| count_admitted(&app, 100)).sum();
-        assert!((2_000..4_000).contains(&greedy), "{greedy} questions of one name were answered at once");
+        assert!((2_000..4_000).contains(&greedy), "admitted a burst of {greedy} requests from one client");
         assert_eq!(count_admitted(&other, 50), 50);
         assert_eq!(count_admitted(&Role::admin("ops").unwrap(), 50), 50);
     }

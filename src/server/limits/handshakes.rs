@@ -51,6 +51,7 @@ pub(crate) enum HandshakeDecision {
     Ignore,
 }
 
+/// The pending handshakes of one port and the token buckets that limit new ones.
 #[derive(Debug, Default)]
 struct HandshakeTable {
     next_id: u64,
@@ -148,10 +149,10 @@ mod tests {
         permits.extend((UNVALIDATED_MAX..HANDSHAKES_MAX).map(|_| handshakes.start()));
         let is_pending =
             |permit: &mut HandshakePermit| permit.evicted.try_recv() == Err(oneshot::error::TryRecvError::Empty);
-        assert!(permits.iter_mut().all(is_pending), "there is a place for each");
+        assert!(permits.iter_mut().all(is_pending), "no handshake should be evicted within the limit");
         let mut last = handshakes.start();
         permits[0].evicted().await;
-        assert!(is_pending(&mut last) && permits[1..].iter_mut().all(is_pending), "nobody else has to go");
+        assert!(is_pending(&mut last) && permits[1..].iter_mut().all(is_pending), "only the oldest should be evicted");
         drop(permits);
         assert_eq!(handshakes.admit(REMOTE, false, now), HandshakeDecision::Accept);
     }
@@ -165,10 +166,10 @@ mod tests {
             (0..10_000).filter(|_| handshakes.admit(from, validated, now) == HandshakeDecision::Accept).count()
         };
         assert_eq!(accepted("192.0.2.1", true), 1_024);
-        assert_eq!(accepted("192.0.2.2", true), 1_024, "another one notices nothing");
+        assert_eq!(accepted("192.0.2.2", true), 1_024, "other addresses are unaffected");
         assert_eq!(accepted("2001:db8:0:1::1", true), 1_024);
-        assert_eq!(accepted("2001:db8:0:1::2", true), 0, "of the same site");
+        assert_eq!(accepted("2001:db8:0:1::2", true), 0, "addresses in one /64 share a limit");
         assert_eq!(accepted("192.0.2.3", false), 512);
-        assert_eq!(accepted("192.0.2.4", false), 0, "anybody may say to be anybody");
+        assert_eq!(accepted("192.0.2.4", false), 0, "unvalidated addresses share a limit");
     }
 }

@@ -17,6 +17,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RejectionLog(Arc<RejectionLogState>);
 
+/// The connection rejections that are waiting to be logged, by category.
 #[derive(Debug, Default)]
 struct RejectionLogState {
     /// Rejections of peers that may not have presented a trusted certificate.
@@ -26,6 +27,7 @@ struct RejectionLogState {
     notify: Notify,
 }
 
+/// The count and latest example of the connection rejections since the last log line.
 #[derive(Debug, Default)]
 struct PendingRejections {
     count: u64,
@@ -50,9 +52,9 @@ impl RejectionLog {
             self.0.notify.notified().await;
             for (peer, error, count) in self.take() {
                 if count == 1 {
-                    tracing::warn!(peer, error, "a connection was refused or cut off");
+                    tracing::warn!(peer, error, "connection rejected or aborted");
                 } else {
-                    tracing::warn!(count, peer, error, "connections were refused or cut off, this one last");
+                    tracing::warn!(count, peer, error, "connections rejected or aborted; showing the latest");
                 }
             }
             tokio::time::sleep(LOG_INTERVAL).await;

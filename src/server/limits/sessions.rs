@@ -55,7 +55,9 @@ impl SessionLimit {
         let (kind, limit) = match role {
             Role::Node(_) if open < MEMBER_MAX => return Ok(SessionPermit::new(own, None)),
             Role::Node(_) => {
-                return Err(format!("{role} has {open} connections to this port, as many as a member may; restart it"));
+                return Err(format!(
+                    "{role} has reached the member limit of {open} connections to this port; restart that node"
+                ));
             }
             Role::Client(_) => (&self.clients, CLIENTS_MAX),
             Role::Admin(_) => (&self.administrators, ADMINISTRATORS_MAX),
@@ -64,8 +66,9 @@ impl SessionLimit {
         match within_fair_share(open, total, limit) {
             true => Ok(SessionPermit::new(own, Some(kind.clone()))),
             false => Err(format!(
-                "{role} has {open} of the {limit} connections that this port keeps for {kind}s, {total} are taken, and \
-                 nobody may have more than are left; use fewer, or certificates with other names",
+                "{role} has {open} of the {limit} connections that this port allows for {kind}s ({total} in use), \
+                 and may hold at most as many as remain free; open fewer connections or use certificates with \
+                 different names",
                 kind = role.kind()
             )),
         }

@@ -114,107 +114,119 @@ pub fn catalog() -> impl Iterator<Item = Metric> {
 
 const METRICS: &[Metric] = &[
     // Client requests and quorums.
-    family("quorate_requests_total", Counter, &["operation"], "Client requests coordinated by this node.", |n, out| {
-        out.push(&["get"], n.sum_counter(|c| c.gets) as f64);
-        out.push(&["put"], n.sum_counter(|c| c.puts) as f64);
-    }),
     family(
-        "quorate_answers_total",
+        "quorate_requests_total",
+        Counter,
+        &["operation"],
+        "Number of client requests coordinated by this node.",
+        |n, out| {
+            out.push(&["get"], n.sum_counter(|c| c.gets) as f64);
+            out.push(&["put"], n.sum_counter(|c| c.puts) as f64);
+        },
+    ),
+    family(
+        "quorate_responses_total",
         Counter,
         &["operation", "outcome"],
-        "Answers to requests that were coordinated or given up here: ok, or the code of the failure.",
+        "Number of responses to client requests that this node coordinated or failed, by outcome: ok or the error \
+         code.",
         responses,
     ),
     family(
         "quorate_table_requests_total",
         Counter,
         &["table", "operation"],
-        "Client requests by table: the first 32 tables of each shard by name, the rest as (other).",
+        "Number of client requests by table. Each shard tracks its first 32 tables and counts the rest as (other).",
         tables,
     ),
     family(
         "quorate_request_seconds",
         Distribution,
         &["operation"],
-        "From a request to its answer at the coordinator, of requests that succeeded.",
+        "Latency of successful client requests, measured at the coordinator.",
         |n, out| by_verb(n, out, |verb| &verb.latency),
     ),
     family(
         "quorate_quorum_seconds",
         Distribution,
         &["operation"],
-        "From asking the replicas to the R-th or W-th answer that made the quorum.",
+        "Time from sending a request to the replicas until R or W of them have replied.",
         |n, out| by_verb(n, out, |verb| &verb.quorum_latency),
     ),
     family(
         "quorate_replica_round_trip_seconds",
         Distribution,
         &["peer"],
-        "From asking another replica to its answer, by node; the 64th and later nodes share one.",
+        "Round-trip time of replica requests, by peer. In clusters of over 64 nodes, the 64th and later ones count \
+         as (other).",
         round_trips,
     ),
     family(
         "quorate_read_versions",
         Distribution,
         &[],
-        "Live versions that a read found: 0 is not found, 2 and more are siblings.",
+        "Number of live versions per read: 0 means not found, and 2 or more are siblings.",
         |n, out| out.push_histogram(&[], &merge_histograms(n.request_stats().map(|m| &m.versions))),
     ),
-    gauge("quorate_in_flight", "Requests under way.", |n| n.sum(|s| s.in_flight) as f64),
-    gauge("quorate_request_bytes", "Bytes of requests taken in and not answered.", |n| n.request_bytes as f64),
-    counter("quorate_requests_refused_total", "Requests refused because too much is under way or unread.", |n| {
-        n.rejected
-    }),
+    gauge("quorate_requests_in_flight", "Number of requests in flight.", |n| n.sum(|s| s.in_flight) as f64),
+    gauge("quorate_requests_in_flight_bytes", "Total size of the requests in flight.", |n| n.request_bytes as f64),
+    counter("quorate_requests_rejected_total", "Number of requests rejected because of overload.", |n| n.rejected),
     family(
         "quorate_requests_expired_total",
         Counter,
         &["operation"],
-        "Requests whose time was over before they were begun.",
+        "Number of requests whose deadline passed before processing started.",
         expired,
     ),
     family(
         "quorate_replica_requests_total",
         Counter,
         &["operation"],
-        "What other coordinators asked of this replica.",
+        "Number of requests that this replica received from other coordinators.",
         |n, out| {
             out.push(&["read"], n.sum_counter(|c| c.replica_reads) as f64);
             out.push(&["merge"], n.sum_counter(|c| c.replica_merges) as f64);
         },
     ),
-    family("quorate_failures_total", Counter, &["code"], "Failures told to clients and peers.", failures),
+    family("quorate_failures_total", Counter, &["code"], "Number of errors returned to clients and peers.", failures),
     family(
         "quorate_ranges_total",
         Counter,
         &["outcome"],
-        "Ranges coordinated: owners had the same, differed in some items, or too few answered.",
+        "Number of range reads coordinated, by whether the replicas matched, differed or failed to form a quorum.",
         |n, out| {
-            out.push(&["alike"], n.sum_counter(|c| c.ranges_matching) as f64);
+            out.push(&["matching"], n.sum_counter(|c| c.ranges_matching) as f64);
             out.push(&["differing"], n.sum_counter(|c| c.ranges_differing) as f64);
             out.push(&["failed"], n.sum_counter(|c| c.ranges_failed) as f64);
         },
     ),
     // Anti-entropy.
     gauge(
-        "quorate_background_share",
-        "Part of its usual pace that background work has where it has least: 1/16 to 1.",
+        "quorate_background_rate_ratio",
+        "Rate of background work on the most throttled shard, as a fraction of the normal rate (1/16 to 1).",
         |n| n.shards.iter().map(|shard| shard.background_share).fold(1.0, f64::min),
     ),
     optional_gauge(
-        "quorate_in_sync_age_seconds",
-        "Time since everything here agreed with the other owners' copies; absent until it once did.",
+        "quorate_repair_age_seconds",
+        "Longest time since anti-entropy repaired any local partition. Absent until all have been repaired once.",
         |n| n.in_sync_age().map(|age| age.as_secs_f64()),
     ),
-    family("quorate_partition_in_sync_age_seconds", Gauge, &["partition"], "The same by partition.", |n, out| {
-        for (partition, age) in n.shards.iter().flat_map(|shard| &shard.in_sync_ages) {
-            if let Some(age) = age {
-                out.push(&[&partition.to_string()], age.as_secs_f64());
+    family(
+        "quorate_partition_repair_age_seconds",
+        Gauge,
+        &["partition"],
+        "Time since anti-entropy last brought the partition in sync with all its other replicas.",
+        |n, out| {
+            for (partition, age) in n.shards.iter().flat_map(|shard| &shard.in_sync_ages) {
+                if let Some(age) = age {
+                    out.push(&[&partition.to_string()], age.as_secs_f64());
+                }
             }
-        }
-    }),
+        },
+    ),
     gauge(
-        "quorate_partitions_never_in_sync",
-        "Partitions that this process has not compared with all their other owners yet.",
+        "quorate_partitions_unrepaired",
+        "Number of partitions that anti-entropy has not compared with all other replicas since the process started.",
         |n| n.shards.iter().flat_map(|shard| &shard.in_sync_ages).filter(|(_, age)| age.is_none()).count() as f64,
     ),
     // The purge horizon.
@@ -233,23 +245,23 @@ const METRICS: &[Metric] = &[
         "quorate_purge_blocked",
         Gauge,
         &["member", "reason"],
-        "1 for each member that holds up the next purge epoch.",
+        "1 for each member that blocks the next purge epoch, and with it the removal of tombstones.",
         purge_blockers,
     ),
     // Hinted handoff.
-    gauge("quorate_hints_pending", "Hints kept for other nodes.", |n| n.sum(|s| s.hints) as f64),
-    gauge("quorate_hints_bytes", "Bytes of the hints kept for other nodes.", |n| n.sum(|s| s.hint_bytes) as f64),
-    gauge("quorate_hints_oldest_seconds", "Age of the oldest hint, from when this process knew.", |n| {
+    gauge("quorate_hints_pending", "Number of hints awaiting handoff to other nodes.", |n| n.sum(|s| s.hints) as f64),
+    gauge("quorate_hints_bytes", "Total size of the hints awaiting handoff.", |n| n.sum(|s| s.hint_bytes) as f64),
+    gauge("quorate_hints_oldest_seconds", "Age of the oldest pending hint, at most the process uptime.", |n| {
         n.shards.iter().map(|shard| shard.oldest_hint).max().unwrap_or_default().as_secs_f64()
     }),
     family(
-        "quorate_hints_astray_total",
+        "quorate_hints_orphaned_total",
         Counter,
-        &["why"],
-        "Hints that could not go home: damaged, and kept aside; or homeless, and given to the owners.",
+        &["reason"],
+        "Number of undeliverable hints: corrupt (quarantined) or redirected (sent to the partition's current owners).",
         |n, out| {
-            out.push(&["damaged"], n.sum_counter(|c| c.hints_corrupt) as f64);
-            out.push(&["homeless"], n.sum_counter(|c| c.hints_redirected) as f64);
+            out.push(&["corrupt"], n.sum_counter(|c| c.hints_corrupt) as f64);
+            out.push(&["redirected"], n.sum_counter(|c| c.hints_redirected) as f64);
         },
     ),
     // Members and the layout.
@@ -257,14 +269,14 @@ const METRICS: &[Metric] = &[
         "quorate_members",
         Gauge,
         &["state"],
-        "Members by what this node believes of them, itself included.",
+        "Number of members by state, according to this node's failure detector. Includes this node.",
         |n, out| {
             out.push(&["alive"], n.member_counts.alive as f64);
             out.push(&["suspect"], n.member_counts.suspect as f64);
             out.push(&["unreachable"], n.member_counts.unreachable as f64);
         },
     ),
-    family("quorate_peer_connected", Gauge, &["peer"], "1 while all links to a member are up.", |n, out| {
+    family("quorate_peer_connected", Gauge, &["peer"], "1 if all links to the member are up.", |n, out| {
         for peer in &n.status.peers {
             out.push(&[&peer.name], f64::from(u8::from(peer.connected)));
         }
@@ -273,54 +285,66 @@ const METRICS: &[Metric] = &[
         "quorate_probe_seconds",
         Distribution,
         &[],
-        "From probing a member to its answer, direct, by a helper, or to another request.",
+        "Time from a failure detector probe until a direct or indirect reply, or other traffic from the member.",
         |n, out| out.push_histogram(&[], &n.gossip.probe_times),
     ),
-    counter("quorate_probes_total", "Members probed.", |n| n.gossip.probes),
-    counter("quorate_probes_failed_total", "Probes that nobody answered.", |n| n.gossip.probes_failed),
-    counter("quorate_suspicions_total", "Members suspected by this node.", |n| n.gossip.suspicions),
-    counter("quorate_refutations_total", "Accusations of this node that it refuted.", |n| n.gossip.refutations),
+    counter("quorate_probes_total", "Number of failure detector probes started.", |n| n.gossip.probes),
+    counter("quorate_probes_failed_total", "Number of failure detector probes without a reply.", |n| {
+        n.gossip.probes_failed
+    }),
+    counter("quorate_suspicions_total", "Number of times this node suspected a member of failure.", |n| {
+        n.gossip.suspicions
+    }),
+    counter("quorate_refutations_total", "Number of times this node refuted a report that it had failed.", |n| {
+        n.gossip.refutations
+    }),
     gauge(
-        "quorate_clock_error_seconds",
-        "How far this node's clock is ahead of most members', or behind them when negative.",
-        |n| n.status.clock_error_ms as f64 / 1_000.0,
+        "quorate_clock_skew_seconds",
+        "Offset of this node's clock from most members' clocks. Positive means ahead.",
+        |n| n.status.clock_skew_ms as f64 / 1_000.0,
     ),
     gauge(
         "quorate_health_multiplier",
-        "How much longer this node waits for probes because it finds itself slow: 1 is well.",
+        "Factor by which this node extends probe timeouts because it is slow itself (Lifeguard). 1 is healthy.",
         |n| f64::from(n.gossip.health_now + 1),
     ),
-    counter("quorate_gossip_sent_total", "Gossip datagrams sent.", |n| n.gossip.sent),
+    counter("quorate_gossip_sent_total", "Number of gossip datagrams sent.", |n| n.gossip.sent),
     counter("quorate_gossip_sent_bytes_total", "Bytes of gossip datagrams sent.", |n| n.gossip.sent_bytes),
-    counter("quorate_gossip_garbage_total", "Gossip that made no sense.", |n| n.gossip.malformed),
-    gauge("quorate_members_differing", "Members with another roster or layout than this node.", |n| {
-        n.gossip.differing_now as f64
+    counter("quorate_gossip_malformed_total", "Number of malformed gossip messages received.", |n| n.gossip.malformed),
+    gauge(
+        "quorate_members_metadata_mismatch",
+        "Number of members whose roster or layout differs from this node's.",
+        |n| n.gossip.differing_now as f64,
+    ),
+    gauge("quorate_member", "1 if the node belongs to a cluster.", |n| f64::from(u8::from(n.status.cluster.is_some()))),
+    gauge("quorate_unverified", "1 if this node may have lost writes and does not count toward read quorums.", |n| {
+        f64::from(u8::from(n.status.unverified))
     }),
-    gauge("quorate_member", "1 when the node belongs to a cluster.", |n| {
-        f64::from(u8::from(n.status.cluster.is_some()))
+    gauge("quorate_boot_generation", "Number of times a server has started on this data directory.", |n| {
+        n.status.generation.as_u64() as f64
     }),
-    gauge("quorate_unverified", "1 when answers do not count toward R.", |n| f64::from(u8::from(n.status.unverified))),
-    gauge("quorate_boot_generation", "Starts of this data directory.", |n| n.status.generation.as_u64() as f64),
-    counter("quorate_life_renewals_total", "Marks by which members would know an older copy of this disk.", |n| {
-        n.disk_epoch_updates
-    }),
-    gauge("quorate_partitions", "Partitions that this node holds.", |n| f64::from(n.status.partitions)),
-    family("quorate_layout_info", Gauge, &["layout"], "The layout that this node goes by, as a label.", |n, out| {
+    counter(
+        "quorate_disk_epoch_updates_total",
+        "Number of disk epoch updates, which let peers detect a rollback of this node's data directory.",
+        |n| n.disk_epoch_updates,
+    ),
+    gauge("quorate_partitions", "Number of partitions stored on this node.", |n| f64::from(n.status.partitions)),
+    family("quorate_layout_info", Gauge, &["layout"], "Always 1. The label is the current layout ID.", |n, out| {
         if let Some(layout) = n.status.layout {
             out.push(&[&layout.to_string()], 1.0);
         }
     }),
-    optional_gauge("quorate_layout_number", "The number of the layout that this node goes by.", |n| {
+    optional_gauge("quorate_layout_number", "Version number of this node's current layout.", |n| {
         n.status.layout.map(|layout| f64::from(layout.number()))
     }),
-    gauge("quorate_layouts_live", "1 once this node goes by a layout.", |n| n.layouts_live as f64),
+    gauge("quorate_layout_loaded", "1 if this node has loaded a layout.", |n| n.layout_loaded as f64),
     family(
         "quorate_partitions_moving",
         Gauge,
-        &["part"],
-        "Partitions on the move here, by what this node is to them.",
+        &["role"],
+        "Number of partitions being rebalanced, by this node's replica role.",
         |n, out| {
-            for role in ["owner", "joining", "guest", "leaving"] {
+            for role in ["owner", "joining", "learner", "leaving"] {
                 out.push(&[role], n.moves.iter().filter(|(of, _)| *of == role).count() as f64);
             }
         },
@@ -329,7 +353,7 @@ const METRICS: &[Metric] = &[
         "quorate_moves_waiting",
         Gauge,
         &["peer"],
-        "Partitions whose move waits for a member, as far as this node sees.",
+        "Number of partition moves on this node that are waiting for the given member.",
         |n, out| {
             for peer in &n.status.peers {
                 let waiting = n.moves.iter().filter(|(_, waits_for)| waits_for.contains(&peer.name));
@@ -342,38 +366,38 @@ const METRICS: &[Metric] = &[
         "quorate_turn_seconds",
         Distribution,
         &[],
-        "Turns of all shards, from the first input to the last output.",
+        "Duration of one iteration (turn) of a shard's event loop, from the first input to the last output.",
         |n, out| {
             out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.times)));
         },
     ),
-    family("quorate_turn_inputs", Distribution, &[], "Inputs of a turn.", |n, out| {
+    family("quorate_turn_inputs", Distribution, &[], "Number of inputs per shard loop iteration.", |n, out| {
         out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.inputs)));
     }),
     family(
         "quorate_queue_inputs",
         Distribution,
         &[],
-        "Inputs that waited when a shard came to take them.",
+        "Number of inputs in a shard's queue each time that the shard drains it.",
         |n, out| {
             out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.queued)));
         },
     ),
-    family("quorate_commit_seconds", Distribution, &[], "Commits to RocksDB, one a turn that writes.", |n, out| {
+    family("quorate_commit_seconds", Distribution, &[], "Latency of RocksDB write batch commits.", |n, out| {
         out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.commit_times)));
     }),
-    family("quorate_commit_writes", Distribution, &[], "Records written by a commit.", |n, out| {
+    family("quorate_commit_writes", Distribution, &[], "Number of records per RocksDB write batch.", |n, out| {
         out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.commit_writes)));
     }),
     // Storage.
-    family("quorate_fsync_seconds", Distribution, &[], "Fsyncs of the write-ahead log.", |n, out| {
+    family("quorate_fsync_seconds", Distribution, &[], "Latency of write-ahead log fsyncs.", |n, out| {
         out.push_histogram(&[], &n.storage.fsync_times);
     }),
     family(
         "quorate_lookups_total",
         Counter,
-        &["from"],
-        "Lookups of own copies, answered from memory or sent to the disk.",
+        &["source"],
+        "Number of local item reads, by whether they were served from memory or needed the disk.",
         |n, out| {
             out.push(&["memory"], n.sum_counter(|c| c.reads_ready) as f64);
             out.push(&["disk"], n.sum_counter(|c| c.reads_pending) as f64);
@@ -383,107 +407,121 @@ const METRICS: &[Metric] = &[
         "quorate_partition_bytes",
         Gauge,
         &["partition"],
-        "Bytes of a partition here: table files and memtables.",
+        "Size of the partition on this node, including SST files and memtables.",
         |n, out| {
             for (partition, bytes) in &n.storage.partitions {
                 out.push(&[&partition.to_string()], *bytes as f64);
             }
         },
     ),
-    gauge("quorate_table_files_bytes", "Bytes of all table files.", |n| n.storage.table_bytes as f64),
-    gauge("quorate_memtables_bytes", "Bytes of all memtables.", |n| n.storage.memtable_bytes as f64),
-    gauge("quorate_block_cache_bytes", "Bytes in the block cache.", |n| n.storage.cache_bytes as f64),
-    gauge("quorate_block_cache_capacity_bytes", "Bytes that the block cache may have.", |n| {
+    gauge("quorate_sst_bytes", "Total size of all SST files.", |n| n.storage.table_bytes as f64),
+    gauge("quorate_memtables_bytes", "Total size of all memtables.", |n| n.storage.memtable_bytes as f64),
+    gauge("quorate_block_cache_bytes", "Memory used by the RocksDB block cache.", |n| n.storage.cache_bytes as f64),
+    gauge("quorate_block_cache_capacity_bytes", "Capacity of the RocksDB block cache.", |n| {
         n.storage.cache_capacity_bytes as f64
     }),
-    gauge("quorate_item_cache_bytes", "Bytes of the items that the shards keep in memory.", |n| {
+    gauge("quorate_item_cache_bytes", "Memory used by the item caches of all shards.", |n| {
         n.shards.iter().map(|shard| shard.item_cache.bytes).sum::<u64>() as f64
     }),
-    gauge("quorate_item_cache_capacity_bytes", "Bytes that those items may take.", |n| {
+    gauge("quorate_item_cache_capacity_bytes", "Capacity of the item caches of all shards.", |n| {
         n.shards.iter().map(|shard| shard.item_cache.capacity_bytes).sum::<u64>() as f64
     }),
     family(
         "quorate_item_lookups_total",
         Counter,
-        &["from"],
-        "Lookups of items by the shards: found in the item cache, or looked for in RocksDB.",
+        &["source"],
+        "Number of item cache lookups, by source: memory (hit) or rocksdb (miss).",
         |n, out| {
             let sum = |of: fn(&ItemCacheStats) -> u64| n.shards.iter().map(|shard| of(&shard.item_cache)).sum::<u64>();
             out.push(&["memory"], sum(|items| items.hits) as f64);
             out.push(&["rocksdb"], sum(|items| items.misses) as f64);
         },
     ),
-    gauge("quorate_compactions_running", "Compactions that run.", |n| n.storage.compactions as f64),
-    gauge("quorate_flushes_running", "Flushes that run.", |n| n.storage.flushes as f64),
-    gauge("quorate_compaction_pending_bytes", "Bytes that compactions still have to rewrite, estimated.", |n| {
+    gauge("quorate_compactions_running", "Number of running compactions.", |n| n.storage.compactions as f64),
+    gauge("quorate_flushes_running", "Number of running memtable flushes.", |n| n.storage.flushes as f64),
+    gauge("quorate_compaction_pending_bytes", "Estimated bytes that compaction still has to rewrite.", |n| {
         n.storage.compaction_pending_bytes as f64
     }),
     family(
         "quorate_write_stalls_total",
         Counter,
         &["kind"],
-        "Times that RocksDB slowed down or stopped writes.",
+        "Number of times RocksDB delayed or stopped writes.",
         |n, out| {
             out.push(&["delay"], n.storage.write_delays as f64);
             out.push(&["stop"], n.storage.write_stops as f64);
         },
     ),
-    gauge("quorate_writes_stopped", "1 while RocksDB takes no writes.", |n| {
+    gauge("quorate_writes_stopped", "1 if RocksDB has stopped accepting writes.", |n| {
         f64::from(u8::from(n.storage.writes_stopped))
     }),
-    counter("quorate_background_errors_total", "Flushes and compactions that failed.", |n| n.storage.background_errors),
-    gauge("quorate_log_files", "Live files of the write-ahead log.", |n| n.storage.log_files as f64),
-    gauge("quorate_log_bytes", "Bytes of the write-ahead log.", |n| n.storage.log_bytes as f64),
-    gauge("quorate_damaged_families", "Column families with a damaged block; a restart rebuilds them.", |n| {
-        n.storage.corrupt as f64
+    counter("quorate_background_errors_total", "Number of failed flushes and compactions.", |n| {
+        n.storage.background_errors
     }),
-    optional_gauge("quorate_disk_free_bytes", "Bytes that may still be written to the data directory.", |n| {
+    gauge("quorate_wal_files", "Number of live write-ahead log files.", |n| n.storage.log_files as f64),
+    gauge("quorate_wal_bytes", "Total size of the write-ahead log.", |n| n.storage.log_bytes as f64),
+    gauge(
+        "quorate_corrupt_column_families",
+        "Number of column families with a corrupt block. A restart rebuilds them.",
+        |n| n.storage.corrupt as f64,
+    ),
+    optional_gauge("quorate_disk_free_bytes", "Available space on the data directory's file system.", |n| {
         n.storage.disk.map(|disk| disk.free_bytes as f64)
     }),
-    optional_gauge("quorate_disk_size_bytes", "Bytes of the file system of the data directory.", |n| {
+    optional_gauge("quorate_disk_size_bytes", "Size of the data directory's file system.", |n| {
         n.storage.disk.map(|disk| disk.size_bytes as f64)
     }),
-    gauge("quorate_disk_reserve_bytes", "Free bytes below which new values are refused.", |n| {
+    gauge("quorate_disk_reserve_bytes", "Free disk space below which new values are rejected.", |n| {
         n.status.disk_reserve as f64
     }),
-    gauge("quorate_disk_full", "1 while new values are refused for want of room.", |n| {
-        f64::from(u8::from(!matches!(&*n.status.disk_level, "" | "plenty")))
+    gauge("quorate_disk_full", "1 if new values are rejected because disk space is low.", |n| {
+        f64::from(u8::from(!matches!(&*n.status.disk_level, "" | "normal")))
     }),
     // Connections.
-    gauge("quorate_quic_connections", "Open QUIC sessions, of nodes and clients.", |n| n.quic.connections as f64),
-    counter("quorate_quic_sent_bytes_total", "Bytes of UDP sent.", |n| n.quic.sent_bytes),
-    counter("quorate_quic_received_bytes_total", "Bytes of UDP received.", |n| n.quic.received_bytes),
-    counter("quorate_quic_sent_packets_total", "QUIC packets sent.", |n| n.quic.sent_packets),
-    counter("quorate_quic_lost_packets_total", "QUIC packets taken for lost.", |n| n.quic.lost_packets),
+    gauge("quorate_quic_connections", "Number of open QUIC sessions with nodes and clients.", |n| {
+        n.quic.connections as f64
+    }),
+    counter("quorate_quic_sent_bytes_total", "UDP bytes sent over QUIC.", |n| n.quic.sent_bytes),
+    counter("quorate_quic_received_bytes_total", "UDP bytes received over QUIC.", |n| n.quic.received_bytes),
+    counter("quorate_quic_sent_packets_total", "Number of QUIC packets sent.", |n| n.quic.sent_packets),
+    counter("quorate_quic_lost_packets_total", "Number of QUIC packets declared lost.", |n| n.quic.lost_packets),
     family(
         "quorate_quic_rtt_seconds",
         Gauge,
         &["peer"],
-        "Smoothed round trip time of the control link to a member.",
+        "Smoothed round-trip time of the control link to the member.",
         |n, out| {
             for (peer, rtt) in &n.quic.round_trips {
                 out.push(&[peer], rtt.as_secs_f64());
             }
         },
     ),
-    counter("quorate_sessions_total", "Handshakes that became a session.", |n| n.quic.sessions),
-    counter("quorate_sessions_refused_total", "Connections that did not become a session.", |n| {
-        n.quic.sessions_rejected
-    }),
+    counter("quorate_sessions_total", "Number of QUIC sessions established.", |n| n.quic.sessions),
+    counter(
+        "quorate_sessions_rejected_total",
+        "Number of connections that failed or were rejected in the handshake.",
+        |n| n.quic.sessions_rejected,
+    ),
     counter(
         "quorate_handshakes_challenged_total",
-        "First packets whose sender had to show that its address is its own, because many were being greeted.",
+        "Number of QUIC Retry packets sent to validate peer addresses during a surge of handshakes.",
         |n| n.quic.handshakes_challenged,
     ),
-    counter("quorate_frames_malformed_total", "Sessions ended by a malformed frame.", |n| n.quic.frames_malformed),
-    counter("quorate_frames_not_allowed_total", "Frames that their sender may not ask.", |n| n.quic.frames_not_allowed),
-    counter("quorate_frames_unsupported_total", "Frames of an unknown kind.", |n| n.quic.frames_unsupported),
+    counter("quorate_frames_malformed_total", "Number of sessions closed because of a malformed frame.", |n| {
+        n.quic.frames_malformed
+    }),
+    counter("quorate_frames_not_allowed_total", "Number of frames rejected as unauthorized.", |n| {
+        n.quic.frames_not_allowed
+    }),
+    counter("quorate_frames_unsupported_total", "Number of received frames of an unknown kind.", |n| {
+        n.quic.frames_unsupported
+    }),
     // The HTTP API.
     family(
         "quorate_http_requests_total",
         Counter,
         &["route", "status"],
-        "HTTP requests by route and class of status.",
+        "Number of HTTP requests, by route and status class.",
         |n, out| {
             for (route, stats) in &n.http.0 {
                 for (class, count) in ["1xx", "2xx", "3xx", "4xx", "5xx"].iter().zip(stats.responses) {
@@ -496,7 +534,7 @@ const METRICS: &[Metric] = &[
         "quorate_http_request_seconds",
         Distribution,
         &["route"],
-        "From the headers of an HTTP request to those of its answer.",
+        "HTTP latency, from the request headers to the response headers.",
         |n, out| {
             for (route, stats) in &n.http.0 {
                 out.push_histogram(&[route], &stats.times);
@@ -504,59 +542,59 @@ const METRICS: &[Metric] = &[
         },
     ),
     // Objects.
-    counter("quorate_object_received_bytes_total", "Bytes that came in at the S3 door.", |n| n.objects.received_bytes),
-    counter("quorate_object_sent_bytes_total", "Bytes that left by the S3 door.", |n| n.objects.sent_bytes),
-    gauge("quorate_object_transfer_bytes", "Memory that is set aside for transfers at the S3 door.", |n| {
+    counter("quorate_object_received_bytes_total", "Body bytes received by the S3 API.", |n| n.objects.received_bytes),
+    counter("quorate_object_sent_bytes_total", "Body bytes sent by the S3 API.", |n| n.objects.sent_bytes),
+    gauge("quorate_object_transfer_bytes", "Memory reserved for S3 transfers in progress.", |n| {
         n.objects.transfer_bytes as f64
     }),
-    counter("quorate_object_chunks_swept_total", "Chunks deleted because no object names them any more.", |n| {
+    counter("quorate_object_gc_chunks_total", "Number of unreferenced chunks deleted by object GC.", |n| {
         n.objects.gc_chunks
     }),
-    counter("quorate_object_uploads_abandoned_total", "Uploads given up because nothing was heard of them.", |n| {
+    counter("quorate_object_uploads_abandoned_total", "Number of inactive uploads aborted by object GC.", |n| {
         n.objects.abandoned_uploads
     }),
-    counter("quorate_object_sweeps_failed_total", "Buckets that could not be swept, or not whole.", |n| {
-        n.objects.gc_failures
-    }),
+    counter(
+        "quorate_object_gc_failures_total",
+        "Number of times object GC failed to list or clean up a bucket.",
+        |n| n.objects.gc_failures,
+    ),
     // Process metrics, with the same names and meanings as in the official Prometheus clients.
     family("process_cpu_seconds_total", Counter, &[], "User and system CPU time of the process.", |n, out| {
         out.push(&[], n.process.cpu_seconds);
     }),
-    gauge("process_resident_memory_bytes", "Memory of the process that is in use.", |n| {
-        n.process.resident_bytes as f64
-    }),
-    gauge("process_open_fds", "Open file descriptors of the process.", |n| n.process.open_files as f64),
-    gauge("process_max_fds", "How many of them there may be.", |n| n.process.open_files_max as f64),
-    gauge("process_threads", "Threads of the process.", |n| n.process.threads as f64),
-    gauge("process_start_time_seconds", "When the process was started, since 1970.", |n| n.process.start_time),
+    gauge("process_resident_memory_bytes", "Resident memory size of the process.", |n| n.process.resident_bytes as f64),
+    gauge("process_open_fds", "Number of open file descriptors.", |n| n.process.open_files as f64),
+    gauge("process_max_fds", "Maximum number of open file descriptors.", |n| n.process.open_files_max as f64),
+    gauge("process_threads", "Number of threads in the process.", |n| n.process.threads as f64),
+    gauge("process_start_time_seconds", "Start time of the process, as a Unix timestamp.", |n| n.process.start_time),
     family(
         "quorate_build_info",
         Gauge,
         &["version", "commit", "durability", "shards"],
-        "What runs here, as labels.",
+        "Always 1. The labels give the version, commit, durability mode and number of shards.",
         |n, out| {
             let (status, commit) = (&n.status, n.commit);
             out.push(&[&status.version, commit, &status.durability, &status.shards.to_string()], 1.0);
         },
     ),
-    counter("quorate_certificate_renewals_total", "Renewed certificate files that were taken.", |n| {
+    counter("quorate_certificate_renewals_total", "Number of successful certificate reloads.", |n| {
         n.certificate_renewals
     }),
-    gauge("quorate_certificate_reload_failing", "1 while the certificate files cannot be used.", |n| {
+    gauge("quorate_certificate_reload_failing", "1 if the certificate files on disk cannot be loaded.", |n| {
         f64::from(u8::from(n.certificate_reload_failing))
     }),
     family(
         "quorate_certificate_not_after_seconds",
         Gauge,
         &["certificate"],
-        "The last second of the node's certificate and of its authority's, since 1970.",
+        "Expiry time of the node or CA certificate, as a Unix timestamp.",
         |n, out| {
             for (certificate, at) in &n.certificates {
                 out.push(&[certificate], *at as f64);
             }
         },
     ),
-    optional_gauge("quorate_scrape_seconds", "How long the page before this one took.", |n| {
+    optional_gauge("quorate_scrape_seconds", "Time taken to render the previous metrics page.", |n| {
         n.last_scrape.map(|time| time.as_secs_f64())
     }),
 ];

@@ -20,7 +20,7 @@ pub fn render(stats: &NodeStats) -> String {
     let families: Vec<MetricFamily> = catalog().filter_map(|metric| family(&metric, stats)).collect();
     let mut text = Vec::new();
     let encoded = TextEncoder::new().encode(&families, &mut text);
-    encoded.expect("text is written to memory, and every family has a sample");
+    encoded.expect("encoding non-empty metric families into memory cannot fail");
     String::from_utf8(text).unwrap_or_default()
 }
 

@@ -57,7 +57,7 @@ impl Samples {
                 gauge.set_value(value);
                 sample.set_gauge(gauge);
             }
-            MetricKind::Histogram => unreachable!("a histogram is put as one"),
+            MetricKind::Histogram => unreachable!("histogram samples must use push_histogram"),
         }
         self.series.push(sample);
     }
@@ -68,7 +68,7 @@ impl Samples {
     ///
     /// Panics if the metric is not a histogram or the number of labels is wrong.
     pub fn push_histogram<S: Scale>(&mut self, labels: &[&str], histogram: &Histogram<S>) {
-        assert!(self.kind == MetricKind::Histogram, "a row that is not a histogram's has values");
+        assert!(self.kind == MetricKind::Histogram, "push_histogram requires a histogram metric");
         let bucket = |(bound, count)| {
             let mut bucket = Bucket::default();
             bucket.set_upper_bound(bound);
@@ -85,7 +85,7 @@ impl Samples {
     }
 
     fn labeled(&self, values: &[&str]) -> Sample {
-        assert_eq!(values.len(), self.labels.len(), "a sample has a value for each label of its row");
+        assert_eq!(values.len(), self.labels.len(), "a sample needs one value per label");
         let pair = |(name, value): (&&str, &&str)| {
             let mut pair = LabelPair::default();
             pair.set_name((*name).to_owned());

@@ -2,7 +2,7 @@
 //!
 //! Undocumented fields are described by the help text of their metric in `catalog`.
 
-#![expect(missing_docs, reason = "the catalogue says what they are")]
+#![expect(missing_docs, reason = "the metric help texts document the fields")]
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub struct NodeStats {
     /// The names of the nodes in the view, in peer index order.
     pub node_names: Vec<String>,
     /// 1 if this node has loaded a layout, otherwise 0.
-    pub layouts_live: u64,
+    pub layout_loaded: u64,
     /// For each moving partition, this node's role and the names of the members that the move is waiting for.
     pub moves: Vec<(&'static str, Vec<String>)>,
     /// Counters of the gossip failure detector.

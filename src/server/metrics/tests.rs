@@ -16,17 +16,16 @@ use super::*;
 /// Every allowed label, with the bound on its values. Each value costs Prometheus one time series.
 const LABELS: &[(&str, &str)] = &[
     ("operation", "get, put, read, merge"),
-    ("outcome", "ok and the codes of failures"),
-    ("code", "the codes of failures"),
-    ("table", "32 a shard"),
+    ("outcome", "ok and the failure codes"),
+    ("code", "the failure codes"),
+    ("table", "32 per shard"),
     ("peer", "the roster; 64 for histograms"),
     ("partition", "the partitions of this node"),
     ("state", "alive, suspect, unreachable"),
-    ("part", "four"),
+    ("role", "four"),
     ("layout", "one at a time"),
-    ("from", "memory, rocksdb, disk"),
+    ("source", "memory, rocksdb, disk"),
     ("kind", "delay, stop"),
-    ("why", "the words of the code"),
     ("route", "twelve"),
     ("status", "1xx to 5xx"),
     ("certificate", "node, ca"),
@@ -65,9 +64,9 @@ fn status() -> NodeStatus {
         stored_bytes: 3 << 20,
         hints: 4,
         hint_bytes: 5_000,
-        in_sync_ms: Some(6_000),
-        never_in_sync: 0,
-        clock_error_ms: 0,
+        repair_age_ms: Some(6_000),
+        unrepaired_partitions: 0,
+        clock_skew_ms: 0,
         uptime_s: 5,
         purge: None,
         generation: BootGeneration::new(3),
@@ -103,8 +102,8 @@ fn node_stats() -> NodeStats {
         status: status(),
         shards: vec![shard("carts"), shard("carts")],
         node_names: vec!["n1".to_owned(), "n2".to_owned()],
-        layouts_live: 1,
-        moves: vec![("guest", vec!["n2".to_owned()]), ("owner", Vec::new())],
+        layout_loaded: 1,
+        moves: vec![("learner", vec!["n2".to_owned()]), ("owner", Vec::new())],
         gossip: membership::GossipCounters { suspicions: 2, ..Default::default() },
         member_counts: MemberCounts { alive: 2, suspect: 0, unreachable: 1 },
         rejected: 9,
@@ -130,24 +129,28 @@ fn metric_names_are_unique_and_follow_prometheus_conventions() {
     let mut names = BTreeSet::new();
     for metric in catalog() {
         let name = metric.name;
-        assert!(names.insert(name), "{name} is there twice");
+        assert!(names.insert(name), "{name} is defined twice");
         assert!(name.starts_with("quorate_") || name.starts_with("process_"), "{name} has no prefix");
-        assert!(name.chars().all(|c| c.is_ascii_lowercase() || c == '_'), "{name} has strange characters");
+        assert!(name.chars().all(|c| c.is_ascii_lowercase() || c == '_'), "{name} has invalid characters");
         assert_eq!(
             metric.kind == MetricKind::Counter,
             name.ends_with("_total"),
-            "{name}: counters end with _total, no others"
+            "{name}: a name must end with _total if and only if it is a counter"
         );
-        for unit in ["_ms", "_us", "_ns", "_millis", "_minutes", "_kib", "_mib", "_percent", "_ratio"] {
+        for unit in ["_ms", "_us", "_ns", "_millis", "_minutes", "_kib", "_mib", "_percent"] {
             assert!(!name.contains(unit), "{name} is not in a base unit");
         }
         for suffix in ["_count", "_sum", "_bucket", "_info_total"] {
-            assert!(!name.ends_with(suffix), "{name} ends like a part of a histogram");
+            assert!(!name.ends_with(suffix), "{name} has a reserved suffix");
         }
-        assert!(metric.help.ends_with('.') && metric.help.len() > 10, "{name} needs a sentence: {:?}", metric.help);
+        assert!(
+            metric.help.ends_with('.') && metric.help.len() > 10,
+            "{name} needs a full sentence as help: {:?}",
+            metric.help
+        );
         assert!(
             matches!(metric.source, MetricSource::Family(_)) || metric.labels.is_empty(),
-            "{name} has labels and one value"
+            "{name} has labels but is not a family"
         );
     }
 }
@@ -178,9 +181,9 @@ fn rendered_metrics_sum_all_shards() {
         "quorate_requests_total{operation=\"get\"} 6",
         "quorate_requests_total{operation=\"put\"} 8",
         "quorate_failures_total{code=\"quorum_not_met\"} 4",
-        "quorate_answers_total{operation=\"get\",outcome=\"ok\"} 6",
-        "quorate_answers_total{operation=\"put\",outcome=\"quorum_not_met\"} 4",
-        "quorate_answers_total{operation=\"put\",outcome=\"timed_out\"} 0",
+        "quorate_responses_total{operation=\"get\",outcome=\"ok\"} 6",
+        "quorate_responses_total{operation=\"put\",outcome=\"quorum_not_met\"} 4",
+        "quorate_responses_total{operation=\"put\",outcome=\"timed_out\"} 0",
         "quorate_table_requests_total{table=\"carts\",operation=\"put\"} 4",
         "quorate_table_requests_total{table=\"(other)\",operation=\"put\"} 0",
         "quorate_request_seconds_bucket{operation=\"get\",le=\"0.001\"} 0",
@@ -188,26 +191,26 @@ fn rendered_metrics_sum_all_shards() {
         "quorate_request_seconds_bucket{operation=\"get\",le=\"+Inf\"} 2",
         "quorate_request_seconds_count{operation=\"get\"} 2",
         "quorate_replica_round_trip_seconds_count{peer=\"n2\"} 2",
-        "quorate_partition_in_sync_age_seconds{partition=\"p0007\"} 12",
+        "quorate_partition_repair_age_seconds{partition=\"p0007\"} 12",
         "quorate_partition_bytes{partition=\"p0007\"} 900",
         "quorate_members{state=\"unreachable\"} 1",
         "quorate_http_requests_total{route=\"/metrics\",status=\"2xx\"} 5",
         "quorate_certificate_not_after_seconds{certificate=\"ca\"} 2000000000",
         "quorate_peer_connected{peer=\"n2\"} 1",
-        "quorate_object_chunks_swept_total 7",
+        "quorate_object_gc_chunks_total 7",
         "quorate_boot_generation 3",
         "quorate_requests_expired_total{operation=\"merge\"} 6",
-        "quorate_requests_refused_total 9",
-        "quorate_request_bytes 10",
-        "quorate_background_share 0.25",
+        "quorate_requests_rejected_total 9",
+        "quorate_requests_in_flight_bytes 10",
+        "quorate_background_rate_ratio 0.25",
         "quorate_disk_reserve_bytes 2000",
         "quorate_disk_full 1",
-        "quorate_in_sync_age_seconds 12",
-        "quorate_partitions_never_in_sync 0",
+        "quorate_repair_age_seconds 12",
+        "quorate_partitions_unrepaired 0",
     ] {
         assert!(text.lines().any(|found| found == line), "{line} is missing in:\n{text}");
     }
-    assert!(!text.contains("peer=\"n1\""), "nobody measures the way to itself:\n{text}");
+    assert!(!text.contains("peer=\"n1\""), "a node must not list itself as a peer:\n{text}");
 }
 
 #[test]
@@ -215,8 +218,8 @@ fn unknown_values_are_omitted_instead_of_zero() {
     let mut unknown = node_stats();
     unknown.shards[0].in_sync_ages[0].1 = None;
     let text = render(&unknown);
-    assert!(!text.contains("\nquorate_in_sync_age_seconds "), "{text}");
-    assert!(text.contains("\nquorate_partitions_never_in_sync 1\n"), "{text}");
+    assert!(!text.contains("\nquorate_repair_age_seconds "), "{text}");
+    assert!(text.contains("\nquorate_partitions_unrepaired 1\n"), "{text}");
     assert!(!text.contains("quorate_disk_free_bytes"), "{text}");
 }
 

@@ -32,7 +32,7 @@ pub(super) fn handle_keys(
         // The requester may have disconnected.
         drop(reply_tx.send(result));
     } else if let Err(error) = result {
-        tracing::warn!(%error, "access keys of another member are not kept");
+        tracing::warn!(%error, "failed to store access keys from another member");
     }
 }
 
@@ -44,10 +44,10 @@ fn merge_and_persist(shared: &NodeShared, store: Option<&Store>, new_keys: Acces
         return Ok(joined);
     }
     if joined.len() > ACCESS_KEYS_MAX {
-        let text = format!("there would be {} access keys; the limit is {ACCESS_KEYS_MAX}", joined.len());
+        let text = format!("too many access keys: {} would exceed the limit of {ACCESS_KEYS_MAX}", joined.len());
         return Err(Failure::new(FailureCode::TooLarge, text));
     }
-    let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
+    let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "this node is shutting down"))?;
     let result = store.meta().put_record(ACCESS_KEYS_RECORD, &encode_control(&joined));
     result.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
     shared.set_access_keys(joined.clone());

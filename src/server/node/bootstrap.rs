@@ -38,7 +38,7 @@ impl Bootstrap {
 
     /// Returns how an empty data directory is classified: as part of a new cluster, or as a possible replacement disk.
     pub(crate) const fn disk_origin(&self) -> DiskOrigin {
-        if self.is_new_cluster { DiskOrigin::Founder } else { DiskOrigin::Replaced }
+        if self.is_new_cluster { DiskOrigin::Bootstrap } else { DiskOrigin::Replaced }
     }
 
     /// Returns whether this is a repeated request to join the cluster that `current` describes.
@@ -80,9 +80,9 @@ pub(crate) fn current_spec(spec: &ClusterSpec, metadata: &ClusterMetadata) -> Cl
 }
 
 /// The name of the record that stores the cluster metadata. It is part of the disk format.
-const METADATA_RECORD: &str = "charter";
+const METADATA_RECORD: &str = "cluster-metadata";
 /// The name of the record that stores the cluster spec. It must match `MetaStore::cluster_spec`.
-const SPEC_RECORD: &str = "creation";
+const SPEC_RECORD: &str = "cluster-spec";
 
 #[cfg(test)]
 mod tests {
@@ -161,7 +161,7 @@ mod tests {
         joining.persist(&store, ME).unwrap();
         assert!(replica_configs(&store).iter().all(|config| !config.is_known() && !config.owners().contains(&ME)));
         let record = store.meta().cluster_spec().unwrap().unwrap();
-        let stored = quorate_protocol::wire::decode_control(&record, "creation").unwrap();
+        let stored = quorate_protocol::wire::decode_control(&record, "cluster spec").unwrap();
         assert_eq!(Bootstrap::load(&store, &stored).unwrap().metadata, joining.metadata);
     }
 

@@ -121,7 +121,7 @@ impl CertReloader {
             CertPollResult::Changing => return,
             CertPollResult::Unchanged => {
                 if forced {
-                    tracing::info!("the certificate files are what is in use already");
+                    tracing::info!("the certificate files are unchanged");
                 }
                 None
             }
@@ -131,7 +131,7 @@ impl CertReloader {
                     Ok(()) => {
                         self.active_hash = self.last_hash;
                         handle.reloads.fetch_add(1, Ordering::Relaxed);
-                        tracing::info!(%not_after, "renewed the certificate; new connections use it from now on");
+                        tracing::info!(%not_after, "reloaded the certificate; new connections will use it");
                         None
                     }
                     Err(error) => Some(error.to_string()),
@@ -141,7 +141,7 @@ impl CertReloader {
         };
         handle.failing.store(failure.is_some(), Ordering::Relaxed);
         if let Some(reason) = failure.as_ref().filter(|reason| forced || Some(*reason) != self.last_error.as_ref()) {
-            tracing::error!(%reason, "the new certificate files cannot be used; the node goes on with the old ones");
+            tracing::error!(%reason, "failed to reload the certificate files; keeping the current credentials");
         }
         self.last_error = failure;
     }

@@ -126,7 +126,8 @@ impl ControlPlane {
         let spec = match store.meta().cluster_spec()? {
             None => None,
             Some(record) => Some(
-                decode_control(&record, "creation").map_err(|error| NodeError::InvalidMetadata(error.to_string()))?,
+                decode_control(&record, "cluster spec")
+                    .map_err(|error| NodeError::InvalidMetadata(error.to_string()))?,
             ),
         };
         let process = (boot.generation, boot.disk, disk_epoch);
@@ -203,7 +204,7 @@ impl ControlPlane {
             while renewals.changed().await.is_ok() {
                 let credentials = renewals.borrow_and_update().clone();
                 let config = quorate_http::tls_config(&credentials);
-                tls_tx.send_replace(config.expect("the credentials made this configuration when they were loaded"));
+                tls_tx.send_replace(config.expect("credentials are validated for TLS when they are loaded"));
             }
         });
         let config = match self.open_http {
@@ -212,13 +213,13 @@ impl ControlPlane {
         };
         let objects = s3::listener(self.shared.config.s3.as_ref(), &self.cx.credentials)?;
         let config = quorate_http::ListenerConfig { connections_max: self.connections_max, s3: objects, ..config };
-        self.http =
-            Some(HttpThread::start(quorate_http::bind(&config)?.with_s3_router(s3::router(&self.shared)), backend)?);
+        let listeners = quorate_http::bind(&config)?.with_s3_router(s3::router(&self.shared), s3::encode_error);
+        self.http = Some(HttpThread::start(listeners, backend)?);
         match self.spec.clone() {
             None => self.phase_reporter.enter(NodePhase::Waiting),
             Some(spec) => {
                 self.join(&spec.roster, false).await?;
-                let store = self.store.as_ref().expect("the store is open until a shard takes it");
+                let store = self.store.as_ref().expect("the store is open before the shards start");
                 let bootstrap = Bootstrap::load(store, &spec)?;
                 if let Some(removal) = bootstrap.metadata.registry().removal(self.shared.node) {
                     return Err(NodeError::Removed { by: removal.by.clone(), metadata: Box::new(bootstrap.metadata) });
@@ -280,8 +281,8 @@ impl ControlPlane {
         let bad_input = |text: String| Failure::new(FailureCode::BadInput, text);
         if let Some(removal) = metadata.registry().removal(self.shared.node) {
             let text = format!(
-                "it is no member any more: {}; what is on its disk is of the past: to use this machine again, give it \
-                 a new certificate and an empty data directory",
+                "this node is no longer a member: {}; its data is obsolete; to use this machine again, give it a \
+                 new certificate and an empty data directory",
                 removal.by
             );
             return Err(Failure::new(FailureCode::Conflict, text));
@@ -291,14 +292,14 @@ impl ControlPlane {
         let view = view.with_metadata(&metadata);
         if (r, w) != (view.read_quorum, view.write_quorum) {
             let (r, w, n) = (view.read_quorum, view.write_quorum, spec.parameters.replicas);
-            tracing::warn!(r, w, n, "the configured default quorums are above n; these are used");
+            tracing::warn!(r, w, n, "read_quorum or write_quorum exceeds the replication factor; using lower defaults");
         }
         let view = Arc::new(view);
         let owned: Vec<_> = view.layout.owned_by(self.shared.node).collect();
-        let Some(store) = self.store.take() else { return Err(bad_input("the node is stopping".to_owned())) };
+        let Some(store) = self.store.take() else { return Err(bad_input("this node is shutting down".to_owned())) };
         self.phase_reporter.enter(NodePhase::CreatingPartitions);
         let store = store.create_partitions(&owned).map_err(|error| {
-            Failure::new(FailureCode::Unreadable, format!("the partitions could not be created: {error}"))
+            Failure::new(FailureCode::Unreadable, format!("failed to create the partitions: {error}"))
         })?;
         self.shared.set_view(view.clone());
         self.shared.set_metadata(metadata.clone());
@@ -316,7 +317,12 @@ impl ControlPlane {
         tokio::spawn(clock_skew::run(self.shared.clone()));
         tokio::spawn(key_sync::run(self.shared.clone()));
         self.phase_reporter.enter(NodePhase::Member { partitions: owned.len() });
-        tracing::info!(cluster = %view.cluster, layout = %view.layout.id(), partitions = owned.len(), "member");
+        tracing::info!(
+            cluster = %view.cluster,
+            layout = %view.layout.id(),
+            partitions = owned.len(),
+            "serving as a cluster member"
+        );
         Ok(())
     }
 
@@ -360,7 +366,7 @@ impl ControlPlane {
             match ready_rx.await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return Err(unreadable(error.to_string())),
-                Err(_) => return Err(unreadable("a shard's thread has ended".to_owned())),
+                Err(_) => return Err(unreadable("a shard thread exited during startup".to_owned())),
             }
         }
         Ok(())
@@ -385,7 +391,7 @@ impl ControlPlane {
         let exits = tokio::task::spawn_blocking(|| shards.into_iter().map(ShardThread::join).collect::<Vec<_>>());
         let exits = exits.await.map_err(|_| NodeError::Panicked)?;
         self.shared.take_links().values().for_each(quorate_transport::Link::stop);
-        self.cx.endpoint.close(0_u32.into(), b"the node stops");
+        self.cx.endpoint.close(0_u32.into(), b"node shutting down");
         let drained = tokio::time::timeout(Duration::from_millis(200), self.cx.endpoint.wait_idle()).await;
         tracing::trace!(complete = drained.is_ok(), "control endpoint closed");
         if let Some(ShardExit::DiskFailed(reason)) = exits.into_iter().find(|exit| *exit != ShardExit::Stopped) {
@@ -406,11 +412,11 @@ fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
         return Ok(());
     }
     for RebuildReport { partition, kept, gaps } in &rebuilt {
-        let what = partition.map_or_else(|| "the hints".to_owned(), |partition| format!("partition {partition}"));
+        let what = partition.map_or_else(|| "hints".to_owned(), |partition| format!("partition {partition}"));
         tracing::error!(
             kept,
             gaps,
-            "{what}: a table file was damaged; what could be read was kept, the file is under quarantine/"
+            "{what}: an SST file was corrupt; recovered the readable records and moved the file to quarantine/"
         );
     }
     if rebuilt.iter().any(|rebuilt| rebuilt.partition.is_some() && rebuilt.gaps > 0) {

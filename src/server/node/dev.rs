@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use quorate_config::{ConfigError, Profile, ServerConfig};
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
 use quorate_pki::{Authority, AuthorityError, CertTime, CredentialFiles, Role};
-use quorate_protocol::ring::{LayoutError, Member, RingParameters, Roster, RosterError};
+use quorate_protocol::ring::{DEFAULT_WEIGHT, LayoutError, Member, RingParameters, Roster, RosterError};
 use quorate_protocol::types::ClusterId;
 use quorate_protocol::wire::{AccessKeys, ClusterSpec, Failure};
 
@@ -83,13 +83,13 @@ pub struct DevCluster {
 
 /// An error that prevents a development cluster from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+#[expect(missing_docs, reason = "the error messages document the fields")]
 pub enum DevError {
     /// The base port is outside the supported range.
-    #[error("base port {0} leaves no room for the ports of the nodes; use 1024 to 65000")]
+    #[error("invalid base port {0}: must be between 1024 and 65000")]
     Port(u16),
     /// The development cluster already has the maximum number of nodes.
-    #[error("a development cluster has {NODES_MAX} nodes at most, and n{0} would be another one")]
+    #[error("cannot add n{0}: a development cluster is limited to {NODES_MAX} nodes")]
     Full(u16),
     /// A file or directory operation failed.
     #[error("{}: {source}", path.display())]
@@ -110,10 +110,13 @@ pub enum DevError {
     #[error(transparent)]
     Layout(#[from] LayoutError),
     /// A node rejected the request to create or join the cluster.
-    #[error("the cluster was not created: {0}")]
+    #[error("failed to create the cluster: {0}")]
     Create(Failure),
     /// The nodes did not connect to each other in time.
-    #[error("the nodes did not connect within {} s; `quorate status` shows what each of them sees", .0.as_secs())]
+    #[error(
+        "the nodes did not connect to each other within {} s; `quorate status` shows the state of their links",
+        .0.as_secs()
+    )]
     NotConnected(Duration),
 }
 
@@ -399,20 +402,20 @@ fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
             .replace(certs)
             .map_err(AuthorityError::from)?;
     }
-    let authority = Authority::load(certs)?;
+    let ca = Authority::load(certs)?;
     for (name, role) in [("client", Role::Client("dev".to_owned())), ("admin", Role::Admin("dev".to_owned()))] {
         if !certs.join(format!("{name}.crt")).exists() {
-            authority.issue(name, role, LEAF_LIFETIME, now)?.replace(certs, name)?;
+            ca.issue(name, role, LEAF_LIFETIME, now)?.replace(certs, name)?;
         }
     }
-    issue_nodes(&authority, certs, 1..nodes + 1)
+    issue_nodes(&ca, certs, 1..nodes + 1)
 }
 
-fn issue_nodes(authority: &Authority, certs: &Path, numbers: std::ops::Range<u16>) -> Result<(), DevError> {
+fn issue_nodes(ca: &Authority, certs: &Path, numbers: std::ops::Range<u16>) -> Result<(), DevError> {
     for number in numbers {
         let (name, next) = (node_name(number), certs.join(NEXT_NODE_FILE));
         fs::write(&next, format!("{}\n", number + 1)).map_err(|source| DevError::file(&next, source))?;
-        authority.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, CertTime::now())?.replace(certs, &name)?;
+        ca.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, CertTime::now())?.replace(certs, &name)?;
     }
     Ok(())
 }
@@ -453,7 +456,7 @@ fn new_spec(options: &DevOptions, cluster: ClusterId, nodes: &BTreeMap<u16, Node
         id: node.id(),
         name: node_name(*number),
         zone: String::new(),
-        weight: 100,
+        weight: DEFAULT_WEIGHT,
         address: control_address(options, *number),
     };
     let roster = Roster::new(nodes.iter().map(member).collect())?;

@@ -46,7 +46,11 @@ impl DiskSpaceMonitor {
         let stat = match rustix::fs::statvfs(&self.path) {
             Ok(stat) => stat,
             Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "the free space of the data directory is unknown");
+                tracing::warn!(
+                    path = %self.path.display(),
+                    %error,
+                    "failed to measure the free space of the data directory"
+                );
                 return self.last();
             }
         };
@@ -67,14 +71,14 @@ impl DiskSpaceMonitor {
     pub(crate) fn warning(&self) -> Option<String> {
         let (level, DiskSpace { free, reserve }) = self.last();
         let effect = match level {
-            DiskLevel::Plenty => return None,
-            DiskLevel::Reserve => "new values and hints are refused",
-            DiskLevel::Emergency => "new values, hints and copies that make items larger are refused",
+            DiskLevel::Normal => return None,
+            DiskLevel::Reserve => "new values and hints are rejected",
+            DiskLevel::Emergency => "new values, hints and replication that enlarges items are rejected",
         };
         let path = self.path.display();
         Some(format!(
-            "the disk of {path} is nearly full: {free} bytes are free, {reserve} are its reserve (disk_reserve); \
-             {effect}; free space on it"
+            "the disk of {path} is nearly full ({free} bytes free, disk_reserve is {reserve} bytes): {effect}; \
+             free up disk space"
         ))
     }
 }
@@ -82,9 +86,9 @@ impl DiskSpaceMonitor {
 fn log_level_change(before: DiskLevel, level: DiskLevel, DiskSpace { free, reserve }: DiskSpace) {
     let (from, to) = (before.as_str(), level.as_str());
     if level > before {
-        tracing::error!(from, to, free, reserve, "the disk is nearly full: less is taken in");
+        tracing::error!(from, to, free, reserve, "the disk is nearly full; restricting writes");
     } else {
-        tracing::info!(from, to, free, reserve, "the disk has more room again");
+        tracing::info!(from, to, free, reserve, "free disk space increased; easing write restrictions");
     }
 }
 
@@ -124,7 +128,7 @@ mod tests {
     fn default_reserve_is_two_percent_within_its_bounds() {
         const GIB: u64 = 1 << 30;
         for (total, reserve) in [(0, 0), (2 * GIB, GIB / 4), (8 * GIB, GIB), (40 * GIB, GIB), (1000 * GIB, 20 * GIB)] {
-            assert_eq!(default_reserve(total), reserve, "of {total}");
+            assert_eq!(default_reserve(total), reserve, "disk size {total}");
         }
     }
 
@@ -135,9 +139,9 @@ mod tests {
         let (level, space) = disk.measure();
         assert_eq!((level, space.reserve), (DiskLevel::Emergency, u64::MAX));
         assert!(space.free > 0);
-        assert!(disk.warning().unwrap().contains("free space on it"));
+        assert!(disk.warning().unwrap().contains("free up disk space"));
         let gone = DiskSpaceMonitor::new(&dir.path().join("none"), None);
-        assert_eq!(gone.measure(), (DiskLevel::Plenty, DiskSpace::default()));
+        assert_eq!(gone.measure(), (DiskLevel::Normal, DiskSpace::default()));
         assert_eq!(gone.warning(), None);
     }
 }

@@ -85,7 +85,7 @@ fn raise_limit() -> u64 {
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         Ok(()) => hard,
         Err(error) => {
-            tracing::warn!(%error, soft, hard, "the limit of open files cannot be raised; the node lives with it");
+            tracing::warn!(%error, soft, hard, "failed to raise the open file limit; using the soft limit");
             soft
         }
     }
@@ -125,7 +125,10 @@ mod tests {
     fn reported_minimum_limit_is_exact() {
         for (nodes, shards) in [(1, 1), (1, 64), (3, 1), (3, 4)] {
             let needed = min_limit(nodes, shards);
-            assert!(FdLimits::divide(needed, nodes, shards).is_some(), "{needed} for {nodes} and {shards}");
+            assert!(
+                FdLimits::divide(needed, nodes, shards).is_some(),
+                "limit {needed}, nodes {nodes}, shards {shards}"
+            );
             assert_eq!(FdLimits::divide(needed - u64::from(nodes), nodes, shards), None);
         }
     }
@@ -135,7 +138,7 @@ mod tests {
         let disk = |text: &str| map_fd_exhaustion(NodeError::Disk(text.to_owned()));
         let text = disk("IO error: While open a file: 000012.sst: Too many open files").to_string();
         assert!(text.contains("LimitNOFILE") && text.contains("ulimit -n"), "{text}");
-        assert!(!text.contains("disk failed"), "{text}");
+        assert!(!text.contains("disk failure"), "{text}");
         for other in ["IO error: No such file", "IO error: Too many open files in system"] {
             assert!(matches!(disk(other), NodeError::Disk(_)), "{other}");
         }

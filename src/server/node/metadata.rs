@@ -33,21 +33,22 @@ impl ControlPlane {
     pub(super) async fn change_layout(&mut self, expected: LayoutId, next: ClusterMetadata) -> Result<Bytes, Failure> {
         let Some(ours) = self.shared.metadata() else {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-            return Err(Failure::new(FailureCode::Uninitialised, text));
+            return Err(Failure::new(FailureCode::Uninitialized, text));
         };
         let (current, wanted) = (ours.layout(), next.layout());
         if current.id() != wanted.id() {
             if current.id() != expected || wanted.parent() != expected {
-                let last_author = if current.author().is_empty() { "its creation" } else { current.author() };
+                let last_author = if current.author().is_empty() { "cluster creation" } else { current.author() };
                 let text = format!(
-                    "the plan changes layout {expected}, but the cluster has layout {} by now, by {last_author}; plan \
-                     again",
+                    "the plan is based on layout {expected}, but the current layout is {} (set by {last_author}); \
+                     create a new plan",
                     current.id()
                 );
                 return Err(Failure::new(FailureCode::Conflict, text));
             }
             if current.parameters() != wanted.parameters() {
-                let text = "the number of partitions, of copies and the hash seed are those of the cluster's first day";
+                let text = "the partition count, replication factor and hash seed cannot be changed after the cluster \
+                     is created";
                 return Err(Failure::new(FailureCode::BadInput, text));
             }
         }
@@ -62,23 +63,23 @@ impl ControlPlane {
         let bad_input = |error: &dyn std::fmt::Display| Failure::new(FailureCode::BadInput, error.to_string());
         let (Some(metadata), Some(view)) = (self.shared.metadata(), self.shared.view()) else {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-            return Err(Failure::new(FailureCode::Uninitialised, text));
+            return Err(Failure::new(FailureCode::Uninitialized, text));
         };
         let name = TableName::new(change.name.clone().into()).map_err(|error| bad_input(&error))?;
         if name.is_model_table() && change.settings.is_some() {
             let text = format!(
-                "the table {name:?} belongs to the buckets of objects, which would lose some by other settings; \
-                 nothing was changed: give them to another table"
+                "cannot change the settings of table {name:?}: it is reserved for object storage, and other \
+                 settings could lose objects; nothing was changed; use another table"
             );
             return Err(Failure::new(FailureCode::BadInput, text));
         }
         let current = view.tables().entry(name.as_str());
         if current.map(|entry| entry.stamp) != change.expected {
-            let last_author = current.map_or("nobody", |entry| entry.author.as_str());
+            let last_author = current.map_or("an unknown user", |entry| entry.author.as_str());
             let text = format!(
-                "the settings of {} were changed meanwhile, by {}; nothing was changed: look at them, and ask again",
+                "the settings of table {} were changed concurrently by {}; nothing was changed; review them and retry",
                 change.name,
-                if last_author.is_empty() { "the cluster's creation" } else { last_author }
+                if last_author.is_empty() { "cluster creation" } else { last_author }
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
@@ -88,15 +89,15 @@ impl ControlPlane {
         let now = self.shared.clock.now();
         if let Some(error) = self.shared.peer_clocks.excessive_offset_ms(now) {
             let text = format!(
-                "the clock of this node is {} s off from those of most members, and of two changes the later one \
-                 holds; nothing was changed: ask another member, or correct the clock",
+                "cannot change table settings: changes are ordered by time, and this node's clock differs from \
+                 most members' by {} s; correct the clock or use another member",
                 error.unsigned_abs() / 1_000
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
         let next =
             view.tables().change(&name, change.settings, author, now.wall_time).map_err(|error| bad_input(&error))?;
-        tracing::info!(table = name.as_str(), settings = ?change.settings, author, "the settings of a table change");
+        tracing::info!(table = name.as_str(), settings = ?change.settings, author, "changing table settings");
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
         self.merge_metadata(ClusterMetadata::clone(&metadata).with_tables(next)).await.map_err(unreadable)?;
         // Push the change now instead of waiting for gossip to detect it.
@@ -117,10 +118,14 @@ impl ControlPlane {
         epoch::persist_records(store, bootstrap::records(&spec, &next)).await?;
         self.spec = Some(spec);
         if next.layout() != ours.layout() || next.registry() != ours.registry() {
-            tracing::info!(layout = %next.layout().id(), author = next.layout().author(), "the cluster changes");
+            tracing::info!(
+                layout = %next.layout().id(),
+                author = next.layout().author(),
+                "cluster membership or layout changed"
+            );
         }
         if next.tables() != ours.tables() {
-            tracing::info!(tables = next.tables().iter().count(), "the settings of tables have changed");
+            tracing::info!(tables = next.tables().iter().count(), "table settings changed");
         }
         self.shared.set_metadata(next.clone());
         self.shared.update_view(|view| view.with_metadata(&next));
@@ -165,7 +170,7 @@ impl ControlPlane {
         self.leave_checked_at = now;
         if metadata.registry().removal(me).is_some() {
             if self.leave_acknowledged {
-                tracing::info!("this node holds nothing any more and has left the cluster; it ends");
+                tracing::info!("this node has handed over all data and left the cluster; shutting down");
             }
             self.shared.links().keys().for_each(|member| send_metadata(&self.shared, *member));
             return Ok(self.leave_acknowledged);
@@ -174,8 +179,8 @@ impl ControlPlane {
         if reports.len() == self.shared.inboxes.len() && reports.iter().all(|report| report.has_left) {
             let registry =
                 metadata.registry().clone().with_removal(me, Removal { by: RemovedBy::Itself, accept_loss: false });
-            let gone = metadata.next(registry, metadata.layout().clone());
-            self.merge_metadata(gone.map_err(|error| NodeError::InvalidMetadata(error.to_string()))?).await?;
+            let removed = metadata.next(registry, metadata.layout().clone());
+            self.merge_metadata(removed.map_err(|error| NodeError::InvalidMetadata(error.to_string()))?).await?;
         }
         Ok(false)
     }

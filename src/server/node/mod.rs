@@ -122,14 +122,14 @@ impl Node {
     /// Merges S3 access keys into the node's key set, persists the result and returns it.
     pub fn merge_access_keys(&self, new_keys: AccessKeys) -> Result<AccessKeys, Failure> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        let stopping = || Failure::new(FailureCode::Stopping, "this node is stopping");
+        let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
         self.commands.blocking_send(ControlCommand::AccessKeys(new_keys, Some(reply_tx))).map_err(|_| stopping())?;
         reply_rx.blocking_recv().unwrap_or_else(|_| Err(stopping()))
     }
 
     fn bootstrap(&self, bootstrap: Bootstrap) -> Result<NodeState, Failure> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        let stopping = || Failure::new(FailureCode::Stopping, "this node is stopping");
+        let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
         self.commands.blocking_send(ControlCommand::Create(Box::new(bootstrap), reply_tx)).map_err(|_| stopping())?;
         reply_rx.blocking_recv().unwrap_or_else(|_| Err(stopping()))
     }
@@ -150,7 +150,7 @@ impl Node {
     /// Starts a graceful shutdown without waiting for it. Requests in flight are allowed to finish.
     pub fn stop(&self) {
         if self.stop.send(true).is_err() {
-            tracing::debug!("the node has ended already");
+            tracing::debug!("the node has already stopped");
         }
     }
 
@@ -198,7 +198,7 @@ fn control_thread(
             }
         }
         if started.send(control.shared.clone()).is_err() {
-            tracing::debug!("nobody waits for the start any more");
+            tracing::debug!("the caller stopped waiting for the node to start");
         }
         let result = control.run(command_rx, stopped).await;
         let closed = control.shutdown().await;
@@ -258,12 +258,12 @@ impl ControlPlane {
             ControlCommand::EpochCheck(node, check, reply_tx) => {
                 let check_reply = self.epochs.handle_check(self.shared.clock.instant(), node, &check);
                 if !check_reply.unknown.is_empty() {
-                    tracing::error!(member = %node, "a member came back with another disk, or an older copy of it");
+                    tracing::error!(member = %node, "a member returned with a replaced or rolled-back data directory");
                 }
                 // Persist the peer's epoch before confirming it.
                 self.flush_epoch_outputs().await?;
                 if reply_tx.send(check_reply).is_err() {
-                    tracing::debug!(member = %node, "the asker is gone");
+                    tracing::debug!(member = %node, "the requester of an epoch check has disconnected");
                 }
             }
             ControlCommand::EpochCheckReply(peer, check_reply) => {
@@ -306,7 +306,7 @@ impl ControlPlane {
                 return Ok(self.state());
             }
             let text = format!(
-                "this node belongs to cluster {} with layout {} already; cluster {} with layout {} is refused",
+                "this node already belongs to cluster {} with layout {}; it cannot join cluster {} with layout {}",
                 current.cluster, current.layout, spec.cluster, spec.layout
             );
             return Err(Failure::new(FailureCode::Conflict, text));
@@ -317,7 +317,8 @@ impl ControlPlane {
         // replaced disk count toward read quorums.
         let joined = self.join(&spec.roster, true).await;
         joined.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
-        let store = self.store.as_ref().ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
+        let store =
+            self.store.as_ref().ok_or_else(|| Failure::new(FailureCode::Stopping, "this node is shutting down"))?;
         bootstrap.persist(store, self.shared.node).map_err(disk_failed)?;
         let started = self.start_purge(bootstrap.disk_origin(), &spec.roster).await;
         started.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
@@ -331,22 +332,23 @@ impl ControlPlane {
     /// present a token after the node restarts.
     fn rekey(&mut self, rekey: &RekeyRequest) -> Result<NodeState, Failure> {
         let Some(spec) = &mut self.spec else {
-            let text = "this node does not belong to a cluster yet, so it has no keys; run `quorate cluster create`";
-            return Err(Failure::new(FailureCode::Uninitialised, text));
+            let text =
+                "cannot rotate token keys: this node does not belong to a cluster yet; run `quorate cluster create`";
+            return Err(Failure::new(FailureCode::Uninitialized, text));
         };
         if spec.token_keys != rekey.keys {
             if spec.token_keys != rekey.expected {
-                let text = "this node's token keys were changed meanwhile; run the command again, alone";
+                let text = "this node's token keys were changed concurrently; retry when no other rotation is running";
                 return Err(Failure::new(FailureCode::Conflict, text));
             }
             let store = self.store.as_ref();
-            let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
+            let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "this node is shutting down"))?;
             let renewed = ClusterSpec { token_keys: rekey.keys, ..spec.clone() };
             let disk_failed = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
             store.meta().put_cluster_spec(&encode_control(&renewed)).map_err(disk_failed)?;
             *spec = renewed;
             self.shared.update_view(|view| view.with_token_keys(rekey.keys));
-            tracing::info!(key = rekey.keys.current.id(), "context tokens are made with this key");
+            tracing::info!(key = rekey.keys.current.id(), "updated the context token keys");
         }
         Ok(self.state())
     }
@@ -355,16 +357,16 @@ impl ControlPlane {
         let conflict = |text: String| Failure::new(FailureCode::Conflict, text);
         if spec.cluster != self.shared.cluster {
             let ours = self.shared.cluster;
-            return Err(conflict(format!("this node's certificate is of cluster {ours}, not {}", spec.cluster)));
+            return Err(conflict(format!("this node's certificate belongs to cluster {ours}, not {}", spec.cluster)));
         }
         let Some(member) = spec.roster.member(self.shared.node) else {
-            return Err(conflict(format!("the roster has no node {}, which this one is", self.shared.node)));
+            return Err(conflict(format!("this node ({}) is not in the cluster's member list", self.shared.node)));
         };
         let advertised = self.shared.config.advertise;
         if member.address != advertised {
             return Err(conflict(format!(
-                "the roster has {} at {}, but its configuration says {advertised} (advertise, or else listen); peers \
-                 would look for it in the wrong place",
+                "the member list has {} at {}, but the node advertises {advertised}; use that address, or correct \
+                 advertise or listen in the node's configuration",
                 member.name, member.address
             )));
         }

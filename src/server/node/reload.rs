@@ -10,7 +10,9 @@ use quorate_config::{ConfigError, ServerConfig};
 /// The result of reloading one component: a description of the change, `None` if nothing changed, or an error message.
 pub type ReloadResult = Result<Option<String>, String>;
 
+/// A function that reads and validates the server configuration.
 type ConfigLoader = Box<dyn FnMut() -> Result<ServerConfig, ConfigError>>;
+/// A function that applies a reloaded configuration to one component.
 type ReloadCallback = Box<dyn FnMut(&ServerConfig) -> ReloadResult>;
 
 /// The handler that reloads the configuration and passes it to subscribed components.
@@ -20,6 +22,7 @@ pub struct ConfigReloader {
     subscribers: Vec<ReloadSubscriber>,
 }
 
+/// A component that can apply changes to some configuration fields without a restart.
 struct ReloadSubscriber {
     name: &'static str,
     fields: &'static [&'static str],
@@ -29,7 +32,7 @@ struct ReloadSubscriber {
 impl std::fmt::Debug for ConfigReloader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let names: Vec<_> = self.subscribers.iter().map(|subscriber| subscriber.name).collect();
-        f.debug_struct("Reloads").field("subscribers", &names).finish_non_exhaustive()
+        f.debug_struct("ConfigReloader").field("subscribers", &names).finish_non_exhaustive()
     }
 }
 
@@ -55,8 +58,8 @@ impl ConfigReloader {
         let config = match (self.load)() {
             Ok(config) => config,
             Err(error) => {
-                tracing::error!(%error, "reload refused; everything stays as it is");
-                return format!("reload refused, everything stays as it is: {error}");
+                tracing::error!(%error, "reload failed; keeping the current configuration");
+                return format!("reload failed, keeping the current configuration: {error}");
             }
         };
         let mut report = Vec::new();
@@ -69,8 +72,8 @@ impl ConfigReloader {
                     report.push(format!("{name}: {message}"));
                 }
                 Err(reason) => {
-                    tracing::error!("reload: {name} stays as it is: {reason}");
-                    report.push(format!("{name} stays as it is: {reason}"));
+                    tracing::error!("failed to reload {name}: {reason}");
+                    report.push(format!("{name} unchanged: {reason}"));
                 }
             }
         }
@@ -79,8 +82,8 @@ impl ConfigReloader {
             config.changed_fields(&self.initial).into_iter().filter(|f| !is_reloadable(f)).collect();
         if !needs_restart.is_empty() {
             let fields = needs_restart.join(", ");
-            tracing::warn!(fields, "reload: these fields have changed and wait for a restart");
-            report.push(format!("changed and waiting for a restart: {fields}"));
+            tracing::warn!(fields, "reload: changes to these fields require a restart");
+            report.push(format!("restart required for: {fields}"));
         }
         if report.is_empty() {
             "reloaded: nothing has changed".to_owned()
@@ -126,16 +129,18 @@ mod tests {
     fn reload_applies_subscribed_fields_and_reports_the_rest() {
         assert_eq!(reload(FILE), ("reloaded: nothing has changed".to_owned(), 1));
         let changed = FILE.replace("info", "warn").replace("shards = 1", "shards = 2").leak();
-        let expected = "reloaded: log level: warn; changed and waiting for a restart: shards";
+        let expected = "reloaded: log level: warn; restart required for: shards";
         assert_eq!(reload(changed), (expected.to_owned(), 1));
         let rejected = FILE.replace("info", "debug").leak();
-        assert_eq!(reload(rejected), ("reloaded: log level stays as it is: too much".to_owned(), 1));
+        assert_eq!(reload(rejected), ("reloaded: log level unchanged: too much".to_owned(), 1));
     }
 
     #[test]
     fn invalid_configuration_is_not_passed_to_subscribers() {
         let (report, calls) = reload(FILE.replace("shards = 1", "shards = 99").leak());
         assert_eq!(calls, 0);
-        assert!(report.starts_with("reload refused, everything stays as it is: /etc/quorate/quorate.toml:4: shards"));
+        assert!(
+            report.starts_with("reload failed, keeping the current configuration: /etc/quorate/quorate.toml:4: shards")
+        );
     }
 }

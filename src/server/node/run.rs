@@ -53,8 +53,8 @@ fn run_supervised(
         }
         set_threshold(wanted);
         threshold = wanted;
-        let describe = |time: Duration| format!("noted from {} on", humantime::format_duration(time));
-        Ok(Some(wanted.map_or_else(|| "not noted any more".to_owned(), describe)))
+        let describe = |time: Duration| format!("threshold set to {}", humantime::format_duration(time));
+        Ok(Some(wanted.map_or_else(|| "logging disabled".to_owned(), describe)))
     });
     ready(&node);
     supervisor.ready(|| node.health_check(&data_dir))?;

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use quorate_protocol::types::plural;
+
 /// A phase in a node's lifecycle, from startup to shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodePhase {
@@ -52,8 +54,8 @@ impl fmt::Display for NodePhase {
             Self::OpeningPorts => f.write_str("opening the ports"),
             Self::CreatingPartitions => f.write_str("creating the partitions"),
             Self::StartingShards => f.write_str("starting the shards"),
-            Self::Waiting => f.write_str("waits for `quorate cluster create` with an admin certificate"),
-            Self::Member { partitions } => write!(f, "member, serves {partitions} partitions"),
+            Self::Waiting => f.write_str("waiting for `quorate cluster create` with an admin certificate"),
+            Self::Member { partitions } => write!(f, "member, serving {}", plural(partitions, "partition")),
             Self::Stopping => f.write_str("stopping: finishing requests and flushing"),
         }
     }
@@ -72,7 +74,7 @@ impl PhaseReporter {
 
     /// Reports that the node has entered `phase`.
     pub(crate) fn enter(&self, phase: NodePhase) {
-        tracing::debug!(%phase, "phase");
+        tracing::debug!(%phase, "entering phase");
         if let Some(callback) = &self.0 {
             callback(phase);
         }
@@ -81,6 +83,6 @@ impl PhaseReporter {
 
 impl fmt::Debug for PhaseReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Phases").field(&self.0.is_some()).finish()
+        f.debug_tuple("PhaseReporter").field(&self.0.is_some()).finish()
     }
 }

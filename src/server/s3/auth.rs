@@ -23,12 +23,12 @@ pub(super) struct S3Authorizer(pub(super) Arc<NodeShared>);
 
 /// Header name prefixes of unsupported S3 features, each with the feature's name for the error message.
 const UNSUPPORTED_HEADERS: &[(&str, &str)] = &[
-    ("x-amz-server-side-encryption", "encryption by the server"),
-    ("x-amz-object-lock-", "locks on objects"),
+    ("x-amz-server-side-encryption", "server-side encryption"),
+    ("x-amz-object-lock-", "object locks"),
     ("x-amz-tagging", "tags"),
     ("x-amz-website-redirect-location", "websites"),
-    ("x-amz-grant-", "rights on single buckets and objects"),
-    ("x-amz-copy-source-server-side-encryption", "encryption by the server"),
+    ("x-amz-grant-", "bucket and object ACLs"),
+    ("x-amz-copy-source-server-side-encryption", "server-side encryption"),
     ("x-amz-write-offset-bytes", "appending to objects"),
     ("x-amz-expected-bucket-owner", "accounts"),
     ("x-amz-source-expected-bucket-owner", "accounts"),
@@ -36,11 +36,11 @@ const UNSUPPORTED_HEADERS: &[(&str, &str)] = &[
 ];
 /// Prefixes of conditional headers, which are rejected on writes but allowed on reads.
 const UNSUPPORTED_WRITE_HEADERS: &[(&str, &str)] = &[
-    ("if-match", "conditions on writes"),
-    ("if-none-match", "conditions on writes"),
-    ("if-modified-since", "conditions on writes"),
-    ("if-unmodified-since", "conditions on writes"),
-    ("x-amz-if-match-", "conditions on writes"),
+    ("if-match", "conditional writes"),
+    ("if-none-match", "conditional writes"),
+    ("if-modified-since", "conditional writes"),
+    ("if-unmodified-since", "conditional writes"),
+    ("x-amz-if-match-", "conditional writes"),
 ];
 /// The header that selects the tags of a copied object. It is safe to ignore, because objects never have tags.
 const TAGGING_DIRECTIVE: &str = "x-amz-tagging-directive";
@@ -54,7 +54,7 @@ impl S3Auth for S3Authorizer {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         let keys = self.0.access_keys();
         let key = keys.get(access_key).ok_or_else(|| {
-            s3_error!(InvalidAccessKeyId, "there is no such access key, or it was revoked; see `quorate s3 key list`")
+            s3_error!(InvalidAccessKeyId, "the access key does not exist or was revoked; see `quorate s3 key list`")
         })?;
         Ok(key.secret.expose().into())
     }
@@ -64,10 +64,13 @@ impl S3Auth for S3Authorizer {
 impl S3Access for S3Authorizer {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let query = context.extensions_mut().remove::<QueryPairs>();
-        let query = query.ok_or_else(|| s3_error!(InternalError, "the request came without its query; report this"))?;
+        let query = query
+            .ok_or_else(|| s3_error!(InternalError, "the request's parsed query is missing; please report this bug"))?;
         let keys = self.0.access_keys();
         let key = context.credentials().and_then(|credentials| keys.get(&credentials.access_key));
-        let key = key.ok_or_else(|| s3_error!(AccessDenied, "sign the request; `quorate s3 key add` makes a key"))?;
+        let key = key.ok_or_else(|| {
+            s3_error!(AccessDenied, "the request must be signed; create an access key with `quorate s3 key add`")
+        })?;
         let bucket = match context.s3_path() {
             S3Path::Root => None,
             S3Path::Bucket { bucket } | S3Path::Object { bucket, .. } => Some(&**bucket),
@@ -75,7 +78,7 @@ impl S3Access for S3Authorizer {
         signature::check(&query, context.headers())?;
         let operation = context.s3_op().name();
         if !is_supported(operation) {
-            return Err(s3_error!(NotImplemented, "{operation}: this server does not have it; nothing was changed"));
+            return Err(s3_error!(NotImplemented, "{operation} is not supported; nothing was changed"));
         }
         authorize(key, operation, bucket)?;
         reject_unsupported_headers(context.method(), context.headers())
@@ -86,11 +89,11 @@ impl S3Access for S3Authorizer {
 fn authorize(key: &AccessKey, operation: &str, bucket: Option<&str>) -> S3Result<()> {
     let is_read = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
     if key.read_only && !is_read {
-        return Err(s3_error!(AccessDenied, "the key {} may only read", key.name));
+        return Err(s3_error!(AccessDenied, "access key {} is read-only", key.name));
     }
     match (&key.bucket, bucket) {
         (Some(only), Some(bucket)) if only != bucket => {
-            Err(s3_error!(AccessDenied, "the key {} opens the bucket {only} only", key.name))
+            Err(s3_error!(AccessDenied, "access key {} is restricted to bucket {only}", key.name))
         }
         _ => Ok(()),
     }
@@ -101,19 +104,19 @@ fn reject_unsupported_headers(method: &Method, headers: &HeaderMap) -> S3Result<
     let unsupported = UNSUPPORTED_HEADERS.iter().chain(UNSUPPORTED_WRITE_HEADERS.iter().filter(|_| is_write));
     for name in headers.keys().map(axum::http::HeaderName::as_str).filter(|name| *name != TAGGING_DIRECTIVE) {
         if let Some((_, what)) = unsupported.clone().find(|(prefix, _)| name.starts_with(prefix)) {
-            return Err(s3_error!(NotImplemented, "{name}: this server has no {what}; nothing was changed"));
+            return Err(s3_error!(NotImplemented, "{name}: this server does not support {what}; nothing was changed"));
         }
     }
     if let Some(name) = unknown_checksum(headers) {
-        return Err(s3_error!(NotImplemented, "{name}: this server has no such checksum; use CRC32 or SHA256"));
+        return Err(s3_error!(NotImplemented, "{name}: checksum algorithm not supported; use CRC32 or SHA256"));
     }
     let class = headers.get("x-amz-storage-class").map(HeaderValue::as_bytes);
     if class.is_some_and(|class| class != STORAGE_CLASS) {
-        return Err(s3_error!(NotImplemented, "x-amz-storage-class: this server has STANDARD and no other"));
+        return Err(s3_error!(NotImplemented, "x-amz-storage-class: only STANDARD is supported"));
     }
     match headers.get("x-amz-acl").map(|acl| acl.to_str().unwrap_or_default()) {
         Some(acl) if !ACLS.contains(&acl) => {
-            Err(s3_error!(NotImplemented, "x-amz-acl: this server has no rights on single buckets and objects"))
+            Err(s3_error!(NotImplemented, "x-amz-acl: bucket and object ACLs are not supported"))
         }
         _ => Ok(()),
     }
@@ -139,7 +142,7 @@ mod tests {
             for method in [Method::PUT, Method::POST, Method::DELETE] {
                 assert!(rejection(&method, name, "*").unwrap().contains(name), "{method} {name}");
             }
-            assert_eq!(rejection(&Method::GET, name, "*"), None, "a read is answered by it");
+            assert_eq!(rejection(&Method::GET, name, "*"), None, "conditional reads are allowed");
         }
         assert!(rejection(&Method::PUT, "x-amz-server-side-encryption-customer-key", "k").is_some());
         assert!(rejection(&Method::PUT, "x-amz-acl", "public-read").is_some());
@@ -161,7 +164,7 @@ mod tests {
     #[test]
     fn tagging_directive_is_accepted_but_tags_are_rejected() {
         assert_eq!(rejection(&Method::PUT, "x-amz-tagging-directive", "REPLACE"), None);
-        assert!(rejection(&Method::PUT, "x-amz-tagging", "a=b").unwrap().contains("no tags"));
+        assert!(rejection(&Method::PUT, "x-amz-tagging", "a=b").unwrap().contains("does not support tags"));
     }
 
     #[test]

@@ -18,10 +18,10 @@ const SIGNED_CHUNK_BYTES_MAX: u64 = 2 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AwsChunkedError {
     /// A signed chunk exceeds the size limit. The client can retry with smaller chunks.
-    #[error("a signed chunk of the body has {0} bytes; the limit is {SIGNED_CHUNK_BYTES_MAX}")]
+    #[error("a signed chunk of the request body has {0} bytes; the limit is {SIGNED_CHUNK_BYTES_MAX}")]
     ChunkTooLong(u64),
     /// The body does not follow the `aws-chunked` syntax.
-    #[error("the body is not in chunks as its headers say")]
+    #[error("the request body has invalid aws-chunked encoding")]
     Malformed,
 }
 

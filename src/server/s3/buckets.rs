@@ -17,7 +17,7 @@ impl S3Handler {
         request: S3Request<CreateBucketInput>,
     ) -> S3Result<S3Response<CreateBucketOutput>> {
         if request.input.object_lock_enabled_for_bucket == Some(true) {
-            return Err(s3_error!(NotImplemented, "this server has no locks on objects; nothing was changed"));
+            return Err(s3_error!(NotImplemented, "object locks are not supported; nothing was changed"));
         }
         let name = bucket_name(&request.input.bucket)?;
         match self.objects(&request)?.create_bucket(&name).await {
@@ -65,7 +65,7 @@ impl S3Handler {
         request: S3Request<ListBucketsInput>,
     ) -> S3Result<S3Response<ListBucketsOutput>> {
         if request.input.bucket_region.is_some() {
-            return Err(s3_error!(NotImplemented, "bucket-region: this server is one region"));
+            return Err(s3_error!(NotImplemented, "bucket-region: filtering by region is not supported"));
         }
         let all = self.objects(&request)?.buckets().await.map_err(to_s3_error)?;
         let prefix = request.input.prefix.clone().unwrap_or_default();
@@ -75,7 +75,7 @@ impl S3Handler {
         let start_after = request.input.continuation_token.clone().unwrap_or_default();
         let mut rest = allowed.filter(|bucket| bucket.name.as_str() > start_after.as_str());
         let limit = usize::try_from(request.input.max_buckets.unwrap_or(i32::MAX)).ok().filter(|limit| *limit > 0);
-        let limit = limit.ok_or_else(|| s3_error!(InvalidArgument, "max-buckets: a page has one bucket at least"))?;
+        let limit = limit.ok_or_else(|| s3_error!(InvalidArgument, "max-buckets must be at least 1"))?;
         let page: Vec<_> = rest.by_ref().take(limit).collect();
         let last = page.last().filter(|_| rest.next().is_some()).map(|bucket| bucket.name.to_string());
         let entries = page.into_iter().map(|bucket| Bucket {

@@ -26,7 +26,10 @@ const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChecksumError {
     /// The body does not match a checksum that the client sent.
-    #[error("the bytes have the {name} {found}, not {expected}: they were damaged on their way; send them again")]
+    #[error(
+        "{name} mismatch: expected {expected}, computed {found}; the body may have been corrupted in transit; \
+         retry the upload"
+    )]
     Mismatch {
         /// The name of the checksum header.
         name: String,
@@ -36,13 +39,13 @@ pub(super) enum ChecksumError {
         found: String,
     },
     /// A declared checksum is missing or is not valid base64.
-    #[error("the {name} cannot be checked: it is missing or no such checksum")]
+    #[error("cannot verify {name}: the checksum is missing or is not valid base64")]
     Invalid {
         /// The name of the checksum header.
         name: String,
     },
     /// The length of the body differs from the declared length.
-    #[error("{found} bytes came, not the {expected} that were announced")]
+    #[error("body length mismatch: the request declared a length of {expected}, but the actual length is {found}")]
     LengthMismatch {
         /// The number of bytes received.
         found: u64,
@@ -50,7 +53,7 @@ pub(super) enum ChecksumError {
         expected: u64,
     },
     /// The client stopped sending the body.
-    #[error("nothing more came for {} s", BODY_IDLE_TIMEOUT.as_secs())]
+    #[error("timed out after {} s waiting for more of the request body", BODY_IDLE_TIMEOUT.as_secs())]
     Timeout,
 }
 
@@ -58,6 +61,7 @@ pub(super) enum ChecksumError {
 #[derive(Clone)]
 pub(super) struct BodyHasher(Arc<Mutex<HasherState>>);
 
+/// The running checksums and byte count of an S3 request body.
 struct HasherState {
     md5: Md5,
     checksums: ChecksumHasher,
@@ -266,11 +270,19 @@ mod tests {
         let hasher = BodyHasher::new(&copied);
         hasher.update(b"hello");
         assert_eq!(hasher.finish(&copied).unwrap().headers, [("x-amz-checksum-crc32".to_owned(), checksum)].into());
-        assert!(verify(&[("content-md5", "XUFAKrxLKna5cZ2REBfFkA==")]).unwrap_err().contains("damaged on their way"));
-        assert!(verify(&[("x-amz-checksum-crc32", "NhCmhw==")]).unwrap_err().contains("x-amz-checksum-crc32 NhCmhg=="));
-        assert!(verify(&[("x-amz-checksum-sha256", "no")]).unwrap_err().contains("cannot be checked"));
+        assert!(verify(&[("content-md5", "XUFAKrxLKna5cZ2REBfFkA==")]).unwrap_err().contains("content-md5 mismatch"));
+        assert!(
+            verify(&[("x-amz-checksum-crc32", "NhCmhw==")])
+                .unwrap_err()
+                .contains("x-amz-checksum-crc32 mismatch: expected NhCmhw==, computed NhCmhg==")
+        );
+        assert!(verify(&[("x-amz-checksum-sha256", "no")]).unwrap_err().contains("not valid base64"));
         assert!(verify(&[("x-amz-trailer", "x-amz-checksum-crc32")]).unwrap_err().contains("missing"));
-        assert!(verify(&[("x-amz-decoded-content-length", "6")]).unwrap_err().contains("5 bytes came, not the 6"));
+        assert!(
+            verify(&[("x-amz-decoded-content-length", "6")])
+                .unwrap_err()
+                .contains("length of 6, but the actual length is 5")
+        );
     }
 
     #[test]

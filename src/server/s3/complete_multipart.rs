@@ -28,18 +28,14 @@ pub(super) fn check(
     for (declared, part) in declared.zip(parts) {
         for (algorithm, expected) in part_checksums(declared) {
             let found = part.checksums.get(&checksum_header(algorithm)).cloned();
-            compare(format!("{algorithm} of part {}", part.number), expected, found)?;
+            compare(format!("part {} {algorithm}", part.number), expected, found)?;
         }
     }
     for (algorithm, value) in headers.iter().filter_map(|(name, value)| Some((checksum_name(name.as_str())?, value))) {
         let expected = value.to_str().unwrap_or_default();
         let expected = expected.strip_suffix(&format!("-{}", parts.len())).unwrap_or(expected);
         let full_object = full_object_checksum(algorithm, parts).filter(|found| found == expected);
-        compare(
-            format!("{algorithm} of all parts"),
-            expected,
-            full_object.or_else(|| composite_checksum(algorithm, parts)),
-        )?;
+        compare(format!("object {algorithm}"), expected, full_object.or_else(|| composite_checksum(algorithm, parts)))?;
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ pub(super) fn error(code: S3ErrorCode, summary: &str, details: &[(&str, &dyn Dis
     for (name, value) in details {
         // XML cannot represent most control characters, and a newline would end this detail.
         let value = value.to_string().replace(char::is_control, "?");
-        write!(message, "\n{name}: {value}").expect("a string takes all that is written to it");
+        write!(message, "\n{name}: {value}").expect("writing to a String cannot fail");
     }
     S3Error::with_message(code, message)
 }
@@ -54,6 +54,12 @@ pub(super) fn expand_details(body: &str) -> Option<String> {
         xml.extend(["<", name, ">", value, "</", name, ">"]);
     }
     Some(xml + after)
+}
+
+/// Builds the XML body of an S3 error response that is not produced by `s3s`.
+pub(crate) fn encode_error(code: &str, message: &str) -> String {
+    let text = message.replace('&', "&amp;").replace('<', "&lt;");
+    format!("<?xml version=\"1.0\" encoding=\"UTF-8\"?><Error><Code>{code}</Code><Message>{text}</Message></Error>")
 }
 
 #[cfg(test)]

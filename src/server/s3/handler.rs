@@ -23,8 +23,8 @@ impl S3Handler {
     /// Returns an object store whose requests count against the quota of the request's client.
     pub(super) fn objects<T>(&self, request: &S3Request<T>) -> S3Result<ObjectStore<NodeItemStore>> {
         let client = request.extensions.get::<ClientIdentity>().cloned();
-        let client =
-            client.ok_or_else(|| s3_error!(InternalError, "the request came without its visitor; report this"))?;
+        let client = client
+            .ok_or_else(|| s3_error!(InternalError, "the request has no client identity; please report this bug"))?;
         Ok(ObjectStore::new(NodeItemStore::for_client(self.shared.clone(), client)))
     }
 

@@ -37,7 +37,9 @@ impl KeyEncoding {
         match requested.map(EncodingType::as_str) {
             None => Ok(Self { is_encoded: false }),
             Some(EncodingType::URL) => Ok(Self { is_encoded: true }),
-            Some(other) => Err(s3_error!(InvalidArgument, "encoding-type = {other:?}: the only one is url")),
+            Some(other) => {
+                Err(s3_error!(InvalidArgument, "invalid encoding-type {other:?}: only \"url\" is supported"))
+            }
         }
     }
 

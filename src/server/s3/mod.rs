@@ -50,5 +50,6 @@ mod service;
 mod signature;
 mod tls;
 
+pub(crate) use error_xml::encode_error;
 pub(crate) use service::router;
 pub(crate) use tls::listener;

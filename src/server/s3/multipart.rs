@@ -89,7 +89,9 @@ impl S3Handler {
             None => 0..size,
             Some(range) => {
                 let parsed = Range::parse(range);
-                parsed.map_err(|_| s3_error!(InvalidArgument, "{range:?} is no range of bytes"))?.check(size)?
+                parsed
+                    .map_err(|_| s3_error!(InvalidArgument, "invalid byte range {range:?} in x-amz-copy-source-range"))?
+                    .check(size)?
             }
         };
         // Compute all CRCs, because the completion request may declare a full-object checksum of any of these types.
@@ -114,7 +116,8 @@ impl S3Handler {
         let (bucket, name) = parse_names(&input.bucket, &input.key)?;
         let parts = input.multipart_upload.as_ref().and_then(|upload| upload.parts.as_ref());
         let selected = |part: &CompletedPart| {
-            let number = part.part_number.ok_or_else(|| s3_error!(MalformedXML, "a part has no number"))?;
+            let number =
+                part.part_number.ok_or_else(|| s3_error!(MalformedXML, "a part in the request has no PartNumber"))?;
             let etag = part.e_tag.as_ref().map(|etag| etag.value().to_owned());
             Ok(PartSelection { number: part_number(number)?, etag })
         };
@@ -184,7 +187,7 @@ impl S3Handler {
     ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
         let input = &request.input;
         if input.delimiter.as_ref().is_some_and(|delimiter| !delimiter.is_empty()) {
-            return Err(s3_error!(NotImplemented, "delimiter: uploads are listed one by one"));
+            return Err(s3_error!(NotImplemented, "delimiter is not supported when listing multipart uploads"));
         }
         let encoding = KeyEncoding::parse(input.encoding_type.as_ref())?;
         let mut all = self.objects(&request)?.uploads(&bucket_name(&input.bucket)?).await.map_err(to_s3_error)?;

@@ -152,7 +152,11 @@ impl S3Handler {
         let (objects, bucket) = (self.objects(&request)?, bucket_name(&request.input.bucket)?);
         let wanted = &request.input.delete.objects;
         if wanted.len() > DELETE_OBJECTS_MAX {
-            return Err(s3_error!(MalformedXML, "{} objects; the limit is {DELETE_OBJECTS_MAX}", wanted.len()));
+            return Err(s3_error!(
+                MalformedXML,
+                "cannot delete {} objects in one request; the limit is {DELETE_OBJECTS_MAX}",
+                wanted.len()
+            ));
         }
         objects.find_bucket(&bucket).await.map_err(to_s3_error)?;
         let deleted = stream::iter(wanted.clone()).map(|object| {
@@ -160,7 +164,7 @@ impl S3Handler {
             async move {
                 let deleted = async {
                     if object.e_tag.is_some() || object.last_modified_time.is_some() || object.size.is_some() {
-                        return Err(s3_error!(NotImplemented, "this server has no conditions on writes"));
+                        return Err(s3_error!(NotImplemented, "conditional writes are not supported"));
                     }
                     reject_version_id(object.version_id.as_deref())?;
                     let name = ObjectName::new(&object.key).map_err(|error| to_s3_error(error.into()))?;
@@ -203,7 +207,8 @@ impl S3Handler {
         if !replaces && input.storage_class.is_none() && is_same_object(&input.copy_source, &input.bucket, &input.key) {
             return Err(s3_error!(
                 InvalidRequest,
-                "an object is no copy of itself; x-amz-metadata-directive = REPLACE changes its headers"
+                "cannot copy an object to itself without changing it; set x-amz-metadata-directive to REPLACE to \
+                 update its metadata"
             ));
         }
         let mut labels = if replaces { parse_labels(&request.headers)? } else { source.info().labels.clone() };
@@ -239,11 +244,11 @@ impl S3Handler {
         conditions: &Preconditions<'_>,
     ) -> S3Result<Object<NodeItemStore>> {
         let CopySource::Bucket { bucket, key, version_id } = source else {
-            return Err(s3_error!(NotImplemented, "x-amz-copy-source: this server has no access points"));
+            return Err(s3_error!(NotImplemented, "x-amz-copy-source: access points are not supported"));
         };
         reject_version_id(version_id.as_deref())?;
         if !self.can_access(request, bucket) {
-            return Err(s3_error!(AccessDenied, "the key does not open the bucket {bucket}"));
+            return Err(s3_error!(AccessDenied, "the access key does not permit reading from bucket {bucket}"));
         }
         let object = self.open(request, bucket, key).await?;
         conditions.check_copy_source(object.info())?;
@@ -317,7 +322,7 @@ fn is_same_object(source: &CopySource, target_bucket: &str, name: &str) -> bool 
 fn reject_version_id(version: Option<&str>) -> S3Result<()> {
     match version {
         None | Some("null") => Ok(()),
-        Some(_) => Err(s3_error!(NotImplemented, "versionId: this server keeps no versions")),
+        Some(_) => Err(s3_error!(NotImplemented, "versionId: object versioning is not supported")),
     }
 }
 
@@ -330,7 +335,7 @@ pub(super) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
             continue;
         }
         let text = std::str::from_utf8(value.as_bytes());
-        let text = text.map_err(|_| s3_error!(InvalidArgument, "{name} is no text in UTF-8"))?;
+        let text = text.map_err(|_| s3_error!(InvalidArgument, "the value of header {name} is not valid UTF-8"))?;
         if let Some(metadata) = metadata {
             labels.metadata.insert(metadata.to_owned(), text.to_owned());
             continue;

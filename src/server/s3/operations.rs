@@ -6,11 +6,11 @@ use super::handler::S3Handler;
 
 /// Implements the `S3` trait from entries of the form `trait_method: Input -> Output = handler_method`.
 macro_rules! operations {
-    ($($name:ident: $input:ident -> $output:ident = $does:ident,)*) => {
+    ($($name:ident: $input:ident -> $output:ident = $handler:ident,)*) => {
         #[async_trait::async_trait]
         impl S3 for S3Handler {
             $(async fn $name(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
-                self.$does(request).await
+                self.$handler(request).await
             })*
         }
 

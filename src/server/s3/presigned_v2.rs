@@ -119,7 +119,7 @@ mod tests {
         assert!(is_invalid(&Method::GET, url, Some("x-amz-copy-source")));
         assert!(is_invalid(&Method::GET, &url.replace("=1797", "=2797"), None));
         assert!(is_invalid(&Method::GET, &url.replace("=6AV", "=7AV"), None));
-        assert!(!is_invalid(&Method::GET, "/b/k?list-type=2", None), "it is signed in another way");
+        assert!(!is_invalid(&Method::GET, "/b/k?list-type=2", None), "not a version 2 presigned URL");
     }
 
     #[test]
@@ -130,6 +130,6 @@ mod tests {
             headers.get("x-amz-meta-venue").map(|value| value.to_str().unwrap().to_owned())
         };
         assert_eq!(taken("/b/k?AWSAccessKeyId=a&Signature=x&x-amz-meta-venue=1%2023").as_deref(), Some("1 23"));
-        assert_eq!(taken("/b/k?x-amz-meta-venue=123"), None, "nobody has signed that");
+        assert_eq!(taken("/b/k?x-amz-meta-venue=123"), None, "unsigned parameters must be ignored");
     }
 }

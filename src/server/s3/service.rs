@@ -16,7 +16,7 @@ use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use quorate_http::{ClientIdentity, HttpMemoryBudget, MemoryCharge, s3_error};
+use quorate_http::{ClientIdentity, HttpMemoryBudget, MemoryCharge};
 use quorate_model::objects::BucketName;
 use s3s::StdError;
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -24,7 +24,7 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 
 use super::auth::S3Authorizer;
 use super::aws_chunked::AwsChunkedDecoder;
-use super::error_xml::{WRONG_SIGNATURE, expand_details};
+use super::error_xml::{WRONG_SIGNATURE, encode_error, expand_details};
 use super::handler::S3Handler;
 use super::signature::QueryPairs;
 use super::{presigned_v2, signature};
@@ -45,6 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum size of an XML request body in bytes, enough to list 10,000 parts with checksums.
 const XML_BYTES_MAX: usize = 4 << 20;
 
+/// The service, memory budget and request ID counter that all S3 requests share.
 struct S3State {
     service: S3Service,
     shared: Arc<NodeShared>,
@@ -81,7 +82,7 @@ async fn serve(State(state): State<Arc<S3State>>, mut request: Request<Body>) ->
     // SDKs log the request ID, which lets operators find the failure in the server log.
     let id = format!("{:016X}", state.next_request_id.fetch_add(1, Ordering::Relaxed));
     if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
-        tracing::warn!(%id, path = uri.path(), "an S3 request failed");
+        tracing::warn!(%id, path = uri.path(), "an S3 request failed with an internal error");
     }
     if let Ok(id) = HeaderValue::try_from(id) {
         response.headers_mut().insert("x-amz-request-id", id);
@@ -115,7 +116,7 @@ impl S3State {
             return error_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "InternalError",
-                "the request came without its visitor",
+                "the request has no client identity; please report this bug",
             );
         };
         if let Some((code, text)) = signature::precheck(request.method(), request.headers()) {
@@ -135,7 +136,9 @@ impl S3State {
         }
         request.extensions_mut().insert(query);
         if request.method() == Method::POST && request.body().size_hint().lower() > XML_BYTES_MAX as u64 {
-            let text = format!("a list has {XML_BYTES_MAX} bytes at most; send it in parts");
+            let text = format!(
+                "the XML request body exceeds the limit of {XML_BYTES_MAX} bytes; list fewer entries per request"
+            );
             return error_response(StatusCode::BAD_REQUEST, "MaxMessageLengthExceeded", &text);
         }
         let size = request.body().size_hint().exact().unwrap_or(u64::MAX);
@@ -150,11 +153,11 @@ impl S3State {
             Ok(response) => response,
             Err(error) => {
                 let error: StdError = error.into();
-                tracing::error!(%error, "an S3 request was not answered");
+                tracing::error!(%error, "failed to build an S3 response");
                 return error_response(
                     StatusCode::INTERNAL_SERVER_ERROR,
                     "InternalError",
-                    "the answer could not be written",
+                    "failed to build the response",
                 );
             }
         };
@@ -198,7 +201,7 @@ impl S3State {
 }
 
 fn slow_down() -> Response<Body> {
-    let text = "too many transfers at once, or too many of yours; try again in a moment";
+    let text = "too many concurrent transfers on this node or from this client; retry later";
     let mut response = error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", text);
     response.headers_mut().insert(RETRY_AFTER, 1.into());
     response
@@ -206,7 +209,7 @@ fn slow_down() -> Response<Body> {
 
 /// Builds an XML error response in the same format as `s3s`.
 fn error_response(status: StatusCode, code: &str, text: &str) -> Response<Body> {
-    let mut response = Response::new(Body::from(s3_error(code, text)));
+    let mut response = Response::new(Body::from(encode_error(code, text)));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     response

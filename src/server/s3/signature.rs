@@ -46,10 +46,16 @@ pub(super) fn precheck(method: &Method, headers: &HeaderMap) -> Option<(&'static
         value.get(..prefix.len()).is_some_and(|found| found.eq_ignore_ascii_case(prefix.as_bytes()))
     };
     if *method == Method::POST && starts_with(header::CONTENT_TYPE, "multipart/form-data") {
-        return Some(("NotImplemented", "uploads by forms of web pages are not there; use a presigned link and PUT"));
+        return Some((
+            "NotImplemented",
+            "browser form uploads (POST Object) are not supported; use PUT with a presigned URL",
+        ));
     }
     let is_v2 = starts_with(AUTHORIZATION, "AWS ");
-    is_v2.then_some(("InvalidRequest", "requests are signed with AWS4-HMAC-SHA256 (signature version 4) here"))
+    is_v2.then_some((
+        "InvalidRequest",
+        "signature version 2 is not supported; sign requests with AWS4-HMAC-SHA256 (signature version 4)",
+    ))
 }
 
 /// Rejects version 4 requests with unsigned `x-amz-*` headers or an excessive expiry. The signature must already be
@@ -61,10 +67,7 @@ pub(super) fn check(query: &QueryPairs, headers: &HeaderMap) -> S3Result<()> {
     let signed = if query.get("X-Amz-Signature").is_some() {
         let expires = query.get("X-Amz-Expires").and_then(|seconds| seconds.parse::<u32>().ok());
         if expires.is_none_or(|seconds| seconds > PRESIGNED_SECONDS_MAX) {
-            return Err(s3_error!(
-                InvalidRequest,
-                "X-Amz-Expires: a link lives {PRESIGNED_SECONDS_MAX} seconds at most"
-            ));
+            return Err(s3_error!(InvalidRequest, "X-Amz-Expires must be at most {PRESIGNED_SECONDS_MAX} seconds"));
         }
         query.get("X-Amz-SignedHeaders")
     } else {
@@ -74,7 +77,7 @@ pub(super) fn check(query: &QueryPairs, headers: &HeaderMap) -> S3Result<()> {
     let signed: Vec<&str> = signed.unwrap_or_default().split(';').collect();
     let is_unsigned = |name: &&str| name.starts_with(AMZ_PREFIX) && *name != CONTENT_SHA256 && !signed.contains(name);
     match headers.keys().map(header::HeaderName::as_str).find(is_unsigned) {
-        Some(name) => Err(s3_error!(AccessDenied, "{name} is no part of what was signed")),
+        Some(name) => Err(s3_error!(AccessDenied, "header {name} must be included in the request signature")),
         None => Ok(()),
     }
 }

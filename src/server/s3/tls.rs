@@ -64,6 +64,6 @@ fn read_files(certificate: &Path, key: &Path) -> (Option<Vec<u8>>, Option<Vec<u8
 fn publish(tls_tx: &watch::Sender<Arc<rustls::ServerConfig>>, result: Result<rustls::ServerConfig, TlsError>) {
     match result {
         Ok(config) => drop(tls_tx.send_replace(Arc::new(config))),
-        Err(error) => tracing::error!(%error, "the S3 door goes on with the certificate that it had"),
+        Err(error) => tracing::error!(%error, "failed to reload the S3 certificate; keeping the current one"),
     }
 }

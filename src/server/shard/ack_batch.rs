@@ -47,7 +47,7 @@ mod tests {
             let encoded = Frame::encode(Header::new(Kind::MergeReply, correlation, 0, LayoutId::default()), &reply);
             assert_eq!(acks.push(&senders[sender], encoded), None);
         }
-        let failed = failure_frame(5, &Failure::new(FailureCode::Unreadable, "rot"));
+        let failed = failure_frame(5, &Failure::new(FailureCode::Unreadable, "corrupt"));
         assert_eq!(acks.push(&senders[0], failed.clone()), Some(failed));
 
         let sent = |(sender, bytes): (FrameSender, Bytes)| {

@@ -342,13 +342,13 @@ impl<'db> ShardDriver<'db> {
                 Output::Reply { source, bytes } => {
                     let Some(pending) = take_source(&mut self.sources, source) else { continue };
                     match pending.reply_to {
-                        ReplyTo::Stream(sender, _ticket) if pending.accepts_batched_acks => {
+                        ReplyTo::Stream(sender, _permit) if pending.accepts_batched_acks => {
                             if let Some(bytes) = self.acks.push(&sender, bytes) {
                                 send_reply(&sender, bytes);
                             }
                         }
-                        ReplyTo::Stream(sender, _ticket) => send_reply(&sender, bytes),
-                        ReplyTo::Local(reply_tx, _ticket) => drop(reply_tx.send(Frame::from_trusted(bytes))),
+                        ReplyTo::Stream(sender, _permit) => send_reply(&sender, bytes),
+                        ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
                     }
                 }
                 Output::Forward { shard, source, frame } => {
@@ -369,8 +369,8 @@ impl<'db> ShardDriver<'db> {
 pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
     let correlation = bytes.get(CORRELATION_RANGE).and_then(|field| field.try_into().ok()).map(u64::from_be_bytes);
     if let (Err(SendError::Full { .. }), Some(correlation)) = (sender.try_send(bytes), correlation) {
-        let text = "the answer is ready, and too many answers wait to be read on this node; ask again, slower; a write \
-                    may have taken place: retry it with the same write id";
+        let text = "the reply was dropped because too many unread replies are queued on this node; retry with backoff; \
+             a write may have taken effect, so reuse its write ID";
         let failure = Failure::overloaded(text, REPLY_BACKLOG_RETRY_AFTER);
         // If even the error does not fit, the requester is not reading and will time out.
         sender.try_send(failure_frame(correlation, &failure)).unwrap_or_default();

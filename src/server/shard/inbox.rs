@@ -193,7 +193,7 @@ mod tests {
                     inbox.drain_into(&mut taken);
                 }
             });
-            assert!(inbox.gate().is_open(), "nothing waits, and nobody is read");
+            assert!(inbox.gate().is_open(), "the inbox is empty, but its gate is closed");
         }
     }
 }

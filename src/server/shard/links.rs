@@ -146,7 +146,7 @@ struct ShardLink {
 impl LinkOwner for ShardLink {
     fn connect_options(&self) -> ConnectOptions {
         let crypto = quic_client_config(&self.cx.credentials.current(), ExpectedNode::Node(self.node))
-            .expect("the credentials made a client configuration when they were loaded");
+            .expect("credentials are validated for TLS when they are loaded");
         let config = client_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On);
         ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.hello.clone() }
     }

@@ -5,18 +5,23 @@ use quorate_shard::{OrphanHint, OrphanReason};
 
 /// Logs an undeliverable hint with its target node, partition and key hash. The key itself is never logged.
 pub(crate) fn log(view: &View, orphan: &OrphanHint) {
-    let OrphanHint { target: home, partition, hash, reason } = orphan;
-    let home = view.roster.name_of(*home);
+    let OrphanHint { target: target_node, partition, hash, reason } = orphan;
+    let target_node = view.roster.name_of(*target_node);
     let hash = format!("{:016x}", hash.to_bits());
     match reason {
         OrphanReason::Corrupt => tracing::error!(
-            home,
+            target_node,
             %partition,
             hash,
-            "a hint is damaged: it is kept aside, and its home gets the write from the other owners"
+            "quarantined a corrupt hint; its target will receive the write from the other owners"
         ),
         OrphanReason::TargetNotOwner => {
-            tracing::warn!(home, %partition, hash, "a hint's home is no member: the owners of its partition get it");
+            tracing::warn!(
+                target_node,
+                %partition,
+                hash,
+                "a hint's target no longer owns the partition; redirecting the hint to the current owners"
+            );
         }
     }
 }

@@ -9,29 +9,27 @@ use quorate_shard::{PeerTiming, SlowRequest};
 /// Logs the timing breakdown of a slow request. The key is logged only as a hash, which `quorate key inspect` shows for
 /// a known key.
 pub(crate) fn log(view: &View, slow: &SlowRequest) {
-    let SlowRequest {
-        verb, table, hash, partition, correlation: request, write_id, failure, suppressed: left_out, ..
-    } = slow;
+    let SlowRequest { verb, table, hash, partition, correlation: request, write_id, failure, suppressed, .. } = slow;
     let outcome = failure.map_or("ok", |code| code.as_str());
     let write_id = write_id.map(|id| id.to_string());
-    let left_out = Some(*left_out).filter(|count| *count > 0);
+    let suppressed = Some(*suppressed).filter(|count| *count > 0);
     // HTTP requests have no correlation ID.
     let request = (*request != 0).then(|| format!("{request:016x}"));
     let peers = format_peers(view, &slow.peers);
     tracing::warn!(
         kind = verb.as_str(),
         outcome,
-        took_ms = millis(slow.elapsed),
-        inbox_ms = millis(slow.queued),
-        own_copy_ms = slow.local_read.map(millis),
+        elapsed_ms = millis(slow.elapsed),
+        queued_ms = millis(slow.queued),
+        local_read_ms = slow.local_read.map(millis),
         peers = peers.as_deref(),
-        stored_ms = slow.local_write.map(millis),
+        local_write_ms = slow.local_write.map(millis),
         table = table.as_str(),
         hash = %format_args!("{:016x}", hash.to_bits()),
         %partition,
         request,
         write_id,
-        left_out,
+        suppressed,
         "slow request"
     );
 }
@@ -44,13 +42,13 @@ fn format_peers(view: &View, peers: &[PeerTiming]) -> Option<String> {
         let comma = if text.is_empty() { "" } else { ", " };
         let name = view.name_of(*peer);
         match (sent, replied) {
-            (None, _) => write!(text, "{comma}{name} not asked"),
-            (Some(sent), None) => write!(text, "{comma}{name} asked at {} silent", millis(*sent)),
+            (None, _) => write!(text, "{comma}{name} not queried"),
+            (Some(sent), None) => write!(text, "{comma}{name} sent at {} no reply", millis(*sent)),
             (Some(sent), Some(replied)) => {
-                write!(text, "{comma}{name} asked at {} answered at {}", millis(*sent), millis(*replied))
+                write!(text, "{comma}{name} sent at {} replied at {}", millis(*sent), millis(*replied))
             }
         }
-        .expect("a String takes all that is written to it");
+        .expect("writing to a String cannot fail");
     }
     (!text.is_empty()).then_some(text)
 }

@@ -107,11 +107,11 @@ fn run(
         // Poll for I/O often, because QUIC mistakes ACKs that wait behind other tasks for network delay.
         .event_interval(31)
         .build()
-        .expect("a runtime needs an epoll descriptor, as the process has at its start");
+        .expect("failed to create the shard's Tokio runtime");
     runtime.block_on(async {
         let renewals = options.credentials.subscribe();
         let crypto = quic_server_config(&options.credentials.current())
-            .expect("the credentials made a server configuration when they were loaded");
+            .expect("credentials are validated for TLS when they are loaded");
         let config = server_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On);
         let endpoint = match bind(options.address, Some(config), Some(&options.secret)) {
             Ok(endpoint) => endpoint,
@@ -127,7 +127,7 @@ fn run(
         // Run as a spawned task. In the `block_on` future, Tokio would poll for I/O two extra times per turn.
         let served = tokio::spawn(serve(options, endpoint.clone(), startup)).await;
         let exit = served.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
-        endpoint.close(0_u32.into(), b"the node stops");
+        endpoint.close(0_u32.into(), b"node shutting down");
         // Let the close frames reach the peers, so that they need not wait for a timeout.
         let drained = tokio::time::timeout(std::time::Duration::from_millis(200), endpoint.wait_idle()).await;
         tracing::trace!(complete = drained.is_ok(), "endpoint closed");
@@ -183,8 +183,7 @@ pub(crate) async fn reload_server_config(
 ) {
     while renewals.changed().await.is_ok() {
         let credentials = renewals.borrow_and_update().clone();
-        let crypto = quic_server_config(&credentials)
-            .expect("the credentials made a server configuration when they were loaded");
+        let crypto = quic_server_config(&credentials).expect("credentials are validated for TLS when they are loaded");
         endpoint.set_server_config(Some(server_config(crypto, purpose, SegmentationOffload::On)));
     }
 }

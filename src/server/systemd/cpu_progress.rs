@@ -42,7 +42,7 @@ mod tests {
         let mut progress = CpuProgress::default();
         assert!(progress.record(5));
         assert!(!progress.record(5));
-        assert!(!progress.record(6), "one tick may be the look's own");
-        assert!(progress.record(7), "and slow work adds up");
+        assert!(!progress.record(6), "one tick may come from the check itself");
+        assert!(progress.record(7), "ticks should accumulate across checks");
     }
 }

@@ -17,7 +17,7 @@ use crate::shard::status::ShardReport;
 use crate::state::NodeShared;
 
 /// The file in the data directory that the disk probe writes.
-const PROBE_FILE: &str = "pulse";
+const PROBE_FILE: &str = "disk-probe";
 
 /// The liveness probes of a node's control thread, shards and disk, for the systemd watchdog.
 #[derive(Debug)]
@@ -94,10 +94,10 @@ impl DiskProbe {
         let (requests, request_rx) = sync_channel::<()>(1);
         let (reply_tx, replies) = sync_channel(1);
         // The thread is never joined, because it may be stuck on the disk when the process exits.
-        thread::Builder::new().name("disk-pulse".to_owned()).spawn(move || {
+        thread::Builder::new().name("disk-probe".to_owned()).spawn(move || {
             while request_rx.recv().is_ok() {
                 if let Err(error) = write_probe_file(&path) {
-                    tracing::warn!(%error, path = %path.display(), "the disk answers with an error");
+                    tracing::warn!(%error, path = %path.display(), "the disk health probe failed");
                 }
                 if reply_tx.send(()).is_err() {
                     return;
@@ -109,7 +109,7 @@ impl DiskProbe {
 
     fn probe(&self) {
         if self.requests.try_send(()).is_err() {
-            tracing::debug!("the disk has been asked already");
+            tracing::debug!("a disk health probe is already pending");
         }
     }
 

@@ -21,10 +21,13 @@ const STATUS_CHARACTERS_MAX: usize = 240;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NotifyError {
     /// `NOTIFY_SOCKET` is neither an absolute path nor an abstract socket name.
-    #[error("NOTIFY_SOCKET={} is neither a path from / nor an abstract name after @; nobody is told", .0.display())]
+    #[error(
+        "invalid NOTIFY_SOCKET={}: expected an absolute path or an abstract socket name that starts with @",
+        .0.display()
+    )]
     Address(OsString),
     /// The sending socket cannot be created, or the destination address is invalid.
-    #[error("NOTIFY_SOCKET={}: {source}; nobody is told", address.display())]
+    #[error("cannot use NOTIFY_SOCKET={}: {source}", address.display())]
     Socket { address: OsString, source: io::Error },
 }
 
@@ -53,7 +56,7 @@ impl Notifier {
     /// Sends a notification to systemd without blocking. Failures are only logged.
     pub(crate) fn send(&self, notification: &Notification) {
         if let Err(error) = self.socket.send_to_addr(notification.0.as_bytes(), &self.address) {
-            tracing::warn!(%error, notification = %notification.0.replace('\n', " "), "systemd was not told");
+            tracing::warn!(%error, notification = %notification.0.replace('\n', " "), "failed to notify systemd");
         }
     }
 }
@@ -110,7 +113,7 @@ impl Notification {
         if !self.0.is_empty() {
             self.0.push('\n');
         }
-        write!(self.0, "{name}={value}").expect("a String takes all that is written to it");
+        write!(self.0, "{name}={value}").expect("writing to a String cannot fail");
         self
     }
 }

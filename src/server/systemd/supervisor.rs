@@ -57,7 +57,7 @@ impl Supervisor {
         let notifier = match Notifier::new(&address) {
             Ok(notifier) => notifier,
             Err(error) => {
-                tracing::error!(%error, "no notifications");
+                tracing::error!(%error, "systemd notifications are disabled");
                 return Ok(Self::default());
             }
         };
@@ -117,7 +117,7 @@ impl Supervisor {
     pub(crate) fn shutdown(mut self) {
         drop(self.events.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that talks to systemd has panicked");
+            tracing::error!("the systemd notification thread panicked");
         }
     }
 }
@@ -245,7 +245,7 @@ impl SupervisorWorker {
             self.unresponsive = false;
             return;
         }
-        tracing::error!(%verdict, phase = %self.phase, "no ping for the watchdog");
+        tracing::error!(%verdict, phase = %self.phase, "health check failed; skipping the watchdog ping");
         self.notifier.send(&Notification::status(&verdict));
         self.unresponsive = true;
     }
@@ -263,7 +263,7 @@ mod tests {
         };
         assert_eq!(time("30000000", Some("42")), Some(Duration::from_secs(30)));
         assert_eq!(time("30000000", None), Some(Duration::from_secs(30)));
-        assert_eq!(time("30000000", Some("41")), None, "another process's");
+        assert_eq!(time("30000000", Some("41")), None, "WATCHDOG_PID names another process");
         assert_eq!(time("0", None), None);
         assert_eq!(time("", None), None);
         assert_eq!(time("soon", None), None);

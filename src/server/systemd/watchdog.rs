@@ -47,8 +47,8 @@ pub(crate) enum WatchdogVerdict {
 
 impl fmt::Display for WatchdogVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self::Unresponsive(components) = self else { return f.write_str("everything answers") };
-        f.write_str("no answer from ")?;
+        let Self::Unresponsive(components) = self else { return f.write_str("all components are responsive") };
+        f.write_str("no response from ")?;
         for (at, (component, time)) in components.iter().enumerate() {
             let comma = if at == 0 { "" } else { ", " };
             write!(f, "{comma}{component} for {:.1} s", time.as_secs_f64())?;
@@ -153,6 +153,6 @@ mod tests {
         watchdog.start_round(at(0), [Component::Shard(3)]);
         watchdog.start_round(at(2), [Component::Shard(3), Component::Disk]);
         let text = watchdog.finish_round(at(4)).to_string();
-        assert_eq!(text, "no answer from shard 3 for 4.0 s, the disk for 2.0 s");
+        assert_eq!(text, "no response from shard 3 for 4.0 s, the disk for 2.0 s");
     }
 }

@@ -37,7 +37,7 @@ counters! {
     /// Number of strict reads that found differing replicas and wrote the merged result back before replying.
     write_backs: u64 => "quorate_write_backs_total",
     /// Number of writes without a context that proceeded although no read quorum reported the versions to replace.
-    overwrites_without_read_quorum: u64 => "quorate_unread_replaces_total",
+    overwrites_without_read_quorum: u64 => "quorate_overwrites_without_read_quorum_total",
     /// Number of values written with a TTL.
     expiring_writes: u64 => "quorate_expiring_writes_total",
     /// Number of values replaced by a tombstone because their TTL expired.
@@ -55,23 +55,23 @@ counters! {
     /// Number of items returned by range reads, including those that needed an individual read.
     range_items: u64 => "quorate_range_items_total",
     /// Number of items in range reads that needed an individual quorum read.
-    range_point_reads: u64 => "quorate_range_asks_total",
+    range_point_reads: u64 => "quorate_range_point_reads_total",
     /// Number of reads that queried an additional replica because one was slow.
-    hedges: u64 => "quorate_hedges_total",
+    hedges: u64 => "quorate_hedged_reads_total",
     /// Number of writes that first fetched versions that their context covered but the coordinator lacked.
-    fetches: u64 => "quorate_fetches_total",
+    fetches: u64 => "quorate_context_fetches_total",
     /// Number of read repairs sent to replicas that returned outdated data.
     read_repairs: u64 => "quorate_read_repairs_total",
     /// Number of replica reads that returned only the header of a large item, without its values.
-    header_replies: u64 => "quorate_heads_sent_total",
+    header_replies: u64 => "quorate_header_replies_total",
     /// Number of values fetched from replicas that had returned only an item header.
     values_fetched: u64 => "quorate_values_fetched_total",
     /// Number of requests from other nodes to store a hint.
-    hint_requests: u64 => "quorate_hints_asked_total",
+    hint_requests: u64 => "quorate_hint_requests_total",
     /// Number of hints stored for other nodes.
     hints_stored: u64 => "quorate_hints_stored_total",
     /// Number of hints rejected for lack of space. A hint that was accepted is never dropped.
-    hints_rejected: u64 => "quorate_hints_refused_total",
+    hints_rejected: u64 => "quorate_hints_rejected_total",
     /// Number of hints delivered to their target node and fsynced there.
     hints_delivered: u64 => "quorate_hints_delivered_total",
     /// Number of hints quarantined because they were corrupt.
@@ -79,11 +79,11 @@ counters! {
     /// Number of hints redirected to the current owners because their target no longer owned the partition.
     hints_redirected: u64,
     /// Number of requests sent to a fallback node in place of an owner.
-    fallback_requests: u64 => "quorate_stand_ins_total",
+    fallback_requests: u64 => "quorate_fallback_requests_total",
     /// Number of requests that this node coordinated as a fallback, without owning the item.
-    fallback_coordinations: u64 => "quorate_stood_in_total",
+    fallback_coordinations: u64 => "quorate_fallback_coordinations_total",
     /// Number of anti-entropy exchanges started by this node.
-    exchanges_started: u64 => "quorate_exchanges_begun_total",
+    exchanges_started: u64 => "quorate_exchanges_started_total",
     /// Number of anti-entropy exchanges that ran to completion.
     exchanges_completed: u64 => "quorate_exchanges_completed_total",
     /// Number of anti-entropy exchanges that failed or were canceled.
@@ -97,23 +97,23 @@ counters! {
     /// Number of items received in partition transfers.
     transfer_received_items: u64,
     /// Bytes of items received in partition transfers, during a rebalance or after a disk was replaced.
-    transfer_received_bytes: u64 => "quorate_filled_bytes_total",
+    transfer_received_bytes: u64 => "quorate_transfer_received_bytes_total",
     /// Number of items sent to other replicas by anti-entropy.
-    exchange_items_sent: u64 => "quorate_exchange_items_given_total",
+    exchange_items_sent: u64 => "quorate_exchange_items_sent_total",
     /// Bytes of requests sent for anti-entropy exchanges and other background work.
     exchange_bytes: u64 => "quorate_exchange_bytes_total",
     /// Number of Merkle trees loaded from disk after a clean shutdown.
-    merkle_trees_loaded: u64 => "quorate_trees_taken_total",
+    merkle_trees_loaded: u64 => "quorate_merkle_trees_loaded_total",
     /// Number of Merkle trees built by reading a partition because no valid tree was stored.
-    merkle_trees_built: u64 => "quorate_trees_built_total",
+    merkle_trees_built: u64 => "quorate_merkle_trees_built_total",
     /// Number of scrubs that found a partition's data to match its Merkle tree.
-    merkle_trees_scrubbed: u64 => "quorate_trees_verified_total",
+    merkle_trees_scrubbed: u64 => "quorate_merkle_trees_scrubbed_total",
     /// Number of scrubs that found that a partition's data had changed without a write.
-    corruptions_detected: u64 => "quorate_rot_found_total",
+    corruptions_detected: u64 => "quorate_corruptions_detected_total",
     /// Number of times that a partition lost a record or changed owners, which restarts the wait for the purge horizon.
     purge_disturbances: u64 => "quorate_purge_disturbances_total",
     /// Number of corrupt items replaced with the copies of the other owners.
-    corrupt_items_repaired: u64 => "quorate_copies_restored_total",
+    corrupt_items_repaired: u64 => "quorate_corrupt_items_repaired_total",
     /// Number of tombstones removed because the purge horizon passed them.
     tombstones_purged: u64 => "quorate_tombstones_purged_total",
     /// Number of version vector entries removed because the purge horizon passed them.
@@ -123,25 +123,25 @@ counters! {
     /// Number of items repaired although W or more copies were corrupt, so that an acknowledged write may be lost.
     lossy_repairs: u64 => "quorate_lossy_repairs_total",
     /// Number of writes recognized as retries by their write ID.
-    retries_recognized: u64 => "quorate_retries_recognised_total",
+    retries_recognized: u64 => "quorate_retries_recognized_total",
     /// Number of replies that sent a partition's replica configuration to a peer.
     replica_configs_sent: u64,
     /// Number of client requests forwarded to a node that owns the item.
-    forwarded_to_owner: u64 => "quorate_relayed_total",
+    forwarded_to_owner: u64 => "quorate_forwarded_to_owner_total",
     /// Number of requests forwarded to another shard of this node.
-    forwarded_to_shard: u64 => "quorate_forwarded_total",
+    forwarded_to_shard: u64 => "quorate_forwarded_to_shard_total",
     /// Number of local reads served from memory, such as uncommitted writes, memtables or the block cache.
     reads_ready: u64,
     /// Number of local reads that needed disk I/O.
     reads_pending: u64,
     /// Number of local reads that failed because of an I/O error or corruption.
-    unreadable: u64 => "quorate_unreadable_total",
+    unreadable: u64 => "quorate_local_read_errors_total",
     /// Number of times that an item reached 16 siblings.
-    versions_warned: u64 => "quorate_versions_warned_total",
+    sibling_warnings: u64 => "quorate_sibling_warnings_total",
     /// Number of times that an item's version vector reached 64 entries.
-    vector_warned: u64 => "quorate_vector_warned_total",
+    version_vector_warnings: u64 => "quorate_version_vector_warnings_total",
     /// Number of peer responses ignored because they were late, duplicated or unexpected.
-    responses_ignored: u64 => "quorate_answers_ignored_total",
+    responses_ignored: u64 => "quorate_responses_ignored_total",
     /// Number of requests rejected because their deadline passed before the shard started them, by request kind.
     expired: BTreeMap<&'static str, u64>,
     /// Number of errors returned to clients and peers, by error code.

@@ -7,35 +7,35 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
     /// A node merges items by the table's current conflict policy instead of its initial policy.
-    JoinByNewPolicy,
+    MergeByCurrentPolicy,
     /// I1 (dots are unique): a fallback keeps issuing dots with an actor whose hint was delivered and removed.
-    KeepStandInActor,
+    KeepActorAfterHandoff,
     /// I1 (dots are unique): a node keeps issuing dots with the same actor after its partition lost a record.
-    KeepActorOfLostRecord,
+    KeepActorAfterRecordLoss,
     /// A write without a context replaces only the versions in the coordinator's copy, instead of those in a read
     /// quorum.
-    ReplaceOwnCopy,
+    OverwriteWithoutQuorum,
     /// I3 (retries are idempotent): replicas do not report earlier attempts of a write in their reply to a pre-read.
-    ForgetWrites,
+    OmitEarlierAttempts,
     /// I3 (retries are idempotent): a coordinator relies on a pre-read although the item was overwritten in the
     /// meantime.
-    ConsultOnce,
+    UseStalePreRead,
     /// A range read returns the coordinator's local items without comparing them with other owners.
-    TrustOwnPage,
+    RangeWithoutQuorum,
     /// A partition scan returns the keys of the first owner that replies, instead of waiting for a quorum.
-    ListByOneOwner,
+    ScanWithoutQuorum,
     /// I4 and I5: a read treats an item header, which has no values, as the complete item.
-    TrustHead,
+    TreatHeaderAsItem,
     /// I5 (checksums are end to end): a write reads only the header of the local copy, and so loses the values of the
     /// siblings that it keeps.
-    WriteBesideHead,
+    DropSiblingValues,
     /// I4 (unknown is not absent): an exchange counts toward verifying a replica before the received items are fsynced.
-    CompareBeforeFsync,
+    VerifyBeforeFsync,
     /// I7 (acknowledgments are accurate): a replica's acknowledgment counts although its connection broke before the
     /// quorum was met.
-    CountGoneCopies,
+    CountDisconnectedAcks,
     /// Operations that waited for a disk read of an item continue although another read of that item has started.
-    PassLatch,
+    BypassLatch,
     /// I3 (retries are idempotent): a retried write leaves no receipt in the item record.
     OmitReceipts,
     /// I3 (retries are idempotent): a forwarding node returns the reply to a write's first attempt although it has sent
@@ -50,27 +50,27 @@ pub enum InjectedBug {
     /// epochs.
     ReportUndrained,
     /// I8 (deletes are permanent): a hint is labeled with the current purge epoch, regardless of the age of its data.
-    RejuvenateHints,
+    ResetHintEpoch,
     /// I8 (deletes are permanent): frames from outdated purge epochs are accepted.
     AcceptOldFrames,
     /// I13 (pruning needs proof): a write does not renew the timestamps of the version vector entries from its context.
     KeepContextStamps,
     /// H1 (configurations must match): a replica serves requests from peers with a different replica configuration.
-    AnswerUnderAnyName,
+    IgnoreConfigMismatch,
     /// H2 (quorums are joint): a read requires a quorum only in the current replica set, ignoring pending sets.
-    ReadOldCrewOnly,
+    ReadCurrentSetOnly,
     /// H2 (quorums are joint): a write requires a quorum only in the current replica set, ignoring pending sets.
-    CountOldCrewOnly,
+    WriteCurrentSetOnly,
     /// H2 (quorums are joint): the write-back of a strict read requires a quorum only in the current replica set.
-    StoreMergeOnOldCrewOnly,
+    WriteBackCurrentSetOnly,
     /// A node adopts a replica configuration without persisting it.
-    ForgetHolding,
+    SkipConfigPersist,
     /// H5 (new owners sync with a quorum): a joining owner becomes ready without any exchange.
-    SettleUncompared,
+    ReadyWithoutExchange,
     /// H5 (new owners sync with a quorum): a joining owner skips the exchanges with the owners in other pending sets.
-    CompareSettledCrewOnly,
+    SyncCurrentSetOnly,
     /// H7 (joining owners defer): an owner coordinates requests before it has caught up.
-    JoinerJudges,
+    CoordinateWhileJoining,
     /// H8 (partners are rechecked): an exchange counts without a check that earlier partners still have their data.
     SkipRecheck,
     /// H9 (old owners hand over first): a former owner drops a partition before the owners have received its data.
@@ -78,7 +78,7 @@ pub enum InjectedBug {
     /// H10 (hints follow ownership): hints for a former owner are kept instead of being redirected.
     KeepHintsOfFormerOwners,
     /// H11 (removal needs a drain or consent): a node leaves the cluster before it has handed over its data.
-    LeaveAtOnce,
+    LeaveWithoutDrain,
     /// H13 (moves rotate actors): a node keeps issuing dots with the same actor after the replica configuration
     /// changed.
     KeepActorOnMove,
@@ -87,39 +87,39 @@ pub enum InjectedBug {
 impl InjectedBug {
     /// All injected bugs, in declaration order.
     pub const ALL: [Self; 34] = [
-        Self::JoinByNewPolicy,
-        Self::KeepStandInActor,
-        Self::KeepActorOfLostRecord,
-        Self::ReplaceOwnCopy,
-        Self::ForgetWrites,
-        Self::ConsultOnce,
-        Self::TrustOwnPage,
-        Self::ListByOneOwner,
-        Self::TrustHead,
-        Self::WriteBesideHead,
-        Self::CompareBeforeFsync,
-        Self::CountGoneCopies,
-        Self::PassLatch,
+        Self::MergeByCurrentPolicy,
+        Self::KeepActorAfterHandoff,
+        Self::KeepActorAfterRecordLoss,
+        Self::OverwriteWithoutQuorum,
+        Self::OmitEarlierAttempts,
+        Self::UseStalePreRead,
+        Self::RangeWithoutQuorum,
+        Self::ScanWithoutQuorum,
+        Self::TreatHeaderAsItem,
+        Self::DropSiblingValues,
+        Self::VerifyBeforeFsync,
+        Self::CountDisconnectedAcks,
+        Self::BypassLatch,
         Self::OmitReceipts,
         Self::AcceptFirstAttemptReply,
         Self::StampBelowCut,
         Self::ReportUnrepaired,
         Self::ReportUndrained,
-        Self::RejuvenateHints,
+        Self::ResetHintEpoch,
         Self::AcceptOldFrames,
         Self::KeepContextStamps,
-        Self::AnswerUnderAnyName,
-        Self::ReadOldCrewOnly,
-        Self::CountOldCrewOnly,
-        Self::StoreMergeOnOldCrewOnly,
-        Self::ForgetHolding,
-        Self::SettleUncompared,
-        Self::CompareSettledCrewOnly,
-        Self::JoinerJudges,
+        Self::IgnoreConfigMismatch,
+        Self::ReadCurrentSetOnly,
+        Self::WriteCurrentSetOnly,
+        Self::WriteBackCurrentSetOnly,
+        Self::SkipConfigPersist,
+        Self::ReadyWithoutExchange,
+        Self::SyncCurrentSetOnly,
+        Self::CoordinateWhileJoining,
         Self::SkipRecheck,
         Self::DropBeforeLastExchange,
         Self::KeepHintsOfFormerOwners,
-        Self::LeaveAtOnce,
+        Self::LeaveWithoutDrain,
         Self::KeepActorOnMove,
     ];
 }

@@ -23,7 +23,7 @@ const OCTAVE_MIN: u32 = 14;
 /// Minimum number of samples for a meaningful quantile.
 const SAMPLES_MIN: u32 = 20;
 
-const _: () = assert!(OCTAVE_MIN > 2, "a bucket's bounds are whole nanoseconds");
+const _: () = assert!(OCTAVE_MIN > 2, "bucket bounds must be integer nanoseconds");
 
 /// A histogram of the latencies observed in the last two to four seconds.
 #[derive(Debug, Clone, Copy)]
@@ -126,9 +126,9 @@ mod tests {
         (0..100).for_each(|_| window.record(at(0), Duration::from_millis(100)));
         assert!(window.quantile(at(3_000), 95).unwrap() > Duration::from_millis(100));
         (0..30).for_each(|_| window.record(at(3_900), Duration::from_millis(1)));
-        assert!(window.quantile(at(4_900), 95).unwrap() > Duration::from_millis(100), "of the last window still");
+        assert!(window.quantile(at(4_900), 95).unwrap() > Duration::from_millis(100), "the previous window counts");
         assert!(window.quantile(at(6_100), 95).unwrap() < Duration::from_millis(2));
-        assert_eq!(window.quantile(at(11_000), 95), None, "nothing was seen of late");
+        assert_eq!(window.quantile(at(11_000), 95), None, "there are no recent samples");
     }
 
     #[test]
@@ -140,6 +140,6 @@ mod tests {
         assert_eq!(window.quantile(at(0), 95), Some(Duration::from_nanos(20_480)));
         assert!(window.quantile(at(0), 100).unwrap() >= Duration::from_secs(1));
         (0..100_000).for_each(|_| window.record(at(0), Duration::ZERO));
-        assert!(window.quantile(at(0), 95).is_some(), "counts end, and do not go round");
+        assert!(window.quantile(at(0), 95).is_some(), "counts must saturate instead of wrapping");
     }
 }

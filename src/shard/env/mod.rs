@@ -117,7 +117,7 @@ impl ShardEnv {
         seed: [u8; 32],
         configs: BTreeMap<PartitionId, ReplicaConfig>,
     ) -> Self {
-        assert!(config.shard < config.shards, "a shard's number is below the number of shards");
+        assert!(config.shard < config.shards, "shard index must be less than the shard count");
         let partition_table = PartitionTable::new(&view, (config.shard, config.shards), configs);
         Self {
             config,
@@ -167,7 +167,7 @@ impl ShardEnv {
     /// Returns the conflict policy that `table` had when the cluster was created. Merges use this policy so that all
     /// nodes get the same result, even during a policy change.
     pub(crate) fn initial_policy(&self, table: &TableName) -> ConflictPolicy {
-        match self.has_bug(InjectedBug::JoinByNewPolicy) {
+        match self.has_bug(InjectedBug::MergeByCurrentPolicy) {
             true => self.view.policy(table),
             false => self.view.initial_policy(table),
         }
@@ -184,7 +184,8 @@ impl ShardEnv {
         let kind = Kind::from_u8(header.kind);
         if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {
             let message = "this node has an empty or restored data directory and has not yet learned the purge epoch \
-                           from another member; retry, use another node, or start an only member with --accept-loss";
+                           from another member; retry or use another node; in a single-node cluster, restart with \
+                           --accept-loss";
             return Err(Failure::new(FailureCode::Unreadable, message));
         }
         let is_from_member = header.forwarded() || kind.is_some_and(|kind| !kind.is_allowed_from(SenderRole::Client));
@@ -193,8 +194,7 @@ impl ShardEnv {
         }
         self.counters.frames_fenced += 1;
         let (theirs, ours) = (header.purge_epoch, self.purge.epoch);
-        let message =
-            format!("the request is from purge epoch {theirs}, and this node is in {ours}; nothing was applied");
+        let message = format!("request is from outdated purge epoch {theirs} (current: {ours}); nothing was applied");
         Err(Failure::new(FailureCode::Stale, message))
     }
 
@@ -208,7 +208,7 @@ impl ShardEnv {
     ///
     /// While only one of several members has replied, its clock represents them all. In a cluster of two, no third
     /// member can break the tie, so each node trusts its own clock.
-    pub(crate) fn clock_error_ms(&self, now: Now) -> Option<i64> {
+    pub(crate) fn clock_skew_ms(&self, now: Now) -> Option<i64> {
         let error = self.clock_bounds.disagreement(now.instant, now.wall_time);
         (Duration::from_millis(error.unsigned_abs()) > self.config.skew_max && self.view.others().nth(1).is_some())
             .then_some(error)
@@ -216,7 +216,7 @@ impl ShardEnv {
 
     /// Returns the wall time, or that of most members if this node's clock is known to be wrong.
     pub(crate) fn corrected_wall_time(&self, now: Now) -> WallTime {
-        let error = self.clock_error_ms(now).map_or(0, |_| self.clock_bounds.error(now.instant, now.wall_time));
+        let error = self.clock_skew_ms(now).map_or(0, |_| self.clock_bounds.error(now.instant, now.wall_time));
         WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(error))
     }
 
@@ -235,8 +235,8 @@ impl ShardEnv {
         *self.counters.expired.entry(kind).or_default() += 1;
         let (waited, budget) = (now.instant.since(source.arrived).as_millis(), budget_of(header).as_millis());
         let message = format!(
-            "the request waited {waited} ms of its {budget} ms in this node and was not begun; nothing was applied; \
-             ask again, slower, or give it more time"
+            "request timed out after {waited} ms in this node's queue (timeout: {budget} ms); nothing was applied; \
+             retry at a lower rate or with a longer timeout"
         );
         Err(Failure::new(FailureCode::TimedOut, message))
     }
@@ -257,7 +257,7 @@ impl ShardEnv {
     /// the request was rejected.
     pub(crate) fn reject_if_stale(&mut self, source: Source, header: &Header, partition: PartitionId) -> bool {
         let is_stale = !header.has_layout(self.partition_table.config_id(partition))
-            && !self.has_bug(InjectedBug::AnswerUnderAnyName);
+            && !self.has_bug(InjectedBug::IgnoreConfigMismatch);
         if is_stale {
             self.reply_with_config(source, header.correlation, partition);
         }
@@ -273,7 +273,7 @@ impl ShardEnv {
     }
 
     /// Returns whether `peer` has been permanently removed from the cluster.
-    pub(crate) fn is_gone(&self, peer: PeerIndex) -> bool {
+    pub(crate) fn is_removed(&self, peer: PeerIndex) -> bool {
         self.view.node_of(peer).is_some_and(|node| self.view.registry.removal(node).is_some())
     }
 
@@ -327,7 +327,7 @@ impl ShardEnv {
     }
 
     pub(crate) fn not_an_owner(&self, partition: PartitionId) -> Failure {
-        let message = format!("this node is no owner of partition {partition} in layout {}", self.view.layout.id());
+        let message = format!("this node does not own partition {partition} in layout {}", self.view.layout.id());
         Failure::new(FailureCode::Stale, message)
     }
 
@@ -351,7 +351,7 @@ impl ShardEnv {
             return Ok(Destination::Remote(partition, frame));
         }
         if self.stopping && matches!(frame.kind(), Some(Kind::Get | Kind::Put)) {
-            return Err(Failure::new(FailureCode::Stopping, "this node is stopping; ask another one"));
+            return Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node"));
         }
         Ok(Destination::Local(partition, hash, frame.header))
     }
@@ -384,7 +384,7 @@ impl ShardEnv {
     ) -> Result<Option<Frame>, Failure> {
         let count = self.view.layout.parameters().partitions;
         if partition.as_index() >= count as usize {
-            let message = format!("there is no partition {partition}; the cluster has {count}");
+            let message = format!("partition {partition} does not exist; it must be less than {count}");
             return Err(Failure::new(FailureCode::BadInput, message));
         }
         let Some(shard) = self.other_shard(partition) else { return Ok(Some(frame)) };
@@ -454,7 +454,7 @@ impl ShardEnv {
 
     /// Returns the other owners of `partition`, excluding removed members, which can never verify the local copy.
     pub(crate) fn remaining_owners(&self, partition: PartitionId) -> impl Iterator<Item = u16> {
-        self.other_owners(partition).into_iter().filter(|peer| !self.is_gone(PeerIndex::new(*peer)))
+        self.other_owners(partition).into_iter().filter(|peer| !self.is_removed(PeerIndex::new(*peer)))
     }
 
     /// Fails as overloaded if `partition` temporarily has more owners or pending replica sets than a request can track.
@@ -464,8 +464,8 @@ impl ShardEnv {
         }
         let count = self.replica_config(partition).owners().len();
         let message = format!(
-            "partition {partition} is being taken over by {count} nodes at once, for its layout was changed several \
-             times; it settles by itself; ask again"
+            "partition {partition} temporarily has too many owners ({count}) because several layout changes \
+             overlap; retry later"
         );
         Err(Failure::overloaded(message, RETRY_AFTER))
     }
@@ -479,7 +479,7 @@ impl ShardEnv {
 
     /// Returns whether this node is a joining owner of `partition` that has not caught up with the previous owners.
     pub(crate) fn is_catching_up(&self, partition: PartitionId) -> bool {
-        self.role(partition) == ReplicaRole::Joining && !self.has_bug(InjectedBug::JoinerJudges)
+        self.role(partition) == ReplicaRole::Joining && !self.has_bug(InjectedBug::CoordinateWhileJoining)
     }
 
     /// Returns the joint quorum of `required` owners per replica set. If `bug` is injected, pending sets are ignored.

@@ -193,7 +193,7 @@ impl PartitionTable {
     }
 
     fn index_of(&self, partition: PartitionId) -> usize {
-        assert_eq!(partition.as_u16() % self.shards, self.shard, "partition {partition} is another shard's");
+        assert_eq!(partition.as_u16() % self.shards, self.shard, "partition {partition} belongs to another shard");
         partition.as_index() / usize::from(self.shards)
     }
 

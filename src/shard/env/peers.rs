@@ -34,6 +34,7 @@ const FALLBACK_DELAY_MIN: Duration = Duration::from_millis(50);
 /// Maximum wait for an owner before a fallback is used, so that the fallback can still reply before the deadline.
 const FALLBACK_DELAY_MAX: Duration = Duration::from_millis(500);
 
+/// The link state, reachability and latency estimates of one peer.
 #[derive(Debug, Clone, Copy, Default)]
 struct PeerState {
     up: bool,
@@ -213,17 +214,17 @@ mod tests {
         (0..100).for_each(|_| peers.record_read_latency(PeerIndex::new(1), at(0), Duration::from_secs(1)));
         assert_eq!(peers.hedge_delay(at(0), [PEER].into_iter()), HEDGE_MIN);
         assert_eq!(peers.hedge_delay(at(0), [PEER, PeerIndex::new(1)].into_iter()), HEDGE_MAX);
-        assert_eq!(peers.hedge_delay(at(0), [PeerIndex::new(9)].into_iter()), HEDGE_MIN, "of nobody");
+        assert_eq!(peers.hedge_delay(at(0), [PeerIndex::new(9)].into_iter()), HEDGE_MIN, "unknown peer");
     }
 
     #[test]
     fn hedges_are_limited_to_5_percent_plus_a_burst() {
         let mut peers = Peers::new(0);
         let spent = |peers: &mut Peers| (0..1_000).filter(|_| peers.try_hedge()).count();
-        assert_eq!(spent(&mut peers), 100, "a cluster without much traffic hedges too");
+        assert_eq!(spent(&mut peers), 100, "the bucket starts full");
         (0..1_000).for_each(|_| peers.add_hedge_token());
         assert_eq!(spent(&mut peers), 50, "5 %");
         (0..1_000_000).for_each(|_| peers.add_hedge_token());
-        assert_eq!(spent(&mut peers), 100, "a quiet year is no licence for a storm");
+        assert_eq!(spent(&mut peers), 100, "saved tokens are capped at the burst");
     }
 }

@@ -174,7 +174,7 @@ static BUCKET_BOUNDS: [Duration; BUCKETS] = {
     edges
 };
 
-const _: () = assert!(SHARE_MIN > 0, "progress is guaranteed");
+const _: () = assert!(SHARE_MIN > 0, "background work must never stop");
 const _: () = assert!(SHARE_MAX.is_multiple_of(SHARE_STEP));
 
 #[cfg(test)]
@@ -202,8 +202,8 @@ mod tests {
     fn share_halves_under_high_latency_and_recovers_gradually() {
         let mut throttle = Throttle::default();
         assert_eq!(run_seconds(&mut throttle, 1, &[2, 2], 100), [16, 16]);
-        assert_eq!(run_seconds(&mut throttle, 10, &[100; 6], 100), [8, 4, 2, 1, 1, 1], "never to zero");
-        assert_eq!(run_seconds(&mut throttle, 26, &[2; 3], 100), [16; 3], "and back after idle seconds");
+        assert_eq!(run_seconds(&mut throttle, 10, &[100; 6], 100), [8, 4, 2, 1, 1, 1], "the share never reaches 0");
+        assert_eq!(run_seconds(&mut throttle, 26, &[2; 3], 100), [16; 3], "the share recovers while idle");
         assert_eq!(run_seconds(&mut throttle, 30, &[100; 4], 100), [8, 4, 2, 1]);
         let mut now = Instant::from_nanos(34 * 1_000_000_000 + 600_000_000);
         let mut steps = Vec::new();
@@ -228,7 +228,7 @@ mod tests {
                 throttle.observe(now, Instant::from_nanos(now.as_nanos() - latency));
             }
             throttle.advance(Instant::from_nanos(1_000_000_002));
-            assert_eq!(throttle.share, share, "{slow} slow ones");
+            assert_eq!(throttle.share, share, "{slow}% slow requests");
         }
     }
 
@@ -237,10 +237,10 @@ mod tests {
         let mut throttle = Throttle::default();
         run_seconds(&mut throttle, 1, &[5, 5], 100);
         let shares = run_seconds(&mut throttle, 3, &[300; 60], 100);
-        assert!(shares.contains(&SHARE_MIN), "at first background work gives way: {shares:?}");
-        assert_eq!(shares.last(), Some(&SHARE_MAX), "it is not to blame: {shares:?}");
+        assert!(shares.contains(&SHARE_MIN), "background work is throttled at first: {shares:?}");
+        assert_eq!(shares.last(), Some(&SHARE_MAX), "the share recovers as the baseline rises: {shares:?}");
         let shares = run_seconds(&mut throttle, 63, &[5, 5, 5, 100], 100);
-        assert_eq!(shares.last(), Some(&(SHARE_MAX / 2)), "a better second is usual at once: {shares:?}");
+        assert_eq!(shares.last(), Some(&(SHARE_MAX / 2)), "the baseline drops immediately: {shares:?}");
     }
 
     /// Regression test: idle nodes refilled a replaced disk at only 15 MiB/s because they had recently served clients.
@@ -274,7 +274,9 @@ mod tests {
     proptest! {
         /// For any sequence of requests, the share stays positive, and it recovers fully once clients are idle.
         #[test]
-        fn share_stays_in_bounds_and_recovers_when_idle(events in prop::collection::vec((0_u64..3_000, 0_u64..70_000, 1_u32..200), 0..100)) {
+        fn share_stays_in_bounds_and_recovers_when_idle(
+            events in prop::collection::vec((0_u64..3_000, 0_u64..70_000, 1_u32..200), 0..100),
+        ) {
             let mut throttle = Throttle::default();
             let mut now = Instant::from_nanos(100_000_000_000);
             for (passed, latency, count) in events {

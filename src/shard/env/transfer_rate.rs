@@ -4,7 +4,7 @@
 //!
 //! | Last second | New rate |
 //! |---|---|
-//! | No client requests | Unlimited |
+//! | Too few client requests for a p99 | Unlimited; but if pages were sent under a limit, 25% higher |
 //! | No pages sent | Halved, but at least `RATE_MIN`; the client p99 updates the baseline |
 //! | Pages sent, and client p99 above twice the baseline | Half of the bytes sent |
 //! | Otherwise | 25% higher, up to four times the bytes sent |
@@ -98,9 +98,9 @@ mod tests {
     fn rate_starts_low_grows_and_halves_under_high_latency() {
         let mut limiter = with_baseline(2);
         assert_eq!(run_seconds(&mut limiter, &[3; 14]), [2, 3, 3, 4, 6, 7, 9, 11, 14, 18, 23, 29, 36, 45]);
-        assert_eq!(run_seconds(&mut limiter, &[5; 6]), [22, 11, 5, 2, 2, 2], "never to nothing");
+        assert_eq!(run_seconds(&mut limiter, &[5; 6]), [22, 11, 5, 2, 2, 2], "the rate never drops below the minimum");
         limiter.adjust(None);
-        assert_eq!(limiter.record_sent(1 << 30), Duration::ZERO, "nobody is left who could notice");
+        assert_eq!(limiter.record_sent(1 << 30), Duration::ZERO, "there is no limit without clients");
     }
 
     #[test]

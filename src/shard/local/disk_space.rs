@@ -21,7 +21,7 @@
 pub enum DiskLevel {
     /// Free space is at least the reserve. All writes are accepted.
     #[default]
-    Plenty,
+    Normal,
     /// Free space is below the reserve. New values and hints are rejected.
     Reserve,
     /// Free space is below half of the reserve. Replicated writes that enlarge an item are rejected too.
@@ -51,7 +51,7 @@ impl DiskLevel {
         match (is_in_level(Self::Reserve, reserve), is_in_level(Self::Emergency, reserve / 2)) {
             (_, true) => Self::Emergency,
             (true, false) => Self::Reserve,
-            (false, false) => Self::Plenty,
+            (false, false) => Self::Normal,
         }
     }
 
@@ -59,7 +59,7 @@ impl DiskLevel {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Plenty => "plenty",
+            Self::Normal => "normal",
             Self::Reserve => "reserve",
             Self::Emergency => "emergency",
         }
@@ -83,18 +83,18 @@ mod tests {
     #[test]
     fn level_is_entered_at_threshold_and_left_with_hysteresis() {
         let steps = [
-            (800, DiskLevel::Plenty),
+            (800, DiskLevel::Normal),
             (799, DiskLevel::Reserve),
             (899, DiskLevel::Reserve),
-            (900, DiskLevel::Plenty),
+            (900, DiskLevel::Normal),
             (399, DiskLevel::Emergency),
             (499, DiskLevel::Emergency),
             (500, DiskLevel::Reserve),
             (850, DiskLevel::Reserve),
             (0, DiskLevel::Emergency),
-            (u64::MAX, DiskLevel::Plenty),
+            (u64::MAX, DiskLevel::Normal),
         ];
-        let mut level = DiskLevel::Plenty;
+        let mut level = DiskLevel::Normal;
         for (free, expected) in steps {
             level = level.next(space(free));
             assert_eq!(level, expected, "at {free} bytes");
@@ -104,15 +104,18 @@ mod tests {
     proptest! {
         /// After any sequence of measurements, the level matches the free space within the hysteresis margin.
         #[test]
-        fn level_matches_free_space_within_hysteresis_margin(frees in prop::collection::vec(0_u64..2_000, 1..50), reserve in 0_u64..1_500) {
-            let mut level = DiskLevel::Plenty;
+        fn level_matches_free_space_within_hysteresis_margin(
+            frees in prop::collection::vec(0_u64..2_000, 1..50),
+            reserve in 0_u64..1_500,
+        ) {
+            let mut level = DiskLevel::Normal;
             for free in frees {
                 level = level.next(DiskSpace { free, reserve });
-                prop_assert!(free >= reserve || level > DiskLevel::Plenty);
+                prop_assert!(free >= reserve || level > DiskLevel::Normal);
                 prop_assert!(free >= reserve / 2 || level == DiskLevel::Emergency);
-                prop_assert!(free < reserve + reserve / 8 || level == DiskLevel::Plenty);
+                prop_assert!(free < reserve + reserve / 8 || level == DiskLevel::Normal);
                 prop_assert!(free < reserve / 2 + reserve / 8 || level < DiskLevel::Emergency);
-                prop_assert_eq!(level.next(DiskSpace { free, reserve }), level, "the same again changes nothing");
+                prop_assert_eq!(level.next(DiskSpace { free, reserve }), level, "the level must be stable");
             }
         }
     }

@@ -89,8 +89,8 @@ impl ShardContext<'_> {
 
     /// Returns whether this node can determine which values of `item` have expired. It cannot if its clock is known to
     /// be wrong.
-    pub(crate) fn can_judge_expiry(&self, item: &Siblings) -> bool {
-        self.env.clock_error_ms(self.now).is_none() || item.due_times().expiry.is_none()
+    pub(crate) fn can_evaluate_expiry(&self, item: &Siblings) -> bool {
+        self.env.clock_skew_ms(self.now).is_none() || item.due_times().expiry.is_none()
     }
 
     fn is_due(&self, due: DueTimes) -> bool {

@@ -132,16 +132,16 @@ impl MerkleTrees {
     pub(super) fn load_stored(&mut self, record: &Bytes, partition: PartitionId, bits: u32, sequence: u64) -> bool {
         // The first write deletes the stored tree even if it is invalid.
         self.stored.insert(partition);
-        let belongs = |stamp: &TreeMetadata| {
-            stamp.partition == partition.as_u16()
-                && u32::from(stamp.partition_bits) == bits
-                && stamp.sequence == sequence
+        let belongs = |metadata: &TreeMetadata| {
+            metadata.partition == partition.as_u16()
+                && u32::from(metadata.partition_bits) == bits
+                && metadata.sequence == sequence
         };
-        let Some((tree, stamp)) = MerkleTree::from_record(record).filter(|(_, stamp)| belongs(stamp)) else {
+        let Some((tree, metadata)) = MerkleTree::from_record(record).filter(|(_, metadata)| belongs(metadata)) else {
             return false;
         };
         self.live.insert(partition, tree);
-        self.scrubbed_at.insert(partition, WallTime::from_millis(stamp.verified_ms));
+        self.scrubbed_at.insert(partition, WallTime::from_millis(metadata.verified_ms));
         self.stored_up_to_date.insert(partition);
         true
     }
@@ -173,13 +173,13 @@ impl MerkleTrees {
             if self.stored_up_to_date.contains(partition) {
                 continue;
             }
-            let stamp = TreeMetadata {
+            let metadata = TreeMetadata {
                 partition: partition.as_u16(),
                 partition_bits: u8::try_from(bits).unwrap_or(u8::MAX),
                 sequence: sequence(*partition),
                 verified_ms: self.scrubbed_at.get(partition).map_or(0, |wall_time| wall_time.as_millis()),
             };
-            let Some(record) = tree.to_record(stamp) else { continue };
+            let Some(record) = tree.to_record(metadata) else { continue };
             let key = Bytes::from_static(&[KeyKind::Tree as u8]);
             batch.mutations.push(Mutation { partition: *partition, key, value: Some(record) });
             self.stored.insert(*partition);

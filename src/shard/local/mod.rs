@@ -135,7 +135,7 @@ impl ShardContext<'_> {
             .storage
             .cached_header(partition, key)
             .and_then(|(record, digest)| StoredItem::from_header(record, digest))?;
-        if !is_sufficient(&stored.item) && !self.env.has_bug(InjectedBug::WriteBesideHead) {
+        if !is_sufficient(&stored.item) && !self.env.has_bug(InjectedBug::DropSiblingValues) {
             return None;
         }
         self.env.counters.reads_ready += 1;
@@ -182,7 +182,7 @@ impl ShardContext<'_> {
         // An earlier waiter started another read of the item, so later waiters queue behind it. If one of them wrote
         // now, that read could return the older disk state and undo the write.
         if let Some(queue) =
-            self.local.items.latches.get_mut(&read.key).filter(|_| !self.env.has_bug(InjectedBug::PassLatch))
+            self.local.items.latches.get_mut(&read.key).filter(|_| !self.env.has_bug(InjectedBug::BypassLatch))
         {
             queue.push_back(ticket);
             return None;
@@ -211,7 +211,10 @@ impl ShardContext<'_> {
             return self.store_hint(key, before, stored);
         }
         let loses_value = before.is_some_and(|before| before.lacks_value_of(&stored.item));
-        assert!(!loses_value || self.env.has_bug(InjectedBug::WriteBesideHead), "a value that stays is read first");
+        assert!(
+            !loses_value || self.env.has_bug(InjectedBug::DropSiblingValues),
+            "cannot keep a value that was not read"
+        );
         if self.shrink(&mut stored) && before.map_or(stored.item.is_empty(), |it| it.item.same_metadata(&stored.item)) {
             return;
         }
@@ -220,12 +223,12 @@ impl ShardContext<'_> {
         if before.is_none()
             && let Some(issuer) = self.local.issuers.get(&(partition, None))
             && stored.item.versions().iter().any(|version| issuer.issued_earlier(version.dot))
-            && !self.env.has_bug(InjectedBug::KeepActorOfLostRecord)
+            && !self.env.has_bug(InjectedBug::KeepActorAfterRecordLoss)
         {
             self.local.rotate_actors(partition);
         }
-        self.env.counters.versions_warned += u64::from(stored.item.versions().len() == VERSIONS_WARN);
-        self.env.counters.vector_warned += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
+        self.env.counters.sibling_warnings += u64::from(stored.item.versions().len() == VERSIONS_WARN);
+        self.env.counters.version_vector_warnings += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
         let log = self.local.partitions.get_mut(&partition).expect("an item is stored only in a local partition");
         for version in stored.item.versions().iter().filter(|it| before.is_none_or(|before| !before.item.knows(it.dot)))
         {
@@ -287,7 +290,7 @@ impl ShardContext<'_> {
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
         self.local.items.record_removal(key);
         // A later hint for the item may have some of this one's dots and lack others: I1 (dots are unique).
-        if !self.env.has_bug(InjectedBug::KeepStandInActor) {
+        if !self.env.has_bug(InjectedBug::KeepActorAfterHandoff) {
             self.local.issuers.remove(&(partition, Some(epoch)));
         }
     }
@@ -402,7 +405,7 @@ impl ShardContext<'_> {
     /// Counts a completed exchange once the items that it received are durable. Otherwise a power loss could remove
     /// them from a replica that is already considered verified.
     pub(crate) fn verify_when_durable(&mut self, pair: ExchangePair, incarnation: u64, peer_unverified: bool) {
-        if self.env.has_bug(InjectedBug::CompareBeforeFsync) {
+        if self.env.has_bug(InjectedBug::VerifyBeforeFsync) {
             return self.mark_compared(pair);
         }
         if peer_unverified {
@@ -443,7 +446,7 @@ impl ShardContext<'_> {
     /// Fails with `DiskFull` if there is too little disk space for new values or hints. `what` names them in the error.
     pub(crate) fn check_space_for_new(&self, what: &str) -> Result<(), Failure> {
         match self.local.disk_level {
-            DiskLevel::Plenty => Ok(()),
+            DiskLevel::Normal => Ok(()),
             DiskLevel::Reserve | DiskLevel::Emergency => Err(self.disk_full(what)),
         }
     }
@@ -451,9 +454,9 @@ impl ShardContext<'_> {
     /// Fails with `DiskFull` if there is too little disk space to grow a record from `before` to `after` bytes.
     pub(crate) fn check_space_for_merge(&self, before: usize, after: usize) -> Result<(), Failure> {
         match self.local.disk_level {
-            DiskLevel::Plenty | DiskLevel::Reserve => Ok(()),
+            DiskLevel::Normal | DiskLevel::Reserve => Ok(()),
             DiskLevel::Emergency if after <= before + TOMBSTONE_BYTES => Ok(()),
-            DiskLevel::Emergency => Err(self.disk_full("copies that make an item larger")),
+            DiskLevel::Emergency => Err(self.disk_full("replicated writes that enlarge an item")),
         }
     }
 
@@ -461,8 +464,8 @@ impl ShardContext<'_> {
         let name = self.env.view.roster.name_of(self.env.view.me);
         let DiskSpace { free, reserve } = self.local.disk_space;
         let message = format!(
-            "the disk of {name} is nearly full: {free} bytes are free, {reserve} are its reserve (disk_reserve), so it \
-             takes no {what}; deletes and reads go on; free space on it, or write through another node"
+            "cannot store {what}: the disk of {name} is nearly full (free bytes: {free}, disk_reserve: {reserve}); \
+             reads and deletes still work; free up disk space or write through another node"
         );
         Failure::new(FailureCode::DiskFull, message)
     }
@@ -472,7 +475,7 @@ impl ShardContext<'_> {
     pub(crate) fn check_hint_capacity(&self, key: &ItemKey, before: usize, after: usize) -> Result<(), Failure> {
         let Some(HintId { target, .. }) = key.hint_id() else { return Ok(()) };
         if self.env.view.is_leaving() {
-            let message = "this node is leaving the cluster, and keeps nothing new for others; ask another one";
+            let message = "cannot store a hint: this node is leaving the cluster; retry on another node";
             return Err(Failure::new(FailureCode::Stopping, message));
         }
         self.check_space_for_new("hints")?;
@@ -488,8 +491,8 @@ impl ShardContext<'_> {
         }
         let name = self.env.view.roster.name_of(target);
         let message = format!(
-            "this shard keeps {used_bytes} bytes of hints for {name}; the limit is {limit} (hint_bytes_max): bring \
-             {name} back, or raise the limit"
+            "cannot store a hint: this shard has {used_bytes} bytes of hints for {name} and the limit is {limit}; \
+             bring {name} back online or raise hint_bytes_max"
         );
         Err(Failure::overloaded(message, HINTS_FULL_RETRY_AFTER))
     }
@@ -509,7 +512,7 @@ impl ShardContext<'_> {
         self.env.counters.purge_disturbances += 1;
         self.local.incarnations.renew(partition);
         // The repaired records may have some dots of this node's actors and lack others: I1 (dots are unique).
-        if !self.env.has_bug(InjectedBug::KeepActorOfLostRecord) {
+        if !self.env.has_bug(InjectedBug::KeepActorAfterRecordLoss) {
             self.local.rotate_actors(partition);
         }
         for pair in pairs_of(self.env, partition) {

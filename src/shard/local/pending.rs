@@ -174,11 +174,11 @@ impl PendingItems {
 
 /// Returns the read error for an item whose queue of waiting operations is full.
 pub(crate) fn latch_full_error() -> UnreadableCopy {
-    UnreadableCopy::Unavailable(format!("{LATCH_QUEUE_MAX} requests wait for this item already"))
+    UnreadableCopy::Unavailable(format!("too many requests are waiting for this item (limit: {LATCH_QUEUE_MAX})"))
 }
 
 /// Returns the overload failure for a request whose item has a full queue of waiting operations.
 pub(crate) fn latch_full_failure() -> Failure {
-    let text = format!("{LATCH_QUEUE_MAX} requests wait for this item already; ask again, slower");
+    let text = format!("too many requests are waiting for this item (limit: {LATCH_QUEUE_MAX}); retry at a lower rate");
     Failure::overloaded(text, RETRY_AFTER)
 }

@@ -254,9 +254,9 @@ impl LocalState {
     }
 
     /// Stops waiting for exchanges with removed members.
-    pub(crate) fn remove_gone_peers(&mut self, env: &ShardEnv) {
+    pub(crate) fn forget_removed_peers(&mut self, env: &ShardEnv) {
         for waiting in self.unverified.values_mut() {
-            waiting.retain(|peer| !env.is_gone(PeerIndex::new(*peer)));
+            waiting.retain(|peer| !env.is_removed(PeerIndex::new(*peer)));
         }
         for partition in self.unverified.keys().copied().collect::<Vec<_>>() {
             self.verify_if_complete(env, partition);
@@ -270,7 +270,7 @@ impl LocalState {
             return;
         }
         let view = &env.view;
-        let has_left = |node| view.registry.removal(node).is_some_and(|gone| gone.by == RemovedBy::Itself);
+        let has_left = |node| view.registry.removal(node).is_some_and(|removal| removal.by == RemovedBy::Itself);
         // A member that left gave its data to owners that this node has yet to learn of.
         let has_no_source = env.remaining_owners(partition).next().is_none()
             && (env.other_owners(partition).is_empty() || env.owner_nodes(partition).any(has_left));

@@ -34,6 +34,7 @@ struct PendingListing {
     kind: ListingKind,
 }
 
+/// The content that a peer requested in a listing of items: keys with hashes, or full records.
 #[derive(Debug)]
 enum ListingKind {
     /// Item keys and hashes. They are omitted if their running hash equals this one from the peer.
@@ -67,7 +68,7 @@ impl AntiEntropyServer {
         request: &CompareRequest,
     ) -> Result<(), Failure> {
         if let Some(node) = request.inner.iter().find(|node| usize::from(**node) >= FANOUT) {
-            let message = format!("there is no inner node {node}; a hash tree has {FANOUT}");
+            let message = format!("invalid Merkle tree inner node {node}; it must be less than {FANOUT}");
             return Err(Failure::new(FailureCode::BadInput, message));
         }
         let unverified = cx.is_unverified(request.partition);
@@ -96,7 +97,8 @@ impl AntiEntropyServer {
         if self.listings.len() < LISTINGS_MAX {
             return Ok(());
         }
-        let message = format!("{LISTINGS_MAX} lists of items are being read in this shard; ask again, slower");
+        let message =
+            format!("too many concurrent item listings in this shard (limit: {LISTINGS_MAX}); retry at a lower rate");
         Err(Failure::overloaded(message, RETRY_AFTER))
     }
 
@@ -148,13 +150,13 @@ impl AntiEntropyServer {
     ) -> Result<(), Failure> {
         self.admit()?;
         if usize::from(request.leaf) >= LEAVES {
-            let message = format!("there is no leaf {}; a hash tree has {}", request.leaf, LEAVES);
+            let message = format!("invalid Merkle tree leaf {}; it must be less than {}", request.leaf, LEAVES);
             return Err(Failure::new(FailureCode::BadInput, message));
         }
         let mut range = cx.leaf_item_range(request.partition, request.leaf, request.after);
         if !request.until.is_empty() {
             if request.until <= range.after || request.until < range.from {
-                let message = "the stretch of items ends before it begins";
+                let message = "invalid key range: the end is not after the start";
                 return Err(Failure::new(FailureCode::BadInput, message));
             }
             // Convert the inclusive bound into an exclusive one.
@@ -242,6 +244,6 @@ fn keys_reply(page: ItemPage, hash: u64) -> KeysReply {
     if !page.more && running_hash(page.items.iter().map(|listed| (&listed.key, listed.hash))) == hash {
         return KeysReply { status: PageStatus::Same, items: Vec::new() };
     }
-    let reach = if page.more { PageStatus::More } else { PageStatus::All };
-    KeysReply { status: reach, items: page.items.into_iter().map(|ListedItem { key, hash, .. }| (key, hash)).collect() }
+    let status = if page.more { PageStatus::More } else { PageStatus::All };
+    KeysReply { status, items: page.items.into_iter().map(|ListedItem { key, hash, .. }| (key, hash)).collect() }
 }

@@ -41,7 +41,7 @@ impl ReplicaWriter {
         cx.env.counters.replica_merges += 1;
         // I5 (checksums are end to end): verify before storing, so that the sender's corruption does not spread.
         let item = decode_verified(&address, &record)
-            .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to join is damaged: {error}")))?;
+            .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot merge a corrupt item: {error}")))?;
         let key = ItemKey::new(&address, hash);
         self.merge_into(cx, (source, header), (partition, &key, &address), StoredItem::new(item, record))
     }
@@ -60,7 +60,7 @@ impl ReplicaWriter {
             return Ok(());
         }
         if cx.env.owns(partition) {
-            let message = format!("this node owns partition {partition} itself: it keeps copies of it, not hints");
+            let message = format!("cannot store a hint for partition {partition}: this node owns the partition");
             return Err(Failure::new(FailureCode::Stale, message));
         }
         self.serve_hint(cx, (source, frame.header), request, partition, hash)
@@ -78,12 +78,11 @@ impl ReplicaWriter {
         cx.env.counters.hint_requests += 1;
         let HintRequest { target, address, record } = request;
         if target == cx.env.view.me || !cx.env.owner_nodes(partition).any(|owner| owner == target) {
-            let message =
-                format!("node {target} is not an owner of partition {partition} that this node could stand in for");
+            let message = format!("invalid hint target: node {target} is not an owner of partition {partition}");
             return Err(Failure::new(FailureCode::Stale, message));
         }
         let item = decode_verified(&address, &record)
-            .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to keep is damaged: {error}")))?;
+            .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot store a corrupt hint: {error}")))?;
         let epoch = header.purge_epoch.min(cx.env.purge.epoch);
         let key = ItemKey::new(&address, hash).hint_key(HintId { target, partition, epoch });
         self.merge_into(cx, (source, header), (partition, &key, &address), StoredItem::new(item, record))
@@ -153,7 +152,7 @@ impl ReplicaWriter {
             Ok(ours) => ours,
             Err(unreadable) => {
                 // Joining into an empty copy would turn "unknown" into "absent" for all other versions.
-                let message = format!("this node's copy is unreadable, so nothing is joined to it: {unreadable}");
+                let message = format!("cannot merge the item: this node's copy is unreadable: {unreadable}");
                 cx.env.reply_failure(source, header.correlation, &Failure::new(FailureCode::Unreadable, message));
                 return;
             }

@@ -154,7 +154,7 @@ impl ReplicaReader {
         result: ReadResult,
     ) {
         let reply = ReadReply { result, unverified: false };
-        let epoch = if cx.env.has_bug(InjectedBug::RejuvenateHints) { cx.env.purge.epoch } else { epoch };
+        let epoch = if cx.env.has_bug(InjectedBug::ResetHintEpoch) { cx.env.purge.epoch } else { epoch };
         let header = cx.env.response_header(Kind::ReadReply, correlation).with_purge_epoch(epoch);
         let bytes = Frame::encode(header, &reply);
         match cx.newest_unsynced(keys) {
@@ -342,7 +342,7 @@ impl ReplicaReader {
         detail: &ReadDetail,
     ) {
         let uses: Option<Vec<_>> = match detail {
-            ReadDetail::PreRead { .. } if cx.env.has_bug(InjectedBug::ForgetWrites) => Some(Vec::new()),
+            ReadDetail::PreRead { .. } if cx.env.has_bug(InjectedBug::OmitEarlierAttempts) => Some(Vec::new()),
             ReadDetail::PreRead { write_id, .. } => Some(cx.logged_writes((partition, key), *write_id).collect()),
             _ => None,
         };
@@ -360,7 +360,7 @@ impl ReplicaReader {
 /// Converts a completed hint read into the result of an inspection.
 fn inspect_hints<A>(hint_read: &HintRead<A>) -> InspectResult {
     if hint_read.unreadable {
-        return InspectResult::Unreadable("a hint for it cannot be read".to_owned());
+        return InspectResult::Unreadable("cannot read a hint for this item".to_owned());
     }
     match ItemHeader::extract(&hint_read.item.to_record()) {
         _ if hint_read.item.is_empty() => InspectResult::Absent,

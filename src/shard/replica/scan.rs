@@ -72,7 +72,8 @@ impl Scans {
         let (partition, range) = (request.partition, range_of(&request)?);
         let Some(frame) = cx.env.route_to_shard(source, partition, frame)? else { return Ok(()) };
         if self.len() >= SCANS_MAX {
-            let message = format!("{SCANS_MAX} scans are under way in this shard; ask again, slower");
+            let message =
+                format!("too many concurrent scans in this shard (limit: {SCANS_MAX}); retry at a lower rate");
             return Err(Failure::overloaded(message, RETRY_AFTER));
         }
         if !request.use_quorum {
@@ -236,8 +237,8 @@ impl CoordinatedScan {
         let missing = if has_failed { self.failed } else { self.quorums.slots().difference(self.counted) };
         let names: Vec<String> = missing.iter().map(|slot| env.view.name_of(self.owners.peer(slot))).collect();
         let message = format!(
-            "read quorum not met: {} owners of partition {} have to list it so that no item is missed ({} did not, or \
-             may lack acknowledged writes); ask again when more nodes run",
+            "read quorum not met: a complete scan needs {} of the owners of partition {} ({} did not reply or may \
+             lack acknowledged writes); retry when more nodes are up",
             usize::from(scan_quorum(env)).min(self.owners.count()),
             self.request.partition,
             names.join(", ")
@@ -250,7 +251,7 @@ impl CoordinatedScan {
 /// Returns the number of owners that a scan needs: N - W + 1, and at least R. It uses the cluster's default W, because
 /// the scanning client's own W does not apply to other clients' writes.
 fn scan_quorum(env: &ShardEnv) -> u8 {
-    if env.has_bug(InjectedBug::ListByOneOwner) {
+    if env.has_bug(InjectedBug::ScanWithoutQuorum) {
         return 1;
     }
     let view = &env.view;
@@ -276,13 +277,13 @@ fn range_of(request: &ScanRequest) -> Result<ScanRange, Failure> {
     let after = match request.after.is_empty() {
         true => None,
         false => Some(ItemKey::from_bytes(request.after.clone()).ok_or_else(|| {
-            Failure::new(FailureCode::BadInput, "the cursor is no item key; use the last key of the page before")
+            Failure::new(FailureCode::BadInput, "invalid scan cursor; use the last key of the previous page")
         })?),
     };
     Ok(ScanRange { table: request.table.clone(), after, limit: limit_of(request) })
 }
 
 fn unverified_failure(partition: PartitionId) -> Failure {
-    let message = format!("this node may lack acknowledged writes of partition {partition}; ask another owner");
+    let message = format!("this node may lack acknowledged writes of partition {partition}; retry on another owner");
     Failure::new(FailureCode::Unreadable, message)
 }

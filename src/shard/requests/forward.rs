@@ -180,7 +180,7 @@ impl Forwarder {
         replicator.slow_log.record_forward(cx, &forward, Some(code));
         let failure = forward.last_failure.unwrap_or_else(|| {
             let partition = forward.partition;
-            Failure::new(FailureCode::QuorumNotMet, format!("no owner of partition {partition} can be reached"))
+            Failure::new(FailureCode::QuorumNotMet, format!("cannot reach any owner of partition {partition}"))
         });
         replicator.send_failure(cx, verb, source, correlation, &failure);
     }
@@ -210,7 +210,7 @@ impl Forwarder {
                 FailureCode::Stale
                     | FailureCode::Unreadable
                     | FailureCode::Stopping
-                    | FailureCode::Uninitialised
+                    | FailureCode::Uninitialized
                     | FailureCode::DiskFull
             )
         {
@@ -259,8 +259,10 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
     replicator.slow_log.record_forward(cx, &forward, Some(FailureCode::TimedOut));
     let name = cx.env.view.name_of(forward.peer);
     let message = match forward.kind {
-        Kind::Put => format!("{name} did not answer in time; the write may still surface; retry with its write id"),
-        _ => format!("{name} did not answer in time"),
+        Kind::Put => {
+            format!("{name} did not reply in time; the write may still take effect; retry with the same write ID")
+        }
+        _ => format!("{name} did not reply in time"),
     };
     let failure = Failure::new(FailureCode::TimedOut, message);
     replicator.send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);

@@ -84,19 +84,22 @@ pub(super) fn try_handle_retry(
         WriteIdStatus::Retry(dot) => dot,
         WriteIdStatus::Forgotten => {
             let message = format!(
-                "the item has had more than {RECEIPTS_MAX} retried writes since write id {write_id} was generated, and \
-                 cannot tell whether that write was applied; read it, write again, and check the client's clock"
+                "cannot determine whether write ID {write_id} was already applied: the item has had more than \
+                 {RECEIPTS_MAX} retried writes since the ID was generated; read the item before writing again, and \
+                 check the client's clock"
             );
             replicator.reject(cx, id, &Failure::new(FailureCode::OutcomeUnknown, message));
             return true;
         }
         WriteIdStatus::AlreadySeen(_) | WriteIdStatus::DifferentValue | WriteIdStatus::DifferentContext => {
             let conflict = match status {
-                WriteIdStatus::AlreadySeen(dot) => format!("a write of this item that the context has seen ({dot})"),
-                WriteIdStatus::DifferentContext => "the same over another context, and replaced less".to_owned(),
-                _ => "another value of this item".to_owned(),
+                WriteIdStatus::AlreadySeen(dot) => {
+                    format!("an earlier write to this item ({dot}) that the request's context includes")
+                }
+                WriteIdStatus::DifferentContext => "the same value with a different context".to_owned(),
+                _ => "a different value of this item".to_owned(),
             };
-            let message = format!("write id {write_id} was used for {conflict}; mint a new one per write");
+            let message = format!("write ID {write_id} was already used for {conflict}; use a new ID for each write");
             replicator.reject(cx, id, &Failure::new(FailureCode::Conflict, message));
             return true;
         }
@@ -117,7 +120,7 @@ pub(super) fn try_handle_retry(
     // the first attempt, which the client has not seen.
     let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env.view.token_keys);
     put.minted = Some((dot, token, live_version_count(item, cx.now.wall_time)));
-    let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::CountOldCrewOnly);
+    let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
     operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
     let record = replicator.replicate(cx, id, item, &[]);
     if changed {

@@ -79,7 +79,7 @@ impl InFlightRequests {
     pub(super) fn check_capacity(&self) -> Result<(), Failure> {
         if self.len() >= OPERATIONS_MAX {
             let message =
-                format!("{} requests are under way in this shard, which is its limit; ask again, slower", self.len());
+                format!("too many requests in flight in this shard (limit: {}); retry at a lower rate", self.len());
             return Err(Failure::overloaded(message, RETRY_AFTER));
         }
         if self.bytes >= self.bytes_max { Err(self.memory_limit_error(self.bytes_max)) } else { Ok(()) }
@@ -94,7 +94,7 @@ impl InFlightRequests {
     fn memory_limit_error(&self, limit: usize) -> Failure {
         let used = self.bytes;
         let message =
-            format!("the requests under way in this shard hold {used} bytes; the limit is {limit}; ask again, slower");
+            format!("too much data in flight in this shard ({used} bytes, limit: {limit}); retry at a lower rate");
         Failure::overloaded(message, RETRY_AFTER)
     }
 

@@ -47,13 +47,13 @@ pub(super) fn needs_clock(cx: &ShardContext<'_>, request: &PutRequest) -> bool {
 
 /// Returns an error message if this node's clock is known to be wrong.
 pub(super) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
-    let skew_ms = cx.env.clock_error_ms(cx.now)?;
+    let skew_ms = cx.env.clock_skew_ms(cx.now)?;
     let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
     let (name, seconds) = (cx.env.view.roster.name_of(cx.env.view.me), skew_ms.unsigned_abs() / 1_000);
     let limit = cx.env.config.skew_max.as_secs();
     Some(format!(
-        "the clock of {name} is {seconds} s {direction} those of most members; the limit is {limit} s for expiry times \
-         and last-writer-wins tables: correct the clock of {name}"
+        "the clock of {name} is {seconds} s {direction} those of most members; TTLs and last-writer-wins tables \
+         allow at most {limit} s; correct the clock of {name}"
     ))
 }
 
@@ -74,8 +74,8 @@ pub(crate) fn next_timestamp(
             Ok(Hlc::ZERO.tick(now))
         }
         ConflictPolicy::LastWriterWins if latest == Hlc::MAX => {
-            let message = "the item has the last stamp that there is, which no clock gives, so no write can be later: \
-                        a member has made it up; write under another key";
+            let message = "cannot overwrite the item in a last-writer-wins table: a faulty node gave it the maximum \
+                 timestamp; use a different key";
             Err(Failure::new(FailureCode::Conflict, message))
         }
         ConflictPolicy::Siblings | ConflictPolicy::LastWriterWins => Ok(latest.tick(now)),

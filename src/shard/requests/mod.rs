@@ -314,7 +314,7 @@ impl RequestCoordinator {
             || put.is_repeat
             || put.client_context.has_open_receipt;
         put.pre_read_epoch = cx.env.purge.epoch;
-        let r = if cx.env.has_bug(InjectedBug::ReplaceOwnCopy) { 1 } else { put.r };
+        let r = if cx.env.has_bug(InjectedBug::OverwriteWithoutQuorum) { 1 } else { put.r };
         if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
             self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
         } else if needs_pre_read {
@@ -400,7 +400,7 @@ impl RequestCoordinator {
         // for a new purge epoch, whose cut can raise a delayed attempt's timestamp above those of later writes.
         let is_cut_raised = policy == ConflictPolicy::LastWriterWins && put.pre_read_epoch != cx.env.purge.epoch;
         let is_stale = is_cut_raised || is_pre_read_stale(put, &item, policy);
-        if extend_context_if_full(put, &item, policy) || is_stale && !cx.env.has_bug(InjectedBug::ConsultOnce) {
+        if extend_context_if_full(put, &item, policy) || is_stale && !cx.env.has_bug(InjectedBug::UseStalePreRead) {
             put.pre_read_vectors.clear();
             put.remote_item = Some(item);
             // Use a new operation ID so that a late reply to the first pre-read cannot be mistaken for a reply to the

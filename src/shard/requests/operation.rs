@@ -117,7 +117,7 @@ impl Operation {
 
     /// Returns the purge epoch for the hints that this operation creates.
     pub(super) fn hint_epoch(&self, env: &ShardEnv) -> PurgeEpoch {
-        if env.has_bug(InjectedBug::RejuvenateHints) { env.purge.epoch } else { self.purge_epoch }
+        if env.has_bug(InjectedBug::ResetHintEpoch) { env.purge.epoch } else { self.purge_epoch }
     }
 
     /// Recomputes `local_slot` and `key` after a change of `role`, the owners or `purge_epoch`.

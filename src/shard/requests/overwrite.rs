@@ -131,7 +131,7 @@ pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: Conflic
     })
 }
 
-/// Makes a put without a context replace all of `item`, if the writes that raced with it leave no room for a sibling.
+/// Makes a put without a context replace all of `item`, if the writes that raced with it reached the sibling limits.
 ///
 /// The effect is that of a put that arrived later. If this returns `true`, the caller must repeat the pre-read, because
 /// the additional versions may have followed another attempt of this write.

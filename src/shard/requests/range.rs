@@ -38,7 +38,7 @@ use quorate_protocol::replica::{
     ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row, sort_key_suffix,
 };
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, SortKey, WallTime};
+use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, SortKey, WallTime, plural};
 use quorate_protocol::version::{Siblings, SingleValue, TokenSigner};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -133,7 +133,8 @@ impl RangeCoordinator {
         if self.queries.len() + self.pending_reads.len() < RANGES_MAX {
             return Ok(());
         }
-        let message = format!("{RANGES_MAX} ranges are being read in this shard; ask again, slower");
+        let message =
+            format!("too many concurrent range reads in this shard (limit: {RANGES_MAX}); retry at a lower rate");
         Err(Failure::overloaded(message, RETRY_AFTER))
     }
 
@@ -264,7 +265,7 @@ impl RangeCoordinator {
     ///
     /// Finishes the query if the quorum is met, and fails it if the quorum is not met and no reply is outstanding.
     fn request_digests(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
-        let trusts_local = cx.env.has_bug(InjectedBug::TrustOwnPage);
+        let trusts_local = cx.env.has_bug(InjectedBug::RangeWithoutQuorum);
         let Some(query) = self.queries.get_mut(&query_id) else { return };
         query.r = if trusts_local { 1 } else { query.r };
         let (owners, quorums) = (query.owners, query.owners.quorums(query.r));
@@ -402,10 +403,10 @@ impl RangeCoordinator {
         let peers = query.contacted.iter().filter(|slot| *slot != query.local_slot);
         let names: Vec<String> = peers.map(|slot| cx.env.view.name_of(query.owners.peer(slot))).collect();
         let message = format!(
-            "read quorum not met: {} of {} owners have told in {elapsed_ms} ms what they have in the range ({} did \
-             not, or may lack acknowledged writes); ask again with the same cursor",
+            "read quorum not met: {} of {} to the range read in {elapsed_ms} ms ({} did not reply or may \
+             lack acknowledged writes); retry with the same cursor",
             query.counted.count(),
-            query.r,
+            plural(query.r, "reply"),
             names.join(", ")
         );
         cx.env.counters.ranges_failed += 1;
@@ -460,7 +461,7 @@ impl RangeCoordinator {
             }
             // `None` marks the item for a point read.
             let item = row.and_then(|row| query.decode_item(&last_sort_key, row));
-            let reply = item.filter(|item| cx.can_judge_expiry(item)).map(|item| {
+            let reply = item.filter(|item| cx.can_evaluate_expiry(item)).map(|item| {
                 let mut visible = item.into_visible(cx.now.wall_time).with_policy(policy);
                 if query.request.without_values {
                     visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
@@ -584,13 +585,13 @@ impl RangeQuery {
 fn validate_range(request: &RangeRequest) -> Result<(), Failure> {
     let invalid = |message: String| Err(Failure::new(FailureCode::BadInput, message));
     if request.limit == 0 || request.limit > RANGE_ITEMS_MAX {
-        return invalid(format!("a page of {} items cannot be; use 1 to {RANGE_ITEMS_MAX}", request.limit));
+        return invalid(format!("invalid page limit {}; use 1 to {RANGE_ITEMS_MAX} items", request.limit));
     }
     if request.bytes > RANGE_BYTES_MAX {
-        return invalid(format!("a page of {} bytes is too large; the limit is {RANGE_BYTES_MAX}", request.bytes));
+        return invalid(format!("page size of {} bytes is too large; the limit is {RANGE_BYTES_MAX}", request.bytes));
     }
     if !request.until.is_empty() && *request.first.sort() > request.until {
-        return invalid("the range ends before it begins: its lower bound is after its upper one".to_owned());
+        return invalid("invalid range: the lower bound is greater than the upper bound".to_owned());
     }
     Ok(())
 }

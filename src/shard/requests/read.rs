@@ -12,7 +12,7 @@
 //! 3. **Fetch missing values.** For a large item, peers send only the item header, which lists the versions without
 //!    their values. If the merged item has a value that no reply included, the coordinator fetches it from a replica
 //!    that listed it.
-//! 4. **Reply.** If the replies agree, the coordinator replies at once. If they differ, a sloppy get sends the merged
+//! 4. **Reply.** If the replies agree, the coordinator replies directly. If they differ, a sloppy get sends the merged
 //!    item to the stale replicas (read repair) and replies without waiting. A strict get first stores the merged item
 //!    on W owners (write-back), to uphold I9 (strict reads are monotonic).
 //!
@@ -100,7 +100,7 @@ impl ReadCoordinator {
         let initial_policy = cx.env.initial_policy(operation.address.table());
         // While a partition moves, a sloppy read may count an owner from one replica set as a fallback in another.
         let quorum =
-            ReadQuorum::joint(cx.env.quorums(&operation.owners, r, InjectedBug::ReadOldCrewOnly), initial_policy)
+            ReadQuorum::joint(cx.env.quorums(&operation.owners, r, InjectedBug::ReadCurrentSetOnly), initial_policy)
                 .with_lending(operation.strictness == Strictness::Sloppy);
         let local_slot = operation.local_slot;
         operation.read = Some(ReadState::new(quorum, purpose, local_slot));
@@ -257,7 +257,7 @@ impl ReadCoordinator {
                 &operation.address,
                 &item_header,
                 unverified,
-                cx.env.has_bug(InjectedBug::TrustHead),
+                cx.env.has_bug(InjectedBug::TreatHeaderAsItem),
             ),
             // The reply to a request from `fetch_values`.
             Ok(ReadReply { result: ReadResult::Partial(record), .. }) => {
@@ -424,7 +424,7 @@ impl ReadCoordinator {
             (_, QuorumStatus::Failed) => replicator.fail(cx, id),
             (_, QuorumStatus::Met) if !read.quorum.is_complete() => return self.fetch_values(replicator, cx, id),
             (ReadPurpose::PreRead, QuorumStatus::Met) => return finish_read_before_write(cx, operation),
-            (ReadPurpose::ClientRead, QuorumStatus::Met) if !cx.can_judge_expiry(read.quorum.merged()) => {
+            (ReadPurpose::ClientRead, QuorumStatus::Met) if !cx.can_evaluate_expiry(read.quorum.merged()) => {
                 return NextStep::ForwardGet(id);
             }
             (ReadPurpose::ClientRead, QuorumStatus::Met) => self.complete_read(replicator, cx, id),
@@ -475,7 +475,7 @@ impl ReadCoordinator {
 
     /// Handles the pre-read deadline of a sloppy write.
     ///
-    /// The first timeout contacts all remaining replicas at once. If they time out as well, or if none is left, the
+    /// The first timeout contacts all remaining replicas in parallel. If they time out as well, or if none is left, the
     /// write proceeds and replaces only the versions found so far. The deadline is extended for as long as the local
     /// read is pending.
     fn on_pre_read_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
@@ -554,7 +554,7 @@ impl ReadCoordinator {
 
     /// Completes a get whose quorum is met.
     ///
-    /// If the replies differ, a sloppy get starts read repair and replies at once. A strict get starts a write-back
+    /// If the replies differ, a sloppy get starts read repair and replies directly. A strict get starts a write-back
     /// instead, and the `Replicator` replies when W owners have the merged item: I9 (strict reads are monotonic).
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
@@ -570,7 +570,7 @@ impl ReadCoordinator {
             GetResponse::Store { holders: up_to_date } => up_to_date,
         };
         cx.env.counters.write_backs += 1;
-        let quorums = cx.env.quorums(&operation.owners, *w, InjectedBug::StoreMergeOnOldCrewOnly);
+        let quorums = cx.env.quorums(&operation.owners, *w, InjectedBug::WriteBackCurrentSetOnly);
         let mut write = WriteQuorum::joint(quorums, Strictness::Strict);
         // A write-back goes to owners only. A hint would add little, because its target will soon get the same versions
         // from the other owners.

@@ -18,7 +18,7 @@
 //! A request that misses its quorum fails with `QuorumNotMet`, and the message names the nodes that did not respond.
 //! `TimedOut` is used only when there is no quorum result to report.
 //!
-//! A write that can no longer reach its quorum is not reported at once. The coordinator waits for the outstanding
+//! A write that can no longer reach its quorum does not fail immediately. The coordinator waits for the outstanding
 //! replies or the deadline, so that the error lists the copies that exist, as I7 (acknowledgments are accurate)
 //! requires.
 
@@ -251,7 +251,7 @@ impl Replicator {
     ///
     /// The peer may come back without its disk, so reporting its copy would violate I7 (acknowledgments are accurate).
     pub(super) fn revoke_acks(&mut self, cx: &ShardContext<'_>, id: u64, peer: PeerIndex) {
-        if cx.env.has_bug(InjectedBug::CountGoneCopies) {
+        if cx.env.has_bug(InjectedBug::CountDisconnectedAcks) {
             return;
         }
         let Some(operation) = self.operation(id).filter(|operation| operation.stage == OperationStage::Pending) else {
@@ -343,7 +343,7 @@ impl Replicator {
         }
     }
 
-    /// Acknowledges a put to the client. The operation stays to wait for the remaining owners if there is room for it.
+    /// Acknowledges a put to the client. The operation stays to wait for the remaining owners if the limits allow it.
     fn finish_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.in_flight.get_mut(id) else { return };
         self.stats.record_quorum(Verb::Put, cx.now.instant.since(operation.sent_at));

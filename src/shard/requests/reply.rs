@@ -5,7 +5,7 @@
 
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::coordinator::{AckedCopy, CopyHolder, PutResponse, Slot};
-use quorate_protocol::types::Hlc;
+use quorate_protocol::types::{Hlc, plural};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, StoredCopies, StoredCopy};
 
@@ -74,7 +74,10 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
     // The operation was replicating: either a put or the write-back of a strict get.
     if let Some(write) = &operation.write {
         let PutResponse::Fail { copies: acks } = write.response() else {
-            return Failure::new(FailureCode::TimedOut, format!("the answer was not released in {elapsed_ms} ms"));
+            return Failure::new(
+                FailureCode::TimedOut,
+                format!("request timed out after {elapsed_ms} ms, before its reply could be sent"),
+            );
         };
         let missing = operation.owners.slots().filter(|slot| !write.is_stored(*slot));
         let missing = node_names(cx, operation, missing);
@@ -84,20 +87,21 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         return match &operation.request {
             ClientRequest::Put(put) => {
                 let outcome = match acks.len() {
-                    0 => "no copy is confirmed, but one may exist and surface".to_owned(),
-                    _ => format!("the write is stored on {stored_on} and may still surface"),
+                    0 => "no copy was acknowledged, but the write may still take effect".to_owned(),
+                    _ => format!("the write is stored on {stored_on} and may still take effect"),
                 };
-                let w = put.w;
+                let required = plural(put.w, "copy");
                 let message = format!(
-                    "write quorum not met: {ack_count} of {w} copies in {elapsed_ms} ms ({missing} did not confirm); \
-                     {outcome}; retry with the same write id"
+                    "write quorum not met: {ack_count} of {required} in {elapsed_ms} ms ({missing} did not \
+                     acknowledge); {outcome}; retry with the same write ID"
                 );
                 Failure { stored, ..Failure::new(FailureCode::QuorumNotMet, message) }
             }
             ClientRequest::Get { w, .. } => {
+                let required = plural(w, "owner");
                 let message = format!(
-                    "read quorum not met: the replicas' answers differ, and their merge is on {ack_count} of {w} \
-                     owners after {elapsed_ms} ms ({missing} did not confirm it); ask again"
+                    "read quorum not met: the replicas differ, and the merged item was written back to only \
+                     {ack_count} of {required} in {elapsed_ms} ms ({missing} did not acknowledge); retry the read"
                 );
                 Failure::new(FailureCode::QuorumNotMet, message)
             }
@@ -111,17 +115,19 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
     };
     // A put that was still waiting for the local copy.
     let Some(read) = &operation.read else {
-        let message = format!("this node's own copy was not read in {elapsed_ms} ms; {outcome}");
+        let message = format!("timed out after {elapsed_ms} ms while reading this node's copy of the item; {outcome}");
         return Failure::new(FailureCode::TimedOut, message);
     };
     // A put that was still in its pre-read or fetching the versions in its context.
     let ClientRequest::Get { r, .. } = &operation.request else {
-        let message =
-            format!("read quorum not met: what the write depends on was not read in {elapsed_ms} ms; {outcome}");
+        let message = format!(
+            "read quorum not met: failed to read the item's current versions in {elapsed_ms} ms before \
+                 writing; {outcome}"
+        );
         return Failure::new(FailureCode::QuorumNotMet, message);
     };
     // A get that did not complete its quorum read.
-    let reply_count = read.quorum.answers();
+    let reply_count = read.quorum.counted();
     let unusable = |slot: &Slot| read.quorum.has_replied(*slot) && !read.quorum.is_counted(*slot);
     let unusable = node_names(cx, operation, operation.owners.slots().filter(unusable));
     let unresponsive =
@@ -132,14 +138,15 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
     }
     // A read fails early once too many replies are unusable. Owners that had yet to reply then are not at fault.
     if cx.now.instant >= operation.deadline && !unresponsive.is_empty() {
-        reasons.push(format!("{unresponsive} did not answer"));
+        reasons.push(format!("{unresponsive} did not reply"));
     }
     if !read.quorum.is_complete() {
         let missing_values = node_names(cx, operation, read.quorum.fetching());
-        reasons.push(format!("{missing_values} did not send a value that only its copy has"));
+        reasons.push(format!("failed to fetch a value found only on {missing_values}"));
     }
     let reasons = reasons.join("; ");
-    let message = format!("read quorum not met: {reply_count} of {r} answers in {elapsed_ms} ms ({reasons})");
+    let required = plural(r, "reply");
+    let message = format!("read quorum not met: {reply_count} of {required} in {elapsed_ms} ms ({reasons})");
     Failure::new(FailureCode::QuorumNotMet, message)
 }
 

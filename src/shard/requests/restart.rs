@@ -47,7 +47,7 @@ impl RequestRestarter<'_> {
         }
         let (partition, is_owner) = (operation.partition, cx.env.owns(operation.partition));
         if !is_owner && operation.role == CoordinatorRole::Owner || cx.env.should_forward(partition) {
-            return forwarder.forward_operation(replicator, cx, id, "its partition has other owners now");
+            return forwarder.forward_operation(replicator, cx, id, "the partition has moved to other nodes");
         }
         if let Err(failure) = cx.env.check_owner_limit(partition) {
             // A write that has been sent may still take effect, and only `fail` says so.
@@ -69,7 +69,7 @@ impl RequestRestarter<'_> {
                 self.0.advance(cx, next);
             }
             ClientRequest::Put(put) if put.minted.is_some() => {
-                let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::CountOldCrewOnly);
+                let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
                 operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
                 self.resend_write(cx, id);
             }

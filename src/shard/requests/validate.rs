@@ -3,10 +3,10 @@
 //! All of them run before the coordinator writes anything. The checks on the value, checksum, expiry time and token are
 //! in `write::validate_put`.
 
-use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::{
     IMPORTED_ITEM_BYTES_MAX, ITEM_BYTES_MAX, REPLICAS_MAX, VECTOR_ENTRIES_WRITABLE, VERSIONS_MAX,
 };
+use quorate_protocol::types::{Address, plural};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, Header, PutRequest};
 
@@ -20,8 +20,8 @@ pub(super) fn validate_table(address: &Address, header: &Header) -> Result<(), F
         return Ok(());
     }
     let message = format!(
-        "the table {table:?} belongs to the buckets of objects, and a plain write could lose some; use \
-         `quorate object`, or another table; an export of it is restored by `quorate import --objects`"
+        "table {table:?} is reserved for object storage, and writing to it directly could lose objects; use \
+         `quorate object` or another table, or `quorate import --objects` to restore an export"
     );
     Err(Failure::new(FailureCode::BadInput, message))
 }
@@ -43,8 +43,8 @@ pub(super) fn validate_context(
     match context.own {
         Some(own_dot) if policy == ConflictPolicy::Siblings && !item.knows(own_dot) => {
             let message = format!(
-                "the write replaces {own_dot}, its client's last one, and no replica that has that one could be read; \
-                 nothing was written; ask again, or read the item and write with the context of that read"
+                "cannot replace the client's previous write ({own_dot}): no replica that has it could be read; \
+                 nothing was written; retry, or read the item and write with the context of that read"
             );
             Err(Failure::new(FailureCode::QuorumNotMet, message))
         }
@@ -61,8 +61,8 @@ pub(super) fn validate_vector_size(item: &Siblings) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!(
-        "the item's version vector has {entries} entries; the limit is {VECTOR_ENTRIES_WRITABLE}: it shrinks when the \
-         purge horizon advances, and `quorate status` shows what holds that back"
+        "cannot write the item: its version vector has {entries} entries (limit: {VECTOR_ENTRIES_WRITABLE}); \
+         entries are pruned when the purge horizon advances; run `quorate status` to see what is blocking it"
     );
     Err(Failure::new(FailureCode::TooLarge, message))
 }
@@ -89,7 +89,7 @@ pub(super) fn validate_item_limits(
     };
     if count >= limit {
         let message = format!(
-            "the item has {count} concurrent versions; the limit is {limit}: read it, merge them, and write the \
+            "the item has {count} siblings; the limit is {limit}; read the item, merge the siblings and write the \
              result with the context of that read"
         );
         return Err(Failure::new(FailureCode::TooManySiblings, message));
@@ -97,9 +97,9 @@ pub(super) fn validate_item_limits(
     let bytes = bytes + request.value.len();
     if bytes > bytes_max {
         let message = format!(
-            "the item's {} versions would have {bytes} bytes; the limit is {bytes_max}: read it, merge them, and \
-             write the result with the context of that read",
-            count + 1
+            "the item would have {bytes} bytes in {}; the limit is {bytes_max} bytes; read the item, merge the \
+             siblings and write the result with the context of that read",
+            plural(count + 1, "sibling")
         );
         return Err(Failure::new(FailureCode::TooManySiblings, message));
     }

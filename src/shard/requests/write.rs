@@ -29,14 +29,15 @@ use crate::local::{ShardContext, StoredItem};
 pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Result<CausalContext, Failure> {
     let (value_bytes, limit) = (request.value.len(), cx.env.config.value_bytes_max);
     if value_bytes > limit {
-        let message =
-            format!("the value has {value_bytes} bytes; the limit here is {limit} (value_bytes_max); split it");
+        let message = format!(
+            "value of {value_bytes} bytes is too large; the limit is {limit} (value_bytes_max); split the \
+                 value or store it as an object"
+        );
         return Err(Failure::new(FailureCode::TooLarge, message));
     }
     let tombstone = request.mode.is_delete();
     if request.checksum != checksum(&request.address, request.write_id, tombstone, &request.value) {
-        let message = "the checksum does not match address, write id and value: the request was damaged on its way; \
-                    send it again";
+        let message = "checksum mismatch: the address, write ID or value was corrupted in transit; retry the request";
         return Err(Failure::new(FailureCode::BadInput, message));
     }
     // A node with a wrong clock forwards a put that has a time, and must not reject it first.
@@ -145,7 +146,7 @@ pub(super) fn apply_write(
     add_receipt(cx, put, dot, &mut item);
     let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env.view.token_keys);
     put.minted = Some((dot, token, live_version_count(&item, cx.now.wall_time)));
-    let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::CountOldCrewOnly);
+    let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
     operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
     let record = replicator.replicate(cx, id, &item, &[]);

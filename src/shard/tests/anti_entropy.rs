@@ -77,7 +77,7 @@ fn exchange_repairs_missed_writes_in_both_directions() {
     assert!(cluster.stored_item(2, &a).is_empty() && cluster.stored_item(0, &b).is_empty());
     run_exchanges(&mut cluster);
     assert_converged(&cluster, &[a, b, both.clone()]);
-    assert_eq!(cluster.stored_item(0, &both).versions().len(), 2, "siblings of both sides");
+    assert_eq!(cluster.stored_item(0, &both).versions().len(), 2, "the siblings from both sides must be kept");
     let counters: Vec<_> = (0..3).map(|at| shard(&cluster, at).counters().clone()).collect();
     assert!(counters.iter().map(|c| c.exchange_items_sent + c.exchange_items_fetched).sum::<u64>() >= 3);
     assert_eq!(counters.iter().map(|c| c.corruptions_detected + c.corrupt_items_repaired).sum::<u64>(), 0);
@@ -89,13 +89,13 @@ fn exchange_between_equal_replicas_sends_one_small_request() {
     put(&mut cluster, 0, &address("a"), 1, "1");
     run_exchanges(&mut cluster);
     let bytes = |cluster: &TestCluster| -> u64 { (0..3).map(|at| shard(cluster, at).counters().exchange_bytes).sum() };
-    let begun =
+    let started =
         |cluster: &TestCluster| -> u64 { (0..3).map(|at| shard(cluster, at).counters().exchanges_started).sum() };
-    let before = (bytes(&cluster), begun(&cluster));
+    let before = (bytes(&cluster), started(&cluster));
     run_exchanges(&mut cluster);
-    let (sent, compared) = (bytes(&cluster) - before.0, begun(&cluster) - before.1);
-    assert!(compared >= 8 * 6, "every pair was compared in 40 s, not {compared} of 48");
-    assert_eq!(sent / compared, HEADER_BYTES as u64 + 11, "one small request each");
+    let (sent, compared) = (bytes(&cluster) - before.0, started(&cluster) - before.1);
+    assert!(compared >= 8 * 6, "only {compared} of 48 expected exchanges started in 40 s");
+    assert_eq!(sent / compared, HEADER_BYTES as u64 + 11, "expected one small request per exchange");
 }
 
 #[test]
@@ -112,9 +112,9 @@ fn i4_replaced_disk_is_unverified_until_synced_with_all_owners() {
     run_exchanges(&mut cluster);
     assert!(
         keys.iter().all(|key| cluster.stored_item(2, key) == cluster.stored_item(0, key)),
-        "n1 has given all that it has"
+        "n3 must have received every item from n1"
     );
-    assert!(shard(&cluster, 2).is_unverified(), "n2 may know more, and was not asked");
+    assert!(shard(&cluster, 2).is_unverified(), "n3 must stay unverified until it has synced with n2");
     assert_eq!(shard(&cluster, 2).partition_in_sync_since(locate(&cluster, &keys[0]).0), None);
     let failed = cluster.get(0, &keys[0], 2).unwrap_failure();
     assert!(failed.message.contains("unverified"), "{}", failed.message);
@@ -124,7 +124,7 @@ fn i4_replaced_disk_is_unverified_until_synced_with_all_owners() {
     assert!(shard(&cluster, 2).partition_in_sync_since(locate(&cluster, &keys[0]).0).is_some());
     assert_converged(&cluster, &keys);
     cluster.crash(1);
-    assert_eq!(values(&cluster.get(0, &keys[0], 2).unwrap_get()), ["v"], "with n3, which counts");
+    assert_eq!(values(&cluster.get(0, &keys[0], 2).unwrap_get()), ["v"], "n3 must count toward R again");
 }
 
 /// If a replica became verified before the fsync, a power loss could discard repaired items from a replica that already
@@ -140,7 +140,7 @@ fn i4_replica_is_unverified_until_repaired_items_are_fsynced() {
     cluster.boot(2, true);
     run_exchanges(&mut cluster);
     assert_eq!(cluster.stored_item(2, &k), cluster.stored_item(0, &k));
-    assert!(shard(&cluster, 2).is_unverified(), "what it holds is not safe yet");
+    assert!(shard(&cluster, 2).is_unverified(), "n3 must stay unverified until the fsync");
     cluster.nodes[2].hold_fsync = false;
     cluster.fsync(2);
     run_exchanges(&mut cluster);
@@ -161,14 +161,18 @@ fn corrupt_copy_is_repaired_and_quarantined_and_actor_rotates() {
     let k = address("k");
     let before = put(&mut cluster, 1, &k, 1, "v");
     let corrupt = corrupt_record(&mut cluster, 1, &k);
-    assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["v"], "the others have it");
+    assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["v"], "the other owners must supply the value");
     cluster.deliver_all();
     let (partition, key) = locate(&cluster, &k);
-    let aside = ItemKey::from_bytes(key).unwrap().quarantine_key();
-    assert_eq!(cluster.nodes[1].disk.items.get(&(partition, aside)), Some(&corrupt));
+    let quarantine_key = ItemKey::from_bytes(key).unwrap().quarantine_key();
+    assert_eq!(cluster.nodes[1].disk.items.get(&(partition, quarantine_key)), Some(&corrupt));
     assert_eq!(shard(&cluster, 1).counters().corrupt_items_repaired, 1);
     let after = put(&mut cluster, 1, &k, 2, "w");
-    assert_ne!(after.actor(), before.actor(), "rule 1: what it minted may be gone with the record");
+    assert_ne!(
+        after.actor(),
+        before.actor(),
+        "I1: the actor must rotate, because its dots may be lost with the record"
+    );
     run_exchanges(&mut cluster);
     assert_converged(&cluster, &[k]);
 }
@@ -183,7 +187,7 @@ fn scrub_detects_corruption_in_unread_item() {
     run_exchanges(&mut cluster);
     assert!(
         cluster.nodes[1].shard.as_ref().unwrap().counters().corruptions_detected == 0,
-        "a tree kept in step cannot see it"
+        "an incrementally updated Merkle tree cannot detect the corruption"
     );
     let now = cluster.now;
     cluster.nodes[1].shard.as_mut().unwrap().scrub(now);
@@ -204,11 +208,15 @@ fn i5_repair_waits_while_an_owner_is_down_or_unverified() {
     cluster.get(1, &k, 2).unwrap_failure();
     run_exchanges(&mut cluster);
     let location = locate(&cluster, &k);
-    assert_eq!(cluster.nodes[1].disk.items.get(&location), Some(&corrupt), "n1 is away");
+    assert_eq!(cluster.nodes[1].disk.items.get(&location), Some(&corrupt), "the repair must wait while n1 is down");
     // n1 restarts unverified. Its reply can add versions, but does not prove that no other versions exist.
     cluster.boot(0, true);
     cluster.get(1, &k, 2).unwrap_failure();
-    assert_eq!(cluster.nodes[1].disk.items.get(&location), Some(&corrupt), "n1 may have lost what it had");
+    assert_eq!(
+        cluster.nodes[1].disk.items.get(&location),
+        Some(&corrupt),
+        "the repair must wait while n1 is unverified"
+    );
     run_exchanges(&mut cluster);
     cluster.get(1, &k, 2).unwrap_get();
     run_exchanges(&mut cluster);
@@ -251,7 +259,7 @@ fn i7_retry_stores_write_again_if_lost_to_corruption() {
     let lost = put_request(&k, 2, "w", &Bytes::new());
     cluster.drop_filter = Box::new(|packet: &Packet| packet.from == 1 || packet.to == 1);
     cluster.put(1, &lost).unwrap_failure();
-    assert_eq!(cluster.stored_item(1, &k).versions().len(), 2, "it is stored with its coordinator alone");
+    assert_eq!(cluster.stored_item(1, &k).versions().len(), 2, "the coordinator must have stored the failed write");
     corrupt_record(&mut cluster, 1, &k);
     heal_network(&mut cluster);
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["v"]);
@@ -259,7 +267,7 @@ fn i7_retry_stores_write_again_if_lost_to_corruption() {
     assert_eq!(shard(&cluster, 1).counters().corrupt_items_repaired, 1);
     let dot = cluster.put(1, &lost).unwrap_put().dot;
     cluster.deliver_all();
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).knows(dot)), "who confirms it has it");
+    assert!((0..3).all(|at| cluster.stored_item(at, &k).knows(dot)), "every owner must have the acknowledged write");
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()).len(), 2);
     run_exchanges(&mut cluster);
     assert_converged(&cluster, &[k]);
@@ -268,7 +276,7 @@ fn i7_retry_stores_write_again_if_lost_to_corruption() {
 /// One disk silently reverts an item to its state before the last write.
 #[test]
 fn write_lost_by_one_disk_survives_on_other_owners() {
-    for verifies in [false, true] {
+    for scrubs in [false, true] {
         let mut cluster = three_nodes(Durability::Os);
         let k = address("k");
         let first = cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v1", &Bytes::new()) }).unwrap_put();
@@ -277,13 +285,13 @@ fn write_lost_by_one_disk_survives_on_other_owners() {
         cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 2, "v2", &first.token) }).unwrap_put();
         run_exchanges(&mut cluster);
         cluster.nodes[2].disk.items.insert(location, before);
-        if verifies {
+        if scrubs {
             let now = cluster.now;
             cluster.nodes[2].shard.as_mut().unwrap().scrub(now);
             run_exchanges(&mut cluster);
         }
         for at in [2, 0, 1] {
-            assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["v2"], "at n{}, verifies: {verifies}", at + 1);
+            assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["v2"], "at n{}, scrubs: {scrubs}", at + 1);
         }
         run_exchanges(&mut cluster);
         assert_converged(&cluster, &[k]);

@@ -30,6 +30,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 pub(super) use super::disk::TestDisk;
 use crate::{ABSENT_AFTER, InjectedBug, Now, Output, Shard, ShardConfig, Source, SourceId};
 
+/// A test node with one shard, a purge tracker and a disk. Only the disk survives a crash.
 #[derive(Default)]
 pub(super) struct TestNode {
     pub(super) tracker: Option<PurgeTracker>,
@@ -64,6 +65,7 @@ pub(super) enum Response {
     Other(Kind),
 }
 
+/// A single-threaded cluster of shards in which the test controls time and frame delivery. Node 0 is named n1.
 pub(crate) struct TestCluster {
     pub(super) nodes: Vec<TestNode>,
     pub(crate) views: Vec<Arc<View>>,
@@ -123,7 +125,7 @@ impl TestCluster {
             let disk = TestDisk::bootstrapped(&cluster.views[at]);
             let node = TestNode { disk, ..TestNode::default() };
             cluster.nodes.push(node);
-            cluster.start(at, false, DiskOrigin::Founder);
+            cluster.start(at, false, DiskOrigin::Bootstrap);
         }
         cluster
     }
@@ -416,12 +418,12 @@ impl TestCluster {
                     kind => Response::Other(kind.unwrap()),
                 };
                 let before = self.responses.insert(frame.header.correlation, response);
-                assert!(before.is_none(), "a request is answered once");
+                assert!(before.is_none(), "received a second response to one request");
             }
             Output::Reply { source, bytes } => {
                 self.enqueue(at, usize::try_from(source.id.as_u64()).unwrap(), &bytes);
             }
-            Output::Forward { .. } => panic!("one shard a node here"),
+            Output::Forward { .. } => panic!("unexpected forward to another shard: test nodes have only one"),
         }
     }
 
@@ -566,7 +568,7 @@ impl TestCluster {
             self.advance(Duration::from_millis(10));
             self.deliver_all();
         }
-        panic!("the request was never answered");
+        panic!("the request received no response");
     }
 
     /// Returns a node's stored copy of an item, or an empty item if the node has none.
@@ -627,21 +629,21 @@ impl Response {
     pub(super) fn unwrap_put(self) -> PutReply {
         match self {
             Self::Put(reply) => reply,
-            other => panic!("expected a stored write, got {other:?}"),
+            other => panic!("expected a put reply, got {other:?}"),
         }
     }
 
     pub(super) fn unwrap_get(self) -> GetReply {
         match self {
             Self::Get(reply) => reply,
-            other => panic!("expected an answer, got {other:?}"),
+            other => panic!("expected a get reply, got {other:?}"),
         }
     }
 
     pub(super) fn unwrap_inspect(self) -> InspectReply {
         match self {
             Self::Inspect(reply) => reply,
-            other => panic!("expected an account, got {other:?}"),
+            other => panic!("expected an inspect reply, got {other:?}"),
         }
     }
 

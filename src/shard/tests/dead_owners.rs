@@ -7,10 +7,10 @@ use quorate_protocol::types::Durability;
 use super::anti_entropy::{locate, shard};
 use super::cluster::{TestCluster, address, put_request, values};
 use super::hinted_handoff::run_handoff;
-use super::node_removal::mark_gone;
+use super::node_removal::mark_removed;
 use super::rebalance::{change_layout, finish_rebalance, owners, three_owners_of};
 
-fn death() -> Removal {
+fn forced_removal() -> Removal {
     Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false }
 }
 
@@ -25,17 +25,17 @@ fn restored_owner_and_move_wait_until_a_dead_owners_loss_is_accepted() {
         (0..2).for_each(|at| cluster.crash(at));
         (2..4).for_each(|at| cluster.boot(at, false));
         if restored_after_removal {
-            mark_gone(&mut cluster, &[1], &death());
+            mark_removed(&mut cluster, &[1], &forced_removal());
         }
         cluster.swap_disk(0, backup);
         run_handoff(&mut cluster);
-        mark_gone(&mut cluster, &[1], &death());
+        mark_removed(&mut cluster, &[1], &forced_removal());
         change_layout(&mut cluster, &[0, 2, 3]);
         (0..3).for_each(|_| run_handoff(&mut cluster));
         cluster.get(2, &k, 2).unwrap_failure();
         assert_eq!(owners(&cluster, 2, locate(&cluster, &k).0), [0, 1, 2]);
 
-        mark_gone(&mut cluster, &[1], &Removal { accept_loss: true, ..death() });
+        mark_removed(&mut cluster, &[1], &Removal { accept_loss: true, ..forced_removal() });
         finish_rebalance(&mut cluster);
         assert!(values(&cluster.get(3, &k, 3).unwrap_get()).is_empty());
     }
@@ -46,7 +46,7 @@ fn five_owners_with_one_dead_verify_one_restored_disk_but_not_two() {
     for restored in [1, 2] {
         let mut cluster = TestCluster::new(5, 5, Durability::Os);
         cluster.crash(4);
-        mark_gone(&mut cluster, &[4], &death());
+        mark_removed(&mut cluster, &[4], &forced_removal());
         (0..restored).for_each(|at| cluster.swap_disk(at, cluster.nodes[at].disk.clone()));
         (0..3).for_each(|_| run_handoff(&mut cluster));
         assert!((0..restored).all(|at| shard(&cluster, at).is_unverified() == (restored == 2)), "{restored} restored");

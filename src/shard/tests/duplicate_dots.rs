@@ -151,14 +151,14 @@ fn lww_table_keeps_winning_duplicate_dot() {
 #[test]
 fn put_over_two_duplicate_dots_replaces_third_written_under_lww() {
     let first = ConflictPolicy::Siblings;
-    let version = |actor: u64, write_id: u128, turned: bool| Version {
+    let version = |actor: u64, write_id: u128, policy_flipped: bool| Version {
         dot: Dot::new(ActorId::new(actor), 1),
         hlc: Hlc::from_bits(1),
         write_id: WriteId::new(write_id),
         tombstone: false,
         expires_at: Expiry::NEVER,
         context_hash: 0,
-        policy_flipped: turned,
+        policy_flipped,
         preserved_time: None,
         checksum: 7,
         value: Bytes::new(),

@@ -88,9 +88,9 @@ fn strict_read_fetches_only_missing_version_and_writes_back() {
     assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), [large("a"), large("b")]);
     let seen = seen.borrow();
     assert_eq!(seen.iter().map(|(result, _)| *result).collect::<Vec<_>>(), [RESULT_HEADER, RESULT_PARTIAL]);
-    assert!(seen[1].1 < LARGE + 200, "one value, not both: {seen:?}");
+    assert!(seen[1].1 < LARGE + 200, "only the missing value must be sent: {seen:?}");
     assert_eq!(counters(&cluster, 0).values_fetched, 1);
-    assert_eq!(cluster.stored_item(0, &k), cluster.stored_item(1, &k), "rule 9");
+    assert_eq!(cluster.stored_item(0, &k), cluster.stored_item(1, &k), "I9: the result must be written back");
 }
 
 /// A sloppy read replies first. It then sends the merged item to every stale replica, including the coordinator's own.
@@ -110,7 +110,7 @@ fn sloppy_read_with_headers_repairs_every_stale_replica() {
     cluster.deliver_all();
     assert_eq!(values(&cluster.wait_response(id).unwrap_get()), [large("a"), large("b")]);
     cluster.deliver_all();
-    assert_eq!(counters(&cluster, 0).read_repairs, 2, "n1 and n3");
+    assert_eq!(counters(&cluster, 0).read_repairs, 2, "n1 and n3 must be repaired");
     for at in [0, 2] {
         assert_eq!(cluster.stored_item(at, &k), cluster.stored_item(1, &k), "n{}", at + 1);
     }
@@ -181,7 +181,7 @@ fn i5_value_corrupted_in_transit_is_neither_returned_nor_stored() {
         }
         deliver_all_corrupting(&mut cluster, &[1, 2]);
     };
-    assert!(failed.message.contains("1 of 2 answers"), "{}", failed.message);
+    assert!(failed.message.contains("1 of 2 replies"), "{}", failed.message);
     assert_eq!(cluster.stored_item(0, &k), before);
     // If only one peer's reply is corrupt, the other peer supplies the value.
     let first = cluster.send_get(0, &k, 2);
@@ -203,11 +203,11 @@ fn lost_value_fetch_is_hedged_to_another_replica() {
     let peer = cluster.network.front().unwrap().to;
     drop_values_from(&mut cluster, peer);
     cluster.deliver_all();
-    assert!(cluster.responses.is_empty(), "the head alone is no answer");
+    assert!(cluster.responses.is_empty(), "a header without its value must not complete the read");
     cluster.advance(Duration::from_millis(15));
     cluster.deliver_all();
     assert_eq!(
-        values(&cluster.responses.remove(&id).expect("long before the deadline").unwrap_get()),
+        values(&cluster.responses.remove(&id).expect("the hedge must complete the read early").unwrap_get()),
         [large("a"), large("b")]
     );
     assert_eq!(counters(&cluster, 0).hedges, 1);
@@ -223,7 +223,11 @@ fn header_stops_counting_if_sender_fails_before_sending_value() {
     cluster.deliver_all();
     cluster.set_peer_up(0, peer, false);
     cluster.deliver_all();
-    assert_eq!(values(&cluster.wait_response(id).unwrap_get()), [large("a"), large("b")], "of the third");
+    assert_eq!(
+        values(&cluster.wait_response(id).unwrap_get()),
+        [large("a"), large("b")],
+        "the third owner must supply the value"
+    );
 }
 
 #[test]
@@ -238,7 +242,7 @@ fn read_returns_replacement_of_version_overwritten_before_fetch() {
         .front()
         .is_none_or(|packet| packet.frame.kind() != Some(Kind::Read) || is_initial_read(packet))
     {
-        let packet = cluster.network.pop_front().expect("the head leads to a question");
+        let packet = cluster.network.pop_front().expect("the header must trigger a fetch");
         cluster.deliver(packet);
     }
     let request = cluster.network.pop_front().unwrap();
@@ -326,7 +330,7 @@ fn write_replacing_all_values_updates_trees_without_disk_read() {
     }
     cluster.nodes[0].disk.slow = false;
     assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), [large("b")]);
-    assert_eq!(pending_lookups(&cluster), [0, 0, 0], "who is asked for a head reads nothing either");
+    assert_eq!(pending_lookups(&cluster), [0, 0, 0], "a cached header must be sent without a disk read");
 }
 
 #[test]
@@ -357,17 +361,18 @@ fn i3_retry_reads_values_before_replicating_them() {
 #[test]
 fn batched_ack_counts_for_each_merge() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
-    let asked = ["a", "b", "c"].map(|key| cluster.send_put(0, &put_request(&address(key), 1, "v", &Bytes::new())));
+    let request_ids =
+        ["a", "b", "c"].map(|key| cluster.send_put(0, &put_request(&address(key), 1, "v", &Bytes::new())));
     let merges: Vec<Packet> = cluster.network.drain(..).filter(|packet| packet.to == 1).collect();
     assert!(merges.iter().all(|packet| packet.frame.header.accepts_batched_acks()));
     for packet in merges {
         cluster.deliver(packet);
     }
-    let mut answers: Vec<Packet> = cluster.network.drain(..).collect();
-    let reply = MergeReply::decode(answers[0].frame.body.clone()).unwrap();
+    let mut replies: Vec<Packet> = cluster.network.drain(..).collect();
+    let reply = MergeReply::decode(replies[0].frame.body.clone()).unwrap();
     // Acknowledge the second merge twice, and add an unknown correlation ID.
-    let second = answers[1].frame.header.correlation;
-    answers[0].frame.body = MergeReplies { reply, other_correlations: vec![second, u64::MAX, second] }.to_body();
-    cluster.deliver(answers.swap_remove(0));
-    assert_eq!(asked.map(|id| cluster.responses.contains_key(&id)), [true, true, false]);
+    let second = replies[1].frame.header.correlation;
+    replies[0].frame.body = MergeReplies { reply, other_correlations: vec![second, u64::MAX, second] }.to_body();
+    cluster.deliver(replies.swap_remove(0));
+    assert_eq!(request_ids.map(|id| cluster.responses.contains_key(&id)), [true, true, false]);
 }

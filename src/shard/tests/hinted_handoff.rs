@@ -66,11 +66,15 @@ fn i7_hint_counts_toward_sloppy_write_and_is_reported_as_fallback() {
     let reply = cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
     assert_eq!((reply.stored.primaries(), reply.stored.fallbacks()), (1, 1));
     let fallback = reply.stored.copies.iter().find(|copy| !copy.primary).unwrap();
-    assert_eq!(fallback.node, cluster.views[0].layout.nodes()[fallbacks[0]], "the first in preference-list order");
+    assert_eq!(
+        fallback.node,
+        cluster.views[0].layout.nodes()[fallbacks[0]],
+        "expected the first fallback in the preference list"
+    );
     let (key, record) = cluster.nodes[fallbacks[0]].disk.hints().remove(0);
     let target = key.hint_id().unwrap().target;
     assert_eq!(target, cluster.views[0].layout.nodes()[owners[1]]);
-    assert!(Siblings::decode(&record).unwrap().knows(reply.dot), "the hint keeps the dot");
+    assert!(Siblings::decode(&record).unwrap().knows(reply.dot), "the hint must contain the write's dot");
 }
 
 #[test]
@@ -96,8 +100,8 @@ fn delivered_hint_is_removed_only_after_target_fsyncs() {
     cluster.deliver_all();
     cluster.advance(Duration::from_millis(300));
     cluster.deliver_all();
-    assert_eq!(cluster.stored_item(owners[2], &k).versions().len(), 1, "it is delivered");
-    assert_eq!(hint_count(&cluster), 1, "and kept: a power loss could still take it");
+    assert_eq!(cluster.stored_item(owners[2], &k).versions().len(), 1, "the hint must be delivered");
+    assert_eq!(hint_count(&cluster), 1, "the hint must be kept until the target has fsynced it");
     cluster.nodes[owners[2]].hold_fsync = false;
     cluster.fsync(owners[2]);
     cluster.deliver_all();
@@ -112,7 +116,11 @@ fn hints_survive_fallback_restart() {
     cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(fallbacks[0]);
     cluster.boot(fallbacks[0], false);
-    assert_eq!(cluster.nodes[fallbacks[0]].shard.as_ref().unwrap().hint_usage().0, 1, "counted at the start");
+    assert_eq!(
+        cluster.nodes[fallbacks[0]].shard.as_ref().unwrap().hint_usage().0,
+        1,
+        "stored hints must be counted at startup"
+    );
     cluster.boot(owners[2], false);
     run_handoff(&mut cluster);
     assert_eq!(hint_count(&cluster), 0);
@@ -142,19 +150,19 @@ fn hint_updated_during_delivery_is_kept_for_next_pass() {
     cluster.nodes[owners[2]].hold_fsync = true;
     cluster.advance(Duration::from_millis(300));
     cluster.deliver_all();
-    let silent = owners[2];
-    cluster.drop_filter = Box::new(move |packet| packet.to == silent && packet.from != silent);
+    let unresponsive = owners[2];
+    cluster.drop_filter = Box::new(move |packet| packet.to == unresponsive && packet.from != unresponsive);
     cluster.put(owners[0], &sloppy_put(&k, 2, "second", &Bytes::new())).unwrap_put();
     cluster.advance(Duration::from_secs(3));
     cluster.deliver_all();
     cluster.drop_filter = Box::new(|_| false);
-    cluster.nodes[silent].hold_fsync = false;
-    cluster.fsync(silent);
+    cluster.nodes[unresponsive].hold_fsync = false;
+    cluster.fsync(unresponsive);
     cluster.deliver_all();
-    assert_eq!(cluster.nodes[fallbacks[0]].disk.hints().len(), 1, "what was delivered was not all of it");
+    assert_eq!(cluster.nodes[fallbacks[0]].disk.hints().len(), 1, "the hint must be kept for its undelivered version");
     run_handoff(&mut cluster);
     assert_eq!(hint_count(&cluster), 0);
-    assert_eq!(cluster.stored_item(silent, &k).versions().len(), 2);
+    assert_eq!(cluster.stored_item(unresponsive, &k).versions().len(), 2);
 }
 
 #[test]
@@ -163,18 +171,18 @@ fn hint_rejected_by_full_fallback_does_not_count_toward_quorum() {
     cluster.crash(owners[1]);
     cluster.crash(owners[2]);
     let large = "x".repeat(900);
-    let mut refused = None;
+    let mut rejected = None;
     for id in 1..20 {
         match cluster.put(owners[0], &sloppy_put(&k, id, &large, &Bytes::new())) {
             Response::Put(reply) => assert_eq!(reply.stored.fallbacks(), 1),
             Response::Failed(failure) => {
-                refused = Some(failure);
+                rejected = Some(failure);
                 break;
             }
             other => panic!("{other:?}"),
         }
     }
-    let failure = refused.expect("the store of hints has a bound");
+    let failure = rejected.expect("the hint size limit must eventually fail a write");
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     for at in fallbacks {
         let (_, bytes) = cluster.nodes[at].shard.as_ref().unwrap().hint_usage();
@@ -185,20 +193,23 @@ fn hint_rejected_by_full_fallback_does_not_count_toward_quorum() {
 #[test]
 fn fallback_replaces_unresponsive_owner_before_request_deadline() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
-    let silent = [owners[1], owners[2]];
-    cluster.drop_filter = Box::new(move |packet| silent.contains(&packet.to));
-    let began = cluster.now.instant;
+    let unresponsive = [owners[1], owners[2]];
+    cluster.drop_filter = Box::new(move |packet| unresponsive.contains(&packet.to));
+    let started = cluster.now.instant;
     let reply = cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
     assert_eq!((reply.stored.primaries(), reply.stored.fallbacks()), (1, 1));
-    let took = cluster.now.instant.since(began);
-    assert!(took < Duration::from_millis(200), "{took:?}: long before the deadline, without any detector");
+    let elapsed = cluster.now.instant.since(started);
+    assert!(
+        elapsed < Duration::from_millis(200),
+        "the write took {elapsed:?}; it must not wait for the failure detector"
+    );
 }
 
 #[test]
 fn hint_for_unresponsive_owner_is_stored_after_client_reply() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    let silent = owners[2];
-    cluster.drop_filter = Box::new(move |packet| packet.to == silent);
+    let unresponsive = owners[2];
+    cluster.drop_filter = Box::new(move |packet| packet.to == unresponsive);
     let reply = cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
     assert_eq!(reply.stored.primaries(), 2);
     assert_eq!(hint_count(&cluster), 0);
@@ -208,7 +219,7 @@ fn hint_for_unresponsive_owner_is_stored_after_client_reply() {
     cluster.drop_filter = Box::new(|_| false);
     run_handoff(&mut cluster);
     assert_eq!(hint_count(&cluster), 0);
-    assert_eq!(cluster.stored_item(silent, &k), cluster.stored_item(owners[0], &k));
+    assert_eq!(cluster.stored_item(unresponsive, &k), cluster.stored_item(owners[0], &k));
 }
 
 /// During a network partition that has not been detected yet, links appear to be up but no replies arrive. A client
@@ -219,15 +230,15 @@ fn sloppy_write_meets_deadline_when_all_owners_are_unresponsive() {
     cluster.put(fallbacks[0], &sloppy_put(&k, 1, "before", &Bytes::new())).unwrap_put();
     let cut = owners.clone();
     cluster.drop_filter = Box::new(move |packet| cut.contains(&packet.to) || cut.contains(&packet.from));
-    let mut took = Vec::new();
+    let mut elapsed = Vec::new();
     for id in 2..6 {
-        let began = cluster.now.instant;
+        let started = cluster.now.instant;
         let reply = cluster.put(fallbacks[0], &sloppy_put(&k, id, "v", &Bytes::new())).unwrap_put();
         assert_eq!((reply.stored.primaries(), reply.stored.fallbacks()), (0, 2), "put {id}");
-        took.push(cluster.now.instant.since(began));
+        elapsed.push(cluster.now.instant.since(started));
     }
     // Later requests wait less for owners that are already known to be unresponsive.
-    assert!(took[1..].iter().all(|later| *later < took[0]), "{took:?}");
+    assert!(elapsed[1..].iter().all(|later| *later < elapsed[0]), "{elapsed:?}");
     cluster.drop_filter = Box::new(|_| false);
     run_handoff(&mut cluster);
     assert_eq!(hint_count(&cluster), 0);
@@ -251,7 +262,7 @@ fn i2_fallback_puts_before_and_after_handoff_both_survive() {
     assert_eq!(cluster.stored_item(owners[0], &k).versions().len(), 1);
     cluster.crash(owners[0]);
     let second = cluster.put(fallbacks[0], &sloppy_put(&k, 2, "second", &Bytes::new())).unwrap_put();
-    assert_ne!(first.dot.actor(), second.dot.actor(), "the hint went, and the actor with it");
+    assert_ne!(first.dot.actor(), second.dot.actor(), "the actor must rotate after the handoff");
     // A client reads from replicas that may have seen only the second write, and overwrites the result.
     let kept: Vec<usize> = (0..5).filter(|at| !cluster.nodes[*at].disk.hints().is_empty()).collect();
     assert!(!kept.is_empty());
@@ -272,11 +283,11 @@ fn i2_fallback_puts_before_and_after_handoff_both_survive() {
 fn i2_fallback_coordinates_only_when_no_owner_replies() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let reply = cluster.put(fallbacks[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
-    assert!(reply.stored.primaries() >= 2, "an owner coordinated it: {reply:?}");
+    assert!(reply.stored.primaries() >= 2, "an owner must coordinate: {reply:?}");
     cluster.crash(owners[0]);
     cluster.crash(owners[1]);
     let reply = cluster.put(fallbacks[1], &sloppy_put(&k, 2, "w", &Bytes::new())).unwrap_put();
-    assert_eq!((reply.stored.primaries(), reply.stored.fallbacks()), (1, 1), "one owner is left, and it coordinated");
+    assert_eq!((reply.stored.primaries(), reply.stored.fallbacks()), (1, 1), "the remaining owner must coordinate");
 }
 
 #[test]
@@ -286,7 +297,7 @@ fn fallback_does_not_coordinate_a_strict_write() {
         cluster.crash(*at);
     }
     let failure = cluster.put(fallbacks[0], &put_request(&k, 1, "v", &Bytes::new())).unwrap_failure();
-    assert!(failure.message.contains("no owner"), "{failure}");
+    assert!(failure.message.contains("cannot reach any owner"), "{failure}");
     assert_eq!(hint_count(&cluster), 0);
 }
 
@@ -300,7 +311,7 @@ fn sloppy_read_finds_hints_and_strict_read_reports_missing_owners() {
     for at in &fallbacks {
         assert_eq!(values(&sloppy_get(&mut cluster, *at, &k).unwrap_get()), ["v"], "at {at}");
     }
-    assert!(cluster.get(fallbacks[0], &k, 2).unwrap_failure().message.contains("no owner"));
+    assert!(cluster.get(fallbacks[0], &k, 2).unwrap_failure().message.contains("cannot reach any owner"));
 }
 
 #[test]
@@ -343,11 +354,11 @@ fn hint_with_invalid_target_or_recipient_is_rejected() {
     let now = cluster.now;
     let node = |at: usize| cluster.views[0].layout.nodes()[at];
     let cases = [
-        (fallbacks[0], NodeId::new(99), "a stranger"),
-        (fallbacks[0], node(fallbacks[1]), "a member that does not own it"),
-        (owners[0], node(owners[1]), "an owner keeps copies, not hints"),
+        (fallbacks[0], NodeId::new(99), "the target is not a member"),
+        (fallbacks[0], node(fallbacks[1]), "the target is not an owner"),
+        (owners[0], node(owners[1]), "the recipient is an owner"),
     ];
-    for (to, target, why) in cases {
+    for (to, target, case) in cases {
         let mut decoder = FrameDecoder::new(usize::MAX);
         decoder.extend(&Frame::encode(header, &HintRequest { target, address: k.clone(), record: record.clone() }));
         let frame: Frame = decoder.next_frame().unwrap().unwrap();
@@ -356,8 +367,8 @@ fn hint_with_invalid_target_or_recipient_is_rejected() {
         let source = Source { id, arrived: now.instant };
         node.shard.as_mut().unwrap().handle_request(now, source, frame, &mut node.disk);
         cluster.run_turn(to);
-        let answer = cluster.network.pop_back().unwrap();
-        assert_eq!(answer.frame.kind(), Some(Kind::Error), "{why}");
+        let reply = cluster.network.pop_back().unwrap();
+        assert_eq!(reply.frame.kind(), Some(Kind::Error), "{case}");
     }
     assert_eq!(hint_count(&cluster), 0);
 }

@@ -13,12 +13,12 @@ const LARGE: usize = 9_000;
 
 fn inspect(cluster: &mut TestCluster, at: usize, address: &Address) -> InspectReply {
     let id = cluster.send_inspect(at, address);
-    cluster.responses.remove(&id).expect("nobody is waited for").unwrap_inspect()
+    cluster.responses.remove(&id).expect("an inspect request must not wait for peers").unwrap_inspect()
 }
 
 fn decode_header(reply: &InspectReply) -> (ItemHeader, Vec<usize>) {
-    let InspectResult::Header(bytes) = &reply.result else { panic!("expected a head: {reply:?}") };
-    assert!(bytes.len() < 300, "no values go out: {} bytes", bytes.len());
+    let InspectResult::Header(bytes) = &reply.result else { panic!("expected an item header: {reply:?}") };
+    assert!(bytes.len() < 300, "the reply must not contain values, but has {} bytes", bytes.len());
     (ItemHeader::decode(bytes).unwrap(), ItemHeader::value_lengths(bytes).unwrap())
 }
 
@@ -34,8 +34,8 @@ fn inspect_returns_local_copy_without_contacting_peers() {
     let (both, lengths) = decode_header(&inspect(&mut cluster, 0, &k));
     assert_eq!((both.item().versions().len(), lengths), (2, vec![LARGE, 5]));
     let (one, lengths) = decode_header(&inspect(&mut cluster, 2, &k));
-    assert_eq!((one.item().versions().len(), lengths), (1, vec![LARGE]), "n3 has not heard of the second");
-    assert!(cluster.network.is_empty(), "nothing is asked of others, and nothing repaired");
+    assert_eq!((one.item().versions().len(), lengths), (1, vec![LARGE]), "n3 must lack the second write");
+    assert!(cluster.network.is_empty(), "an inspect request must send no reads or repairs");
     assert_eq!(cluster.stored_item(2, &k).versions().len(), 1);
 }
 
@@ -48,7 +48,9 @@ fn inspect_distinguishes_absent_unreadable_and_unverified() {
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let key = cluster.item_key(&k);
     cluster.nodes[1].disk.failing_keys.push(key);
-    let InspectResult::Unreadable(reason) = inspect(&mut cluster, 1, &k).result else { panic!("it cannot be read") };
+    let InspectResult::Unreadable(reason) = inspect(&mut cluster, 1, &k).result else {
+        panic!("expected an unreadable copy")
+    };
     assert!(reason.contains("injected"), "{reason}");
     cluster.nodes[2].shard.as_mut().unwrap().set_unverified(true);
     let unverified_reply = inspect(&mut cluster, 2, &k);
@@ -71,7 +73,7 @@ fn inspect_waits_for_disk_read_and_fails_after_deadline() {
     let late = cluster.send_inspect(0, &k);
     cluster.advance(std::time::Duration::from_secs(1));
     cluster.complete_disk_reads(0);
-    assert!(cluster.responses.remove(&late).unwrap().unwrap_failure().message.contains("was not begun"));
+    assert!(cluster.responses.remove(&late).unwrap().unwrap_failure().message.contains("request timed out"));
 }
 
 /// With durability `sync`, an inspect reply must not show data that a power loss could still discard.
@@ -95,10 +97,10 @@ fn inspect_on_fallback_returns_its_hints() {
     let partition = partition_of(KeyHash::of(&k, layout.parameters().hash_seed), layout.partition_bits());
     let PreferenceList { primaries, fallbacks } = PreferenceList::of(layout, partition);
     let index_of = |id: &quorate_protocol::types::NodeId| usize::try_from(id.as_u128() - 1).unwrap();
-    let (owner, gone, fallback) = (index_of(&primaries[0]), index_of(&primaries[2]), index_of(&fallbacks[0]));
+    let (owner, down, fallback) = (index_of(&primaries[0]), index_of(&primaries[2]), index_of(&fallbacks[0]));
     let nothing = InspectReply { result: InspectResult::Absent, unverified: false, hinted: true };
     assert_eq!(inspect(&mut cluster, fallback, &k), nothing);
-    cluster.crash(gone);
+    cluster.crash(down);
     let put = quorate_protocol::wire::PutRequest {
         strictness: quorate_protocol::types::Strictness::Sloppy,
         w: 3,

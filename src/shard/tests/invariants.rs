@@ -19,9 +19,9 @@ fn no_context() -> Bytes {
     Bytes::new()
 }
 
-fn delete_request(address: &Address, id: u128, want: WriteMode, token: &Bytes) -> PutRequest {
+fn delete_request(address: &Address, id: u128, mode: WriteMode, token: &Bytes) -> PutRequest {
     let checksum = checksum(address, WriteId::new(id), true, b"");
-    PutRequest { mode: want, checksum, value: no_context(), ..put_request(address, id, "", token) }
+    PutRequest { mode, checksum, value: no_context(), ..put_request(address, id, "", token) }
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn value_put_at_one_node_is_read_at_every_other() {
     let reply = cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
     assert!(reply.stored.primaries() >= 2);
     assert_eq!(reply.stored.fallbacks(), 0);
-    assert_eq!(reply.stored.fsynced(), 0, "nothing was fsynced and nothing is said to be");
+    assert_eq!(reply.stored.fsynced(), 0, "no copy may be reported as fsynced with durability `os`");
     for at in 0..3 {
         assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"]);
     }
@@ -66,7 +66,7 @@ fn delete_without_context_deletes_what_a_quorum_shows() {
     for at in 0..3 {
         let got = cluster.get(at, &k, 2).unwrap_get();
         assert!(got.versions.is_empty(), "{got:?}");
-        assert!(!got.token.is_empty(), "a tombstone is known, so there is a context");
+        assert!(!got.token.is_empty(), "a read of a tombstone must return a context");
     }
 }
 
@@ -109,11 +109,16 @@ fn i3_late_retry_does_not_resurrect_replaced_value() {
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
     cluster.put(0, &put_request(&k, 2, "new", &seen)).unwrap_put();
     for at in 0..3 {
-        assert_eq!(cluster.put(at, &put).unwrap_put().dot, first.dot, "found in the change log of n{}", at + 1);
+        assert_eq!(
+            cluster.put(at, &put).unwrap_put().dot,
+            first.dot,
+            "n{} must find the write in its change log",
+            at + 1
+        );
     }
     cluster.crash(0);
     cluster.boot(0, false);
-    assert_eq!(cluster.put(0, &put).unwrap_put().dot, first.dot, "the log outlives the process");
+    assert_eq!(cluster.put(0, &put).unwrap_put().dot, first.dot, "the change log must survive a restart");
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["new"]);
 }
 
@@ -130,7 +135,7 @@ fn i3_write_id_reused_after_delete_is_rejected() {
     for at in 0..3 {
         let failure = cluster.put(at, &put_request(&k, 1, "v", &seen)).unwrap_failure();
         assert_eq!(failure.code, FailureCode::Conflict);
-        assert!(failure.message.contains("the context has seen"), "{failure}");
+        assert!(failure.message.contains("the request's context includes"), "{failure}");
     }
     cluster.put(0, &put_request(&k, 3, "v", &seen)).unwrap_put();
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["v"]);
@@ -147,7 +152,7 @@ fn i3_id_of_replaced_write_is_rejected_for_different_value() {
     let again = |cluster: &mut TestCluster| {
         let failure = cluster.put(0, &put_request(&k, 1, "newest", &no_context())).unwrap_failure();
         assert_eq!(failure.code, FailureCode::Conflict);
-        assert!(failure.message.contains("another value"), "{failure}");
+        assert!(failure.message.contains("a different value"), "{failure}");
     };
     again(&mut cluster);
     cluster.crash(0);
@@ -173,7 +178,12 @@ fn i3_write_id_reused_at_unaware_coordinator_loses_nothing() {
     assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), ["v"]);
     for at in 0..3 {
         assert_eq!(cluster.stored_item(at, &k).versions().len(), 1, "n{}", at + 1);
-        assert_eq!(cluster.put(at, &put).unwrap_put().dot, stored.dot, "its own retry finds it at n{}", at + 1);
+        assert_eq!(
+            cluster.put(at, &put).unwrap_put().dot,
+            stored.dot,
+            "n{} must recognize a retry of the new write",
+            at + 1
+        );
     }
 }
 
@@ -189,7 +199,7 @@ fn i3_late_retry_of_delete_without_context_keeps_newer_value() {
     let seen = cluster.get(0, &k, 2).unwrap_get().token;
     cluster.put(0, &put_request(&k, 3, "new", &seen)).unwrap_put();
     for at in 0..3 {
-        assert_eq!(cluster.put(at, &delete).unwrap_put().dot, first.dot, "asked at n{}", at + 1);
+        assert_eq!(cluster.put(at, &delete).unwrap_put().dot, first.dot, "at n{}", at + 1);
     }
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["new"]);
 }
@@ -206,7 +216,7 @@ fn i3_token_of_retried_delete_excludes_later_writes() {
     cluster.put(0, &delete).unwrap_put();
     cluster.put(1, &put_request(&k, 3, "of another client", &no_context())).unwrap_put();
     let again = cluster.put(0, &delete).unwrap_put();
-    assert_eq!(again.versions, 1, "what the other client wrote is there");
+    assert_eq!(again.versions, 1, "the other client's value must remain");
     cluster.put(0, &put_request(&k, 4, "next", &again.token)).unwrap_put();
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["next", "of another client"]);
 }
@@ -216,14 +226,14 @@ fn i3_token_of_retried_delete_excludes_later_writes() {
 /// the new value.
 #[test]
 fn i3_id_of_failed_delete_is_rejected_with_new_context() {
-    for want in [WriteMode::Delete, WriteMode::DeleteCurrent] {
+    for mode in [WriteMode::Delete, WriteMode::DeleteCurrent] {
         let mut cluster = three_nodes();
         let k = address("k");
         let first = cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v1", &no_context()) }).unwrap_put();
-        let token = if want == WriteMode::Delete { first.token.clone() } else { no_context() };
+        let token = if mode == WriteMode::Delete { first.token.clone() } else { no_context() };
         cluster.drop_filter =
             Box::new(|packet| (packet.to == 0 || packet.from == 0) && packet.frame.kind() == Some(Kind::Merge));
-        cluster.put(0, &delete_request(&k, 2, want, &token)).unwrap_failure();
+        cluster.put(0, &delete_request(&k, 2, mode, &token)).unwrap_failure();
         cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
         cluster.put(1, &put_request(&k, 3, "v2", &first.token)).unwrap_put();
         let seen = cluster.get(2, &k, 2).unwrap_get();
@@ -261,7 +271,7 @@ fn write_id_reused_for_different_value_is_a_conflict() {
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
     let failure = cluster.put(0, &put_request(&k, 1, "other", &no_context())).unwrap_failure();
     assert_eq!(failure.code, FailureCode::Conflict);
-    assert!(failure.message.contains("mint a new one per write"), "{failure}");
+    assert!(failure.message.contains("use a new ID for each write"), "{failure}");
 }
 
 /// I4 (unknown is not absent): a replica with an unreadable copy does not count toward a quorum, merge into that copy
@@ -273,16 +283,16 @@ fn i4_unreadable_is_never_absent() {
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_put();
     let key = cluster.item_key(&k);
     cluster.nodes[0].disk.failing_keys.push(key.clone());
-    assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), ["v"], "the two others answer");
+    assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), ["v"], "the two other owners must form the quorum");
     let failure = cluster.get(0, &k, 3).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(
-        failure.message.contains("of 3 answers") && failure.message.contains("(n1: unreachable, unreadable"),
+        failure.message.contains("of 3 replies") && failure.message.contains("(n1: unreachable, unreadable"),
         "{failure}"
     );
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
     let reply = cluster.put(0, &put_request(&k, 2, "w", &seen)).unwrap_put();
-    assert!(reply.stored.copies.iter().all(|copy| copy.node != cluster.views[0].me), "n1 confirms nothing");
+    assert!(reply.stored.copies.iter().all(|copy| copy.node != cluster.views[0].me), "n1 must not acknowledge");
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["w"]);
     cluster.nodes[1].disk.failing_keys.push(key.clone());
     cluster.nodes[2].disk.failing_keys.push(key);
@@ -304,11 +314,11 @@ fn i4_unverified_node_does_not_count_toward_read_quorum() {
     cluster.swap_disk(0, TestDisk::default());
     // n1 lost the write and n3 never had it, so a quorum of these two would report the item as absent.
     for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "asked at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "at n{}", at + 1);
     }
     cluster.crash(1);
     let failure = cluster.get(0, &address("other"), 2).unwrap_failure();
-    assert_eq!(failure.code, FailureCode::QuorumNotMet, "one verified answer is not two");
+    assert_eq!(failure.code, FailureCode::QuorumNotMet, "one verified reply must not satisfy R = 2");
 }
 
 /// I5 (checksums are end to end): a value that is corrupt on disk is neither returned nor spread by a read's
@@ -360,7 +370,7 @@ fn i6_failed_commit_acknowledges_nothing() {
     assert!(shard.has_turn());
     assert!(!shard.take_turn(now).mutations.is_empty());
     shard.handle_commit_failed();
-    assert_eq!(shard.drain().count(), 0, "neither replication nor an answer leaves");
+    assert_eq!(shard.drain().count(), 0, "a failed commit must release no merge request or reply");
     assert!(!shard.has_turn());
 }
 
@@ -379,12 +389,12 @@ fn i7_acks_wait_for_fsync() {
     cluster.deliver_all();
     assert!(
         cluster.responses.is_empty(),
-        "neither the write nor a read that shows it is answered: {:?}",
+        "neither the write nor the read may complete before the fsync: {:?}",
         cluster.responses
     );
     cluster.fsync(1);
     cluster.deliver_all();
-    assert!(cluster.responses.is_empty(), "one fsynced copy is not two");
+    assert!(cluster.responses.is_empty(), "one fsynced copy must not satisfy a quorum of 2");
     cluster.fsync(2);
     cluster.deliver_all();
     let reply = cluster.wait_response(put).unwrap_put();
@@ -403,11 +413,11 @@ fn i7_failed_write_reports_stored_copies() {
     let failure = cluster.put(0, &put).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(failure.message.starts_with("write quorum not met: "), "{failure}");
-    assert!(failure.message.contains("n3 did not confirm"), "{failure}");
+    assert!(failure.message.contains("n3 did not acknowledge"), "{failure}");
     cluster.drop_filter = Box::new(|packet| packet.to == 1);
     let failure = cluster.put(0, &put_request(&k, 2, "w", &no_context())).unwrap_failure();
     assert!(failure.message.contains("1 of 2 copies in 5"), "{failure}");
-    assert!(failure.message.contains("the write is stored on n1 and may still surface"), "{failure}");
+    assert!(failure.message.contains("the write is stored on n1 and may still take effect"), "{failure}");
     assert_eq!(failure.stored.len(), 1);
     assert_eq!(failure.stored[0].node, cluster.views[0].me);
 }
@@ -424,7 +434,7 @@ fn i9_strict_read_is_monotonic() {
     let visible = cluster.get(0, &k, 2).unwrap_get();
     assert_eq!(values(&visible), ["v"]);
     cluster.crash(0);
-    assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["v"], "the reader before saw it");
+    assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["v"], "an earlier read returned this value");
 }
 
 #[test]
@@ -435,7 +445,7 @@ fn i9_strict_read_fails_if_write_back_fails() {
     cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_failure();
     let failure = cluster.get(0, &k, 2).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
-    assert!(failure.message.contains("answers differ"), "{failure}");
+    assert!(failure.message.contains("the replicas differ"), "{failure}");
 }
 
 #[test]
@@ -535,10 +545,17 @@ fn node_with_wrong_clock_forwards_lww_writes() {
     };
     request_first(&mut cluster, &put_request(&k, 1, "v", &no_context())).unwrap_put();
     let stamp = cluster.stored_item(1, &k).hlc();
-    assert!(stamp.ahead_of(right.wall_time) < Duration::from_secs(1), "another owner has stamped it: {stamp:?}");
+    assert!(
+        stamp.ahead_of(right.wall_time) < Duration::from_secs(1),
+        "another owner must assign the timestamp: {stamp:?}"
+    );
     // Timestamps do not order siblings, so n1 still coordinates writes to a siblings table.
     let dot = request_first(&mut cluster, &put_request(&address("k"), 2, "v", &no_context())).unwrap_put().dot;
-    assert_eq!(cluster.nodes[0].shard.as_ref().unwrap().counters().forwarded_to_owner, 1, "{dot} was not passed on");
+    assert_eq!(
+        cluster.nodes[0].shard.as_ref().unwrap().counters().forwarded_to_owner,
+        1,
+        "{dot} must not be forwarded"
+    );
     cluster.crash(1);
     cluster.crash(2);
     let failure =

@@ -10,8 +10,8 @@
 //!   `corrupt_copy_is_repaired_and_quarantined_and_actor_rotates`, `replica_that_regains_lost_item_uses_new_actor`.
 //! - **3** `riak_kv`#1094 ("doomstone"): a late hint with a purged tombstone deleted a newer value. Tests:
 //!   `leftover_tombstone_does_not_delete_a_value_written_after_the_purge`,
-//! `frame_fence_rejects_a_deleted_value_that_arrives_after_the_purge`,
-//! `drain_rule_waits_for_a_hint_with_the_deleted_value`.
+//!   `frame_fence_rejects_a_deleted_value_that_arrives_after_the_purge`,
+//!   `drain_rule_waits_for_a_hint_with_the_deleted_value`.
 //! - **4** `riak_kv`#847: a handoff was not retried until a restart, and the old hint then overwrote a newer value.
 //!   Tests: `failed_handoff_is_retried_and_late_hint_overwrites_nothing`.
 //! - **5** `riak_core`#349: a partition was opened twice. Tests:
@@ -26,9 +26,9 @@
 //! - **9** Scylla #14991: stale gossip made a removed node an owner again. Tests: `i11_removal_is_permanent`,
 //!   `gossip_about_and_from_unknown_nodes_is_counted_and_ignored`.
 //! - **10** Aerospike 3.99 (Jepsen 2018): process pauses and clock skew lost updates, and a write reported as failed
-//!   was applied. Tests:
-//!   `paused_coordinator_neither_acknowledges_nor_drops_writes`, `i7_failed_write_reports_stored_copies`,
-//! `i3_retry_at_any_owner_returns_original_dot`, `paused_node_counts_a_stall_and_suspects_no_peer`.
+//!   was applied. Tests: `paused_coordinator_neither_acknowledges_nor_drops_writes`,
+//!   `i7_failed_write_reports_stored_copies`, `i3_retry_at_any_owner_returns_original_dot`,
+//!   `paused_node_counts_a_stall_and_suspects_no_peer`.
 //! - **11** Redis Sentinel 2013: a leader failover lost acknowledged writes. Not applicable: Quorate has no leader and
 //!   no failover, because any owner can coordinate.
 //! - **12** NATS 2.12 (Jepsen 2025): writes were acknowledged before the fsync, and one flipped bit caused other
@@ -37,7 +37,7 @@
 //!   `corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart`.
 //! - **13** Garage before 0.10: read-after-write consistency did not hold during a layout change. Tests:
 //!   `replica_with_different_config_does_not_count_toward_quorum`,
-//! `strict_read_during_move_waits_for_write_back_to_pending_set`.
+//!   `strict_read_during_move_waits_for_write_back_to_pending_set`.
 //! - **14** `RethinkDB` 2.2 (Jepsen 2016): reconfiguration during a network partition lost data. Tests:
 //!   `conflicting_layouts_in_evenly_split_cluster_lose_nothing`.
 //! - **15** memberlist#311: live members stayed marked as dead after a mass restart. Tests:
@@ -49,9 +49,8 @@
 //! - **18** Turso #4899: after a crash between writing the log and the database, recovery discarded the log. Tests:
 //!   `torn_log_loses_only_its_tail`, `interrupted_rebuild_resumes_at_the_next_open`.
 //! - **19** CORDS (FAST 2017), eight systems: repair spread one corrupt block to other replicas. Tests:
-//!   `i5_corrupt_copy_is_neither_returned_nor_replicated`,
-//!   `exchange_with_many_corrupt_items_does_not_overflow_stack`,
-//! `i5_repair_waits_while_an_owner_is_down_or_unverified`, `store_survives_corruption_in_any_part_of_a_table_file`.
+//!   `i5_corrupt_copy_is_neither_returned_nor_replicated`, `exchange_with_many_corrupt_items_does_not_overflow_stack`,
+//!   `i5_repair_waits_while_an_owner_is_down_or_unverified`, `store_survives_corruption_in_any_part_of_a_table_file`.
 //! - **20** fsync failures (ATC 2020), five systems: a failed fsync was retried and falsely reported success. Tests:
 //!   `fsync_error_is_final`, `i6_failed_commit_acknowledges_nothing`.
 //! - **c1** `riak_kv`#679: a coordinator that lost its disk reused dots. Tests: `i1_lost_disk_does_not_reuse_dots`.
@@ -73,8 +72,8 @@
 //!   (moves rotate actors). Related test: `fallback_write_after_move_does_not_cover_its_earlier_write`.
 //! - **c9** `riak_kv`#1777, #1336, #311, #1850, #330: race conditions in tombstone purging. Tests:
 //!   `write_that_races_with_the_purge_of_its_key_survives`, `lost_gossip_is_sent_again`,
-//! `repair_rule_waits_for_an_owner_that_missed_the_delete`, `replicated_tombstone_keeps_its_dot_and_traffic_stops`,
-//! `deleted_item_is_purged_by_all_owners_even_after_a_restart`.
+//!   `repair_rule_waits_for_an_owner_that_missed_the_delete`, `replicated_tombstone_keeps_its_dot_and_traffic_stops`,
+//!   `deleted_item_is_purged_by_all_owners_even_after_a_restart`.
 //! - **c10** `riak_kv`#1684: replicas expired a value at different times, and repair resurrected it. Tests:
 //!   `expired_value_becomes_a_tombstone_and_is_purged`, `expired_form_wins_the_join`.
 //! - **c11** Riak, Dynamo section 4.4: pruned version vectors turned replaced versions into siblings of their
@@ -133,8 +132,8 @@ fn concurrent_writes_all_survive_unless_table_is_lww() {
         }
     }
     for at in 0..3 {
-        assert_eq!(cluster.get(at, &kept, 3).unwrap_get().versions.len(), 12, "twelve writers, twelve values");
-        assert_eq!(cluster.get(at, &latest, 3).unwrap_get().versions.len(), 1, "as its table asked");
+        assert_eq!(cluster.get(at, &kept, 3).unwrap_get().versions.len(), 12, "all twelve writes must survive");
+        assert_eq!(cluster.get(at, &latest, 3).unwrap_get().versions.len(), 1, "an LWW table keeps one version");
     }
 }
 
@@ -168,7 +167,7 @@ fn replica_that_regains_lost_item_uses_new_actor() {
     let first = cluster.put(0, &put_request(&k, 1, "a", &no_context())).unwrap_put();
     cluster.swap_disk(0, TestDisk::bootstrapped(&cluster.views[0]));
     cluster.put(1, &put_request(&k, 2, "b", &no_context())).unwrap_put();
-    assert!(cluster.stored_item(0, &k).knows(first.dot), "it has its own old write back, and did not ask for it");
+    assert!(cluster.stored_item(0, &k).knows(first.dot), "replication must return n1's own earlier write");
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
     let third = cluster.put(0, &put_request(&k, 3, "c", &seen)).unwrap_put();
     assert_ne!(first.dot.actor(), third.dot.actor());
@@ -194,13 +193,13 @@ fn failed_handoff_is_retried_and_late_hint_overwrites_nothing() {
         cluster.advance(Duration::from_secs(600));
         cluster.deliver_all();
     }
-    assert_eq!(hint_count(&cluster), 1, "hours of failed deliveries lose nothing");
+    assert_eq!(hint_count(&cluster), 1, "the hint must survive hours of failed deliveries");
     cluster.drop_filter = Box::new(|_| false);
     for _ in 0..10 {
         cluster.advance(Duration::from_secs(60));
         run_handoff(&mut cluster);
     }
-    assert_eq!(hint_count(&cluster), 0, "it was tried again, by the process that had failed");
+    assert_eq!(hint_count(&cluster), 0, "the handoff must be retried without a restart");
     for at in owners {
         assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["new"], "at n{}", at + 1);
     }
@@ -216,9 +215,13 @@ fn wall_clock_does_not_order_writes_in_siblings_table() {
     let seen = cluster.get(1, &k, 2).unwrap_get().token;
     shift_clocks(&mut cluster, -600);
     cluster.put(1, &put_request(&k, 2, "behind", &no_context())).unwrap_put();
-    assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["ahead", "behind"], "nobody had seen the other");
+    assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["ahead", "behind"], "concurrent writes must both survive");
     cluster.put(2, &put_request(&k, 3, "after", &seen)).unwrap_put();
-    assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), ["after", "behind"], "who had seen it replaces it");
+    assert_eq!(
+        values(&cluster.get(0, &k, 3).unwrap_get()),
+        ["after", "behind"],
+        "a put must replace the version in its context"
+    );
 }
 
 /// Cassandra 2013 (aphyr 294), applied to an LWW table: a client read a value and overwrote it, but the new value lost
@@ -244,7 +247,7 @@ fn paused_coordinator_neither_acknowledges_nor_drops_writes() {
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
     let seen = cluster.get(0, &k, 3).unwrap_get().token;
-    let slept = cluster.send_put(0, &put_request(&k, 2, "slept", &seen));
+    let paused = cluster.send_put(0, &put_request(&k, 2, "slept", &seen));
     // The coordinator's frames are still in its socket buffer when it pauses.
     let unsent = std::mem::take(&mut cluster.network);
     assert!(!unsent.is_empty());
@@ -252,9 +255,9 @@ fn paused_coordinator_neither_acknowledges_nor_drops_writes() {
     cluster.put(1, &put_request(&k, 3, "awake", &seen)).unwrap_put();
     assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), ["awake"]);
     cluster.advance(Duration::from_secs(30));
-    let failure = cluster.wait_response(slept).unwrap_failure();
+    let failure = cluster.wait_response(paused).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
-    assert!(failure.message.contains("may still surface"), "indeterminate, and said so: {failure}");
+    assert!(failure.message.contains("may still take effect"), "the error must report an unknown outcome: {failure}");
     cluster.drop_filter = Box::new(|_| false);
     cluster.network.extend(unsent);
     cluster.deliver_all();
@@ -279,10 +282,10 @@ fn nodes_started_simultaneously_use_different_actors() {
         for at in 0..3 {
             id += 1;
             let reply = cluster.put(at, &put_request(&address(&format!("k{at}")), id, "v", &no_context())).unwrap_put();
-            assert!(actors.insert(reply.dot.actor()), "{} was drawn before", reply.dot);
+            assert!(actors.insert(reply.dot.actor()), "the actor of {} was used before", reply.dot);
         }
     }
-    assert_eq!(cluster.now.instant, moment, "all of it in one tick");
+    assert_eq!(cluster.now.instant, moment, "the clock must not advance during this test");
 }
 
 /// `riak_kv`#1813: each cluster gave a replicated tombstone a new dot. The other cluster therefore treated it as a new
@@ -302,7 +305,7 @@ fn replicated_tombstone_keeps_its_dot_and_traffic_stops() {
         ..put_request(&k, 2, "", &seen)
     };
     let deleted = cluster.put(owners[0], &delete).unwrap_put().dot;
-    assert_eq!(hint_count(&cluster), 1, "one copy goes home by a hint");
+    assert_eq!(hint_count(&cluster), 1, "one copy must be stored as a hint");
     cluster.boot(owners[2], false);
     run_handoff(&mut cluster);
     assert_eq!(hint_count(&cluster), 0);
@@ -316,7 +319,7 @@ fn replicated_tombstone_keeps_its_dot_and_traffic_stops() {
     for _ in 0..6 {
         run_handoff(&mut cluster);
     }
-    assert_eq!(carried.get(), 0, "nobody has anything to tell anybody");
+    assert_eq!(carried.get(), 0, "converged replicas must send no more writes");
     for at in owners {
         let copy = cluster.stored_item(at, &k);
         assert!(copy.versions().iter().all(|version| version.dot == deleted), "at n{}: {copy:?}", at + 1);
@@ -330,12 +333,12 @@ fn replicated_tombstone_keeps_its_dot_and_traffic_stops() {
 fn forwarded_write_gets_one_dot() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     let request_id = cluster.send_put(fallbacks[0], &put_request(&k, 1, "v", &no_context()));
-    let passed = cluster.network.front().cloned().unwrap();
-    assert_eq!(passed.frame.kind(), Some(Kind::Put), "it is passed on to an owner");
+    let forwarded = cluster.network.front().cloned().unwrap();
+    assert_eq!(forwarded.frame.kind(), Some(Kind::Put), "the put must be forwarded to an owner");
     // Duplicate the forwarded put, and also deliver it to a node that is not an owner.
-    let mut misrouted = passed.clone();
+    let mut misrouted = forwarded.clone();
     misrouted.to = fallbacks[1];
-    cluster.network.push_back(passed);
+    cluster.network.push_back(forwarded);
     cluster.network.push_back(misrouted);
     cluster.deliver_all();
     let reply = cluster.wait_response(request_id).unwrap_put();
@@ -343,7 +346,7 @@ fn forwarded_write_gets_one_dot() {
         let dots: Vec<_> = cluster.stored_item(at, &k).versions().iter().map(|version| version.dot).collect();
         assert_eq!(dots, [reply.dot], "at n{}", at + 1);
     }
-    assert_eq!(hint_count(&cluster), 0, "what was passed on is not passed on again, nor stood in for");
+    assert_eq!(hint_count(&cluster), 0, "a non-owner must not store a forwarded put as a hint");
 }
 
 /// Riak prunes version vector entries beyond 50 or older than a day, and Dynamo kept about ten. A context that has lost
@@ -361,7 +364,7 @@ fn vector_with_many_actors_is_not_truncated() {
         cluster.put(0, &put_request(&k, id, &format!("v{id}"), &seen)).unwrap_put();
     }
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["v120"]);
-    assert!(cluster.stored_item(2, &k).vector().len() >= 119, "an actor for every life of its node");
+    assert!(cluster.stored_item(2, &k).vector().len() >= 119, "expected one actor per restart");
     cluster.put(1, &put_request(&k, 200, "from the first context", &first)).unwrap_put();
     let both = cluster.get(2, &k, 3).unwrap_get();
     assert_eq!(values(&both), ["from the first context", "v120"]);

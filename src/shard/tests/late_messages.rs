@@ -51,8 +51,8 @@ fn stale_disk_read_does_not_overwrite_concurrent_write() {
     cluster.drop_filter = Box::new(|_| false);
 
     cluster.nodes[0].disk.slow = true;
-    let over = cluster.send_put(0, &put_request(&k, 2, "over the old one", &seen));
-    let beside = cluster.send_put(0, &put_request(&k, 3, "beside", &no_context()));
+    let overwrite = cluster.send_put(0, &put_request(&k, 2, "over the old one", &seen));
+    let sibling = cluster.send_put(0, &put_request(&k, 3, "another", &no_context()));
     complete_lookup(&mut cluster, 0, Ok(None));
     while !cluster.nodes[0].disk.pending_reads.is_empty() {
         cluster.deliver_all();
@@ -60,40 +60,40 @@ fn stale_disk_read_does_not_overwrite_concurrent_write() {
     }
     cluster.nodes[0].disk.slow = false;
     cluster.deliver_all();
-    cluster.wait_response(over).unwrap_put();
-    cluster.wait_response(beside).unwrap_put();
+    cluster.wait_response(overwrite).unwrap_put();
+    cluster.wait_response(sibling).unwrap_put();
     run_handoff(&mut cluster);
     for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["beside", "over the old one"], "at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["another", "over the old one"], "at n{}", at + 1);
     }
 }
 
 /// A strict read has an old copy, so the tombstone must not be purged before the read gets its other reply.
 #[test]
 fn slow_read_does_not_return_value_deleted_before_it_started() {
-    for broken in [None, Some(InjectedBug::ReportUndrained)] {
+    for bug in [None, Some(InjectedBug::ReportUndrained)] {
         let mut cluster = TestCluster::new(3, 3, Durability::Os);
-        cluster.inject_bug(broken);
+        cluster.inject_bug(bug);
         let k = address("k");
         cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "deleted", &no_context()) }).unwrap_put();
         cluster.drop_filter = Box::new(|packet| packet.to == 2 || packet.from == 2);
         cluster.put(0, &delete_request(&k, 2)).unwrap_put();
-        assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "n3 missed the delete");
+        assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "n3 must have missed the delete");
 
         cluster.budget_ms = 60_000;
         cluster.drop_filter = Box::new(|_| false);
         let read = cluster.send_get(2, &k, 2);
-        let asked: Vec<Packet> =
+        let reads: Vec<Packet> =
             cluster.network.drain(..).filter(|packet| packet.frame.kind() == Some(Kind::Read)).collect();
-        let correlation = asked[0].frame.header.correlation;
+        let correlation = reads[0].frame.header.correlation;
         cluster.drop_filter = Box::new(move |packet| packet.frame.header.correlation == correlation);
-        assert_eq!(cluster.next_epoch() && cluster.next_epoch_within(Duration::from_secs(5)), broken.is_some());
-        if broken.is_some() {
+        assert_eq!(cluster.next_epoch() && cluster.next_epoch_within(Duration::from_secs(5)), bug.is_some());
+        if bug.is_some() {
             continue;
         }
 
         cluster.drop_filter = Box::new(|_| false);
-        cluster.network.extend(asked);
+        cluster.network.extend(reads);
         cluster.deliver_all();
         assert!(cluster.wait_response(read).unwrap_get().versions.is_empty());
     }
@@ -103,27 +103,27 @@ fn slow_read_does_not_return_value_deleted_before_it_started() {
 /// The response used to report three copies, although one of them was lost.
 #[test]
 fn copy_lost_before_write_reaches_quorum_is_not_counted() {
-    for broken in [None, Some(InjectedBug::CountGoneCopies)] {
+    for bug in [None, Some(InjectedBug::CountDisconnectedAcks)] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-        cluster.inject_bug(broken);
+        cluster.inject_bug(bug);
         cluster.budget_ms = 10_000;
         let (lost, late, fallback) = (owners[1], owners[2], fallbacks[0]);
         // No owner receives the forwarded put, so a fallback coordinates it. Its merge request to one owner is delayed.
         cluster.drop_filter = Box::new(move |packet| {
             let merge_to_lost = packet.frame.kind() == Some(Kind::Merge) && packet.to == lost;
-            let asks = matches!(packet.frame.kind(), Some(Kind::Put | Kind::Merge));
-            packet.frame.kind() == Some(Kind::Hint) || packet.from == fallback && asks && !merge_to_lost
+            let is_request = matches!(packet.frame.kind(), Some(Kind::Put | Kind::Merge));
+            packet.frame.kind() == Some(Kind::Hint) || packet.from == fallback && is_request && !merge_to_lost
         });
         let written = cluster.send_put(fallback, &PutRequest { w: 3, ..sloppy_put(&k, 1, "v", &no_context()) });
         let merge = run_until_packet(&mut cluster, Kind::Merge, late);
         cluster.deliver_all();
-        assert_eq!(cluster.stored_item(lost, &k).versions().len(), 1, "one owner has confirmed it");
+        assert_eq!(cluster.stored_item(lost, &k).versions().len(), 1, "one owner must have stored the write");
 
         cluster.swap_disk(lost, TestDisk::default());
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Hint));
         cluster.deliver(merge);
         cluster.deliver_all();
-        if broken.is_some() {
+        if bug.is_some() {
             assert_eq!(cluster.wait_response(written).unwrap_put().stored.copies.len(), 3);
             continue;
         }
@@ -152,12 +152,12 @@ fn delete_coordinated_by_two_owners_in_turn_gets_one_dot() {
     for at in 0..3 {
         let read = cluster.get(at, &k, 2).unwrap_get();
         assert!(read.versions.is_empty());
-        let seen =
-            CausalContext::from_token(&read.token, &k, &cluster.views[0].token_keys).expect("a read of a deleted item");
-        assert!(seen.covers(retried.dot), "n{} shows the past of what it says is deleted", at + 1);
+        let seen = CausalContext::from_token(&read.token, &k, &cluster.views[0].token_keys)
+            .expect("a read of a deleted item returns a valid token");
+        assert!(seen.covers(retried.dot), "the context from n{} must cover the delete", at + 1);
     }
     let dots = |at: usize| cluster.stored_item(at, &k).versions().iter().map(|version| version.dot).collect::<Vec<_>>();
-    assert!((0..3).all(|at| dots(at) == [retried.dot]), "one write, one name");
+    assert!((0..3).all(|at| dots(at) == [retried.dot]), "the delete must have exactly one dot");
 }
 
 /// Regression test. One owner has lost its disk, and the only other owner with the write gets read errors for a few
@@ -179,7 +179,11 @@ fn empty_replica_stays_unverified_during_peers_transient_read_error() {
         cluster.advance(Duration::from_millis(500));
         cluster.deliver_all();
     }
-    assert_eq!(cluster.get(0, &k, 2).unwrap_failure().code, FailureCode::QuorumNotMet, "nobody who counts can tell");
+    assert_eq!(
+        cluster.get(0, &k, 2).unwrap_failure().code,
+        FailureCode::QuorumNotMet,
+        "only one replica is verified and readable"
+    );
     cluster.nodes[1].disk.failing_keys.clear();
     run_handoff(&mut cluster);
     run_handoff(&mut cluster);
@@ -253,7 +257,7 @@ fn delayed_duplicate_delete_without_context_keeps_later_write() {
 /// An owner that cannot read its own copy would otherwise return the hinted value.
 #[test]
 fn hint_that_arrives_after_the_purge_is_rejected() {
-    for away in [1, 2] {
+    for owners_down in [1, 2] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
         cluster.crash(owners[2]);
         let written = cluster.send_put(owners[0], &sloppy_put(&k, 1, "deleted", &no_context()));
@@ -264,9 +268,9 @@ fn hint_that_arrives_after_the_purge_is_rejected() {
         run_handoff(&mut cluster);
         cluster.put(owners[0], &delete_request(&k, 2)).unwrap_put();
         cluster.purge();
-        assert!((0..5).all(|at| cluster.stored_item(at, &k).is_empty()), "it is purged");
+        assert!((0..5).all(|at| cluster.stored_item(at, &k).is_empty()), "the item must be purged");
 
-        owners[3 - away..].iter().for_each(|at| cluster.crash(*at));
+        owners[3 - owners_down..].iter().for_each(|at| cluster.crash(*at));
         for to in fallbacks {
             cluster.deliver(Packet { to, ..late.clone() });
         }

@@ -65,7 +65,7 @@ fn trees_are_loaded_after_clean_shutdown() {
     cluster.stop(1);
     assert_eq!(stored_trees(&cluster, 1).len() as u64, PARTITIONS);
     cluster.boot(1, false);
-    assert_eq!(trees(&cluster, 1), before, "at once");
+    assert_eq!(trees(&cluster, 1), before, "the trees must be available immediately");
     run_background_work(&mut cluster);
     assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0));
     assert_eq!(shard(&cluster, 1).counters().exchanges_failed, 0);
@@ -79,8 +79,8 @@ fn tree_of_modified_partition_is_rebuilt_after_crash() {
     let k = address("another");
     put(&mut cluster, 99, &k);
     let written = partition(&cluster, &k);
-    assert!(!stored_trees(&cluster, 1).contains(&written), "deleted with the write");
-    assert_eq!(stored_trees(&cluster, 1).len() as u64, PARTITIONS - 1, "the others are true still");
+    assert!(!stored_trees(&cluster, 1).contains(&written), "a write must delete its partition's stored tree");
+    assert_eq!(stored_trees(&cluster, 1).len() as u64, PARTITIONS - 1, "the other stored trees must remain");
     let before = trees(&cluster, 1);
     cluster.crash(1);
     cluster.boot(1, false);
@@ -112,9 +112,9 @@ fn corrupt_or_mismatched_stored_tree_is_rebuilt() {
         }
     };
     let corruptions: [(&str, Corruption); 5] = [
-        ("cut short", Box::new(|record| record.slice(..record.len() / 2))),
+        ("truncated", Box::new(|record| record.slice(..record.len() / 2))),
         (
-            "one bit",
+            "flipped bit",
             Box::new(|record| {
                 let mut record = record.to_vec();
                 record[30] ^= 4;
@@ -127,7 +127,7 @@ fn corrupt_or_mismatched_stored_tree_is_rebuilt() {
     ];
     let k0 = partition(&cluster, &address("k0"));
     drop(cluster);
-    for (what, corruption) in corruptions {
+    for (case, corruption) in corruptions {
         let mut cluster = three_nodes();
         let before = trees(&cluster, 1);
         cluster.stop(1);
@@ -135,12 +135,12 @@ fn corrupt_or_mismatched_stored_tree_is_rebuilt() {
         *record = corruption(record);
         cluster.boot(1, false);
         run_background_work(&mut cluster);
-        assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS - 1, 1), "{what}");
-        assert_eq!(trees(&cluster, 1), before, "{what}");
+        assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS - 1, 1), "{case}");
+        assert_eq!(trees(&cluster, 1), before, "{case}");
         // The next clean shutdown replaces the invalid record.
         cluster.stop(1);
         cluster.boot(1, false);
-        assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0), "{what}");
+        assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0), "{case}");
     }
 }
 
@@ -164,7 +164,7 @@ fn last_scrub_time_survives_restart() {
     assert_eq!(
         (counters.merkle_trees_scrubbed, counters.corruptions_detected),
         (PARTITIONS, 0),
-        "a sound disk is what writes made it"
+        "every tree must be scrubbed without finding corruption"
     );
     assert_eq!(cluster.nodes[1].disk.cache_invalidations, 0);
 }

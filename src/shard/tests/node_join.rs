@@ -29,16 +29,16 @@ fn node_with_full_disk_does_not_become_owner() {
     change_layout(&mut cluster, &[0, 1, 3]);
     (0..4).for_each(|_| run_handoff(&mut cluster));
     assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 2]);
-    cluster.nodes[3].shard.as_mut().unwrap().set_disk_level(DiskLevel::Plenty, DiskSpace::default());
+    cluster.nodes[3].shard.as_mut().unwrap().set_disk_level(DiskLevel::Normal, DiskSpace::default());
     finish_rebalance(&mut cluster);
     assert!(!cluster.stored_item(3, &k).is_empty());
 }
 
 /// Runs the rebalance to completion and returns its duration.
 fn time_to_rebalance(cluster: &mut TestCluster) -> Duration {
-    let began = cluster.now.instant;
+    let started = cluster.now.instant;
     finish_rebalance(cluster);
-    cluster.now.instant.since(began)
+    cluster.now.instant.since(started)
 }
 
 /// Regression test for seed 9310086076. Two copies stay unreadable, and the learner, joining and leaving stages each
@@ -56,8 +56,8 @@ fn unreadable_copies_delay_each_move_stage_by_about_15_seconds() {
         cluster.boot(at, false);
     }
     change_layout(&mut cluster, &[0, 1, 3]);
-    let took = time_to_rebalance(&mut cluster);
-    assert!((3 * 15..3 * 18).contains(&took.as_secs()), "{took:?}");
+    let elapsed = time_to_rebalance(&mut cluster);
+    assert!((3 * 15..3 * 18).contains(&elapsed.as_secs()), "{elapsed:?}");
 }
 
 /// Regression test for seed 9310022851. An exchange with an unverified owner does not count, and the next exchange used
@@ -74,8 +74,8 @@ fn move_resumes_soon_after_owner_is_verified() {
     cluster.drop_filter = Box::new(|_| false);
     cluster.set_peer_up(0, 1, false);
     cluster.set_peer_up(0, 1, true);
-    let took = time_to_rebalance(&mut cluster);
-    assert!(took < Duration::from_secs(8), "{took:?}");
+    let elapsed = time_to_rebalance(&mut cluster);
+    assert!(elapsed < Duration::from_secs(8), "{elapsed:?}");
 }
 
 #[test]
@@ -86,11 +86,11 @@ fn pause_stops_partition_transfer_and_resume_continues_it() {
         cluster.put(0, &put_request(key, id, "v", &Bytes::new())).unwrap_put();
     }
     change_layout(&mut cluster, &[0, 1, 3]);
-    for (paused, filled) in [(true, 0), (false, 40)] {
+    for (paused, transferred) in [(true, 0), (false, 40)] {
         let layout = cluster.views[0].layout.with_pause(paused, "ann").unwrap();
         (0..4).for_each(|at| apply_layout(&mut cluster, at, &layout));
         run_handoff(&mut cluster);
-        assert_eq!(shard(&cluster, 3).counters().transfer_received_items, filled);
+        assert_eq!(shard(&cluster, 3).counters().transfer_received_items, transferred);
     }
 }
 
@@ -153,7 +153,7 @@ fn move_holds_back_the_horizon_until_the_learner_has_the_delete() {
 #[test]
 fn lww_write_deleted_under_siblings_policy_does_not_beat_later_write() {
     let (mut cluster, k) = (three_owners_of(4), table_address("latest", "k"));
-    let turn_table = |cluster: &mut TestCluster, conflicts| {
+    let set_policy = |cluster: &mut TestCluster, conflicts| {
         let (view, settings) = (cluster.views[0].clone(), TableSettings { conflicts, ..TableSettings::default() });
         let tables = view.tables().change(k.table(), Some(settings), "ann", cluster.now.wall_time).unwrap();
         let metadata = ClusterMetadata::new(view.registry.clone(), view.layout.clone()).unwrap().with_tables(tables);
@@ -164,10 +164,10 @@ fn lww_write_deleted_under_siblings_policy_does_not_beat_later_write() {
     };
     cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
     transfer_to_learner(&mut cluster);
-    turn_table(&mut cluster, ConflictPolicy::Siblings);
+    set_policy(&mut cluster, ConflictPolicy::Siblings);
     delete(&mut cluster, 0, &k, 2);
     run_handoff(&mut cluster);
-    turn_table(&mut cluster, ConflictPolicy::LastWriterWins);
+    set_policy(&mut cluster, ConflictPolicy::LastWriterWins);
     shift_clocks(&mut cluster, -4);
     cluster.put(1, &put_request(&k, 3, "new", &Bytes::new())).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
@@ -204,7 +204,11 @@ fn new_owner_recognizes_late_retry_of_replaced_or_deleted_write() {
         cluster.put(0, &next).unwrap_put();
         change_layout(&mut cluster, &[3, 1, 2]);
         finish_rebalance(&mut cluster);
-        assert_eq!(cluster.put(3, &first).unwrap_put().dot, written.dot, "it is the same write of {k:?}");
+        assert_eq!(
+            cluster.put(3, &first).unwrap_put().dot,
+            written.dot,
+            "the retry must return the original dot for {k:?}"
+        );
         assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), left);
     }
 }
@@ -242,7 +246,7 @@ fn conflicting_layouts_in_evenly_split_cluster_lose_nothing() {
         let newest = layouts.iter().max_by_key(|layout| layout.id()).unwrap();
         all.clone().for_each(|at| apply_layout(&mut cluster, at, newest));
         finish_rebalance(&mut cluster);
-        all.for_each(|at| assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "asked at n{}", at + 1));
+        all.for_each(|at| assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "at n{}", at + 1));
     }
 }
 
@@ -264,9 +268,9 @@ fn fallback_write_after_move_does_not_cover_its_earlier_write() {
     change_layout(&mut cluster, &[3, 4, 5]);
     finish_rebalance(&mut cluster);
     // The fallback learns of the new owners when it forwards a request.
-    let mut beside = (0..99).map(|at| address(&format!("k{at}")));
-    let beside = beside.find(|other| locate(&cluster, other).0 == locate(&cluster, &k).0).unwrap();
-    cluster.get(6, &beside, 2).unwrap_get();
+    let mut other_key = (0..99).map(|at| address(&format!("k{at}")));
+    let other_key = other_key.find(|other| locate(&cluster, other).0 == locate(&cluster, &k).0).unwrap();
+    cluster.get(6, &other_key, 2).unwrap_get();
     run_handoff(&mut cluster);
     assert_eq!(owners(&cluster, 6, locate(&cluster, &k).0), [3, 4, 5]);
     let second = alone(&mut cluster, 2, "second");
@@ -280,7 +284,7 @@ fn fallback_write_after_move_does_not_cover_its_earlier_write() {
 /// A value that a strict read returns during a move must still exist after the pending replica set is promoted.
 #[test]
 fn strict_read_during_move_waits_for_write_back_to_pending_set() {
-    for broken in [None, Some(InjectedBug::StoreMergeOnOldCrewOnly)] {
+    for bug in [None, Some(InjectedBug::WriteBackCurrentSetOnly)] {
         let mut cluster = three_owners_of(6);
         let k = address("k");
         let stalls = joint_phase_exchanges(&cluster);
@@ -289,14 +293,14 @@ fn strict_read_during_move_waits_for_write_back_to_pending_set() {
         change_layout(&mut cluster, &[3, 4, 5]);
         run_handoff(&mut cluster);
         assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 2, 3, 4, 5]);
-        cluster.inject_bug(broken);
+        cluster.inject_bug(bug);
         cluster.send_put(0, &put_request(&k, 1, "v", &Bytes::new()));
         cluster.deliver_all();
         let read = cluster.send_get(0, &k, 2);
         cluster.deliver_all();
         assert_eq!(
             cluster.responses.remove(&read).map(|response| values(&response.unwrap_get())).is_some(),
-            broken.is_some()
+            bug.is_some()
         );
     }
 }
@@ -311,7 +315,7 @@ fn owner_with_full_disk_still_sends_its_unique_versions() {
     cluster.put(2, &PutRequest { w: 1, ..put_request(&k, 1, "x", &Bytes::new()) }).unwrap_put();
     cluster.put(0, &put_request(&k, 2, &large, &Bytes::new())).unwrap_put();
     let disks: Vec<_> = cluster.nodes.iter().map(|node| node.disk.clone()).collect();
-    for is_away in [true, false] {
+    for is_down in [true, false] {
         let mut cluster = three_owners_of(4);
         (0..4).for_each(|at| cluster.crash(at));
         cluster.nodes.iter_mut().zip(&disks).for_each(|(node, disk)| node.disk = disk.clone());
@@ -319,14 +323,14 @@ fn owner_with_full_disk_still_sends_its_unique_versions() {
             cluster.boot(at, false);
         }
         change_layout(&mut cluster, &[0, 1, 3]);
-        if is_away {
+        if is_down {
             finish_rebalance(&mut cluster);
             run_handoff(&mut cluster);
         }
         cluster.boot(2, false);
         cluster.nodes[2].shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace::default());
         finish_rebalance(&mut cluster);
-        assert_eq!(cluster.stored_item(3, &k).versions().len(), 2, "away: {is_away}");
+        assert_eq!(cluster.stored_item(3, &k).versions().len(), 2, "down during the move: {is_down}");
     }
 }
 
@@ -341,7 +345,7 @@ fn full_owner_delays_only_the_node_that_leaves() {
     (0..3).for_each(|_| run_handoff(&mut cluster));
     assert_eq!(owners(&cluster, 0, partition), [0, 1, 3]);
     assert!(!cluster.stored_item(1, &k).knows(large.dot) && !cluster.stored_item(2, &k).is_empty());
-    cluster.nodes[1].shard.as_mut().unwrap().set_disk_level(DiskLevel::Plenty, DiskSpace::default());
+    cluster.nodes[1].shard.as_mut().unwrap().set_disk_level(DiskLevel::Normal, DiskSpace::default());
     finish_rebalance(&mut cluster);
     assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(0, &k));
 }
@@ -399,7 +403,11 @@ fn in_flight_hint_for_former_owner_is_counted_once() {
         cluster.deliver_all();
     }
     cluster.deliver(delivered.unwrap());
-    assert_eq!((hint_count(&cluster), shard(&cluster, 3).hint_usage().0), (1, 1), "it is being adopted");
+    assert_eq!(
+        (hint_count(&cluster), shard(&cluster, 3).hint_usage().0),
+        (1, 1),
+        "the hint must still await redirection"
+    );
     cluster.nodes[3].disk.hold_hint_reads = false;
     run_handoff(&mut cluster);
     assert_eq!((hint_count(&cluster), shard(&cluster, 3).hint_usage().0), (0, 0));
@@ -409,7 +417,7 @@ fn in_flight_hint_for_former_owner_is_counted_once() {
 /// that all current owners have.
 #[test]
 fn joining_owner_does_not_serve_clients_from_incomplete_copy() {
-    for bug in [None, Some(InjectedBug::JoinerJudges)] {
+    for bug in [None, Some(InjectedBug::CoordinateWhileJoining)] {
         let (mut cluster, k) = (three_owners_of(4), address("k"));
         cluster.inject_bug(bug);
         let stalls = joint_phase_exchanges(&cluster);

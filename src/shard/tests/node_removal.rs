@@ -17,16 +17,16 @@ use super::purge::{delete, delete_request};
 use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
 
 /// Marks `nodes` as removed in every node's view, without accepting data loss.
-fn remove_nodes(cluster: &mut TestCluster, nodes: &[u16], word: &RemovedBy) {
-    mark_gone(cluster, nodes, &Removal { by: word.clone(), accept_loss: false });
+fn remove_nodes(cluster: &mut TestCluster, nodes: &[u16], by: &RemovedBy) {
+    mark_removed(cluster, nodes, &Removal { by: by.clone(), accept_loss: false });
 }
 
-pub(super) fn mark_gone(cluster: &mut TestCluster, nodes: &[u16], gone: &Removal) {
+pub(super) fn mark_removed(cluster: &mut TestCluster, nodes: &[u16], removal: &Removal) {
     let newest = cluster.views.iter().max_by_key(|view| view.layout.id()).unwrap().clone();
-    let gone = |at: &u16| (NodeId::new(u128::from(*at) + 1), gone.clone());
+    let removal = |at: &u16| (NodeId::new(u128::from(*at) + 1), removal.clone());
     let without = |registry: MemberRegistry, at| {
-        let (node, gone) = gone(at);
-        registry.with_removal(node, gone)
+        let (node, removal) = removal(at);
+        registry.with_removal(node, removal)
     };
     let registry = nodes.iter().fold(newest.registry.clone(), without);
     let metadata = ClusterMetadata::new(registry, newest.layout.clone()).unwrap();
@@ -56,7 +56,10 @@ fn deleted_and_moved_without_n3() -> (TestCluster, Address) {
 #[test]
 fn i11_removal_is_permanent() {
     let (mut cluster, k) = deleted_and_moved_without_n3();
-    assert!(!cluster.try_purge() && !cluster.stored_item(0, &k).is_empty(), "its tombstone waits for who is away");
+    assert!(
+        !cluster.try_purge() && !cluster.stored_item(0, &k).is_empty(),
+        "the tombstone must be kept while a member is down"
+    );
     remove_nodes(&mut cluster, &[2], &RemovedBy::Admin("ann".to_owned()));
     cluster.purge();
     assert!([0, 1, 3].iter().all(|at| cluster.stored_item(*at, &k).is_empty()), "{:?}", cluster.stored_item(0, &k));
@@ -77,12 +80,12 @@ fn accepting_loss_after_removal_lets_partitions_move() {
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     run_handoff(&mut cluster);
     (1..3).for_each(|at| cluster.crash(at));
-    let gone = |accept_loss| Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss };
-    mark_gone(&mut cluster, &[1, 2], &gone(false));
+    let removal = |accept_loss| Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss };
+    mark_removed(&mut cluster, &[1, 2], &removal(false));
     change_layout(&mut cluster, &[0, 3, 4]);
     (0..5).for_each(|_| run_handoff(&mut cluster));
     assert!(!shard(&cluster, 0).moves().is_empty());
-    mark_gone(&mut cluster, &[1, 2], &gone(true));
+    mark_removed(&mut cluster, &[1, 2], &removal(true));
     finish_rebalance(&mut cluster);
     assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 3, 4]);
     assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), ["v"]);
@@ -96,7 +99,7 @@ fn partition_is_recreated_after_accepted_loss_of_all_owners() {
         let mut cluster = three_owners_of(nodes);
         let k = address("k");
         (0..3).for_each(|at| cluster.crash(at));
-        mark_gone(&mut cluster, &[0, 1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
+        mark_removed(&mut cluster, &[0, 1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
         let left: Vec<u16> = (3..nodes).collect();
         change_layout(&mut cluster, &left);
         finish_rebalance(&mut cluster);
@@ -188,7 +191,7 @@ fn verification_does_not_wait_for_removed_owner() {
     cluster.boot(1, true);
     run_handoff(&mut cluster);
     assert!(shard(&cluster, 1).is_unverified());
-    mark_gone(&mut cluster, &[2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
+    mark_removed(&mut cluster, &[2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
     run_handoff(&mut cluster);
     assert!(!shard(&cluster, 1).is_unverified());
 }
@@ -201,7 +204,7 @@ fn restored_owner_receives_delete_despite_removed_owner() {
     delete(&mut cluster, 0, &k, 2);
     run_handoff(&mut cluster);
     (1..3).for_each(|at| cluster.crash(at));
-    mark_gone(&mut cluster, &[2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
+    mark_removed(&mut cluster, &[2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
     cluster.nodes[1].disk = backup;
     cluster.boot(1, true);
     assert!(cluster.stored_item(0, &k).is_deleted() && !cluster.stored_item(1, &k).is_deleted());
@@ -249,7 +252,11 @@ fn last_node_of_stale_replica_set_does_not_promote_itself() {
     cluster.drop_filter = Box::new(|packet| packet.from == 2 || packet.to == 2);
     cluster.boot(2, false);
     run_handoff(&mut cluster);
-    assert_eq!(owners(&cluster, 2, locate(&cluster, &k).0), [0, 1, 2], "alone it would say that there is no item");
+    assert_eq!(
+        owners(&cluster, 2, locate(&cluster, &k).0),
+        [0, 1, 2],
+        "n3 lacks the item and must not become the only owner"
+    );
     assert_eq!(shard(&cluster, 2).moves()[0].waits_for, [4, 5, 6].map(NodeId::new));
     cluster.drop_filter = Box::new(|_| false);
     (3..6).for_each(|at| apply_layout(&mut cluster, at, &alone));
@@ -291,7 +298,7 @@ fn partition_transfer_from_removed_owners_is_abandoned() {
     (0..3).for_each(|at| cluster.crash(at));
     cluster.boot(0, true);
     assert!(!shard(&cluster, 0).local.transfer_cursors.is_empty());
-    mark_gone(&mut cluster, &[1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
+    mark_removed(&mut cluster, &[1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
     run_handoff(&mut cluster);
     assert!(shard(&cluster, 0).local.transfer_cursors.is_empty());
 }
@@ -330,7 +337,7 @@ fn new_node_without_partitions_does_not_report_having_left() {
     let without = layout.next(layout.layout_nodes().to_vec(), vec![NodeId::new(4)], "ann").unwrap();
     apply_layout(&mut cluster, 3, &without);
     run_handoff(&mut cluster);
-    assert!(shard(&cluster, 3).has_left(), "only who is told to leave does");
+    assert!(shard(&cluster, 3).has_left(), "the node must leave once the layout lists it as leaving");
 }
 
 #[test]
@@ -341,7 +348,7 @@ fn leaving_owner_that_missed_delete_does_not_resurrect_value() {
     run_handoff(&mut cluster);
     assert!(
         !cluster.stored_item(2, &k).is_deleted() && !cluster.stored_item(0, &k).is_empty(),
-        "the tombstone waits for the value"
+        "the tombstone must be kept while n3 still has the value"
     );
     cluster.drop_filter = Box::new(|_| false);
     (0..4).for_each(|_| run_handoff(&mut cluster));
@@ -357,7 +364,7 @@ fn learner_gets_a_delete_from_the_last_owner() {
     delete_without_learner(&mut cluster, &k);
     (1..3).for_each(|at| cluster.crash(at));
     change_layout(&mut cluster, &[0, 3]);
-    mark_gone(&mut cluster, &[1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
+    mark_removed(&mut cluster, &[1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
     cluster.drop_filter = Box::new(|_| false);
     finish_rebalance(&mut cluster);
     cluster.purge();

@@ -32,7 +32,7 @@ fn quarantined_count(cluster: &TestCluster, at: usize) -> usize {
     cluster.nodes[at].disk.items.keys().filter(|(_, key)| key.first() == Some(&lost)).count()
 }
 
-fn is_gone(cluster: &TestCluster, owners: &[usize], address: &Address) -> bool {
+fn is_purged(cluster: &TestCluster, owners: &[usize], address: &Address) -> bool {
     let key = cluster.item_key(address);
     owners.iter().all(|at| cluster.nodes[*at].disk.items.keys().all(|(_, stored)| *stored != key))
 }
@@ -52,7 +52,11 @@ fn i8_corrupt_hint_is_quarantined_and_does_not_block_purging() {
     assert_eq!(corrupt_hints(&mut cluster, fallback), 1);
     cluster.boot(owners[2], false);
     (0..2).for_each(|_| run_exchanges(&mut cluster));
-    assert_eq!(values(&cluster.get(owners[2], &k, 3).unwrap_get()), ["old"], "its home has it from the other owners");
+    assert_eq!(
+        values(&cluster.get(owners[2], &k, 3).unwrap_get()),
+        ["old"],
+        "the other owners must repair the hint target"
+    );
     assert_eq!((hint_count(&cluster), quarantined_count(&cluster, fallback)), (0, 1));
     assert_eq!(counters(&cluster, fallback).hints_corrupt, 1);
     let response = cluster.nodes[fallback].shard.as_mut().unwrap().take_orphan_hints();
@@ -64,7 +68,7 @@ fn i8_corrupt_hint_is_quarantined_and_does_not_block_purging() {
 
     delete(&mut cluster, owners[0], &k, 2);
     cluster.purge();
-    assert!(is_gone(&cluster, &owners, &k));
+    assert!(is_purged(&cluster, &owners, &k));
     assert_eq!(shard(&cluster, fallback).hint_usage(), (0, 0));
     // The quarantined hint is not counted after a restart either.
     cluster.crash(fallback);
@@ -87,7 +91,7 @@ fn i1_fallback_with_corrupt_hint_does_not_reuse_dots() {
         super::cluster::Response::Put(reply) => Some(reply),
         _ => None,
     });
-    assert_ne!(first.dot.actor(), second.expect("it stands in again").dot.actor());
+    assert_ne!(first.dot.actor(), second.expect("the fallback must accept writes again").dot.actor());
     for at in &owners {
         cluster.boot(*at, false);
     }
@@ -95,7 +99,7 @@ fn i1_fallback_with_corrupt_hint_does_not_reuse_dots() {
     assert_eq!(
         values(&cluster.get(owners[0], &k, 3).unwrap_get()),
         ["first", "second"],
-        "the other stand-in has the first"
+        "the other fallback must deliver the first write"
     );
 }
 
@@ -104,16 +108,16 @@ fn i1_fallback_with_corrupt_hint_does_not_reuse_dots() {
 #[test]
 fn hint_is_kept_if_target_becomes_owner_again() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    let (away, fallback) = (owners[2], fallbacks[0]);
-    cluster.crash(away);
+    let (target, fallback) = (owners[2], fallbacks[0]);
+    cluster.crash(target);
     cluster.put(owners[0], &sloppy_put(&k, 1, "kept", &Bytes::new())).unwrap_put();
     assert_eq!(hint_count(&cluster), 1);
     cluster.drop_filter = Box::new(move |packet| {
-        packet.frame.kind() == Some(Kind::Merge) && (packet.from, packet.to) == (fallback, away)
+        packet.frame.kind() == Some(Kind::Merge) && (packet.from, packet.to) == (fallback, target)
     });
-    cluster.boot(away, false);
+    cluster.boot(target, false);
     let first = cluster.views[0].layout.clone();
-    let others: Vec<u16> = (0..5).filter(|at| usize::from(*at) != away).collect();
+    let others: Vec<u16> = (0..5).filter(|at| usize::from(*at) != target).collect();
     // Delay the read of the page of orphaned hints.
     cluster.nodes[fallback].disk.hold_hint_reads = true;
     change_layout(&mut cluster, &others);
@@ -121,10 +125,10 @@ fn hint_is_kept_if_target_becomes_owner_again() {
     let back = cluster.views[0].layout.revert_to(&first, "ann").unwrap();
     (0..5).for_each(|at| apply_layout(&mut cluster, at, &back));
     finish_rebalance(&mut cluster);
-    assert!(cluster.owners(locate(&cluster, &k).0).contains(&u16::try_from(away).unwrap()));
+    assert!(cluster.owners(locate(&cluster, &k).0).contains(&u16::try_from(target).unwrap()));
     cluster.nodes[fallback].disk.hold_hint_reads = false;
     cluster.run_turn(fallback);
-    assert_eq!(hint_count(&cluster), 1, "it waits for its home");
+    assert_eq!(hint_count(&cluster), 1, "the hint must be kept for its target");
 }
 
 /// While a page of orphaned hints is being read, the hint target temporarily owns the partition again, and a second
@@ -199,7 +203,7 @@ fn i8_hint_for_non_member_is_redirected_to_owners() {
         assert_eq!(values(&cluster.get(owners[0], &k, 3).unwrap_get()), ["kept"]);
         delete(&mut cluster, owners[0], &k, 2);
         cluster.purge();
-        assert!(is_gone(&cluster, &owners, &k), "with an owner: {with_owner}");
+        assert!(is_purged(&cluster, &owners, &k), "hint stored on an owner: {with_owner}");
     }
 }
 

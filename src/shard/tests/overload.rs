@@ -74,11 +74,11 @@ fn expired_request_fails_without_being_executed() {
     let k = address("k");
     let put = put_body(&put_request(&k, 1, "v", &Bytes::new()));
     let id = send_queued_request(&mut cluster, 0, (Kind::Put, put.clone()), 500, ms(500));
-    let failure = cluster.responses.remove(&id).expect("answered at once").unwrap_failure();
+    let failure = cluster.responses.remove(&id).expect("the request must fail immediately").unwrap_failure();
     assert_eq!(failure.code, FailureCode::TimedOut);
     assert!(failure.message.contains("500 ms") && failure.message.contains("nothing was applied"), "{failure}");
     cluster.deliver_all();
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "nowhere");
+    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "no replica may store the write");
     assert_eq!((expired(&mut cluster, 0, "put"), shard(&mut cluster, 0).counters().puts), (1, 0));
     let id = send_queued_request(&mut cluster, 0, (Kind::Get, get_body(&k)), 500, ms(700));
     assert_eq!(cluster.responses.remove(&id).unwrap().unwrap_failure().code, FailureCode::TimedOut);
@@ -100,15 +100,19 @@ fn forwarded_request_carries_remaining_time_budget() {
     let non_owner = (0..5).find(|at| !owners.contains(at)).unwrap();
     let put = put_body(&put_request(&k, 1, "v", &Bytes::new()));
     let id = send_queued_request(&mut cluster, non_owner, (Kind::Put, put), 500, ms(400));
-    let relayed = cluster.network.front().unwrap().frame.header;
-    assert_eq!((relayed.kind, relayed.budget_ms), (Kind::Put.as_u8(), 100), "to the owner");
+    let forwarded = cluster.network.front().unwrap().frame.header;
+    assert_eq!(
+        (forwarded.kind, forwarded.budget_ms),
+        (Kind::Put.as_u8(), 100),
+        "the owner must get the remaining budget"
+    );
     let packet = cluster.network.pop_front().unwrap();
     cluster.advance(ms(30));
     cluster.deliver(packet);
     // Ignore anti-entropy frames, which have their own time budget.
     let merges = cluster.network.iter().map(|packet| packet.frame.header);
     let merges: Vec<u32> = merges.filter(|it| it.kind == Kind::Merge.as_u8()).map(|it| it.budget_ms).collect();
-    assert_eq!(merges, [100, 100], "to the other owners; the way between is not known");
+    assert_eq!(merges, [100, 100], "network delay is unknown and must not be subtracted");
     cluster.deliver_all();
     cluster.wait_response(id).unwrap_put();
 }
@@ -141,7 +145,7 @@ fn expired_merge_is_dropped_and_repaired_by_anti_entropy() {
         cluster.advance(ms(250));
         cluster.deliver_all();
     }
-    assert_eq!(cluster.stored_item(2, &k), cluster.stored_item(0, &k), "and yet it gets there");
+    assert_eq!(cluster.stored_item(2, &k), cluster.stored_item(0, &k), "anti-entropy must deliver the write");
 }
 
 #[test]
@@ -155,8 +159,8 @@ fn replica_sends_no_record_if_disk_read_misses_deadline() {
     cluster.advance(ms(600));
     assert_eq!(cluster.wait_response(id).unwrap_failure().code, FailureCode::QuorumNotMet);
     cluster.complete_disk_reads(1);
-    let answer = cluster.network.pop_front().unwrap().frame;
-    assert_eq!(answer.kind(), Some(Kind::Error), "no record for nobody");
+    let reply = cluster.network.pop_front().unwrap().frame;
+    assert_eq!(reply.kind(), Some(Kind::Error), "an expired read must not return the record");
     assert_eq!(expired(&mut cluster, 1, "read"), 1);
 }
 
@@ -194,7 +198,7 @@ fn shard_at_operation_limit_rejects_with_retry_after_and_recovers() {
         OPERATIONS_MAX
     );
     cluster.put(0, &put_request(&address("k"), 1 << 80, "v", &Bytes::new())).unwrap_put();
-    assert_eq!(shard(&mut cluster, 0).bytes_in_flight(), 0, "everything that was charged is given back");
+    assert_eq!(shard(&mut cluster, 0).bytes_in_flight(), 0, "all in-flight bytes must be released");
 }
 
 #[test]
@@ -216,7 +220,7 @@ fn in_flight_bytes_are_limited_at_admission_and_as_replies_arrive() {
             .responses
             .remove(&id)
             .or_else(|| cluster.responses.remove(&id2))
-            .expect("refused at once")
+            .expect("a put must be rejected immediately")
             .unwrap_failure()
     };
     assert_eq!(failure.code, FailureCode::Overloaded);
@@ -233,16 +237,12 @@ fn in_flight_bytes_are_limited_at_admission_and_as_replies_arrive() {
     let reads: Vec<u64> = (0..4).map(|_| cluster.send_get(0, &address("k"), 3)).collect();
     cluster.deliver_all();
     let response: Vec<Response> = reads.into_iter().map(|id| cluster.wait_response(id)).collect();
-    let refused = response
+    let rejected = response
         .iter()
         .filter(|response| matches!(response, Response::Failed(failure) if failure.code == FailureCode::Overloaded));
-    assert!((1..4).contains(&refused.count()), "some are, not all: {response:?}");
+    assert!((1..4).contains(&rejected.count()), "some but not all reads must be rejected: {response:?}");
     assert_eq!(shard(&mut cluster, 0).bytes_in_flight(), 0);
-    assert_eq!(
-        cluster.get(0, &address("k"), 3).unwrap_get().versions.len(),
-        3,
-        "one alone may be larger than the bound"
-    );
+    assert_eq!(cluster.get(0, &address("k"), 3).unwrap_get().versions.len(), 3, "a single read may exceed the limit");
 }
 
 /// Sets a node's disk level, reporting 7 free bytes and a reserve of 100 bytes.
@@ -260,17 +260,17 @@ fn nearly_full_disk_rejects_puts_but_accepts_deletes_and_replication() {
         set_disk_level(&mut cluster, 0, disk_level);
         let failure = cluster.put(0, &put_request(&l, 2, "v", &Bytes::new())).unwrap_failure();
         assert_eq!(failure.code, FailureCode::DiskFull);
-        for word in ["the disk of n1", "7 bytes are free", "100 are its reserve", "disk_reserve", "free space on it"] {
+        for word in ["the disk of n1", "free bytes: 7", "disk_reserve: 100", "disk_reserve", "free up disk space"] {
             assert!(failure.message.contains(word), "{word} is missing: {failure}");
         }
     }
     cluster.put(0, &delete_request(&k, 3, &seen.token)).unwrap_put();
-    assert!(cluster.get(1, &k, 2).unwrap_get().versions.is_empty(), "deleted, in an emergency too");
+    assert!(cluster.get(1, &k, 2).unwrap_get().versions.is_empty(), "deletes must work at the emergency level");
     set_disk_level(&mut cluster, 0, DiskLevel::Reserve);
     cluster.put(1, &put_request(&l, 4, "v", &Bytes::new())).unwrap_put();
     cluster.deliver_all();
-    assert!(!cluster.stored_item(0, &l).is_empty(), "a peer's write is replicated here all the same");
-    set_disk_level(&mut cluster, 0, DiskLevel::Plenty);
+    assert!(!cluster.stored_item(0, &l).is_empty(), "replication must work at the reserve level");
+    set_disk_level(&mut cluster, 0, DiskLevel::Normal);
     cluster.put(0, &put_request(&l, 5, "w", &Bytes::new())).unwrap_put();
 }
 
@@ -282,26 +282,26 @@ fn emergency_disk_level_rejects_growth_until_space_is_freed() {
     cluster.deliver_all();
     set_disk_level(&mut cluster, 0, DiskLevel::Emergency);
     let reply = cluster.put(1, &put_request(&l, 2, &"y".repeat(800), &Bytes::new())).unwrap_put();
-    assert_eq!(reply.stored.copies.len(), 2, "not on the full one: {:?}", reply.stored);
+    assert_eq!(reply.stored.copies.len(), 2, "the full node must not acknowledge: {:?}", reply.stored);
     assert!(cluster.stored_item(0, &l).is_empty());
     let seen = cluster.get(1, &k, 2).unwrap_get();
     let reply = cluster.put(1, &delete_request(&k, 3, &seen.token)).unwrap_put();
     cluster.deliver_all();
     assert!(
         cluster.stored_item(0, &k).versions().iter().all(|version| version.tombstone),
-        "a delete makes room: {reply:?}"
+        "the full node must apply the delete: {reply:?}"
     );
     for _ in 0..100 {
         cluster.advance(ms(250));
         cluster.deliver_all();
     }
-    assert!(cluster.stored_item(0, &l).is_empty(), "an exchange does not bring it either");
-    set_disk_level(&mut cluster, 0, DiskLevel::Plenty);
+    assert!(cluster.stored_item(0, &l).is_empty(), "anti-entropy must not add items to a full disk");
+    set_disk_level(&mut cluster, 0, DiskLevel::Normal);
     for _ in 0..200 {
         cluster.advance(ms(250));
         cluster.deliver_all();
     }
-    assert_eq!(cluster.stored_item(0, &l), cluster.stored_item(1, &l), "and then it does");
+    assert_eq!(cluster.stored_item(0, &l), cluster.stored_item(1, &l), "anti-entropy must resume once space is free");
 }
 
 #[test]
@@ -386,12 +386,12 @@ fn background_work_is_throttled_under_high_latency_but_completes() {
     }
     let stored_items: Vec<Siblings> = missed.iter().map(|address| cluster.stored_item(2, address)).collect();
     let arrived = stored_items.iter().filter(|copy| !copy.is_empty()).count();
-    assert_eq!(arrived, missed.len(), "repair goes on while the foreground suffers");
+    assert_eq!(arrived, missed.len(), "repair must continue while throttled");
     for _ in 0..80 {
         cluster.advance(ms(250));
         cluster.deliver_all();
     }
-    assert_eq!(shard(&mut cluster, 0).background_permille(), 1_000, "and has all of it afterwards");
+    assert_eq!(shard(&mut cluster, 0).background_permille(), 1_000, "the throttle must recover");
 }
 
 /// Regression test: only the receiver of a partition transfer was throttled, based on its own client latency, but a new

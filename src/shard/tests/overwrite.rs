@@ -32,7 +32,7 @@ fn write_without_a_context_replaces_what_a_quorum_shows() {
     cluster.drop_filter = Box::new(|packet| packet.to == 2 || packet.from == 2);
     cluster.put(0, &overwrite_request(&k, 1, "a")).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
-    assert!(cluster.stored_item(2, &k).is_empty(), "n3 has not heard of it");
+    assert!(cluster.stored_item(2, &k).is_empty(), "n3 must have missed the write");
     assert_eq!(cluster.put(2, &overwrite_request(&k, 2, "b")).unwrap_put().versions, 1);
     for at in 0..3 {
         assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["b"], "at n{}", at + 1);
@@ -61,7 +61,7 @@ fn puts_with_context_of_absent_item_become_siblings() {
     let k = address("cart");
     let found = cluster.get(0, &k, 2).unwrap_get();
     assert!(found.versions.is_empty());
-    assert!(!found.token.is_empty(), "nothing is something to have seen");
+    assert!(!found.token.is_empty(), "a get of an absent item must return a context");
     cluster.put(0, &put_request(&k, 1, "bread", &found.token)).unwrap_put();
     cluster.put(1, &put_request(&k, 2, "milk", &found.token)).unwrap_put();
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["bread", "milk"]);
@@ -78,9 +78,9 @@ fn late_retry_at_owner_that_missed_first_attempt_keeps_newer_value() {
     let response = cluster.put(0, &first).unwrap_put();
     cluster.drop_filter = Box::new(|_| false);
     cluster.put(0, &overwrite_request(&k, 2, "since")).unwrap_put();
-    assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "n3 has what came since, and never had the first");
+    assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "n3 must have only the newer value");
     for at in [2, 1, 0] {
-        assert_eq!(cluster.put(at, &first).unwrap_put().dot, response.dot, "the retry is known at n{}", at + 1);
+        assert_eq!(cluster.put(at, &first).unwrap_put().dot, response.dot, "n{} must recognize the retry", at + 1);
         assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["since"]);
     }
 }
@@ -92,10 +92,10 @@ fn retry_is_recognized_by_owner_that_received_writes_out_of_order() {
     let mut cluster = three_nodes();
     let k = address("k");
     let first = overwrite_request(&k, 1, "first");
-    let asked = cluster.send_repeat(0, &first);
+    let request_id = cluster.send_repeat(0, &first);
     // Run until n1 has finished its pre-read and sent its merge requests.
     while !cluster.network.iter().any(|packet| packet.frame.kind() == Some(Kind::Merge)) {
-        let packet = cluster.network.pop_front().expect("the write goes on");
+        let packet = cluster.network.pop_front().expect("the write must make progress");
         cluster.deliver(packet);
     }
     let late: Vec<_> = cluster.network.drain(..).collect();
@@ -104,7 +104,7 @@ fn retry_is_recognized_by_owner_that_received_writes_out_of_order() {
         cluster.deliver(packet);
     }
     cluster.deliver_all();
-    let response = cluster.wait_response(asked).unwrap_put();
+    let response = cluster.wait_response(request_id).unwrap_put();
     // Isolate n1, the original coordinator.
     cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
     assert_eq!(cluster.put(2, &first).unwrap_put().dot, response.dot);
@@ -115,9 +115,9 @@ fn retry_is_recognized_by_owner_that_received_writes_out_of_order() {
 /// replacement. Without receipts, they would treat a third attempt as a new write and overwrite an acknowledged value.
 #[test]
 fn retry_is_recognized_by_owners_that_acked_already_replaced_write() {
-    for (broken, visible) in [(None, "since"), (Some(InjectedBug::OmitReceipts), "first")] {
+    for (bug, visible) in [(None, "since"), (Some(InjectedBug::OmitReceipts), "first")] {
         let mut cluster = three_nodes();
-        cluster.inject_bug(broken);
+        cluster.inject_bug(bug);
         let k = address("k");
         let first = overwrite_request(&k, 1, "first");
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
@@ -148,7 +148,7 @@ fn retry_of_replaced_write_is_acked_only_after_fsync() {
     cluster.network.clear();
     cluster.nodes[1].hold_fsync = true;
     cluster.deliver(repeat);
-    assert!(cluster.network.is_empty(), "it is only committed: {:?}", cluster.network);
+    assert!(cluster.network.is_empty(), "no acknowledgment may be sent before the fsync: {:?}", cluster.network);
     cluster.fsync(1);
     cluster.deliver_all();
     assert!(cluster.wait_response(retry).unwrap_put().stored.copies.iter().all(|copy| copy.fsynced));
@@ -159,12 +159,12 @@ fn retry_of_replaced_write_is_acked_only_after_fsync() {
 #[test]
 fn retry_is_recognized_by_owner_where_lww_write_lost() {
     // Without a receipt, the change log of that owner still has the write.
-    for broken in [None, Some(InjectedBug::OmitReceipts)] {
+    for bug in [None, Some(InjectedBug::OmitReceipts)] {
         let mut cluster = three_nodes();
-        cluster.inject_bug(broken);
+        cluster.inject_bug(bug);
         let k = table_address("latest", "k");
         let first = overwrite_request(&k, 1, "first");
-        let asked = cluster.send_repeat(0, &first);
+        let request_id = cluster.send_repeat(0, &first);
         let late = run_until_packet(&mut cluster, Kind::Merge, 1);
         cluster.network.clear();
         cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
@@ -173,7 +173,7 @@ fn retry_is_recognized_by_owner_where_lww_write_lost() {
         cluster.drop_filter = Box::new(|_| false);
         cluster.deliver(late);
         cluster.deliver_all();
-        cluster.wait_response(asked).unwrap_put();
+        cluster.wait_response(request_id).unwrap_put();
         cluster.put(1, &overwrite_request(&k, 3, "since")).unwrap_put();
         cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
         cluster.put(2, &first).unwrap_put();
@@ -186,23 +186,23 @@ fn retry_is_recognized_by_owner_where_lww_write_lost() {
 /// the write a second time, replacing the newer acknowledged value.
 #[test]
 fn lww_attempt_with_stale_pre_read_does_not_beat_later_write() {
-    for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConsultOnce), "first")] {
+    for (bug, visible) in [(None, "since"), (Some(InjectedBug::UseStalePreRead), "first")] {
         let mut cluster = three_nodes();
-        cluster.inject_bug(broken);
+        cluster.inject_bug(bug);
         let k = table_address("latest", "k");
         let first = overwrite_request(&k, 1, "first");
         let slow = cluster.send_put(2, &first);
-        let request = cluster.network.pop_front().expect("it asks before it writes");
+        let request = cluster.network.pop_front().expect("the put must start with a pre-read");
         cluster.deliver(request);
-        let answers: Vec<Packet> = cluster.network.drain(..).collect();
+        let replies: Vec<Packet> = cluster.network.drain(..).collect();
 
         cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
         let response = cluster.put(0, &first).unwrap_put();
         cluster.drop_filter = Box::new(|_| false);
         cluster.put(0, &put_request(&k, 2, "since", &response.token)).unwrap_put();
-        cluster.network.extend(answers);
+        cluster.network.extend(replies);
         cluster.deliver_all();
-        assert_eq!(cluster.wait_response(slow).unwrap_put().dot == response.dot, broken.is_none());
+        assert_eq!(cluster.wait_response(slow).unwrap_put().dot == response.dot, bug.is_none());
         assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), [visible]);
     }
 }
@@ -211,17 +211,17 @@ fn lww_attempt_with_stale_pre_read_does_not_beat_later_write() {
 /// delayed fetch of the value returns the newer write, which the attempt must not replace.
 #[test]
 fn attempt_overtaken_during_value_fetch_does_not_replace_later_write() {
-    for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConsultOnce), "first")] {
+    for (bug, visible) in [(None, "since"), (Some(InjectedBug::UseStalePreRead), "first")] {
         let mut cluster = three_nodes();
-        cluster.inject_bug(broken);
+        cluster.inject_bug(bug);
         let k = address("k");
         cluster.drop_filter = Box::new(|packet| packet.to == 2);
         cluster.put(0, &overwrite_request(&k, 1, &"large".repeat(100))).unwrap_put();
         cluster.drop_filter = Box::new(|_| false);
         let first = overwrite_request(&k, 2, "first");
         let slow = cluster.send_put(2, &first);
-        let asked = cluster.network[0].to;
-        let fetch = run_until_packet(&mut cluster, Kind::Read, asked);
+        let peer = cluster.network[0].to;
+        let fetch = run_until_packet(&mut cluster, Kind::Read, peer);
         cluster.network.clear();
 
         cluster.drop_filter = Box::new(|packet| packet.to == 2);
@@ -253,7 +253,7 @@ fn late_pre_read_reply_does_not_misreport_stored_copies() {
 
     // n3 is unverified, so it sends a pre-read to one other owner and later hedges to the second.
     cluster.nodes[2].disk.slow = true;
-    let asked = cluster.send_put(2, &retried);
+    let request_id = cluster.send_put(2, &retried);
     while cluster.network.len() < 2 {
         cluster.advance(Duration::from_millis(5));
     }
@@ -262,12 +262,12 @@ fn late_pre_read_reply_does_not_misreport_stored_copies() {
     for packet in requests {
         cluster.deliver(packet);
     }
-    cluster.network.make_contiguous().sort_by_key(|answer| answer.from == 0);
+    cluster.network.make_contiguous().sort_by_key(|reply| reply.from == 0);
     cluster.deliver_all();
     cluster.nodes[2].disk.slow = false;
     cluster.complete_disk_reads(2);
     cluster.deliver_all();
-    let response = cluster.wait_response(asked).unwrap_put();
+    let response = cluster.wait_response(request_id).unwrap_put();
     assert_stored_as_reported(&cluster, &k, &response);
 }
 
@@ -291,7 +291,12 @@ fn first_attempt_with_unfetchable_value_is_not_reported_as_stored() {
 fn assert_stored_as_reported(cluster: &TestCluster, address: &Address, response: &PutReply) {
     for copy in &response.stored.copies {
         let at = cluster.views[0].layout.nodes().iter().position(|node| *node == copy.node).unwrap();
-        assert!(cluster.stored_item(at, address).knows(response.dot), "n{} was said to have {}", at + 1, response.dot);
+        assert!(
+            cluster.stored_item(at, address).knows(response.dot),
+            "n{} was reported as a replica but lacks {}",
+            at + 1,
+            response.dot
+        );
     }
 }
 
@@ -305,7 +310,7 @@ fn write_waiting_for_local_read_does_not_busy_loop() {
     (0..3).for_each(|at| cluster.boot(at, false));
     cluster.nodes[0].disk.slow = true;
     let put = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&address("k"), 1, "v") };
-    let asked = cluster.send_put(0, &put);
+    let request_id = cluster.send_put(0, &put);
     let now = cluster.now.instant;
     assert!(
         cluster.nodes[0].shard.as_mut().unwrap().dispatcher.requests.replicator.in_flight.next_timer().unwrap() > now
@@ -313,7 +318,7 @@ fn write_waiting_for_local_read_does_not_busy_loop() {
     cluster.nodes[0].disk.slow = false;
     cluster.complete_disk_reads(0);
     cluster.deliver_all();
-    cluster.wait_response(asked).unwrap_put();
+    cluster.wait_response(request_id).unwrap_put();
 }
 
 #[test]
@@ -332,7 +337,7 @@ fn sloppy_overwrite_without_read_quorum_replaces_only_readable_versions() {
     assert_eq!(strict.code, FailureCode::QuorumNotMet);
     assert!(strict.stored.is_empty() && strict.message.contains("nothing was written"), "{strict}");
     cluster.put(owners[0], &sloppy(4, "alone")).unwrap_put();
-    assert_eq!(cluster.stored_item(owners[0], &k).versions().len(), 1, "in place of what it could read");
+    assert_eq!(cluster.stored_item(owners[0], &k).versions().len(), 1, "the local version must be replaced");
     cluster.boot(one, false);
     cluster.boot(other, false);
     assert_eq!(values(&cluster.get(one, &k, 3).unwrap_get()), ["alone", "unseen"]);
@@ -360,10 +365,11 @@ fn sloppy_overwrite_leaves_time_for_fallbacks_of_slow_owners() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.budget_ms = 1_000;
     for id in 1..=3 {
-        let asked = cluster.send_put(owners[0], &PutRequest { w: 3, ..put_request(&k, id, "slow", &no_context()) });
+        let request_id =
+            cluster.send_put(owners[0], &PutRequest { w: 3, ..put_request(&k, id, "slow", &no_context()) });
         cluster.advance(Duration::from_millis(300));
         cluster.deliver_all();
-        cluster.wait_response(asked).unwrap_put();
+        cluster.wait_response(request_id).unwrap_put();
     }
     let (one, other) = (owners[1], owners[2]);
     cluster.drop_filter = Box::new(move |packet| [one, other].iter().any(|at| packet.to == *at || packet.from == *at));

@@ -39,7 +39,7 @@ pub(super) fn counters(cluster: &TestCluster, at: usize) -> &Counters {
 /// Returns a copy of the first queued frame of `kind` that is addressed to node `to`.
 pub(super) fn find_packet(cluster: &TestCluster, kind: Kind, to: usize) -> Packet {
     let fits = |packet: &&Packet| packet.to == to && packet.frame.kind() == Some(kind);
-    cluster.network.iter().find(fits).expect("such a frame is on its way").clone()
+    cluster.network.iter().find(fits).expect("a matching frame must be in transit").clone()
 }
 
 /// Returns the owners of an item, in preference order.
@@ -50,8 +50,11 @@ pub(super) fn ranked_owners(cluster: &TestCluster, address: &Address) -> Vec<usi
 
 /// Returns the address of another item in the same partition as `of`.
 fn key_in_same_partition(cluster: &TestCluster, of: &Address) -> Address {
-    let beside = |other: &Address| locate(cluster, other).0 == locate(cluster, of).0;
-    (0..1_000).map(|at| address(&format!("beside-{at}"))).find(beside).expect("there are few partitions")
+    let shares_partition = |other: &Address| locate(cluster, other).0 == locate(cluster, of).0;
+    (0..1_000)
+        .map(|at| address(&format!("other-{at}")))
+        .find(shares_partition)
+        .expect("one of 1,000 keys must share the partition")
 }
 
 /// Runs the cluster until a frame of `kind` is queued for node `to`, and returns a copy of that frame.
@@ -208,7 +211,7 @@ fn drain_rule_waits_for_a_hint_with_the_deleted_value() {
 /// In every epoch, a retry at the fallback rewrites the hinted value, and only the previous copy is delivered.
 #[test]
 fn hint_age_is_kept_when_a_hint_is_copied() {
-    for bug in [None, Some(InjectedBug::RejuvenateHints)] {
+    for bug in [None, Some(InjectedBug::ResetHintEpoch)] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = with_stuck_hint();
         let fallback = fallbacks[0];
         cluster.inject_bug(bug);
@@ -463,7 +466,7 @@ fn corruption_of_another_item_does_not_let_a_late_frame_undo_a_delete() {
 /// The repaired record has the actor's first write and lacks its second, which is still in transit to another owner.
 #[test]
 fn write_after_a_repair_does_not_cover_a_sibling_that_the_corrupt_record_had() {
-    for bug in [None, Some(InjectedBug::KeepActorOfLostRecord)] {
+    for bug in [None, Some(InjectedBug::KeepActorAfterRecordLoss)] {
         let (mut cluster, k, _) = with_value();
         cluster.inject_bug(bug);
         cluster.send_put(0, &put_request(&k, 2, "unseen", &Bytes::new()));

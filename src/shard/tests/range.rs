@@ -64,7 +64,7 @@ fn all_sort_keys(cluster: &mut TestCluster, node: usize, range: &RangeRequest) -
         if page.end {
             return found;
         }
-        range = range.after(&Cursor::after(page.last_sort_key)).expect("a page's own end");
+        range = range.after(&Cursor::after(page.last_sort_key)).expect("a page's last sort key is a valid cursor");
     }
 }
 
@@ -84,14 +84,14 @@ fn range_returns_items_within_bounds_once_and_in_order() {
         };
         let full = all_of(&mut cluster, range_from(""));
         assert_eq!(full, ["", "a", "b", "b\0", "bb", "c", "\u{ff}"]);
-        let mut turned = all_of(&mut cluster, RangeRequest { reverse: true, ..range_from("") });
-        turned.reverse();
-        assert_eq!(turned, full);
+        let mut reversed = all_of(&mut cluster, RangeRequest { reverse: true, ..range_from("") });
+        reversed.reverse();
+        assert_eq!(reversed, full);
         assert_eq!(all_of(&mut cluster, range_from("b").within_prefix()), ["b", "b\0", "bb"]);
         assert_eq!(all_of(&mut cluster, RangeRequest { until: "bb".into(), ..range_from("a") }), ["a", "b", "b\0"]);
     }
-    let settled = page(&mut cluster, 0, &range_from(""));
-    assert!(settled.items.iter().all(|(_, got)| got.is_some()), "owners agree: nothing is read twice");
+    let converged = page(&mut cluster, 0, &range_from(""));
+    assert!(converged.items.iter().all(|(_, got)| got.is_some()), "equal replicas must need no separate get");
     let without_values = page(&mut cluster, 0, &RangeRequest { without_values: true, ..range_from("") });
     assert!(
         without_values.items.iter().flat_map(|(_, got)| &got.as_ref().unwrap().versions).all(|v| v.value.is_empty())
@@ -155,13 +155,13 @@ fn range_without_quorum_fails_and_names_unresponsive_owners() {
     assert_eq!(all_sort_keys(&mut cluster, 0, &range_from("")), ["a"]);
     cluster.drop_filter = Box::new(|packet| packet.to != 0);
     let Response::Failed(failure) = request_range(&mut cluster, 0, &range_from("")) else {
-        panic!("nobody else answers")
+        panic!("the range must fail when no peer replies")
     };
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(["n2", "n3", "1 of 2", "same cursor"].iter().all(|word| failure.message.contains(word)), "{failure}");
     assert_eq!(all_sort_keys(&mut cluster, 0, &RangeRequest { r: 1, ..range_from("") }), ["a"]);
     cluster.advance(Duration::from_secs(1));
-    assert_eq!(cluster.nodes[0].shard.as_ref().unwrap().in_flight(), 0, "nothing is left behind");
+    assert_eq!(cluster.nodes[0].shard.as_ref().unwrap().in_flight(), 0, "no request may remain in flight");
 }
 
 #[test]
@@ -171,10 +171,12 @@ fn invalid_range_is_rejected() {
         (RangeRequest { limit: 0, ..range_from("") }, "1 to 1000"),
         (RangeRequest { limit: 1_001, ..range_from("") }, "1 to 1000"),
         (RangeRequest { bytes: 5 << 20, ..range_from("") }, "limit is 4194304"),
-        (RangeRequest { until: "a".into(), ..range_from("b") }, "ends before it begins"),
+        (RangeRequest { until: "a".into(), ..range_from("b") }, "the lower bound is greater than the upper bound"),
     ];
     for (range, words) in wrong {
-        let Response::Failed(failure) = request_range(&mut cluster, 0, &range) else { panic!("{range:?} is no range") };
+        let Response::Failed(failure) = request_range(&mut cluster, 0, &range) else {
+            panic!("{range:?} must be rejected")
+        };
         assert_eq!(failure.code, FailureCode::BadInput);
         assert!(failure.message.contains(words), "{failure}");
     }

@@ -44,7 +44,7 @@ pub(super) fn finish_rebalance(cluster: &mut TestCluster) {
         }
     }
     let moves: Vec<_> = cluster.nodes.iter().filter_map(|node| Some(node.shard.as_ref()?.moves())).collect();
-    panic!("it never ends: {moves:#?}");
+    panic!("the rebalance did not finish: {moves:#?}");
 }
 
 /// Returns a cluster of `nodes` nodes in which the first three own every partition.
@@ -75,10 +75,10 @@ fn move_transfers_all_items_and_drops_old_copy() {
         let (partition, _) = locate(&cluster, key);
         assert_eq!(owners(&cluster, 3, partition), [0, 1, 3]);
         assert_eq!(cluster.stored_item(3, key), cluster.stored_item(0, key));
-        assert_eq!(values(&cluster.get(2, key, 2).unwrap_get()), ["v"], "who owns nothing passes requests on");
+        assert_eq!(values(&cluster.get(2, key, 2).unwrap_get()), ["v"], "the former owner must forward requests");
     }
-    assert!(cluster.nodes[2].disk.partitions.is_empty(), "n3 has given its places back");
-    assert!(shard(&cluster, 3).counters().transfer_received_items >= 40, "they came in pages");
+    assert!(cluster.nodes[2].disk.partitions.is_empty(), "n3 must have dropped its partitions");
+    assert!(shard(&cluster, 3).counters().transfer_received_items >= 40, "the items must arrive by partition transfer");
 }
 
 /// I10 (failures do not move data): only an administrator changes ownership, so an unreachable node keeps its
@@ -172,8 +172,8 @@ fn concurrent_layout_changes_converge() {
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let layout_node = |at: &u128| LayoutNode { node: NodeId::new(*at + 1), zone: String::new(), weight: 1 };
-    let of = |owners: [u128; 3], who: &str| {
-        cluster.views[0].layout.next(owners.iter().map(layout_node).collect(), Vec::new(), who).unwrap()
+    let of = |owners: [u128; 3], admin: &str| {
+        cluster.views[0].layout.next(owners.iter().map(layout_node).collect(), Vec::new(), admin).unwrap()
     };
     let (a, b) = (of([0, 1, 3], "ann"), of([1, 2, 4], "bob"));
     for at in [0, 1, 3] {
@@ -192,7 +192,7 @@ fn concurrent_layout_changes_converge() {
     let wanted: Vec<u128> = newest.nodes().iter().map(|node| node.as_u128() - 1).collect();
     assert_eq!(owners(&cluster, 1, locate(&cluster, &k).0), wanted);
     for at in 0..5 {
-        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "asked at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "at n{}", at + 1);
         assert_eq!(cluster.nodes[at].disk.partitions.is_empty(), !wanted.contains(&(at as u128)));
     }
 }
@@ -220,7 +220,7 @@ fn write_that_spans_a_move_gets_one_dot() {
 /// should not be discarded either.
 #[test]
 fn returning_owner_hands_over_unique_writes_before_leaving() {
-    for broken in [None, Some(InjectedBug::DropBeforeLastExchange)] {
+    for bug in [None, Some(InjectedBug::DropBeforeLastExchange)] {
         let mut cluster = three_owners_of(4);
         let k = address("k");
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
@@ -229,15 +229,15 @@ fn returning_owner_hands_over_unique_writes_before_leaving() {
         cluster.drop_filter = Box::new(|_| false);
         change_layout(&mut cluster, &[0, 1, 3]);
         finish_rebalance(&mut cluster);
-        assert!(cluster.stored_item(3, &k).is_empty(), "nobody else has it");
+        assert!(cluster.stored_item(3, &k).is_empty(), "only n3 may have the write");
         cluster.boot(2, false);
-        if let Some(rule) = broken {
-            cluster.nodes[2].shard.as_mut().unwrap().inject_bug(rule);
+        if let Some(bug) = bug {
+            cluster.nodes[2].shard.as_mut().unwrap().inject_bug(bug);
         }
         finish_rebalance(&mut cluster);
-        assert!(cluster.nodes[2].disk.partitions.is_empty(), "it has left");
+        assert!(cluster.nodes[2].disk.partitions.is_empty(), "n3 must have dropped its partitions");
         for at in [0, 1, 3] {
-            assert_eq!(cluster.stored_item(at, &k).is_empty(), broken.is_some(), "at n{}", at + 1);
+            assert_eq!(cluster.stored_item(at, &k).is_empty(), bug.is_some(), "at n{}", at + 1);
         }
     }
 }
@@ -252,7 +252,7 @@ fn new_owner_rejects_value_purged_before_it_joined() {
     let (record, epoch) = (cluster.stored_item(0, &k).to_record(), cluster.purge_state().epoch);
     cluster.put(0, &delete_request(&k, 2, &first.token)).unwrap_put();
     cluster.purge();
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "it is purged");
+    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "the item must be purged");
     change_layout(&mut cluster, &[0, 1, 3]);
     finish_rebalance(&mut cluster);
     let mut body = Vec::new();
@@ -344,7 +344,7 @@ fn i4_lost_partition_stays_unverified_across_restarts_until_synced() {
     assert!(!shard(&cluster, 1).is_unverified());
     cluster.crash(1);
     cluster.boot(1, false);
-    assert!(!shard(&cluster, 1).is_unverified(), "it was compared, and that is written down");
+    assert!(!shard(&cluster, 1).is_unverified(), "the verified state must survive a restart");
     assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(0, &k));
 }
 
@@ -368,7 +368,7 @@ fn i4_end_of_transfer_keeps_pending_unverified_mark() {
 /// not count toward the quorum, because its copy may never take part in another exchange.
 #[test]
 fn replica_with_different_config_does_not_count_toward_quorum() {
-    for broken in [None, Some(InjectedBug::AnswerUnderAnyName)] {
+    for bug in [None, Some(InjectedBug::IgnoreConfigMismatch)] {
         let mut cluster = three_owners_of(4);
         let k = address("k");
         let old = cluster.views[0].clone();
@@ -380,14 +380,14 @@ fn replica_with_different_config_does_not_count_toward_quorum() {
         cluster.drop_filter =
             Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::ReplicaConfig | Kind::ReplicaConfigReply)));
         cluster.boot(0, false);
-        for (at, rule) in (1..3).zip(broken.into_iter().cycle()) {
-            cluster.nodes[at].shard.as_mut().unwrap().inject_bug(rule);
+        for (at, bug) in (1..3).zip(bug.into_iter().cycle()) {
+            cluster.nodes[at].shard.as_mut().unwrap().inject_bug(bug);
         }
         let write = cluster.send_put(0, &put_request(&k, 1, "v", &Bytes::new()));
         cluster.deliver_all();
         cluster.advance(Duration::from_secs(5));
         cluster.deliver_all();
-        if broken.is_some() {
+        if bug.is_some() {
             cluster.wait_response(write).unwrap_put();
             continue;
         }
@@ -412,7 +412,7 @@ fn value_on_only_one_current_owner_does_not_block_move() {
     }
     for at in [0, 1] {
         cluster.crash(at);
-        assert!(cluster.nodes[at].disk.items.remove(&location).is_some(), "it is lost without a word");
+        assert!(cluster.nodes[at].disk.items.remove(&location).is_some(), "the record must exist before it is lost");
         cluster.boot(at, false);
     }
     cluster.drop_filter = Box::new(|_| false);
@@ -425,31 +425,31 @@ fn value_on_only_one_current_owner_does_not_block_move() {
 /// delete, so the node must not purge the tombstone.
 #[test]
 fn i8_owner_with_undelivered_hint_does_not_purge() {
-    for broken in [None, Some(InjectedBug::ReportUndrained)] {
+    for bug in [None, Some(InjectedBug::ReportUndrained)] {
         let KeyFixture { mut cluster, k, owners: before, fallbacks } = five_nodes();
-        let (away, fallback) = (before[2], fallbacks[0]);
-        cluster.crash(away);
+        let (target, fallback) = (before[2], fallbacks[0]);
+        cluster.crash(target);
         cluster.put(before[0], &PutRequest { w: 3, ..sloppy_put(&k, 1, "old", &Bytes::new()) }).unwrap_put();
         assert_eq!(cluster.nodes[fallback].disk.hints().len(), 1);
         // Block the delivery of the hint.
-        let (from, to) = (fallback, away);
+        let (from, to) = (fallback, target);
         cluster.drop_filter =
             Box::new(move |packet| packet.frame.kind() == Some(Kind::Merge) && (packet.from, packet.to) == (from, to));
-        cluster.boot(away, false);
-        change_layout(&mut cluster, &[before[0], away, fallback].map(|at| u16::try_from(at).unwrap()));
+        cluster.boot(target, false);
+        change_layout(&mut cluster, &[before[0], target, fallback].map(|at| u16::try_from(at).unwrap()));
         finish_rebalance(&mut cluster);
         assert_eq!(owners(&cluster, fallback, locate(&cluster, &k).0).len(), 3);
         let seen = cluster.get(before[0], &k, 2).unwrap_get().token;
         cluster.put(before[0], &delete_request(&k, 2, &seen)).unwrap_put();
-        if let Some(rule) = broken {
-            cluster.nodes[fallback].shard.as_mut().unwrap().inject_bug(rule);
+        if let Some(bug) = bug {
+            cluster.nodes[fallback].shard.as_mut().unwrap().inject_bug(bug);
         }
-        assert_eq!(cluster.try_purge(), broken.is_some());
-        assert_eq!(cluster.stored_item(fallback, &k).is_empty(), broken.is_some());
+        assert_eq!(cluster.try_purge(), bug.is_some());
+        assert_eq!(cluster.stored_item(fallback, &k).is_empty(), bug.is_some());
         cluster.drop_filter = Box::new(|_| false);
         cluster.purge();
         run_handoff(&mut cluster);
-        assert_eq!((cluster.stored_item(fallback, &k).is_empty(), hint_count(&cluster)), (broken.is_none(), 0));
+        assert_eq!((cluster.stored_item(fallback, &k).is_empty(), hint_count(&cluster)), (bug.is_none(), 0));
     }
 }
 
@@ -468,8 +468,8 @@ fn cluster_grows_from_one_node_to_three_and_back() {
             let seen = if id > 20 { cluster.get(at % 3, key, 2).unwrap_get().token } else { Bytes::new() };
             cluster.put(at % 3, &put_request(key, id, &format!("v{id}"), &seen)).unwrap_put();
             for node in 0..3 {
-                let is_there = nodes.contains(&u16::try_from(node).unwrap());
-                assert_eq!(!cluster.stored_item(node, key).is_empty(), is_there, "{nodes:?}, n{}", node + 1);
+                let is_owner = nodes.contains(&u16::try_from(node).unwrap());
+                assert_eq!(!cluster.stored_item(node, key).is_empty(), is_owner, "{nodes:?}, n{}", node + 1);
             }
             assert_eq!(values(&cluster.get((at + 1) % 3, key, 2).unwrap_get()), [format!("v{id}")]);
         }
@@ -489,14 +489,14 @@ fn partition_transfer_resumes_after_restart() {
         cluster.put(0, &put_request(&item(sort), 1 + sort as u128, &value, &Bytes::new())).unwrap_put();
     }
     let pages = Rc::new(RefCell::new(Vec::new()));
-    let asked = pages.clone();
+    let requested = pages.clone();
     // Drop all frames after the second page.
     cluster.drop_filter = Box::new(move |packet| {
-        let mut asked = asked.borrow_mut();
+        let mut requested = requested.borrow_mut();
         if packet.frame.kind() == Some(Kind::Page) && packet.from == 3 {
-            asked.push(PageRequest::decode(packet.frame.body.clone()).unwrap());
+            requested.push(PageRequest::decode(packet.frame.body.clone()).unwrap());
         }
-        asked.iter().filter(|page| !page.after.is_empty()).count() > 1
+        requested.iter().filter(|page| !page.after.is_empty()).count() > 1
     });
     change_layout(&mut cluster, &[0, 1, 3]);
     for _ in 0..20 {
@@ -507,10 +507,10 @@ fn partition_transfer_resumes_after_restart() {
     assert!(!after.is_empty());
     cluster.crash(3);
     pages.borrow_mut().clear();
-    let asked = pages.clone();
+    let requested = pages.clone();
     cluster.drop_filter = Box::new(move |packet| {
         if packet.frame.kind() == Some(Kind::Page) && packet.from == 3 {
-            asked.borrow_mut().push(PageRequest::decode(packet.frame.body.clone()).unwrap());
+            requested.borrow_mut().push(PageRequest::decode(packet.frame.body.clone()).unwrap());
         }
         false
     });

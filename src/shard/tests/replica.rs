@@ -30,7 +30,7 @@ fn sixty_fifth_sibling_is_rejected_with_remedy() {
     assert_eq!(failure.code, FailureCode::TooManySiblings);
     assert!(failure.message.contains("64") && failure.message.contains("with the context"), "{failure}");
     let seen = cluster.get(0, &k, 2).unwrap_get();
-    assert_eq!(seen.versions.len(), VERSIONS_MAX, "nothing stored is lost");
+    assert_eq!(seen.versions.len(), VERSIONS_MAX, "all stored siblings must remain");
     cluster.put(0, &put_request(&k, 1001, "merged", &seen.token)).unwrap_put();
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["merged"]);
 }
@@ -49,7 +49,7 @@ fn out_of_range_quorums_are_rejected() {
     let k = address("k");
     let failure = cluster.put(0, &PutRequest { w: 4, ..put_request(&k, 1, "v", &no_context()) }).unwrap_failure();
     assert_eq!((failure.code, failure.message.as_str()), {
-        (FailureCode::BadInput, "w = 4 is out of range; a write needs 1 to n = 3 replicas")
+        (FailureCode::BadInput, "write quorum w = 4 is out of range; use 1 to n = 3, the replication factor")
     });
     assert_eq!(cluster.get(0, &k, 9).unwrap_failure().code, FailureCode::BadInput);
 }
@@ -80,9 +80,9 @@ fn any_node_accepts_requests_for_any_key() {
         cluster.put(at, &put_request(&k, u128::from(n) + 1, "v", &no_context())).unwrap_put();
         assert_eq!(values(&cluster.get((at + 2) % 5, &k, 2).unwrap_get()), ["v"]);
     }
-    let relayed: u64 =
+    let forwarded: u64 =
         cluster.nodes.iter().map(|node| node.shard.as_ref().unwrap().counters().forwarded_to_owner).sum();
-    assert!(relayed > 0);
+    assert!(forwarded > 0);
 }
 
 #[test]
@@ -93,13 +93,13 @@ fn forwarder_tries_next_owner_when_first_goes_down() {
         let hash = quorate_protocol::ring::KeyHash::of(&k, 3);
         let partition = quorate_protocol::ring::partition_of(hash, 3);
         let owners = cluster.owners(partition);
-        let outsider = (0..4_u16).find(|at| !owners.contains(at)).unwrap();
-        let id = cluster.send_put(usize::from(outsider), &put_request(&k, 1, "v", &no_context()));
-        let asked = cluster.network.front().unwrap().to;
-        cluster.crash(asked);
+        let non_owner = (0..4_u16).find(|at| !owners.contains(at)).unwrap();
+        let id = cluster.send_put(usize::from(non_owner), &put_request(&k, 1, "v", &no_context()));
+        let owner = cluster.network.front().unwrap().to;
+        cluster.crash(owner);
         cluster.deliver_all();
         cluster.wait_response(id).unwrap_put();
-        cluster.boot(asked, false);
+        cluster.boot(owner, false);
     }
 }
 
@@ -114,7 +114,7 @@ fn operations_waiting_on_one_disk_read_resume_in_order() {
     let second = cluster.send_put(0, &put_request(&k, 3, "b", &seen));
     let read = cluster.send_get(0, &k, 1);
     cluster.deliver_all();
-    assert_eq!(cluster.nodes[0].disk.pending_reads.len(), 1, "one item is read once");
+    assert_eq!(cluster.nodes[0].disk.pending_reads.len(), 1, "the operations must share one disk read");
     assert!(cluster.responses.is_empty());
     cluster.complete_disk_reads(0);
     cluster.deliver_all();
@@ -133,8 +133,8 @@ fn unresponsive_peer_is_hedged_and_then_avoided() {
     cluster.get(0, &k, 2).unwrap_get();
     // The peer that n1 queries first stops responding while its link stays up.
     let id = cluster.send_get(0, &k, 2);
-    let silent = cluster.network.front().unwrap().to;
-    cluster.drop_filter = Box::new(move |packet: &Packet| packet.to == silent);
+    let unresponsive = cluster.network.front().unwrap().to;
+    cluster.drop_filter = Box::new(move |packet: &Packet| packet.to == unresponsive);
     cluster.deliver_all();
     assert!(cluster.responses.is_empty());
     cluster.advance(Duration::from_millis(11));
@@ -144,7 +144,7 @@ fn unresponsive_peer_is_hedged_and_then_avoided() {
     assert_eq!(hedges(&cluster), 1);
     for _ in 0..50 {
         let id = cluster.send_get(0, &k, 2);
-        assert_ne!(cluster.network.front().unwrap().to, silent, "a lagging peer is not asked first");
+        assert_ne!(cluster.network.front().unwrap().to, unresponsive, "a slow peer must not be queried first");
         cluster.deliver_all();
         cluster.wait_response(id).unwrap_get();
     }
@@ -164,8 +164,8 @@ fn frame_with_mismatched_config_is_not_applied() {
     quorate_protocol::wire::MergeRequest { address: l.clone(), record }.encode(&mut body);
     let header = Header::new(Kind::Merge, 5, 500, LayoutId::new(7, 7));
     cluster.deliver(Packet { from: 1, to: 0, frame: Frame::new(header, body.into()) });
-    let answer = cluster.network.pop_front().unwrap();
-    assert_eq!(answer.frame.kind(), Some(Kind::ReplicaConfigReply), "it is told who owns the partition");
+    let reply = cluster.network.pop_front().unwrap();
+    assert_eq!(reply.frame.kind(), Some(Kind::ReplicaConfigReply), "the sender must receive the current configuration");
     assert!(cluster.stored_item(0, &l).is_empty());
 }
 
@@ -174,17 +174,17 @@ fn late_duplicate_and_unsolicited_replies_are_ignored() {
     let mut cluster = three_nodes();
     let k = address("k");
     let id = cluster.send_put(0, &put_request(&k, 1, "v", &no_context()));
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     while let Some(packet) = cluster.network.pop_front() {
         if packet.to == 0 {
-            answers.push(packet.clone());
+            replies.push(packet.clone());
         }
         cluster.deliver(packet);
     }
     cluster.wait_response(id).unwrap_put();
-    for answer in answers {
-        cluster.deliver(answer.clone());
-        cluster.deliver(Packet { from: 2, ..answer });
+    for reply in replies {
+        cluster.deliver(reply.clone());
+        cluster.deliver(Packet { from: 2, ..reply });
     }
     assert!(cluster.responses.is_empty());
     assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), ["v"]);
@@ -255,7 +255,7 @@ proptest! {
                     if let super::cluster::Response::Get(reply) = cluster.wait_response(id) {
                         visible[key] = values(&reply).into_iter().collect();
                         for write in &acknowledged[key] {
-                            prop_assert!(visible[key].contains(write), "{write} was acknowledged and is gone");
+                            prop_assert!(visible[key].contains(write), "acknowledged write {write} was lost");
                         }
                         tokens[key] = reply.token;
                     }

@@ -152,7 +152,7 @@ fn receipt_rejects_the_reuse_of_its_id_until_it_is_purged() {
 /// The reply to the first attempt is lost, and another client deletes the value before the retry.
 #[test]
 fn change_log_recognizes_a_deleted_first_attempt_that_left_no_receipt() {
-    for (at, bug) in [(0, None), (2, None), (2, Some(InjectedBug::ForgetWrites))] {
+    for (at, bug) in [(0, None), (2, None), (2, Some(InjectedBug::OmitEarlierAttempts))] {
         let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
         cluster.inject_bug(bug);
         let put = put_request(&k, 1, "v", &Bytes::new());

@@ -78,7 +78,7 @@ fn scan_fails_without_quorum_of_verified_owners() {
     for node in [0, 2] {
         let failure = list(&mut cluster, node).unwrap_err();
         assert_eq!(failure.code, FailureCode::QuorumNotMet);
-        assert!(["2 owners", "n2", "n3"].iter().all(|word| failure.message.contains(word)), "{failure}");
-        assert_eq!(cluster.nodes[node].shard.as_ref().unwrap().in_flight(), 0, "nothing is left behind");
+        assert!(["needs 2 of the owners", "n2", "n3"].iter().all(|word| failure.message.contains(word)), "{failure}");
+        assert_eq!(cluster.nodes[node].shard.as_ref().unwrap().in_flight(), 0, "no request may remain in flight");
     }
 }

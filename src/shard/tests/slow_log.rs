@@ -56,8 +56,8 @@ fn slow_put_logs_local_read_fsync_and_replica_times() {
     cluster.complete_disk_reads(0);
     cluster.advance(ms(8));
     for (kind, to) in [(Kind::Merge, 1), (Kind::MergeReply, 0)] {
-        let is_it = |packet: &Packet| packet.frame.kind() == Some(kind) && packet.to == to;
-        let at = cluster.network.iter().position(is_it).unwrap();
+        let is_match = |packet: &Packet| packet.frame.kind() == Some(kind) && packet.to == to;
+        let at = cluster.network.iter().position(is_match).unwrap();
         let packet = cluster.network.remove(at).unwrap();
         cluster.deliver(packet);
     }
@@ -65,7 +65,7 @@ fn slow_put_logs_local_read_fsync_and_replica_times() {
     cluster.deliver_all();
     cluster.advance(ms(5));
     cluster.fsync(0);
-    cluster.responses.remove(&id).expect("three copies are there").unwrap_put();
+    cluster.responses.remove(&id).expect("all three replicas have acknowledged").unwrap_put();
     let hash = KeyHash::of(&k, cluster.views[0].layout.parameters().hash_seed);
     let found = take_single_entry(&mut cluster);
     assert_eq!((found.verb, found.table.as_str(), found.hash), (Verb::Put, "carts", hash));
@@ -81,7 +81,7 @@ fn slow_get_logs_replica_that_did_not_reply() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
-    assert_eq!(take_entries(&mut cluster), [], "it was not slow");
+    assert_eq!(take_entries(&mut cluster), [], "a fast request must not be logged");
     cluster.drop_filter = Box::new(|packet| packet.to == 2);
     let id = cluster.send_get(0, &k, 3);
     cluster.deliver_all();
@@ -126,8 +126,8 @@ fn forwarded_request_logs_peer_and_expired_request_logs_queue_time() {
     let found = take_single_entry(&mut cluster);
     assert_eq!((found.correlation, found.elapsed, found.failure), (id, ms(20), None));
     assert!(
-        matches!(found.peers.as_slice(), [PeerTiming { sent: Some(request_id), replied: Some(answered), .. }]
-        if (*request_id, *answered) == (ms(0), ms(20))),
+        matches!(found.peers.as_slice(), [PeerTiming { sent: Some(sent), replied: Some(replied), .. }]
+        if (*sent, *replied) == (ms(0), ms(20))),
         "{found:?}"
     );
 
@@ -155,13 +155,13 @@ fn slow_log_is_rate_limited_and_counts_suppressed_entries() {
         take_entries(cluster)
     };
     let first = slow(&mut cluster, 30);
-    assert_eq!((first.len(), first[9].suppressed), (10, 0), "ten at once");
+    assert_eq!((first.len(), first[9].suppressed), (10, 0), "the burst is ten entries");
     cluster.advance(ms(2_500));
     let next = slow(&mut cluster, 5);
-    assert_eq!(next.iter().map(|entry| entry.suppressed).collect::<Vec<_>>(), [20, 0], "and one a second");
+    assert_eq!(next.iter().map(|entry| entry.suppressed).collect::<Vec<_>>(), [20, 0], "the rate is one per second");
     cluster.advance(Duration::from_secs(60));
     let later = slow(&mut cluster, 20);
-    assert_eq!((later.len(), later[0].suppressed), (10, 3), "pauses are not saved up beyond ten");
+    assert_eq!((later.len(), later[0].suppressed), (10, 3), "idle time must not increase the burst");
     cluster.nodes[0].shard.as_mut().unwrap().set_slow_threshold(None);
     cluster.advance(Duration::from_secs(60));
     assert_eq!(slow(&mut cluster, 3), []);

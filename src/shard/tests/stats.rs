@@ -1,6 +1,6 @@
 //! Tests of request stats: latencies are measured with the caller's clock, and each request's outcome is counted once.
 
-#![expect(clippy::disallowed_types, reason = "histograms report their sums as fractions")]
+#![expect(clippy::disallowed_types, reason = "histograms report floating-point values")]
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn request_stats(cluster: &TestCluster) -> &RequestStats {
 /// Returns the cumulative count of the histogram bucket whose upper bound, in exported units, is `bound`.
 fn count_up_to<S: Scale>(histogram: &Histogram<S>, bound: f64) -> u64 {
     let found = histogram.cumulative().find(|(at, _)| (at - bound).abs() < 1e-9);
-    found.unwrap_or_else(|| panic!("{bound} is no bound of the scale")).1
+    found.unwrap_or_else(|| panic!("{bound} is not a bucket bound")).1
 }
 
 #[test]
@@ -35,8 +35,8 @@ fn put_records_latency_and_round_trip_per_replica() {
     assert_eq!(puts.succeeded, 1);
     assert_eq!((count_up_to(&puts.latency, 0.0025), count_up_to(&puts.latency, 0.005)), (0, 1));
     assert_eq!((count_up_to(&puts.quorum_latency, 0.0025), count_up_to(&puts.quorum_latency, 0.005)), (0, 1));
-    let answered: Vec<u64> = request_stats(&cluster).round_trips.iter().map(Histogram::count).collect();
-    assert_eq!(answered, [0, 1, 1], "also the one that came after the client was told");
+    let replied: Vec<u64> = request_stats(&cluster).round_trips.iter().map(Histogram::count).collect();
+    assert_eq!(replied, [0, 1, 1], "a reply that arrives after the quorum must be counted too");
     assert_eq!(request_stats(&cluster).gets, VerbStats::default());
 }
 

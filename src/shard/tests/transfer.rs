@@ -40,8 +40,8 @@ fn restore(delay: impl Fn(u32) -> u32) -> (u64, u64) {
         }
     }
     assert!(!shard(&cluster, 2).is_unverified());
-    let given = (0..2).map(|at| shard(&cluster, at).counters().exchange_items_sent).sum();
-    (shard(&cluster, 2).counters().transfer_received_items, given)
+    let repaired = (0..2).map(|at| shard(&cluster, at).counters().exchange_items_sent).sum();
+    (shard(&cluster, 2).counters().transfer_received_items, repaired)
 }
 
 #[test]

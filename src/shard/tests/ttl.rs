@@ -47,10 +47,10 @@ fn read_after_expiry_returns_context_but_no_value() {
     let visible = cluster.get(1, &k, 2).unwrap_get();
     assert_eq!((values(&visible), visible.versions[0].expires_at), (vec!["alice".to_owned()], put.expires_at));
     cluster.jump_time(Duration::from_millis(1));
-    let over = cluster.get(1, &k, 2).unwrap_get();
-    assert!(over.versions.is_empty() && !CausalContext::is_empty_token(&over.token));
-    cluster.put(2, &put_request(&k, 2, "bob", &over.token)).unwrap_put();
-    assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "it replaces what is over");
+    let expired = cluster.get(1, &k, 2).unwrap_get();
+    assert!(expired.versions.is_empty() && !CausalContext::is_empty_token(&expired.token));
+    cluster.put(2, &put_request(&k, 2, "bob", &expired.token)).unwrap_put();
+    assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "the put must replace the expired value");
     assert_eq!(read_values(&mut cluster, 0, &k), ["bob"]);
 }
 
@@ -64,14 +64,14 @@ fn expired_value_becomes_a_tombstone_and_is_purged() {
     assert_eq!(
         (read_values(&mut cluster, 0, &k).len(), expired_count(&cluster)),
         (0, 0),
-        "some clock may still show it"
+        "the value must be hidden, but kept for nodes with slower clocks"
     );
     cluster.jump_time(MINUTE);
     assert!((0..3).all(|at| cluster.stored_item(at, &k).version(dot).unwrap().tombstone));
     cluster.purge();
     assert_eq!(expired_count(&cluster), 3, "once per owner");
     let location = locate(&cluster, &k);
-    assert!((0..3).all(|at| !cluster.nodes[at].disk.items.contains_key(&location)), "it is purged like any other");
+    assert!((0..3).all(|at| !cluster.nodes[at].disk.items.contains_key(&location)), "the tombstone must be purged");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn siblings_expire_independently() {
     assert_eq!(
         (expired_count(&cluster), cluster.stored_item(0, &k).versions().len()),
         (3, 3),
-        "a tombstone in its place"
+        "a tombstone must replace the expired sibling"
     );
     cluster.jump_time(19 * MINUTE);
     assert_eq!((expired_count(&cluster), read_values(&mut cluster, 2, &k)), (6, vec!["for ever".to_owned()]));
@@ -247,7 +247,7 @@ fn expiry_in_past_or_beyond_limit_is_rejected() {
     };
     let now = cluster.now.wall_time.as_millis();
     let ten_years = u64::try_from((TTL_MAX + 2 * HLC_AHEAD_MAX).as_millis()).unwrap();
-    for (put, words) in [(at(now + ten_years), "at most"), (at(now - 3_600_000), "was over 3600 s ago")] {
+    for (put, words) in [(at(now + ten_years), "exceeds the limit"), (at(now - 3_600_000), "is 3600 s in the past")] {
         let failure = cluster.put(0, &put).unwrap_failure();
         assert_eq!(failure.code, FailureCode::BadInput);
         assert!(failure.message.contains(words), "{failure}");

@@ -24,7 +24,7 @@ fn written_by(cluster: &mut TestCluster, k: &Address, processes: usize) -> Packe
         cluster.deliver_all();
         cluster.wait_response(request_id).unwrap_put();
     }
-    first.expect("somebody wrote")
+    first.expect("at least one write is required")
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn entries_below_the_horizon_are_pruned_by_all_owners() {
         assert_eq!(
             values(&cluster.get(at, &k, 3).unwrap_get()),
             std::slice::from_ref(&newest),
-            "an old write is no sibling"
+            "a replaced write must not reappear as a sibling"
         );
     }
     assert!(counters(&cluster, 2).frames_fenced > 0);

@@ -8,7 +8,7 @@
 //! Time is virtual, so the results depend on the seeds and not on the machine. The scenarios are those of the
 //! simulator's `--detector` mode, except the one with 5,000 nodes: foca scans all members for every update.
 
-#![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
+#![allow(missing_docs, clippy::print_stdout, reason = "this benchmark is a program that prints its results")]
 
 #[path = "../tests/foca.rs"]
 mod foca;
@@ -18,6 +18,7 @@ use quorate_sim::detector::{Detector, DetectorScenario, SwimDetector, TargetResu
 
 use self::foca::FocaDetector;
 
+/// Command-line options of the failure detector benchmark.
 #[derive(Debug, Parser)]
 struct Options {
     /// Number of seeds, starting at 1, for the 100-node scenarios.

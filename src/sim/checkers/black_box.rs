@@ -53,6 +53,7 @@ pub(crate) struct ClientHistory {
     writes: BTreeMap<u64, WriteHandle>,
 }
 
+/// The client-visible history of one item, with indexes that map values and context tokens to its entries.
 #[derive(Debug)]
 struct TrackedItem {
     history: ItemHistory,
@@ -81,20 +82,24 @@ pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
         return;
     }
     let (operation, began) = (&sim.workload.operations[&id], sim.now / 1_000);
-    let OperationKind::Put { item, want, token, checksum, expires_at, .. } = &operation.kind else {
+    let OperationKind::Put { item, mode, token, checksum, expires_at, .. } = &operation.kind else {
         return;
     };
     let Some(item) = sim.client_history.item(&sim.options, &sim.oracle.items[*item].address) else { return };
-    let context = (!want.reads_first()).then(|| match token.is_empty() {
+    let context = (!mode.reads_first()).then(|| match token.is_empty() {
         true => Context::default(),
-        false => item.contexts.get(&(operation.session, token.clone())).expect("a token comes from a reply").clone(),
+        false => item
+            .contexts
+            .get(&(operation.session, token.clone()))
+            .expect("every context token comes from an earlier reply")
+            .clone(),
     });
     // A delete that reuses the ID of an earlier one may be taken for its retry, so its acknowledgment promises nothing.
     let is_new = *item.operations.entry(*checksum).or_insert(id) == id;
     let handle = item.history.begin_write(Write {
         began,
         quorum: if is_new { quorum(&sim.options, operation) } else { Quorum::Sloppy },
-        value: (!want.is_delete()).then_some(id),
+        value: (!mode.is_delete()).then_some(id),
         expires_at: expires_at.time().map(WallTime::as_millis),
         context,
     });
@@ -109,7 +114,7 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
     let (operation, body) = (&sim.workload.operations[&id], frame.body.clone());
     match (&operation.kind, frame.kind()) {
         (OperationKind::Put { item, .. }, Some(Kind::PutReply)) => {
-            let reply = PutReply::decode(body).expect("a node's reply decodes");
+            let reply = PutReply::decode(body).expect("nodes send well-formed replies");
             if let Some(handle) = sim.client_history.writes.remove(&id)
                 && let Some(item) = sim.client_history.items.get_mut(&sim.oracle.items[*item].address)
             {
@@ -121,12 +126,12 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
             }
         }
         (OperationKind::Get { item, .. }, Some(Kind::GetReply)) => {
-            let reply = GetReply::decode(body).expect("a node's reply decodes");
+            let reply = GetReply::decode(body).expect("nodes send well-formed replies");
             let address = sim.oracle.items[*item].address.clone();
             check_read(sim, id, &address, Some(&reply));
         }
         (OperationKind::Range { first, reverse, expected, .. }, Some(Kind::RangeReply)) => {
-            let reply = RangeReply::decode(body).expect("a node's reply decodes");
+            let reply = RangeReply::decode(body).expect("nodes send well-formed replies");
             let is_omitted = |address: &&Address| {
                 let (sort, last) = (address.sort(), &reply.last_sort_key);
                 let is_passed = reply.end || if *reverse { sort >= last } else { sort <= last };

@@ -25,11 +25,11 @@ pub(crate) const CONVERGENCE_NS_MAX: u64 = 90_000 * MS;
 const BYTES_PER_REQUEST_MAX: u64 = 400_000;
 /// The maximum number of anti-entropy exchanges that one owner starts with another in an idle second. Each side starts
 /// one every ten seconds.
-const COMPARISONS_MAX: u64 = 1;
+const EXCHANGES_MAX: u64 = 1;
 /// The number of frames in an anti-entropy exchange between identical replicas: a request and a reply.
-const FRAMES_PER_COMPARISON: u64 = 2;
+const FRAMES_PER_EXCHANGE: u64 = 2;
 /// The size of an anti-entropy exchange between identical replicas: frame headers, a Merkle root and an incarnation.
-const BYTES_PER_COMPARISON: u64 = 120;
+const BYTES_PER_EXCHANGE: u64 = 120;
 /// The number of extra frames tolerated in an idle second, for earlier work that is just finishing.
 const FRAMES_SLACK: u64 = 20;
 
@@ -54,21 +54,24 @@ pub(crate) fn pending_rebalance(sim: &SimCluster) -> Option<String> {
     // A node that has not learned of a removal keeps probing the removed member and gossips about the failures.
     let mut members = sim.nodes.iter().filter(|node| !node.removed);
     if members.next().is_some_and(|first| members.any(|node| node.metadata.digests() != first.metadata.digests())) {
-        return Some("somebody has not heard of the last change yet".to_owned());
+        return Some("not all members have received the latest cluster metadata".to_owned());
     }
     if let Some(node_idx) = sim.nodes.iter().position(|node| node.view.is_leaving() && !node.removed) {
         let shards = sim.nodes[node_idx].shards.iter().filter_map(|sim_shard| sim_shard.shard.as_ref());
         let left: Vec<_> =
             shards.map(|shard| (shard.local_partition_count(), shard.hint_usage(), shard.moves())).collect();
-        return Some(format!("n{} is to leave, and still has {left:?}", node_idx + 1));
+        return Some(format!(
+            "n{} is leaving but has not drained; (partitions, hints, moves) per shard: {left:?}",
+            node_idx + 1
+        ));
     }
     for partition in layout.partitions() {
         let owners = owners_of(layout, partition);
         for (node, node_idx) in sim.nodes.iter().zip(0_u16..).filter(|(node, _)| !node.removed) {
             let has_partition = node.disk.has_partition(partition);
             if has_partition != owners.contains(&node_idx) {
-                let description = if has_partition { "still has" } else { "has no" };
-                return Some(format!("n{} {description} place for {partition}, which {owners:?} own", node_idx + 1));
+                let description = if has_partition { "still stores" } else { "does not store" };
+                return Some(format!("n{} {description} {partition}; owners (0-based): {owners:?}", node_idx + 1));
             }
             let Some(shard) = shard_of(node, partition).filter(|_| has_partition) else { continue };
             let replica_config = shard.replica_config(partition);
@@ -81,7 +84,8 @@ pub(crate) fn pending_rebalance(sim: &SimCluster) -> Option<String> {
                 });
                 let rebalancing: Vec<_> = rebalancing.collect();
                 return Some(format!(
-                    "n{} goes by {replica_config:?} in {partition}, which {owners:?} own; by node: {rebalancing:?}",
+                    "n{} uses {replica_config:?} for {partition}, but the layout assigns it to {owners:?} \
+                     (0-based); moves per node: {rebalancing:?}",
                     node_idx + 1
                 ));
             }
@@ -106,7 +110,8 @@ fn unpurged_item(sim: &SimCluster) -> Option<String> {
 /// Reports a violation if the replicas have not converged after all faults were healed (checker 3).
 pub(crate) fn check_convergence(sim: &mut SimCluster) {
     let Some(description) = find_divergence(sim) else { return };
-    let message = format!("{} s after everything was mended {description}", CONVERGENCE_NS_MAX / 1_000_000_000);
+    let message =
+        format!("no convergence {} s after all faults were healed: {description}", CONVERGENCE_NS_MAX / 1_000_000_000);
     sim.report_violation(Checker::Convergence, message);
 }
 
@@ -123,7 +128,7 @@ fn outdated_node(sim: &SimCluster) -> Option<String> {
 fn undelivered_hints(sim: &SimCluster) -> Option<String> {
     let undelivered = |node_idx: usize| sim.nodes[node_idx].disk.stored_hints().count();
     let node_idx = (0..sim.nodes.len()).find(|node_idx| !sim.nodes[*node_idx].removed && undelivered(*node_idx) > 0)?;
-    Some(format!("n{} still keeps {} hints", node_idx + 1, undelivered(node_idx)))
+    Some(format!("n{} still has undelivered hints (count: {})", node_idx + 1, undelivered(node_idx)))
 }
 
 /// Describes an item whose record differs between its owners or is corrupt on one of them, if there is such an item.
@@ -144,7 +149,7 @@ fn differing_item(sim: &SimCluster) -> Option<String> {
             Ok(copy) => format!("{:?}", copy.context()),
             Err(error) => error.to_string(),
         });
-        format!("n{}: {}", owner + 1, description.unwrap_or_else(|| "nothing".to_owned()))
+        format!("n{}: {}", owner + 1, description.unwrap_or_else(|| "absent".to_owned()))
     };
     let copies: Vec<String> = item.owners.iter().map(describe).collect();
     Some(format!("{:?} in {} differs between its owners: {}", item.address, item.partition, copies.join("; ")))
@@ -153,15 +158,15 @@ fn differing_item(sim: &SimCluster) -> Option<String> {
 /// Describes a member that may have lost data and that anti-entropy has not verified yet, if there is one.
 fn unverified_node(sim: &SimCluster) -> Option<String> {
     let node_idx = sim.nodes.iter().position(|node| node.is_unverified() && !node.removed)?;
-    Some(format!("n{} still does not count toward R", node_idx + 1))
+    Some(format!("n{} is still unverified and does not count toward read quorums", node_idx + 1))
 }
 
 /// Describes a replica whose Merkle tree differs from a tree rebuilt from its disk, if there is one.
 fn differing_tree(sim: &SimCluster) -> Option<String> {
     for (node, node_idx) in sim.nodes.iter().zip(1..).filter(|(node, _)| !node.removed) {
         for partition in node.view.layout.owned_by(node.view.me) {
-            if !has_true_tree(sim, node_idx - 1, partition) {
-                return Some(format!("the hash tree of {partition} on n{node_idx} is not that of what is stored"));
+            if !tree_matches_disk(sim, node_idx - 1, partition) {
+                return Some(format!("the Merkle tree of {partition} on n{node_idx} does not match the stored items"));
             }
         }
     }
@@ -169,7 +174,7 @@ fn differing_tree(sim: &SimCluster) -> Option<String> {
 }
 
 /// Returns whether a node has a Merkle tree of a partition, and it matches the disk.
-pub(crate) fn has_true_tree(sim: &SimCluster, node_idx: usize, partition: PartitionId) -> bool {
+pub(crate) fn tree_matches_disk(sim: &SimCluster, node_idx: usize, partition: PartitionId) -> bool {
     let node = &sim.nodes[node_idx];
     let mut tree = MerkleTree::new();
     let first = bytes::Bytes::from_static(&[KeyKind::Item as u8]);
@@ -191,23 +196,25 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
         (in_flight > 0).then_some((node_idx, in_flight))
     });
     let n = u64::from(sim.options.n);
-    let comparisons = u64::from(sim.options.partitions) * n * (n - 1) * COMPARISONS_MAX;
+    let exchanges = u64::from(sim.options.partitions) * n * (n - 1) * EXCHANGES_MAX;
     // In runs with rebalancing, members may also query each other for replica configurations.
     let config_updates =
         u64::from(sim.options.partitions) * u64::from(sim.options.nodes) * u64::from(sim.options.has_rebalancing());
-    let frames_max = FRAMES_SLACK + (comparisons + config_updates) * FRAMES_PER_COMPARISON;
-    let bytes_max = (FRAMES_SLACK + comparisons + config_updates) * BYTES_PER_COMPARISON;
+    let frames_max = FRAMES_SLACK + (exchanges + config_updates) * FRAMES_PER_EXCHANGE;
+    let bytes_max = (FRAMES_SLACK + exchanges + config_updates) * BYTES_PER_EXCHANGE;
     let requests = sim.workload.started.max(1);
     let message = match busy {
-        Some((node_idx, count)) => format!("n{node_idx} still has {count} requests under way long after the last one"),
+        Some((node_idx, count)) => {
+            format!("n{node_idx} still has requests in flight long after the load ended (count: {count})")
+        }
         None if frames > frames_max || bytes > bytes_max => {
             format!(
-                "{frames} frames of {bytes} bytes were sent in a second though nobody asked for anything; the \
-                 exchanges of what is equal need {frames_max} of {bytes_max} at most"
+                "an idle cluster sent {frames} frames ({bytes} bytes) in one second; anti-entropy between \
+                 identical replicas needs at most {frames_max} frames ({bytes_max} bytes)"
             )
         }
         None if sim.stats.bytes / requests > BYTES_PER_REQUEST_MAX * n => {
-            format!("{} bytes were sent between nodes for {requests} requests", sim.stats.bytes)
+            format!("excessive traffic: nodes sent each other {} bytes for {requests} requests", sim.stats.bytes)
         }
         None => return,
     };
@@ -222,7 +229,7 @@ fn unexpired_value(sim: &SimCluster) -> Option<String> {
             let record = node.disk.stored(item.partition, item.key.as_bytes())?;
             let end = decode_verified(&item.address, record).ok()?.due_times().expiry?;
             let remaining_ms = i128::from(end.as_millis()) - i128::from(sim.wall_clock());
-            Some(format!("{:?} has a value on n{} that ends in {remaining_ms} ms", item.address, owner + 1))
+            Some(format!("{:?} still has a value on n{} that expires in {remaining_ms} ms", item.address, owner + 1))
         })
     })
 }

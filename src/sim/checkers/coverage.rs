@@ -24,24 +24,21 @@ const fn enabled(checker: Checker, scope: &'static str) -> CheckerCoverage {
 
 /// The status of every checker, ordered by checker number.
 pub const CHECKER_COVERAGE: [CheckerCoverage; 12] = [
-    enabled(Checker::AckedWrites, "by strict reads during the load and after it, and by looking into the stores"),
-    enabled(Checker::Siblings, "of every committed state and every answer"),
-    enabled(Checker::Convergence, "of records, Merkle trees, hints, verification, expiry and purging"),
-    enabled(Checker::Deletes, "of every removal, of every commit after it, and of every read that begins after it"),
+    enabled(Checker::AckedWrites, "strict reads during and after the load, and the contents of the disks"),
+    enabled(Checker::Siblings, "every committed record and every reply"),
+    enabled(Checker::Convergence, "records, Merkle trees, hints, verification, expiry and purging"),
+    enabled(Checker::Deletes, "every purge, every later commit, and every read that begins after the purge"),
     enabled(
         Checker::Sessions,
-        "when R + W > N; monotonic reads when 2R > N, for agreeing answers are not written back",
+        "when R + W > N; monotonic reads only when 2R > N, because matching replies are not written back",
     ),
-    enabled(Checker::SiblingCount, "of the table that is written only after reading"),
-    enabled(Checker::Owners, "of the one layout, and of every commit"),
-    enabled(
-        Checker::Termination,
-        "of requests, exchanges and hints; their bytes are bounded, and a quiet cluster is quiet",
-    ),
+    enabled(Checker::SiblingCount, "the table that receives only read-modify-write updates"),
+    enabled(Checker::Owners, "the initial layout and every commit"),
+    enabled(Checker::Termination, "requests, exchanges and hints; total traffic and the traffic of an idle cluster"),
     enabled(Checker::Bounds, "panics, frames, records"),
-    enabled(Checker::Durability, "of each copy that an answer names, when it names it and in the end"),
-    enabled(Checker::Detector, "once everything is mended; how soon a death is known is measured by `sim::detector`"),
-    enabled(Checker::BlackBox, "of every get and range, while the run is within the documented fault tolerance"),
+    enabled(Checker::Durability, "every copy listed in an acknowledgment, at that time and after the run"),
+    enabled(Checker::Detector, "after all faults are healed; `sim::detector` measures the detection time"),
+    enabled(Checker::BlackBox, "every get and range, while the run is within the documented fault tolerance"),
 ];
 
 /// Returns whether `source` contains anything other than line comments and blank lines.

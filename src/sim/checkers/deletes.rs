@@ -36,7 +36,7 @@ pub(crate) fn check_commit(
         // A node that lost its disk acts as a fallback until it has learned which partitions it owns.
         let shard = shard_of(node, mutation.partition);
         let knows_config =
-            !node.is_damaged() && shard.is_none_or(|it| it.replica_config(mutation.partition).is_known());
+            !node.is_degraded() && shard.is_none_or(|it| it.replica_config(mutation.partition).is_known());
         let copy_kind = if hint.is_some() { CopyKind::Hint { knows_config } } else { CopyKind::Owner };
         sim.oracle.check_commit((identity, copy_kind), mutation.partition, key, record)?;
     }

@@ -31,8 +31,10 @@ pub(crate) fn check_owners(sim: &mut SimCluster) {
         owners.len() != usize::from(sim.options.n)
     });
     if differs || underreplicated.is_some() {
-        let message =
-            format!("the nodes' layouts differ ({differs}) or {underreplicated:?} has fewer than N distinct owners");
+        let message = format!(
+            "invalid layout: differs between nodes: {differs}; partition without N distinct owners: \
+                 {underreplicated:?}"
+        );
         sim.violation = Some(Violation::new(Checker::Owners, message));
     }
 }
@@ -75,18 +77,18 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
             let node = &sim.nodes[usize::from(*owner)];
             joined.join(&item.vector_of(node.disk.stored(item.partition, item.key.as_bytes())).unwrap_or_default());
         }
-        let lost_data = |node: u16| sim.nodes[usize::from(node)].is_damaged();
+        let lost_data = |node: u16| sim.nodes[usize::from(node)].is_degraded();
         if let Some((write, dot)) = sim.oracle.find_lost_write(at, &joined, usize::from(sim.options.w), &lost_data) {
             let message = format!(
-                "acknowledged write {write} (dot {dot}) of {:?} is on no owner any more, and nothing replaced it; \
-                 owners (counted from 0) {:?}, confirmed by {:?}, lost something {:?}",
+                "acknowledged write {write} (dot {dot}) of {:?} is on no owner and was never replaced; owners \
+                 (0-based) {:?}, acknowledged by {:?}, degraded nodes {:?}",
                 item.address,
                 item.owners,
                 sim.oracle.writes.get(&write).map(|write| &write.acked),
                 sim.nodes
                     .iter()
                     .enumerate()
-                    .filter(|(_, node)| node.is_damaged())
+                    .filter(|(_, node)| node.is_degraded())
                     .map(|(at, _)| at)
                     .collect::<Vec<_>>()
             );
@@ -103,13 +105,15 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
             let node = &sim.nodes[usize::from(*node_idx)];
             let record = node.disk.stored(item.partition, item.key.as_bytes());
             let decoded = record.and_then(|record| decode_verified(&item.address, record).ok());
-            if node.is_damaged() || item.is_forgotten(dot) || decoded.is_some_and(|stored| stored.context().covers(dot))
+            if node.is_degraded()
+                || item.is_forgotten(dot)
+                || decoded.is_some_and(|stored| stored.context().covers(dot))
             {
                 continue;
             }
             let message = format!(
-                "n{} confirmed write {write_id} (dot {dot}, fsynced: {fsynced}) of {:?}, lost nothing since, and \
-                 does not know it",
+                "n{} acknowledged write {write_id} (dot {dot}, fsynced: {fsynced}) of {:?} but has no record of \
+                 it, although no fault destroyed its data",
                 node_idx + 1,
                 item.address
             );
@@ -128,7 +132,7 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
         let counted: u64 =
             node.shards.iter().filter_map(|sim_shard| Some(sim_shard.shard.as_ref()?.hint_usage().0)).sum();
         if node.running && counted != stored {
-            let message = format!("n{node_idx} counts {counted} hints, and has {stored}");
+            let message = format!("n{node_idx} reports a hint count of {counted}, but its disk has {stored}");
             sim.report_violation(Checker::Bounds, message);
             return;
         }
@@ -146,7 +150,7 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
             *targets.entry(hint.target).or_default() += record.len() as u64;
         }
         if let Some((target, bytes)) = targets.into_iter().find(|(_, bytes)| *bytes > limit) {
-            let message = format!("n{node_idx} keeps {bytes} bytes of hints for {target}; {limit} are the limit");
+            let message = format!("n{node_idx} stores {bytes} bytes of hints for {target}; the limit is {limit}");
             sim.report_violation(Checker::Bounds, message);
             return;
         }
@@ -163,7 +167,7 @@ pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
     }
     let is_missing = |(_, item, dot, copies): &(WriteId, &ItemHistory, Dot, &Vec<(u16, bool)>)| {
         let is_intact_owner =
-            |(other, _): &(u16, bool)| item.owners.contains(other) && !sim.nodes[usize::from(*other)].is_damaged();
+            |(other, _): &(u16, bool)| item.owners.contains(other) && !sim.nodes[usize::from(*other)].is_degraded();
         let is_owed =
             item.owners.contains(&node_idx) && copies.contains(&(node_idx, true)) && copies.iter().any(is_intact_owner);
         let stored = || item.vector_of(node.disk.stored_durably(item.partition, item.key.as_bytes()));
@@ -173,8 +177,11 @@ pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
             && !item.vanished_on.contains(&node_idx)
     };
     let Some((_, item, dot, _)) = sim.oracle.acknowledged().find(is_missing) else { return };
-    let message =
-        format!("n{} counts again, and {dot} of {:?}, which it called fsynced, is not", node_idx + 1, item.address);
+    let message = format!(
+        "n{} counts toward read quorums again, but {dot} of {:?}, which it reported as fsynced, is not durable",
+        node_idx + 1,
+        item.address
+    );
     sim.report_violation(Checker::Durability, message);
 }
 
@@ -201,14 +208,14 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
         |node: &&SimNode| node.stopped_at.max(coordinator.paused_until) + EXIT_NOTICED_NS < sim.now;
     let lacks = |node: &&SimNode| {
         let stored_vector = || item.vector_of(node.disk.stored(item.partition, item.key.as_bytes()));
-        node.is_damaged()
+        node.is_degraded()
             && !node.corrupt
             && !node.cloned
             && stored_vector().is_some_and(|stored_vector| !stored_vector.covers(dot))
     };
     let Some(node) = sim.nodes.iter().filter(is_reported).filter(is_known_to_have_ended).find(lacks) else { return };
     let message = format!(
-        "n{} tells operation {operation} that {dot} of {:?} is on n{}, which lost it at {} ms",
+        "n{} reported to operation {operation} that {dot} of {:?} is stored on n{}, which lost it at {} ms",
         node_idx + 1,
         item.address,
         sim.index_of(node.view.me) + 1,
@@ -221,10 +228,10 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
 ///
 /// The rule applies only while a current owner is reachable, which is known here if nothing ever fails.
 pub(crate) fn check_coordinator(sim: &mut SimCluster, node_idx: u16, partition: PartitionId) {
-    let has_failures = sim.options.nemesis.kinds != [Fault::Change]
+    let has_failures = sim.options.nemesis.kinds != [Fault::ChangeLayout]
         || sim.options.network.garbage > 0
         || sim.stats.unreachable_verdicts > 0
-        || sim.nodes.iter().any(|node| node.removed || node.is_damaged());
+        || sim.nodes.iter().any(|node| node.removed || node.is_degraded());
     let Some(shard) = shard_of(&sim.nodes[usize::from(node_idx)], partition).filter(|_| !has_failures) else { return };
     if shard.moves().iter().any(|status| status.partition == partition && status.role == ReplicaRole::Joining) {
         sim.report_violation(

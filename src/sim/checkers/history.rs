@@ -215,8 +215,8 @@ impl ItemHistory {
         match required.iter().find(missed) {
             None => Ok(()),
             Some(missed) => Err(format!(
-                "{:?} with {} (write {}), which replaces what a strict quorum shows, and not {missed}, which was known \
-                 before it was sent",
+                "{:?} with {} (write {}), a strict overwrite that did not replace {missed}, which was visible \
+                 before the overwrite was sent",
                 self.address, version.dot, version.write_id
             )),
         }
@@ -242,8 +242,8 @@ impl ItemHistory {
         match self.versions.iter().skip(raced).filter(is_later_write).find(is_current) {
             None => Ok(()),
             Some(lost) => Err(format!(
-                "{:?} with {} in place of {} (write {}): that replaced {first}, the confirmed first attempt of the \
-                 same write {}, and nobody wanted to replace it",
+                "{:?} with the late retry {} in place of {} (write {}), which no client replaced and which \
+                 superseded {first}, the acknowledged first attempt of write {}",
                 self.address, version.dot, lost.dot, lost.write_id, version.write_id
             )),
         }
@@ -255,7 +255,10 @@ impl ItemHistory {
         let observed: Vec<&ObservedVersion> = stored_dots.iter().filter_map(|dot| self.version(*dot)).collect();
         let lww_versions = observed.iter().filter(|observed| observed.is_lww).count();
         if lww_versions > 1 {
-            return Err(format!("{:?} with {lww_versions} versions of which the last wins", self.address));
+            return Err(format!(
+                "{:?} with {lww_versions} last-writer-wins versions; at most one is allowed",
+                self.address
+            ));
         }
         for by in &observed {
             // If the coordinator of an LWW write cannot find the client's previous write, it does not record that write
@@ -265,8 +268,7 @@ impl ItemHistory {
                 |of: &&&ObservedVersion| of.dot != by.dot && by.context.covers(of.dot) && !is_unknown_own_dot(of);
             if let Some(of) = observed.iter().find(replaced) {
                 return Err(format!(
-                    "{:?} with {} (write {}) beside {} (write {}), whose client had seen the former and \
-                     replaced it",
+                    "{:?} with {} (write {}) as a sibling of {} (write {}), whose client had seen and replaced it",
                     self.address, of.dot, of.write_id, by.dot, by.write_id
                 ));
             }
@@ -277,10 +279,10 @@ impl ItemHistory {
     /// Checks for false dominance: every dot that `vector` covers must be in `stored_dots`, replaced or purged.
     pub(crate) fn check_dominance(&self, vector: &VersionVector, stored_dots: &[Dot]) -> Result<(), String> {
         // The winner may have been purged since, or replaced by a sibling after a change of the table's policy.
-        let was_there = |dot: Dot| {
+        let was_present = |dot: Dot| {
             stored_dots.contains(&dot) || self.is_forgotten(dot) || self.policy_changes && vector.covers(dot)
         };
-        let known = |observed: &&ObservedVersion| observed.is_lww && was_there(observed.dot);
+        let known = |observed: &&ObservedVersion| observed.is_lww && was_present(observed.dot);
         let winner = self.versions.iter().filter(known).map(|observed| observed.precedence).max();
         let lost_to_lww = |of: &ObservedVersion| of.is_lww && winner.is_some_and(|winner| winner > of.precedence);
         let dropped = |observed: &&ObservedVersion| {
@@ -299,14 +301,14 @@ impl ItemHistory {
                 is_replaced(observed) || allows_duplicates && self.versions.iter().any(is_replaced_duplicate);
             if !replaced && !lost_to_lww(observed) {
                 return Err(format!(
-                    "{:?} without {} (write {}{}), though its past {vector:?} claims to know that write and nothing in \
-                     that past replaced it: the write is dropped, and no client wanted that",
+                    "{:?} without {} (write {}{}); the write was dropped: the version vector {vector:?} covers it, \
+                     but covers no write that replaced it",
                     self.address,
                     observed.dot,
                     observed.write_id,
                     match (observed.tombstone, observed.is_lww) {
                         (true, _) => ", a delete",
-                        (false, true) => ", a last write",
+                        (false, true) => ", last-writer-wins",
                         (false, false) => "",
                     }
                 ));

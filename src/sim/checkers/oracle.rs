@@ -178,7 +178,7 @@ impl Oracle {
     ) -> Result<(), Violation> {
         let node = format_args!("n{}", node_idx + 1);
         let Some(&at) = self.by_key.get(key) else {
-            let message = format!("{node} stored an item that nobody ever wrote: key {}", key.escape_ascii());
+            let message = format!("{node} stored an item that no client wrote: key {}", key.escape_ascii());
             return Err(Violation::new(Checker::Siblings, message));
         };
         let item = &self.items[at];
@@ -190,19 +190,20 @@ impl Oracle {
         };
         if item.partition != partition || !self.rebalancing && is_elsewhere {
             let message = format!(
-                "{node} stored {:?} in {partition}; the item belongs to {} with the owners {:?} (counted from 0)",
+                "{node} wrongly stored {:?} in {partition}; the item belongs to {}, whose owners are {:?} (0-based)",
                 item.address, item.partition, item.owners
             );
             return Err(Violation::new(Checker::Owners, message));
         }
         let state = Siblings::decode(record).map_err(|error| {
             let message =
-                format!("{node} stored a record of {:?} that does not decode: {error}", self.items[at].address);
+                format!("{node} stored a record of {:?} that cannot be decoded: {error}", self.items[at].address);
             Violation::new(Checker::Bounds, message)
         })?;
         self.versions_max = self.versions_max.max(state.versions().len());
         if state.vector().len() > VECTOR_ENTRIES_MAX || state.versions().len() > MERGED_VERSIONS_MAX {
-            let message = format!("{node} stored {:?} over the bounds of a record", self.items[at].address);
+            let message =
+                format!("{node} stored {:?} with too many versions or version vector entries", self.items[at].address);
             return Err(Violation::new(Checker::Bounds, message));
         }
         for version in state.versions() {
@@ -211,7 +212,7 @@ impl Oracle {
         let item = &self.items[at];
         if let Some(unknown_dot) = state.vector().iter().find(|dot| !item.index_by_dot.contains_key(dot)) {
             let message =
-                format!("{node} stored {:?} with {unknown_dot} in its past, which no write has", item.address);
+                format!("{node} stored {:?} with the unknown dot {unknown_dot} in its version vector", item.address);
             return Err(Violation::new(Checker::Siblings, message));
         }
         let stored_dots: Vec<Dot> = state.versions().iter().map(|version| version.dot).collect();
@@ -243,7 +244,8 @@ impl Oracle {
             for of in before.versions().iter().filter(|of| is_local_write && client_context.covers(of.dot)) {
                 if let Some(duplicate) = others.clone().find(|version| version.is_duplicate_of(of)) {
                     let message = format!(
-                        "{:?} with {} (write {}) beside {}, whose client replaced the same write as {}, held beside it",
+                        "{:?} kept {} (write {}) as a sibling of {}, which replaced the duplicate dot {} in the \
+                         same record",
                         item.address, duplicate.dot, duplicate.write_id, by.dot, of.dot
                     );
                     return Err(siblings_violation(&message));
@@ -267,7 +269,7 @@ impl Oracle {
         let item = &self.items[at];
         if let Some(resurrected) = versions.iter().find(|version| item.was_extinct_at(version.dot, started_at)) {
             let message = format!(
-                "{reader} was shown {} (write {}) of {:?}, which was replaced and purged before the read began",
+                "{reader} returned {} (write {}) of {:?}, which was replaced and purged before the read began",
                 resurrected.dot, resurrected.write_id, item.address
             );
             return Err(Violation::new(Checker::Deletes, message));
@@ -278,7 +280,8 @@ impl Oracle {
                 recorded.map(|observed| observed.expires_at).filter(|end| end.is_expired(clock_range.earliest))
             {
                 let message = format!(
-                    "{reader} was shown {} (write {}) of {:?}, which was over by every clock at {} ms, before that",
+                    "{reader} returned {} (write {}) of {:?}, although every clock had passed its expiry ({} ms) \
+                     before the read began",
                     version.dot,
                     version.write_id,
                     item.address,
@@ -292,7 +295,7 @@ impl Oracle {
             });
             if !same || !version.has_valid_checksum(&item.address) {
                 let message = format!(
-                    "{reader} was shown a value of {:?} (dot {}, write {}) that is not what its client wrote",
+                    "{reader} returned a value of {:?} (dot {}, write {}) that differs from what the client wrote",
                     item.address, version.dot, version.write_id
                 );
                 return Err(Violation::new(Checker::Siblings, message));
@@ -303,7 +306,7 @@ impl Oracle {
             .enumerate()
             .find(|(index, version)| versions.iter().take(*index).any(|before| before.is_duplicate_of(version)));
         if let Some((_, version)) = repeated {
-            let message = format!("{reader} was shown write {} of {:?} twice", version.write_id, item.address);
+            let message = format!("{reader} returned write {} of {:?} twice", version.write_id, item.address);
             return Err(siblings_violation(&message));
         }
         let quorums_intersect = !self.unsafe_partitions.contains(&item.partition);
@@ -317,11 +320,11 @@ impl Oracle {
             let (checker, reason) = if acked {
                 (Checker::AckedWrites, "was acknowledged")
             } else {
-                (Checker::Sessions, "was shown by a read")
+                (Checker::Sessions, "was returned by another read")
             };
             let message = format!(
                 "{reader} read {:?} and did not see dot {missing} (write {write}), which {reason} before the read \
-                 began; it saw the past {:?}",
+                 began; the reply's version vector is {:?}",
                 item.address, context.vector
             );
             return Err(Violation::new(checker, message));
@@ -331,8 +334,8 @@ impl Oracle {
             && versions.len() > rmw_sessions + item.indeterminate
         {
             let message = format!(
-                "{reader} was shown {} siblings of {:?}, which {rmw_sessions} sessions write after reading, with {} \
-                 attempts of unknown outcome",
+                "{reader} returned {} siblings of {:?}, more than its read-modify-write sessions ({rmw_sessions}) \
+                 plus write attempts of unknown outcome ({})",
                 versions.len(),
                 item.address,
                 item.indeterminate
@@ -365,7 +368,7 @@ impl Oracle {
         let hidden_dots: Vec<Dot> =
             item.versions.iter().filter(is_hidden_in_context).map(|observed| observed.dot).collect();
         item.check_concurrency(&stored_dots)
-            .map_err(|message| siblings_violation(&format!("{reader} was shown {message}")))?;
+            .map_err(|message| siblings_violation(&format!("{reader} returned {message}")))?;
         stored_dots.extend(hidden_dots);
         // After a table changes to LWW, its earlier siblings remain stored, but only the latest is returned.
         let latest = versions.iter().map(|version| (version.hlc, version.dot)).max().filter(|_| item.policy_changes);
@@ -379,7 +382,7 @@ impl Oracle {
         let hidden = |observed: &&ObservedVersion| context.vector.covers(observed.dot) && has_earlier_dot(observed);
         stored_dots.extend(item.versions.iter().filter(hidden).map(|observed| observed.dot));
         item.check_dominance(&context.vector, &stored_dots)
-            .map_err(|message| siblings_violation(&format!("{reader} was shown {message}")))
+            .map_err(|message| siblings_violation(&format!("{reader} returned {message}")))
     }
 
     /// Returns every acknowledged write as its write ID, its item, and the dot and copies reported to the client.
@@ -408,8 +411,8 @@ impl Oracle {
         match self.items[at].version(dot) {
             Some(observed) if observed.checksum != checksum => {
                 let message = format!(
-                    "a client was told that its write of {:?} is {dot}, which has another value (write {}): its own is \
-                     stored nowhere",
+                    "a write of {:?} was acknowledged as {dot}, but that dot has a different value (write {}); the \
+                     acknowledged value was not stored",
                     self.items[at].address, observed.write_id
                 );
                 Err(Violation::new(Checker::AckedWrites, message))
@@ -477,8 +480,8 @@ impl Oracle {
                 return Ok(());
             }
             let message = format!(
-                "{node} stored {:?} with dot {} for write {} (stamp {}), but that dot is write {} (stamp {}): one name \
-                 for two writes, so one of them will be dropped as the other",
+                "{node} stored {:?} with dot {} for write {} (timestamp {}), but that dot belongs to write {} \
+                 (timestamp {}); two writes share a dot, so a merge will drop one",
                 item.address,
                 version.dot,
                 version.write_id,
@@ -499,8 +502,8 @@ impl Oracle {
         };
         if !write.coordinators.contains(&node_idx) {
             let message = format!(
-                "{node} stored {:?} with dot {} for write {}, which nobody has seen and which {node} was never asked \
-                 to coordinate: a write that is passed on must keep its name",
+                "{node} stored {:?} with the new dot {} for write {}, which {node} was never asked to coordinate; \
+                 a replicated write must keep its dot",
                 item.address, version.dot, version.write_id
             );
             return Err(siblings_violation(&message));

@@ -59,16 +59,16 @@ impl Checker {
     pub const fn guarantee(self) -> &'static str {
         match self {
             Self::AckedWrites => "no acknowledged write is lost",
-            Self::Siblings => "exactly the concurrent versions of an item are there, each with one name and one value",
-            Self::Convergence => "once everything is mended, all owners of an item hold the same",
-            Self::Deletes => "what was deleted stays deleted",
-            Self::Sessions => "a strict read sees what was acknowledged, and what an earlier strict read showed",
+            Self::Siblings => "an item keeps exactly its concurrent versions, and each dot identifies one value",
+            Self::Convergence => "after all faults are healed, all owners of an item store identical copies",
+            Self::Deletes => "deleted values never reappear",
+            Self::Sessions => "a strict read reflects acknowledged writes and the results of earlier strict reads",
             Self::SiblingCount => "an item has no more siblings than concurrent writers",
-            Self::Owners => "a partition has N distinct owners, and nobody else holds anything of it",
-            Self::Termination => "every request ends once and in time, and a quiet cluster is quiet",
-            Self::Bounds => "no node panics, and no named bound is exceeded",
-            Self::Durability => "what is said to be stored, or fsynced, is",
-            Self::Detector => "a member that is well is not held unreachable for long, and gossip stays bounded",
+            Self::Owners => "a partition has N distinct owners, and no other node stores a replica of it",
+            Self::Termination => "every request completes once and on time, and an idle cluster sends little traffic",
+            Self::Bounds => "no node panics or exceeds a declared limit",
+            Self::Durability => "every copy reported as stored or fsynced really is stored or fsynced",
+            Self::Detector => "a healthy member is not considered unreachable for long, and gossip stays bounded",
             Self::BlackBox => "as clients see it, no acknowledged strict write is lost or undone",
         }
     }

@@ -28,7 +28,7 @@ pub(crate) fn run(seed: u64) -> anyhow::Result<()> {
     }
     match missed {
         0 => Ok(()),
-        1 => bail!("seed {seed}: 1 figure was missed"),
-        count => bail!("seed {seed}: {count} figures were missed"),
+        1 => bail!("seed {seed}: the failure detector missed 1 target"),
+        count => bail!("seed {seed}: the failure detector missed {count} targets"),
     }
 }

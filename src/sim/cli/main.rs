@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::bail;
 use clap::Parser;
+use quorate_protocol::types::plural;
 use quorate_sim::{FaultSet, Overrides, SimBug, run as run_seed};
 
 mod detector;
@@ -34,7 +35,7 @@ const COMMIT: &str = env!("QUORATE_COMMIT");
 /// seed, the commit, the options, the recent events and the violation, and exits with code 1.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-sim", version)]
-#[expect(clippy::struct_excessive_bools, reason = "switches of a command line")]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 struct SimArgs {
     /// Run one seed and print the options derived from it.
     #[arg(long, value_name = "N", required_unless_present_any = ["seeds", "soak", "detector"])]
@@ -50,7 +51,7 @@ struct SimArgs {
     #[arg(
         long,
         conflicts_with_all = ["seeds", "soak", "nodes", "operations", "minutes", "threads"],
-        conflicts_with_all = ["calm", "faults", "mutation"]
+        conflicts_with_all = ["no_faults", "faults", "bug"]
     )]
     detector: bool,
     /// Number of nodes in each cluster [default: derived from the seed].
@@ -67,16 +68,16 @@ struct SimArgs {
     threads: Option<u16>,
     /// Disable faults, to measure the simulator's performance.
     #[arg(long)]
-    calm: bool,
+    no_faults: bool,
     /// Inject only these kinds of faults, such as crash,partition, to narrow down a failure. The names are listed in
     /// src/sim/options.rs.
-    #[arg(long, value_name = "KINDS", conflicts_with = "calm")]
+    #[arg(long, value_name = "KINDS", conflicts_with = "no_faults")]
     faults: Option<FaultSet>,
     /// Inject a deliberate bug that the checkers should detect. The names are listed in src/sim/bugs.rs.
-    #[arg(long = "break", value_name = "RULE", value_parser = parse_bug)]
-    mutation: Option<SimBug>,
+    #[arg(long = "inject-bug", value_name = "NAME", value_parser = parse_bug)]
+    bug: Option<SimBug>,
     /// Run the scenario of --inject-bug without the bug. This control run must pass.
-    #[arg(long, requires = "mutation")]
+    #[arg(long, requires = "bug")]
     control: bool,
     /// If the seed fails, print its full log with every frame and write. The output can be many megabytes.
     #[arg(long, conflicts_with_all = ["seeds", "soak", "detector"])]
@@ -103,8 +104,8 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
     if args.detector {
         return detector::run(args.seed.unwrap_or(1));
     }
-    let SimArgs { nodes, operations, calm, faults, mutation, control, trace, .. } = *args;
-    let overrides = Overrides { nodes, operations, calm, faults, bug: mutation, control, trace };
+    let SimArgs { nodes, operations, no_faults, faults, bug, control, trace, .. } = *args;
+    let overrides = Overrides { nodes, operations, no_faults, faults, bug, control, trace };
     if let Some(seed) = args.seed {
         return run_one(seed, &overrides);
     }
@@ -119,8 +120,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
     output::print(summary.to_string().as_bytes())?;
     match summary.failed.len() {
         0 => Ok(()),
-        1 => bail!("1 of {} seeds broke a promise", summary.seeds),
-        count => bail!("{count} of {} seeds broke promises", summary.seeds),
+        count => bail!("{count} of {} violated a guarantee", plural(summary.seeds, "seed")),
     }
 }
 
@@ -135,7 +135,7 @@ fn run_one(seed: u64, overrides: &Overrides) -> anyhow::Result<()> {
     output::print(summary.to_string().as_bytes())?;
     match summary.failed.is_empty() {
         true => Ok(()),
-        false => bail!("seed {seed}: a promise was not kept"),
+        false => bail!("seed {seed} violated a guarantee"),
     }
 }
 
@@ -146,15 +146,15 @@ fn fresh_seed() -> u64 {
 }
 
 fn parse_range(text: &str) -> Result<(u64, u64), String> {
-    let invalid = || format!("{text:?} is no range of seeds; write it as 0..200");
+    let invalid = || format!("invalid seed range {text:?}; expected a range such as 0..200");
     let (first, end) = text.split_once("..").ok_or_else(invalid)?;
     let first: u64 = first.trim().parse().map_err(|_| invalid())?;
     let end: u64 = end.trim().parse().map_err(|_| invalid())?;
-    if first < end { Ok((first, end)) } else { Err(format!("{text:?} holds no seed; the last one is excluded")) }
+    if first < end { Ok((first, end)) } else { Err(format!("seed range {text:?} is empty; the end is excluded")) }
 }
 
 fn parse_bug(text: &str) -> Result<SimBug, String> {
     let names: Vec<String> = SimBug::all().map(|bug| bug.to_string()).collect();
     let found = SimBug::all().zip(&names).find(|(_, name)| name.eq_ignore_ascii_case(text));
-    found.map(|(bug, _)| bug).ok_or_else(|| format!("there is {}", names.join(", ")))
+    found.map(|(bug, _)| bug).ok_or_else(|| format!("unknown bug; valid bugs are {}", names.join(", ")))
 }

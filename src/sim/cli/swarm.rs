@@ -12,6 +12,7 @@ use std::{fmt, process, thread};
 
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
+use quorate_protocol::types::plural;
 use quorate_sim::{Overrides, RunReport, SimStats, run as run_seed};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -63,9 +64,8 @@ impl SwarmSummary {
         let seconds = self.start_time.elapsed().as_secs_f64().max(0.001);
         let (seeds, events) = (self.seeds as f64 / seconds, self.stats.events as f64 / seconds);
         format!(
-            "{} seeds ({seeds:.1} a second), {} events ({events:.0} a second), {} failures, {seconds:.0} s, \
-             newest {newest}",
-            self.seeds,
+            "{} ({seeds:.1}/s), {} events ({events:.0}/s), {} failed, {seconds:.0} s, latest seed {newest}",
+            plural(self.seeds, "seed"),
             self.stats.events,
             self.failed.len()
         )
@@ -79,18 +79,16 @@ impl fmt::Display for SwarmSummary {
         let virtual_s = stats.virtual_ms / 1_000;
         writeln!(
             f,
-            "{} seeds, {} failed; {} events in {seconds:.1} s: {rate:.0} a second; {virtual_s} virtual seconds; commit \
-             {COMMIT}",
-            self.seeds,
+            "{}, {} failed; {} events in {seconds:.1} s ({rate:.0}/s); {virtual_s} s of virtual time; commit {COMMIT}",
+            plural(self.seeds, "seed"),
             self.failed.len(),
             stats.events
         )?;
         writeln!(
             f,
-            "{} reads and {} writes answered ({} with a stand-in's copy), {} scans, {} ranges, {} refused, {} timed \
-             out; {} items, at most {} versions in one, {} purged ({} under load), {} pruned; {} disks fenced, {} \
-             nodes repaired; {} frames, {} datagrams of gossip, {} \
-             times a member was given up",
+            "requests: reads {}, writes {} ({} hinted), scans {}, ranges {}, failed {}, timed out {}\ndata: items \
+             {}, max versions {}, purged {} ({} under load), pruned {}, fenced disks {}, repaired nodes \
+             {}\nnetwork: frames {}, gossip datagrams {}, marked unreachable {}",
             stats.gets,
             stats.puts,
             stats.hinted_writes,
@@ -112,7 +110,7 @@ impl fmt::Display for SwarmSummary {
         let (runs, reads) = (stats.black_box_runs, stats.black_box_reads);
         writeln!(
             f,
-            "black-box checker: {runs} of {} seeds within the fault tolerance, {reads} strict reads",
+            "black-box checker: seeds within the fault tolerance {runs} of {}, strict reads {reads}",
             self.seeds
         )?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {
@@ -198,7 +196,7 @@ fn collect_reports(
 fn install_signal_handlers(stop: &Arc<AtomicBool>) -> anyhow::Result<()> {
     let stop = Arc::clone(stop);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
-    let runtime = runtime.context("the thread that hears Ctrl-C cannot start")?;
+    let runtime = runtime.context("failed to start the signal handler's runtime")?;
     let guard = runtime.enter();
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     drop(guard);
@@ -212,7 +210,7 @@ fn install_signal_handlers(stop: &Arc<AtomicBool>) -> anyhow::Result<()> {
                 if stop.swap(true, Ordering::Relaxed) {
                     process::exit(EXIT_INTERRUPTED);
                 }
-                output::note("stopping when the seeds under way are over; once more to stop at once");
+                output::note("waiting for the running seeds to finish; press Ctrl-C again to exit immediately");
             }
         });
     });

@@ -79,6 +79,7 @@ pub struct DetectorStats {
     pub overloaded_unreachable: u64,
 }
 
+/// A scheduled event in the failure detector simulation.
 enum DetectorEvent {
     Tick { node: u32 },
     Deliver { from: u32, to: u32, bytes: Bytes },
@@ -88,6 +89,7 @@ enum DetectorEvent {
     LinksUp { node: u32, incarnation: u32 },
 }
 
+/// A member in the failure detector simulation: its detector, timer and datagram inbox.
 struct DetectorNode<D> {
     detector: Option<D>,
     /// A counter incremented on every start and stop, so that events for an earlier process are ignored.
@@ -131,7 +133,10 @@ struct PropagationTracker {
 
 impl<D: Detector> fmt::Debug for DetectorNetwork<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Arena").field("settings", &self.settings).field("tally", &self.stats).finish_non_exhaustive()
+        f.debug_struct("DetectorNetwork")
+            .field("settings", &self.settings)
+            .field("stats", &self.stats)
+            .finish_non_exhaustive()
     }
 }
 
@@ -143,7 +148,7 @@ impl<D: Detector> DetectorNetwork<D> {
     /// Panics unless `settings.overloaded` is less than `settings.nodes`.
     #[must_use]
     pub fn new(seed: u64, settings: DetectorSettings) -> Self {
-        assert!(settings.overloaded < settings.nodes, "somebody has to be well");
+        assert!(settings.overloaded < settings.nodes, "at least one node must not be overloaded");
         let sim_node = |_| DetectorNode {
             detector: None,
             incarnation: 0,

@@ -23,7 +23,7 @@ fn node_id(number: u32) -> NodeId {
 }
 
 fn node_index(id: NodeId) -> u32 {
-    u32::try_from(id.as_u128() >> 96).expect("the upper 32 bits")
+    u32::try_from(id.as_u128() >> 96).expect("the upper 32 bits of a node ID fit in a u32")
 }
 
 impl Detector for SwimDetector {

@@ -65,11 +65,12 @@ pub fn measure_false_positives<D: Detector>(seed: u64, nodes: u32, overloaded: u
     let stats = network.stats();
     TargetResult {
         target: format!(
-            "{nodes} nodes, {overloaded} overloaded, {} s: no healthy member held unreachable by a healthy one",
+            "{nodes} nodes, {overloaded} overloaded, {} s: no false positives among healthy members",
             time.as_secs()
         ),
         measured: format!(
-            "{} times; {} times by overloaded ones; overloaded members given up {} times",
+            "false positives: {} by healthy members, {} by overloaded members; overloaded members declared \
+             unreachable: {}",
             stats.false_positives, stats.false_positives_by_overloaded, stats.overloaded_unreachable
         ),
         met: stats.false_positives == 0,
@@ -102,9 +103,9 @@ fn run_deaths<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32, deaths:
     let false_positives = network.stats().false_positives - before;
     let in_time = times.iter().filter(|time| **time <= DEATH_LIMIT).count();
     TargetResult {
-        target: format!("a dead member is known to all of {nodes} nodes within {} s", DEATH_LIMIT.as_secs()),
+        target: format!("all {nodes} nodes detect a dead member within {} s", DEATH_LIMIT.as_secs()),
         measured: format!(
-            "{} of {deaths} known to all: after {}; to half after {}; {false_positives} false accusations",
+            "{} of {deaths} detected; by all nodes: {}; by half: {}; false positives: {false_positives}",
             times.len(),
             format_seconds(&times),
             format_seconds(&half_times),
@@ -127,8 +128,8 @@ fn run_updates<D: Detector>(network: &mut DetectorNetwork<D>, nodes: u32, update
     }
     let in_time = most.iter().filter(|time| **time < UPDATE_LIMIT).count();
     TargetResult {
-        target: format!("an update reaches 99 % of {nodes} nodes in under {} s", UPDATE_LIMIT.as_secs()),
-        measured: format!("99 % after {}; all after {}", format_seconds(&most), format_seconds(&all)),
+        target: format!("an update reaches 99% of {nodes} nodes in under {} s", UPDATE_LIMIT.as_secs()),
+        measured: format!("reached 99%: {}; reached all: {}", format_seconds(&most), format_seconds(&all)),
         met: in_time == updates as usize,
         false_positives: 0,
         times: most,
@@ -163,7 +164,7 @@ pub fn measure_dissemination<D: Detector>(seed: u64, smaller: &[u32], large: u32
     let most = sent.iter().max().copied().unwrap_or_default();
     let list = |of: &[u64]| of.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
     let traffic = TargetResult {
-        target: "bytes a node and second do not grow with the cluster (within a quarter)".to_owned(),
+        target: "traffic per node does not grow with the cluster size (within 25%)".to_owned(),
         measured: format!(
             "{} nodes: {} B/s in datagrams, {} B/s fetched",
             list(&sizes.iter().copied().map(u64::from).collect::<Vec<_>>()),
@@ -190,7 +191,7 @@ pub fn measure_large_cluster<D: Detector>(seed: u64, nodes: u32, time: Duration)
     TargetResult {
         target: format!("{nodes} nodes for {} s, simulated on one core in under 10 minutes", time.as_secs()),
         measured: format!(
-            "{} events; a death known to all after {}; {} false accusations",
+            "{} events; failure detected by all nodes: {}; false positives: {}",
             stats.events,
             format_seconds(&detection_times),
             stats.false_positives

@@ -36,7 +36,11 @@ fn thousand_members_meet_detection_dissemination_and_traffic_targets() {
 fn simulation_of_300_members_is_deterministic_and_meets_its_target() {
     let result = measure_large_cluster::<SwimDetector>(7, 300, 120 * SECOND);
     assert_targets_met(std::slice::from_ref(&result));
-    assert_eq!(measure_large_cluster::<SwimDetector>(7, 300, 120 * SECOND), result, "the world is not deterministic");
+    assert_eq!(
+        measure_large_cluster::<SwimDetector>(7, 300, 120 * SECOND),
+        result,
+        "the simulation is not deterministic"
+    );
 }
 
 /// The false positives of foca also prove that the scenario is harsh enough to provoke some.
@@ -46,7 +50,7 @@ fn detector_has_fewer_false_positives_than_foca() {
         |measure: fn(u64) -> TargetResult| (1..=3).map(|seed| measure(seed).false_positives).collect::<Vec<_>>();
     let ours = count(|seed| measure_false_positives::<SwimDetector>(seed, 100, 4, 300 * SECOND));
     let theirs = count(|seed| measure_false_positives::<FocaDetector>(seed, 100, 4, 300 * SECOND));
-    println!("false accusations at healthy members: ours {ours:?}, foca {theirs:?}");
+    println!("false positives at healthy members: ours {ours:?}, foca {theirs:?}");
     assert!(ours.iter().zip(&theirs).all(|(ours, theirs)| ours < theirs), "ours {ours:?}, foca {theirs:?}");
 }
 
@@ -55,12 +59,12 @@ fn detector_has_fewer_false_positives_than_foca() {
 fn failures_are_detected_no_later_than_with_foca() {
     let median = |measure: fn(u64) -> TargetResult| {
         let mut times: Vec<_> = (1..=3).flat_map(|seed| measure(seed).times).collect();
-        assert_eq!(times.len(), 30, "a death was never known to all");
+        assert_eq!(times.len(), 30, "a failure was not detected by all members");
         times.sort_unstable();
         times[times.len() / 2]
     };
     let ours = median(|seed| measure_detection::<SwimDetector>(seed, 100, 10));
     let theirs = median(|seed| measure_detection::<FocaDetector>(seed, 100, 10));
-    println!("a death is known to all of 100 nodes: ours {ours:?}, foca {theirs:?}, medians of 30");
+    println!("time until all 100 nodes detect a failure (median of 30): ours {ours:?}, foca {theirs:?}");
     assert!(ours <= theirs, "ours {ours:?}, foca {theirs:?}");
 }

@@ -107,8 +107,8 @@ impl Detector for FocaDetector {
     type Shared = (u32, Config);
 
     fn shared(members: u32) -> Self::Shared {
-        let size = NonZeroU32::new(members).expect("a world has members");
-        let max_packet_size = NonZeroUsize::new(DATAGRAM_BYTES_MAX).expect("a datagram has bytes");
+        let size = NonZeroU32::new(members).expect("the cluster is not empty");
+        let max_packet_size = NonZeroUsize::new(DATAGRAM_BYTES_MAX).expect("the datagram size limit is not zero");
         (members, Config { max_packet_size, ..Config::new_lan(size) })
     }
 

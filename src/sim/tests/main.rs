@@ -4,7 +4,7 @@
 //! `REGRESSION_SEEDS` and write a unit test next to the fixed code.
 
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the harness uses threads, clocks and files")]
-#![expect(clippy::print_stdout, reason = "which seeds were run, and how fast, for the log of the run")]
+#![expect(clippy::print_stdout, reason = "the test log shows the seeds and their speed")]
 
 mod detector;
 mod foca;
@@ -28,48 +28,51 @@ const COMMIT: &str = env!("QUORATE_COMMIT");
 
 /// Seeds that once found a bug, each with a description of that bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[
-    (17, "an own write that no replica had took an unseen sibling along"),
-    (102, "the checker of sibling counts did not know that stale reads make siblings"),
-    (954, "the oracle took a dot beside a delete for one that the delete replaced"),
-    (143, "a hint was weighed without what its coordinator had read of other hints"),
-    (1_379, "a read showed the first attempt of a write that was later acknowledged under another dot"),
+    (17, "a client's own write that no replica had replaced an unseen sibling"),
+    (102, "the sibling count checker did not allow for siblings caused by stale reads"),
+    (954, "the oracle treated a dot concurrent with a delete as replaced by it"),
+    (143, "a hint was evaluated without the other hints that its coordinator had read"),
+    (1_379, "a read returned the first attempt of a write that was later acknowledged under another dot"),
     (1_009_051_890_882_019, "the last owner stayed unverified although the loss of all others had been accepted"),
     (1_798_354_341_211, "the checker expected a sloppy last-writer-wins put to replace a sibling that it never found"),
     (1_798_354_342_738, "an attempt was dropped because of a write that it had itself overwritten"),
     (1_798_354_972_886, "the checker did not wait for a node to learn who had replaced a dead owner"),
     (1_798_354_985_327, "the checker missed a last-writer-wins loser that one commit replaced and pruned"),
-    (4_576, "the checker of gossip did not allow for the news with which everybody starts"),
-    (11_074, "the same, in another run of less than a second"),
-    (6_000_064, "a retry was taken for a write that the log knew and a damaged copy had taken along"),
-    (1_085_481_814_849_303, "a retry was confirmed by copies that had never had its first attempt"),
-    (2_000_000_605, "a range left out what its coordinator had lost with its disk"),
-    (2_000_018_894, "a late retry left a past behind, over which a deleted value came back"),
-    (3_200_000_803, "a page came after its partition had been given back"),
-    (3_600_000_583, "the owners of a fourth open crew were compared with nobody, and the partition never settled"),
-    (1_797_740_956_968, "the checker of gossip called a second quiet in which members heard that one had left"),
-    (5_100_010_160, "a partition that a lost disk had forgotten was believed by the next process, without a write"),
-    (412_112_839_797_951, "a partition was settled on the only owner of its crew, which had left meanwhile"),
-    (5_600_000_152, "a client replaced two dots of a write, and the third, of other rules of its table, came back"),
-    (375_450_685_513_742, "an owner that stood in for one of another crew was told as one of a full quorum"),
-    (5_800_000_233, "the checker counted an exchange that had begun before all were equal"),
-    (7_000_000_150, "an owner that alone had a value and those who were taking over waited for each other for ever"),
-    (9_310_086_076, "each stage of a move waited for two damaged copies, and then for its back-off"),
-    (9_310_022_851, "the same, and for one more back-off after the doubt of an owner had ended"),
-    (5_400_000_560, "a damaged copy waited for an owner that was gone, and a move for the copy"),
-    (9_200_000_887, "an owner that had missed a move settled the way back alone, on a node that had nothing"),
-    (9_310_069_381, "the checker sought a delivered hint with an owner that had handed its partition on"),
-    (9_410_011_765, "the checker sought a hint under a key that was not fsynced yet, and not under the old one"),
-    (9_310_036_233, "the checker held a read at R = 1 to its promise at an owner that a move had left behind"),
-    (9_650_008_497, "the checker held the hint of a later write against a removal that pauses had delayed"),
-    (9_650_013_521, "an owner on an old disk coordinated a read, and showed what another old disk had"),
-    (9_740_003_195, "two owners whose copies of one item had rotted waited for each other"),
-    (9_760_002_766, "the checker did not know the owners that a stand-in had gone by before it lost its power"),
-    (9_862_008_412, "the simulated disk brought a hash tree back that it had thrown away before it was fsynced"),
+    (4_576, "the gossip checker did not allow for the updates that every node sends at startup"),
+    (11_074, "the gossip checker did not allow for startup updates in a run of under a second"),
+    (6_000_064, "a retry was deduplicated against a logged write that was lost with a corrupt copy"),
+    (1_085_481_814_849_303, "a retry was acknowledged by replicas that never had its first attempt"),
+    (2_000_000_605, "a range read omitted items that its coordinator had lost with its disk"),
+    (2_000_018_894, "a late retry left a version vector that let a deleted value reappear"),
+    (3_200_000_803, "a page arrived after its partition had been dropped"),
+    (3_600_000_583, "the owners of a fourth pending replica set ran no exchanges, so the move never finished"),
+    (1_797_740_956_968, "the gossip checker expected an idle cluster while a member's departure was spreading"),
+    (5_100_010_160, "a partition that was lost with its disk was trusted by the next process, without a write"),
+    (412_112_839_797_951, "a replica set was promoted although its only owner had left"),
+    (5_600_000_152, "a client replaced two dots of a write, and a third from another conflict policy reappeared"),
+    (
+        375_450_685_513_742,
+        "an owner acting as a fallback for another replica set was reported as part of a full quorum",
+    ),
+    (5_800_000_233, "the checker counted an exchange that had started before convergence"),
+    (7_000_000_150, "the only owner with a value deadlocked with the joining owners"),
+    (9_310_086_076, "each stage of a move waited for two corrupt copies, and then for its backoff"),
+    (9_310_022_851, "a move waited for corrupt copies, and for another backoff after an owner was verified"),
+    (5_400_000_560, "a corrupt copy waited for a removed owner, and a move waited for that copy"),
+    (9_200_000_887, "an owner that had missed a move completed the reverse move alone, to a node without data"),
+    (9_310_069_381, "the checker expected a delivered hint on an owner that had handed over its partition"),
+    (9_410_011_765, "the checker expected a hint under a key that was not fsynced yet, instead of the old key"),
+    (9_310_036_233, "the checker required a current result from a read with R = 1 on a former owner"),
+    (9_650_008_497, "the checker blamed a removal that pauses had delayed for the hint of a later write"),
+    (9_650_013_521, "an owner on a stale disk coordinated a read and returned data from another stale disk"),
+    (9_740_003_195, "two owners with corrupt copies of the same item waited for each other"),
+    (9_760_002_766, "the checker did not know which owners a fallback had used before it lost power"),
+    (9_862_008_412, "the simulated disk restored a Merkle tree that it had discarded before the fsync"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
 const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
-    &[(34, 30_000, "the checker took what an old disk keeps of a stripped past for a false sibling")];
+    &[(34, 30_000, "the checker reported pruned history on a stale disk as a false sibling")];
 /// The fixed seeds of the quick tier.
 const FIXED_SEEDS: std::ops::Range<u64> = 0..200;
 /// The fixed seeds of the system tier.
@@ -77,7 +80,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x3bb2_f666_6c7c_c042;
+const OPTIONS_HASH: u64 = 0x928f_4185_9f94_4c17;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -89,20 +92,20 @@ fn assert_passes(seed: u64) -> RunReport {
 
 /// Applies `work` to each job on one thread per core, and returns the results in order. Each simulation remains
 /// single-threaded.
-fn parallel_map<Job: Sync, Done: Send>(jobs: &[Job], work: impl Fn(&Job) -> Done + Sync) -> Vec<Done> {
+fn parallel_map<Job: Sync, Output: Send>(jobs: &[Job], work: impl Fn(&Job) -> Output + Sync) -> Vec<Output> {
     let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let worker = || {
         // Process tests may run concurrently. They mostly wait, but need priority when they do use the CPU.
-        rustix::process::nice(19).expect("any thread may give way");
+        rustix::process::nice(19).expect("any thread can lower its priority");
         while let Some((at, job)) = Some(next.fetch_add(1, Ordering::Relaxed)).and_then(|at| Some((at, jobs.get(at)?)))
         {
             let result = work(job);
-            done.lock().expect("no thread panics with it").push((at, result));
+            done.lock().expect("the mutex is not poisoned").push((at, result));
         }
     };
     let threads = thread::available_parallelism().map_or(1, NonZeroUsize::get);
     thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(worker))));
-    let mut done = done.into_inner().expect("no thread panics with it");
+    let mut done = done.into_inner().expect("the mutex is not poisoned");
     done.sort_by_key(|(at, _)| *at);
     done.into_iter().map(|(_, result)| result).collect()
 }
@@ -123,7 +126,7 @@ fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
         hash = hash.rotate_left(1) ^ run_hash;
     }
     let seconds = start_time.elapsed().as_secs_f64();
-    println!("{events} events in {seconds:.1} s: {:.0} a second; hash of all {hash:016x}", events as f64 / seconds);
+    println!("{events} events in {seconds:.1} s ({:.0}/s); combined hash {hash:016x}", events as f64 / seconds);
 }
 
 #[test]
@@ -150,15 +153,15 @@ fn source_hash() -> u64 {
     let (mut pending, mut files) = (vec![root.join("protocol"), root.join("shard"), root.join("sim")], Vec::new());
     while let Some(path) = pending.pop() {
         if path.is_dir() {
-            let entries = fs::read_dir(&path).expect("a directory of sources");
-            pending.extend(entries.map(|entry| entry.expect("one of its files").path()));
+            let entries = fs::read_dir(&path).expect("the source directory is readable");
+            pending.extend(entries.map(|entry| entry.expect("the directory entry is readable").path()));
         } else {
             files.push(path);
         }
     }
     files.sort();
-    assert!(files.len() > 100, "these are not all: {files:?}");
-    xxh3_64(&files.iter().flat_map(|file| fs::read(file).expect("a source")).collect::<Vec<u8>>())
+    assert!(files.len() > 100, "too few source files: {files:?}");
+    xxh3_64(&files.iter().flat_map(|file| fs::read(file).expect("the source file is readable")).collect::<Vec<u8>>())
 }
 
 /// Covers the worst cases of a layout change, which are too rare in a mix of all faults: administrators on both sides
@@ -166,8 +169,8 @@ fn source_hash() -> u64 {
 /// under a joint quorum, and live nodes that leave or are declared dead.
 #[test]
 fn layout_changes_with_one_fault_kind_cause_no_violation() {
-    for other in [Fault::Partition, Fault::Crash, Fault::RestoreBackup, Fault::PowerLossOfAll, Fault::LoseDisk] {
-        let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::Change, other])), ..Overrides::default() };
+    for other in [Fault::Partition, Fault::Crash, Fault::RestoreBackup, Fault::ClusterPowerLoss, Fault::LoseDisk] {
+        let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::ChangeLayout, other])), ..Overrides::default() };
         let seeds: Vec<u64> = (0..60).collect();
         let runs = parallel_map(&seeds, |seed| run(*seed, &overrides));
         let layouts: u64 = runs.iter().map(|report| report.stats.layouts).sum();
@@ -191,7 +194,7 @@ fn regression_seeds_find_no_violation() {
 /// attempt, which dropped the only value that was left of them all.
 #[test]
 fn receipt_for_a_replaced_attempt_loses_no_write() {
-    let faults = FaultSet::of(&[Fault::Twin, Fault::Replay, Fault::LosePurgeGossip, Fault::RestoreLoop]);
+    let faults = FaultSet::of(&[Fault::CloneNode, Fault::Replay, Fault::LosePurgeGossip, Fault::RestoreLoop]);
     let report = run(112, &Overrides { nodes: Some(6), faults: Some(faults), ..Overrides::default() });
     assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
 }
@@ -199,7 +202,7 @@ fn receipt_for_a_replaced_attempt_loses_no_write() {
 /// The only surviving owner was in a pending set that was not the newest, and no node could continue the move.
 #[test]
 fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
-    let faults = "AcceptLoss,Change,LoseDisk,RestoreBackup,BitRot,Partition".parse().ok();
+    let faults = "AcceptLoss,ChangeLayout,LoseDisk,RestoreBackup,CorruptValue,Partition".parse().ok();
     for seed in [240, 384] {
         let report = run(seed, &Overrides { nodes: Some(7), faults, ..Overrides::default() });
         assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
@@ -227,7 +230,7 @@ fn same_seed_produces_the_same_event_hash() {
     assert_ne!(
         assert_passes(DETERMINISM_SEEDS.start).hash,
         assert_passes(DETERMINISM_SEEDS.start + 1).hash,
-        "the hash does not depend on what happens"
+        "different seeds produced the same hash"
     );
 }
 
@@ -242,9 +245,9 @@ fn generated_options_match_the_pinned_hash() {
     let options_hash = xxh3_64((0..200).map(format_options).collect::<String>().as_bytes());
     assert_eq!(
         options_hash, OPTIONS_HASH,
-        "the first 200 seeds draw something else than when OPTIONS_HASH was noted. If src/sim/options.rs was changed \
-         on purpose, note {options_hash:#x}; if it was not, this machine or compiler draws differently, and no seed \
-         can be replayed elsewhere"
+        "the options of the first 200 seeds do not match OPTIONS_HASH. If src/sim/options.rs was changed on \
+         purpose, set it to {options_hash:#x}; otherwise this machine or compiler generates different options, and \
+         seeds cannot be replayed elsewhere"
     );
 }
 
@@ -254,24 +257,24 @@ fn first_100_seeds_cover_each_feature() {
     let reached = |description: &str, count: usize| assert!(count > 5, "only {count} of 100 seeds have {description}");
     let count = |holds: &dyn Fn(&RunReport) -> bool| reports.iter().filter(|report| holds(report)).count();
     reached("acknowledged writes", count(&|report| report.stats.puts > 50));
-    reached("answered reads", count(&|report| report.stats.gets > 50));
+    reached("successful reads", count(&|report| report.stats.gets > 50));
     reached("scans", count(&|report| report.stats.scans > 5));
     reached("ranges", count(&|report| report.stats.ranges > 5));
     reached("batches", count(&|report| report.stats.batches > 3));
     reached("failures", count(&|report| report.stats.failures > 10));
     reached("timeouts", count(&|report| report.stats.timeouts > 10));
     reached("siblings", count(&|report| report.stats.versions_max > 3));
-    reached("tables that change", count(&|report| report.stats.tables > 3));
+    reached("table changes", count(&|report| report.stats.tables > 3));
     reached("large clusters", count(&|report| report.options.nodes > 10));
     reached("several shards", count(&|report| report.options.shards.iter().any(|shards| *shards > 1)));
-    reached("values whose time was over", count(&|report| report.stats.expired > 0));
+    reached("expired values", count(&|report| report.stats.expired > 0));
     reached("purges during the load", count(&|report| report.stats.purged_under_load > 0));
     reached("several losses in turn", count(&|report| report.stats.repaired_nodes > 1));
     let checked = count(&|report| report.stats.black_box_runs > 0);
     assert!(checked > 70, "only {checked} of 100 seeds stay within the fault tolerance");
     reached("pruned vectors", count(&|report| report.stats.pruned > 0));
-    reached("members given up as unreachable", count(&|report| report.stats.unreachable_verdicts > 0));
-    reached("data that may be lost", count(&|report| report.options.data_loss_owners_max() > 0));
+    reached("members marked unreachable", count(&|report| report.stats.unreachable_verdicts > 0));
+    reached("quorums that tolerate data loss", count(&|report| report.options.data_loss_owners_max() > 0));
 }
 
 /// Few seeds have object clients, because those runs are long. This test runs the first 20 that do.
@@ -280,7 +283,7 @@ fn object_gc_deletes_only_unreferenced_chunks() {
     let has_objects = |seed: &u64| SimOptions::generate(*seed, &Overrides::default()).load.object_clients > 0;
     let collected: Vec<u64> =
         (0..).filter(has_objects).take(20).map(|seed| assert_passes(seed).stats.gc_chunks).collect();
-    println!("chunks that were collected: {collected:?}");
+    println!("collected chunks: {collected:?}");
     assert!(collected.iter().filter(|chunks| **chunks > 0).count() > 5, "{collected:?}");
 }
 
@@ -298,50 +301,50 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
         200,
     ),
     (SimBug::TrustLostDisk, &[Checker::AckedWrites, Checker::Sessions], 28, 400),
-    (SimBug::JudgeByNewDurability, &[Checker::AckedWrites, Checker::Sessions], 0, 800),
-    (SimBug::OverlookCopies, &[Checker::AckedWrites, Checker::Sessions], 121, 800),
-    (SimBug::Shard(InjectedBug::PassLatch), &[Checker::AckedWrites, Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 7, 800),
-    (SimBug::Shard(InjectedBug::CompareBeforeFsync), &[Checker::Durability], 0, 60),
-    (SimBug::BlessRot, &[Checker::Siblings], 63, 400),
+    (SimBug::AssumeSyncDurability, &[Checker::AckedWrites, Checker::Sessions], 0, 800),
+    (SimBug::IgnoreCopiedDisk, &[Checker::AckedWrites, Checker::Sessions], 121, 800),
+    (SimBug::Shard(InjectedBug::BypassLatch), &[Checker::AckedWrites, Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::KeepActorAfterRecordLoss), &[Checker::Siblings, Checker::AckedWrites], 7, 800),
+    (SimBug::Shard(InjectedBug::VerifyBeforeFsync), &[Checker::Durability], 0, 60),
+    (SimBug::ChecksumCorruptValue, &[Checker::Siblings], 63, 400),
     (SimBug::RetrySync, &[Checker::Durability], 5, 400),
-    (SimBug::ConfirmUnstored, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 0, 60),
+    (SimBug::AckWithoutStoring, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 0, 60),
     (SimBug::DropCommits, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 0, 60),
-    (SimBug::AcknowledgeBeforeCommit, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 2, 60),
-    (SimBug::ReleaseBeforeDurable, &[Checker::Durability], 0, 60),
-    (SimBug::RemintForwarded, &[Checker::Siblings], 0, 60),
-    (SimBug::PlanTwoOnOne, &[Checker::Owners], 0, 60),
+    (SimBug::AckBeforeCommit, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 2, 60),
+    (SimBug::AckBeforeFsync, &[Checker::Durability], 0, 60),
+    (SimBug::ReplicaMintsDot, &[Checker::Siblings], 0, 60),
+    (SimBug::ColocateReplicas, &[Checker::Owners], 0, 60),
     (SimBug::SkipWriteBack, &[Checker::Sessions], 133, 1_000),
     (SimBug::PanicOnGarbage, &[Checker::Bounds], 1, 60),
     (SimBug::SendNewVersionOnly, &[Checker::Siblings], 0, 60),
     (SimBug::DropContextOnMerge, &[Checker::Siblings], 0, 60),
-    (SimBug::SwallowAnswers, &[Checker::Termination], 0, 60),
-    (SimBug::StoreElsewhere, &[Checker::Owners], 0, 60),
+    (SimBug::DropReplies, &[Checker::Termination], 0, 60),
+    (SimBug::WriteWrongPartition, &[Checker::Owners], 0, 60),
     (SimBug::LoseHint, &[Checker::AckedWrites, Checker::Durability], 41, 60),
     (SimBug::CountHintsAsOwners, &[Checker::Durability], 0, 60),
     (
-        SimBug::Shard(InjectedBug::KeepStandInActor),
+        SimBug::Shard(InjectedBug::KeepActorAfterHandoff),
         &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds],
         18,
         200,
     ),
     (SimBug::SkipTreeLeaf, &[Checker::Convergence], 0, 200),
-    (SimBug::BelieveStaleTree, &[Checker::Convergence], 0, 400),
-    (SimBug::Shard(InjectedBug::TrustHead), &[Checker::Siblings], 0, 400),
-    (SimBug::Shard(InjectedBug::WriteBesideHead), &[Checker::Siblings], 0, 60),
-    (SimBug::KeepOldHead, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 12, 60),
-    (SimBug::Shard(InjectedBug::ReplaceOwnCopy), &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::ForgetWrites), &[Checker::Siblings], 4, 400),
-    (SimBug::Shard(InjectedBug::CountGoneCopies), &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
+    (SimBug::UseStaleTree, &[Checker::Convergence], 0, 400),
+    (SimBug::Shard(InjectedBug::TreatHeaderAsItem), &[Checker::Siblings], 0, 400),
+    (SimBug::Shard(InjectedBug::DropSiblingValues), &[Checker::Siblings], 0, 60),
+    (SimBug::KeepStaleHeader, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 12, 60),
+    (SimBug::Shard(InjectedBug::OverwriteWithoutQuorum), &[Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::OmitEarlierAttempts), &[Checker::Siblings], 4, 400),
+    (SimBug::Shard(InjectedBug::CountDisconnectedAcks), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::CollectByMajority, &[Checker::AckedWrites], 99, 150),
-    (SimBug::Shard(InjectedBug::ListByOneOwner), &[Checker::AckedWrites], 0, 100),
-    (SimBug::Shard(InjectedBug::TrustOwnPage), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
-    (SimBug::ForgetArrival, &[Checker::Termination], 1, 60),
-    (SimBug::ForgetUnreachable, &[Checker::Detector], 166, 400),
+    (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
+    (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
+    (SimBug::IgnoreQueueTime, &[Checker::Termination], 1, 60),
+    (SimBug::NeverProbeUnreachable, &[Checker::Detector], 166, 400),
     (SimBug::RepeatGossip, &[Checker::Detector], 0, 60),
-    (SimBug::KeepReturnsFromShards, &[Checker::Convergence, Checker::Termination], 13, 200),
-    (SimBug::OverlookLogDamage, &[Checker::AckedWrites, Checker::Sessions, Checker::BlackBox], 12, 400),
+    (SimBug::HideRecoveredPeers, &[Checker::Convergence, Checker::Termination], 13, 200),
+    (SimBug::IgnoreWalCorruption, &[Checker::AckedWrites, Checker::Sessions, Checker::BlackBox], 12, 400),
     (SimBug::Shard(InjectedBug::OmitReceipts), &[Checker::BlackBox], 0, 200),
     (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::BlackBox], 4, 200),
     (SimBug::Shard(InjectedBug::KeepContextStamps), &[Checker::Deletes], 1, 200),
@@ -349,24 +352,29 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::StampBelowCut), &[Checker::Deletes], 0, 200),
     (SimBug::Shard(InjectedBug::ReportUnrepaired), &[Checker::Deletes], 0, 200),
     (SimBug::Shard(InjectedBug::ReportUndrained), &[Checker::Deletes], 0, 200),
-    (SimBug::Shard(InjectedBug::RejuvenateHints), &[Checker::Deletes], 2, 200),
+    (SimBug::Shard(InjectedBug::ResetHintEpoch), &[Checker::Deletes], 2, 200),
     (SimBug::Shard(InjectedBug::AcceptOldFrames), &[Checker::Deletes], 0, 200),
     (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes], 0, 200),
     (SimBug::Purge(PurgeBug::SkipAdmission), &[Checker::Deletes], 5, 200),
     (SimBug::Purge(PurgeBug::IgnoreDisturbances), &[Checker::Deletes], 1, 200),
     // Rebalancing bugs, in `protocol::ring::ownership` and `shard::rebalance`.
-    (SimBug::Shard(InjectedBug::AnswerUnderAnyName), &[Checker::Convergence], 0, 60),
-    (SimBug::Shard(InjectedBug::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 52, 1_500),
-    (SimBug::Shard(InjectedBug::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 85, 800),
-    (SimBug::Shard(InjectedBug::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 389, 1_500),
-    (SimBug::Shard(InjectedBug::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 89, 400),
+    (SimBug::Shard(InjectedBug::IgnoreConfigMismatch), &[Checker::Convergence], 0, 60),
+    (SimBug::Shard(InjectedBug::ReadCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 52, 1_500),
+    (SimBug::Shard(InjectedBug::WriteCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 85, 800),
+    (SimBug::Shard(InjectedBug::WriteBackCurrentSetOnly), &[Checker::Sessions], 389, 1_500),
+    (SimBug::Shard(InjectedBug::SyncCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 89, 400),
     (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 6, 100),
-    (SimBug::Shard(InjectedBug::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 3, 60),
-    (SimBug::Shard(InjectedBug::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 37, 400),
-    (SimBug::Shard(InjectedBug::JoinerJudges), &[Checker::Owners], 0, 100),
+    (SimBug::Shard(InjectedBug::SkipConfigPersist), &[Checker::Bounds, Checker::AckedWrites], 3, 60),
+    (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::AckedWrites, Checker::Sessions], 37, 400),
+    (SimBug::Shard(InjectedBug::CoordinateWhileJoining), &[Checker::Owners], 0, 100),
     (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::AckedWrites, Checker::Sessions], 0, 60),
     (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 2, 100),
-    (SimBug::Shard(InjectedBug::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 47, 400),
+    (
+        SimBug::Shard(InjectedBug::LeaveWithoutDrain),
+        &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes],
+        47,
+        400,
+    ),
     (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 1258, 4_000),
 ];
 
@@ -374,12 +382,12 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
 /// If a seed does detect one, move it to `INJECTED_BUGS`.
 const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
-        SimBug::VouchForAnything,
-        "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is doubted for what \
-         it has forgotten, a copied one for where it lies, and nobody puts a volume's snapshot back here",
+        SimBug::AcceptUnknownEpochs,
+        "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is detected by its missing state \
+         and a copied one by its directory identity, and the simulator never restores a volume snapshot",
     ),
     (
-        SimBug::Shard(InjectedBug::ConsultOnce),
+        SimBug::Shard(InjectedBug::UseStalePreRead),
         "`lww_attempt_with_stale_pre_read_does_not_beat_later_write`: \
          the later write nearly always brings the receipt along",
     ),
@@ -411,7 +419,7 @@ fn every_pinned_bug_is_detected_by_its_checker() {
                 let control = run(seed, &Overrides { control: true, ..overrides });
                 control.violation.is_some().then(|| control.format_failure(COMMIT))
             }
-            None => Some(format!("{bug}: not found by {checkers:?} within {seeds} seeds")),
+            None => Some(format!("{bug}: not detected by {checkers:?} within {seeds} seeds")),
         }
     });
     let missed: Vec<String> = missed.into_iter().flatten().collect();
@@ -422,15 +430,20 @@ fn every_pinned_bug_is_detected_by_its_checker() {
 #[test]
 fn checkers_are_enabled_for_all_implemented_features() {
     for (at, coverage) in (1..).zip(CHECKER_COVERAGE) {
-        assert_eq!(coverage.checker.number(), at, "the table is in the order of the promises");
-        assert_eq!(coverage.enabled, coverage.blocked_on.is_none(), "{:?}: off only while waiting", coverage.checker);
+        assert_eq!(coverage.checker.number(), at, "the table must be ordered by checker number");
+        assert_eq!(
+            coverage.enabled,
+            coverage.blocked_on.is_none(),
+            "{:?} must be disabled if and only if it is blocked",
+            coverage.checker
+        );
         let Some(file) = coverage.blocked_on else { continue };
         let source =
             fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)).unwrap_or_default();
         assert!(
             !contains_code(&source),
-            "{file} holds code now: turn on checker {at} ({:?}) in src/sim, add a mutation for it to \
-             src/sim/mutation.rs, and say so in src/sim/checkers/coverage.rs",
+            "{file} now contains code: enable checker {at} ({:?}) in src/sim, add an injected bug for it to \
+             src/sim/bugs.rs, and update src/sim/checkers/coverage.rs",
             coverage.checker
         );
     }
@@ -438,9 +451,9 @@ fn checkers_are_enabled_for_all_implemented_features() {
 
 /// Prints the table in the module comment of `src/sim/scale.rs`.
 #[test]
-#[ignore = "minutes, for the table in src/sim/scale.rs"]
+#[ignore = "takes minutes; produces the table in src/sim/scale.rs"]
 fn large_clusters_grow_at_constant_cost_per_node() {
-    println!("nodes       copies  charter  holdings  frames/s  gossip/s    time  CPU of a node");
+    println!("nodes       copies metadata   configs  frames/s  gossip/s    time  CPU per node");
     for (from, to) in [(10, 11), (100, 101), (100, 200)] {
         let start_time = Instant::now();
         let GrowthCost { copies, metadata_bytes, replica_config_bytes, frame_bytes, gossip_bytes, seconds, .. } =

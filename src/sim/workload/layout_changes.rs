@@ -17,15 +17,15 @@ use quorate_protocol::types::{NodeId, TableName};
 use quorate_shard::{InjectedBug, Shard};
 
 use super::sessions::{LWW_TABLE, TABLES};
+use crate::bugs::SimBug;
 use crate::cluster::SimCluster;
 use crate::event::{MS, SimEvent};
 use crate::input::ShardInput;
-use crate::mutation::SimBug;
 use crate::network::LinkId;
 use crate::node::{SimShard, node_id, owners_of};
 use crate::options::SimOptions;
 use crate::rng::SimRng;
-use crate::{damage, gossip, links, process};
+use crate::{degraded, gossip, links, process};
 
 /// The maximum delay before a member receives a change of the cluster metadata.
 pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
@@ -53,7 +53,7 @@ impl AdminWorkload {
             table_rng: SimRng::new(seed, "tables"),
             pause_rng: Some(SimRng::new(seed, "doubts")).filter(|_| SimRng::new(seed, "hesitating").chance(500_000)),
             removal_rng: Some(SimRng::new(seed, "partings")).filter(|_| {
-                options.bug == Some(SimBug::Shard(InjectedBug::LeaveAtOnce))
+                options.bug == Some(SimBug::Shard(InjectedBug::LeaveWithoutDrain))
                     || SimRng::new(seed, "partly").chance(500_000)
             }),
             removed: BTreeSet::new(),
@@ -81,7 +81,7 @@ impl AdminWorkload {
         let (mut layout_nodes, mut others) = (Vec::new(), Vec::new());
         for member in metadata.registry().members().filter(|member| !leaving.contains(&member.id)) {
             if self.layout_rng.chance(700_000) {
-                let weight = u32::try_from(self.layout_rng.between(1, 4)).expect("a small weight");
+                let weight = u32::try_from(self.layout_rng.between(1, 4)).expect("a weight is at most 4");
                 layout_nodes.push(LayoutNode { node: member.id, zone: member.zone.clone(), weight });
             } else {
                 others.push(member.id);
@@ -110,17 +110,17 @@ impl AdminWorkload {
         let enough_remain = self.removed.len() + usize::from(sim.options.n) < usize::from(sim.options.nodes);
         let rng = self.removal_rng.as_mut().filter(|_| enough_remain && !nodes.is_empty())?;
         let (removes, node, dies) = (rng.chance(400_000), nodes[rng.index(nodes.len())], rng.chance(300_000));
-        let node_idx = u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
+        let node_idx = u16::try_from(node.as_u128() - 1).expect("a simulation has at most 50 nodes");
         if !removes || sim.cloned_node == Some(node_idx) {
             return None;
         }
-        let is_dead = dies && sim.declared_dead.is_none() && damage::try_damage(sim, node_idx);
+        let is_dead = dies && sim.declared_dead.is_none() && degraded::try_degrade(sim, node_idx);
         self.removed.insert(node_idx);
         if is_dead {
             sim.declared_dead = Some(node_idx);
             // In the other half of the cases, the node keeps running but the administrator cannot reach it.
             if self.removal_rng.as_mut().is_some_and(|rng| rng.chance(500_000)) {
-                remove_node(sim, node_idx, "it has burned down");
+                remove_node(sim, node_idx, "destroyed");
             }
         }
         Some((node, is_dead))
@@ -136,8 +136,8 @@ impl AdminWorkload {
         let removal =
             MemberRegistry::default().with_removal(node.view.me, Removal { by: RemovedBy::Itself, accept_loss: false });
         let metadata =
-            node.metadata.next(removal, node.metadata.layout().clone()).expect("its layout is made of members");
-        remove_node(sim, node_idx, "it has nothing left, and leaves");
+            node.metadata.next(removal, node.metadata.layout().clone()).expect("the layout contains only members");
+        remove_node(sim, node_idx, "drained and left the cluster");
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
@@ -146,11 +146,11 @@ impl AdminWorkload {
         let Some(metadata) = self.next_metadata(sim, node_idx) else { return };
         self.previous_layout = Some(sim.nodes[usize::from(node_idx)].metadata.layout().clone());
         sim.stats.layouts += 1;
-        sim.log(|| format!("an administrator at n{} wants layout {}", node_idx + 1, metadata.layout().id()));
+        sim.log(|| format!("an administrator at n{} commits layout {}", node_idx + 1, metadata.layout().id()));
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
-    /// Commits a layout with fewer than N nodes. The next `Fault::Change` raises the replication factor again.
+    /// Commits a layout with fewer than N nodes. The next `Fault::ChangeLayout` raises the replication factor again.
     pub(crate) fn shrink_layout(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let metadata = sim.nodes[usize::from(node_idx)].metadata.clone();
         let mut remaining = self.remaining_nodes(sim);
@@ -183,8 +183,8 @@ impl AdminWorkload {
         let metadata = sim.nodes[usize::from(node_idx)].metadata.clone();
         let mut registry = MemberRegistry::default();
         for victim in victims {
-            remove_node(sim, victim, "it is destroyed, and its loss is accepted");
-            sim.nodes[usize::from(victim)].damaged_at = Some(sim.now);
+            remove_node(sim, victim, "destroyed, with data loss accepted");
+            sim.nodes[usize::from(victim)].degraded_at = Some(sim.now);
             self.removed.insert(victim);
             registry = registry.with_removal(node_id(victim), accepted_removal());
         }
@@ -210,10 +210,10 @@ impl AdminWorkload {
     ) {
         let leaving =
             metadata.layout().leaving().iter().copied().filter(|it| metadata.registry().removal(*it).is_none());
-        let layout = metadata.layout().next(nodes, leaving.collect(), "ann").expect("a layout of at least one node");
+        let layout = metadata.layout().next(nodes, leaving.collect(), "ann").expect("at least one node remains");
         sim.stats.layouts += 1;
-        sim.log(|| format!("an administrator at n{} wants layout {}", node_idx + 1, layout.id()));
-        let metadata = metadata.next(removals, layout).expect("the layout names members only");
+        sim.log(|| format!("an administrator at n{} commits layout {}", node_idx + 1, layout.id()));
+        let metadata = metadata.next(removals, layout).expect("the layout contains only members");
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
@@ -222,13 +222,13 @@ impl AdminWorkload {
     pub(crate) fn change_table(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let name = self.table_rng.pick(&[TABLES[0], TABLES[LWW_TABLE]]);
         let node = &sim.nodes[usize::from(node_idx)];
-        let (view, table) = (node.view.clone(), TableName::new(name.into()).expect("a name within the limits"));
+        let (view, table) = (node.view.clone(), TableName::new(name.into()).expect("the table name is valid"));
         let settings = TableSettings { conflicts: view.policy(&table).other(), ..TableSettings::default() };
         let settings = Some(settings).filter(|_| self.table_rng.chance(800_000));
         let wall_time = node.clocks(sim.now).wall_time;
-        let change = view.tables().change(&table, settings, "ann", wall_time).expect("a change like any other");
+        let change = view.tables().change(&table, settings, "ann", wall_time).expect("the table settings are valid");
         sim.stats.tables += 1;
-        sim.log(|| format!("an administrator at n{} gives {name} {settings:?}", node_idx + 1));
+        sim.log(|| format!("an administrator at n{} sets table {name} to {settings:?}", node_idx + 1));
         let metadata = sim.nodes[usize::from(node_idx)].metadata.clone().with_tables(change);
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
@@ -283,7 +283,7 @@ pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &A
 /// paused one.
 pub(crate) fn converge_metadata(sim: &mut SimCluster) {
     if let Some(node_idx) = sim.declared_dead {
-        remove_node(sim, node_idx, "its operator hears that it was given up");
+        remove_node(sim, node_idx, "shut down after being declared dead");
     }
     let all_metadata = sim.nodes.iter().map(|node| node.metadata.clone());
     let Some(mut metadata) = all_metadata.reduce(ClusterMetadata::join) else { return };
@@ -304,12 +304,12 @@ pub(crate) fn converge_metadata(sim: &mut SimCluster) {
         let is_leaving =
             |node: &&NodeId| is_member(**node) && layout_nodes.iter().all(|layout_node| layout_node.node != **node);
         let leaving = layout.leaving().iter().filter(is_leaving).copied().collect();
-        Some(layout.next(layout_nodes, leaving, "n1").expect("enough nodes stay for all copies"))
+        Some(layout.next(layout_nodes, leaving, "n1").expect("enough nodes remain for all replicas"))
     } else {
-        layout.is_paused().then(|| layout.with_pause(false, "n1").expect("a layout that was one stays one"))
+        layout.is_paused().then(|| layout.with_pause(false, "n1").expect("resuming a valid layout keeps it valid"))
     };
     if let Some(next) = next {
-        metadata = metadata.next(MemberRegistry::default(), next).expect("it names members only");
+        metadata = metadata.next(MemberRegistry::default(), next).expect("the layout contains only members");
     }
     let metadata = Arc::new(metadata);
     (0..sim.options.nodes).for_each(|node_idx| receive_metadata(sim, node_idx, &metadata));

@@ -29,10 +29,10 @@ use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeRe
 
 use super::requests;
 use super::sessions::{OperationKind, SessionKind};
+use crate::bugs::SimBug;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster, TOKEN_KEYS};
 use crate::event::SimEvent;
-use crate::mutation::SimBug;
 use crate::rng::SimRng;
 
 /// Object GC grace periods scaled to a short run, so that an idle writer is soon presumed dead.
@@ -64,7 +64,7 @@ const AUDIT_ATTEMPTS_MAX: usize = 5;
 
 /// The error for a simulated request that failed or timed out.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("not answered in this world")]
+#[error("the simulated request failed or timed out")]
 pub(crate) struct RequestFailed;
 
 /// The simulated cluster's response to a get, put or range request from the object store.
@@ -76,6 +76,7 @@ pub(crate) enum ItemResponse {
     Failed,
 }
 
+/// A get, put or range request from the object store to the simulated cluster.
 #[derive(Debug)]
 enum ItemRequest {
     Get(GetRequest),
@@ -87,6 +88,7 @@ enum ItemRequest {
 #[derive(Debug, Clone)]
 struct SimItemStore(Arc<Mutex<RequestQueue>>);
 
+/// The state of a [`SimItemStore`]: the requests and responses passed between an object task and the simulator.
 #[derive(Debug)]
 struct RequestQueue {
     /// The requests that have not been sent yet, with their IDs.
@@ -200,7 +202,7 @@ struct ObjectSession {
 
 impl fmt::Debug for ObjectSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stall").field("counter", &self.store).finish_non_exhaustive()
+        f.debug_struct("ObjectSession").field("store", &self.store).finish_non_exhaustive()
     }
 }
 
@@ -260,7 +262,7 @@ impl ObjectWorkload {
             return;
         }
         let next = session_state.store.queue().waiting.pop_front();
-        let (id, request) = next.expect("whoever waits has asked for something, and was answered all before");
+        let (id, request) = next.expect("a pending object task has a queued request");
         session_state.store.queue().in_flight = Some(id);
         session_state.requests_left -= 1;
         if session_state.requests_left == 0 {
@@ -339,9 +341,9 @@ pub(crate) fn is_object_load_active(sim: &SimCluster) -> bool {
 fn to_operation(sim: &mut SimCluster, request: ItemRequest) -> OperationKind {
     match request {
         ItemRequest::Get(GetRequest { address, r, .. }) => OperationKind::Get { item: object_item(sim, &address), r },
-        ItemRequest::Put(PutRequest { address, write_id, mode: want, token, value, expires_at, .. }) => {
+        ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }) => {
             let item = object_item(sim, &address);
-            requests::new_write(sim, item, want, write_id, token, value, expires_at)
+            requests::new_write(sim, item, mode, write_id, token, value, expires_at)
         }
         ItemRequest::Range(RangeRequest { first, until, limit, .. }) => {
             requests::new_range(sim, first, until, false, limit)
@@ -354,11 +356,11 @@ fn object_item(sim: &mut SimCluster, address: &Address) -> usize {
 }
 
 fn bucket() -> BucketName {
-    BucketName::new("photos").expect("a good name")
+    BucketName::new("photos").expect("the bucket name is valid")
 }
 
 fn object_name(name: u64) -> ObjectName {
-    ObjectName::new(&name.to_string()).expect("a good name")
+    ObjectName::new(&name.to_string()).expect("a number is a valid object name")
 }
 
 /// Returns a violation message if `error` indicates missing chunks or an invalid record. Other errors are expected
@@ -366,7 +368,7 @@ fn object_name(name: u64) -> ObjectName {
 fn check_error(name: impl fmt::Display, error: &ObjectError<RequestFailed>) -> Result<(), String> {
     match error {
         ObjectError::Incomplete { .. } | ObjectError::Record(_) => {
-            Err(format!("the object {name} is there and cannot be read: {error}"))
+            Err(format!("object {name} exists but cannot be read: {error}"))
         }
         _ => Ok(()),
     }
@@ -429,13 +431,13 @@ async fn read(
     let bytes: Vec<Bytes> = object.read(0..u64::MAX).try_collect().await?;
     let is_intact =
         etag.parse().is_ok_and(|content_id: u64| bytes.concat() == content_id.to_be_bytes().repeat(OBJECT_BYTES / 8));
-    Ok(if is_intact { Ok(()) } else { Err(format!("the object {name} with the ETag {etag} has the bytes of another")) })
+    Ok(if is_intact { Ok(()) } else { Err(format!("object {name} does not match its ETag {etag}")) })
 }
 
 async fn run_gc(objects: ObjectStore<SimItemStore>) -> Result<u64, String> {
     match objects.collect_garbage(&bucket()).await {
         Ok(collected) => Ok(collected.chunks),
-        Err(error) => check_error("that is swept", &error).map(|()| 0),
+        Err(error) => check_error("under garbage collection", &error).map(|()| 0),
     }
 }
 

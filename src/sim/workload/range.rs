@@ -20,11 +20,11 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectW
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Range { first, reverse, expected, .. } = operation.kind else { return };
     let reader = format!("range {id} (session {}, at n{})", operation.session, operation.node + 1);
-    sim.log(|| format!("{reader} of {first:?} has {} items, end {}", reply.items.len(), reply.end));
+    sim.log(|| format!("{reader} of {first:?}: items {}, end {}", reply.items.len(), reply.end));
     let in_order =
         reply.items.windows(2).all(|pair| if reverse { pair[0].0 > pair[1].0 } else { pair[0].0 < pair[1].0 });
     if !in_order {
-        sim.report_violation(Checker::Siblings, format!("{reader} is out of order"));
+        sim.report_violation(Checker::Siblings, format!("{reader} returned items out of order"));
     }
     let is_lww = first.table().as_str() == TABLES[LWW_TABLE];
     let policy = if is_lww { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
@@ -90,7 +90,8 @@ fn check_omitted(sim: &mut SimCluster, expected_item: &ExpectedItem, clock_range
     if !sim.oracle.unsafe_partitions.contains(&item.partition)
         && let Some(dot) = item.required_dot(&expected_item.required, clock_range)
     {
-        let message = format!("{reader} leaves out {:?}, whose value {dot} was known before and stands", item.address);
+        let message =
+            format!("{reader} omitted {:?}, whose value {dot} was already visible and is still live", item.address);
         sim.report_violation(Checker::AckedWrites, message);
     }
 }

@@ -10,13 +10,13 @@ use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, 
 use super::sessions::{
     ExpectedItem, LWW_TABLE, Operation, OperationKind, RMW_TABLE, SessionKind, TABLES, WRITES_PER_KEY_MAX,
 };
+use crate::bugs::SimBug;
 use crate::checkers::black_box;
 use crate::checkers::history::ItemHistory;
 use crate::checkers::oracle::{ContextSource, SentWrite, WriteHistory};
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::input::{Requester, ShardInput, SimShardId};
-use crate::mutation::SimBug;
 use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 
 /// The time that a client keeps waiting for a response after the request's time budget has run out.
@@ -40,7 +40,7 @@ pub(crate) fn step_session(sim: &mut SimCluster, session_idx: usize) {
         return;
     }
     let op_kind = match sim.workload.sessions[session_idx].next_write.take() {
-        Some((item, want)) => new_put(sim, session_idx, item, want),
+        Some((item, mode)) => new_put(sim, session_idx, item, mode),
         None => next_operation(sim, session_idx, sim.workload.sessions[session_idx].kind),
     };
     let node = choose_node(sim, session_idx);
@@ -72,13 +72,13 @@ pub(crate) fn choose_node(sim: &mut SimCluster, session_idx: usize) -> u16 {
     if sim.workload.rng.chance(700_000) {
         return preferred_node;
     }
-    u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("at most 50")
+    u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("a simulation has at most 50 nodes")
 }
 
 fn next_operation(sim: &mut SimCluster, session_idx: usize, session_kind: SessionKind) -> OperationKind {
     if session_kind == SessionKind::Scanner {
         let partition = sim.workload.rng.below(u64::from(sim.options.partitions));
-        let partition = PartitionId::new(u16::try_from(partition).expect("at most 64 partitions"));
+        let partition = PartitionId::new(u16::try_from(partition).expect("a simulation has at most 64 partitions"));
         return new_scan(sim, partition, Bytes::new());
     }
     if session_kind == SessionKind::RangeReader {
@@ -121,7 +121,7 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
         true => (format!("shelf-{}", key_idx % 2), name),
         false => (name, String::new()),
     };
-    let address = Address::new(bytes(TABLES[table]), bytes(&key), bytes(&sort)).expect("a key within the limits");
+    let address = Address::new(bytes(TABLES[table]), bytes(&key), bytes(&sort)).expect("the generated key is valid");
     let policy = if table == LWW_TABLE { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
     let layout = &sim.nodes[0].view.layout;
     let item = sim.oracle.get_or_insert_item(&address, layout, policy);
@@ -136,38 +136,38 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
     item
 }
 
-fn new_put(sim: &mut SimCluster, session_idx: usize, item: usize, want: WriteMode) -> OperationKind {
+fn new_put(sim: &mut SimCluster, session_idx: usize, item: usize, mode: WriteMode) -> OperationKind {
     let write_id = choose_write_id(sim, session_idx, item);
-    let value = match want {
+    let value = match mode {
         WriteMode::Put | WriteMode::Replace => sim.workload.unique_value(sim.workload.started, &sim.options.load),
         WriteMode::Delete | WriteMode::DeleteCurrent => Bytes::new(),
     };
-    let token = match want {
+    let token = match mode {
         WriteMode::DeleteCurrent | WriteMode::Replace => Bytes::new(),
         WriteMode::Put | WriteMode::Delete => {
             sim.workload.sessions[session_idx].tokens.get(&item).cloned().unwrap_or_default()
         }
     };
-    let expires_at = if want.is_delete() { Expiry::NEVER } else { random_expiry(sim) };
-    new_write(sim, item, want, write_id, token, value, expires_at)
+    let expires_at = if mode.is_delete() { Expiry::NEVER } else { random_expiry(sim) };
+    new_write(sim, item, mode, write_id, token, value, expires_at)
 }
 
 /// Creates a write operation and registers it with the oracle.
 pub(crate) fn new_write(
     sim: &mut SimCluster,
     item: usize,
-    want: WriteMode,
+    mode: WriteMode,
     write_id: WriteId,
     token: Bytes,
     value: Bytes,
     expires_at: Expiry,
 ) -> OperationKind {
     let address = &sim.oracle.items[item].address;
-    let tombstone = want.is_delete();
+    let tombstone = mode.is_delete();
     let sum = checksum(address, write_id, tombstone, &value);
     let context = decode_token(sim, item, &token);
     let context_fingerprint = context.fingerprint();
-    let context_source = match want {
+    let context_source = match mode {
         WriteMode::DeleteCurrent | WriteMode::Replace => ContextSource::Coordinator,
         WriteMode::Put | WriteMode::Delete => ContextSource::Client(context),
     };
@@ -181,7 +181,7 @@ pub(crate) fn new_write(
         context: context_source,
         must_replace: None,
     });
-    OperationKind::Put { item, want, write_id, token, value, checksum: sum, expires_at }
+    OperationKind::Put { item, mode, write_id, token, value, checksum: sum, expires_at }
 }
 
 /// Returns a new write ID or, to simulate a faulty client, the ID of the session's previous write if that had the same
@@ -200,7 +200,7 @@ pub(crate) fn decode_token(sim: &SimCluster, item: usize, token: &Bytes) -> Caus
     }
     let view = &sim.nodes[0].view;
     CausalContext::from_token(token, &sim.oracle.items[item].address, &view.token_keys)
-        .expect("a token that a node made for this item")
+        .expect("a node issued this context token for this item")
 }
 
 pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind: OperationKind, node: u16) {
@@ -217,14 +217,14 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         OperationKind::Get { item, .. } => sim.oracle.items[*item].required.clone(),
         OperationKind::Put { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => VersionVector::new(),
     };
-    let budget_ms = u32::try_from(budget).expect("a few seconds");
+    let budget_ms = u32::try_from(budget).expect("a time budget is at most a few seconds");
     let id = sim.workload.started;
     let sloppy =
         sim.phase == RunPhase::Load && !session_kind.uses_objects() && sim.workload.rng.chance(sim.options.load.sloppy);
     let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
     let required = if sloppy { VersionVector::new() } else { required };
-    if let OperationKind::Put { item, want, write_id, .. } = &op_kind
-        && (want.reads_first() || sim.oracle.items[*item].is_always_lww())
+    if let OperationKind::Put { item, mode, write_id, .. } = &op_kind
+        && (mode.reads_first() || sim.oracle.items[*item].is_always_lww())
         && !sloppy
     {
         sim.oracle.record_overwrite(*item, *write_id);
@@ -282,19 +282,19 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
             GetRequest { address, r: *r, strictness }.encode(&mut body);
             Kind::Get
         }
-        OperationKind::Put { item, want, write_id, token, value, checksum: sum, expires_at } => {
+        OperationKind::Put { item, mode, write_id, token, value, checksum: sum, expires_at } => {
             let address = sim.oracle.items[*item].address.clone();
             let (mut write_id, mut sum) = (*write_id, *sum);
             if attempt > 1 && sim.options.bug == Some(SimBug::NewIdOnRetry) {
                 // Derive an ID that no client has generated.
                 write_id = WriteId::new(write_id.as_u128() ^ u128::from(attempt));
-                sum = checksum(&address, write_id, want.is_delete(), value);
+                sum = checksum(&address, write_id, mode.is_delete(), value);
             }
-            let (want, token, value) = (*want, token.clone(), value.clone());
+            let (mode, token, value) = (*mode, token.clone(), value.clone());
             PutRequest {
                 address,
                 write_id,
-                mode: want,
+                mode,
                 w: 0,
                 strictness,
                 token,
@@ -330,7 +330,8 @@ pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
     let (kind, body) = encode_request(sim, &operation.kind, 1, operation.strictness);
     let header = Header::new(kind, id, operation.budget_ms, sim.nodes[0].view.layout.id()).as_repeat();
     let bytes = Frame::new(header, body.into()).to_bytes();
-    let node = u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("at most 50");
+    let node =
+        u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("a simulation has at most 50 nodes");
     let after = sim.workload.rng.between(1, LATE_RETRY_MS_MAX) * MS;
     sim.events.push(sim.now + after, SimEvent::Request { node, operation: id, attempt: LATE_ATTEMPT, bytes });
 }
@@ -351,7 +352,7 @@ pub(crate) fn deliver_request(sim: &mut SimCluster, node: u16, operation: u64, a
     let shards = sim.nodes[usize::from(node)].shards.len();
     let is_shard_aware = sim.workload.rng.chance(900_000);
     let shard = if is_shard_aware { shard_for(sim, operation, shards) } else { sim.workload.rng.index(shards) };
-    let shard = u16::try_from(shard).expect("at most 4 shards");
+    let shard = u16::try_from(shard).expect("a simulated node has at most 4 shards");
     let (requester, arrived) = (Requester::Client { operation, attempt }, Instant::from_nanos(sim.now));
     sim.push_input(SimShardId { node, shard }, ShardInput::Request { requester, frame, arrived });
 }
@@ -401,7 +402,7 @@ fn random_expiry(sim: &mut SimCluster) -> Expiry {
         return Expiry::NEVER;
     }
     let end = sim.wall_clock() + sim.ttl_rng.between(1, load.ttl_ms_max);
-    Expiry::from_millis(end).expect("a moment of this century")
+    Expiry::from_millis(end).expect("the expiry time is in range")
 }
 
 /// Creates a range read with a random direction and limit, over a key that the workload writes.
@@ -446,5 +447,5 @@ fn choose_process(sim: &mut SimCluster, node: u16) -> u16 {
 
 /// Returns the address with the same table and key as `of`, and the sort key `sort`.
 pub(crate) fn with_sort_key(of: &Address, sort: Bytes) -> Address {
-    Address::new(of.table().as_bytes().clone(), of.key().clone(), sort).expect("a short sort key")
+    Address::new(of.table().as_bytes().clone(), of.key().clone(), sort).expect("the sort key is within the size limit")
 }

@@ -36,27 +36,27 @@ pub(crate) fn handle_response(
     black_box::check_reply(sim, id, &frame);
     match frame.kind() {
         Some(Kind::Error) => {
-            let failure = decode_control::<Failure>(&frame.body, "error").expect("a node's failure decodes");
+            let failure = decode_control::<Failure>(&frame.body, "error").expect("nodes send well-formed errors");
             handle_failure(sim, object_workload, id, &failure);
         }
         Some(Kind::GetReply) => {
-            let reply = GetReply::decode(frame.body).expect("a node's answer decodes");
+            let reply = GetReply::decode(frame.body).expect("nodes send well-formed replies");
             handle_get_reply(sim, object_workload, id, reply);
         }
         Some(Kind::PutReply) => {
-            let reply = PutReply::decode(frame.body).expect("a node's answer decodes");
+            let reply = PutReply::decode(frame.body).expect("nodes send well-formed replies");
             handle_put_reply(sim, object_workload, id, reply);
         }
         Some(Kind::RangeReply) => {
-            let reply = RangeReply::decode(frame.body).expect("a node's answer decodes");
+            let reply = RangeReply::decode(frame.body).expect("nodes send well-formed replies");
             range::handle_range_reply(sim, object_workload, id, reply);
         }
         Some(Kind::ScanReply) => {
-            let reply = ScanReply::decode(frame.body).expect("a node's answer decodes");
+            let reply = ScanReply::decode(frame.body).expect("nodes send well-formed replies");
             range::handle_scan_reply(sim, id, &reply);
         }
         kind => {
-            let message = format!("operation {id} was answered with a frame of kind {kind:?}");
+            let message = format!("operation {id} received a response of unexpected kind {kind:?}");
             sim.report_violation(Checker::Termination, message);
         }
     }
@@ -67,9 +67,9 @@ fn handle_get_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     let OperationKind::Get { item, .. } = operation.kind else { return };
     let context = requests::decode_token(sim, item, &reply.token);
     let (now, node) = (sim.now / MS, operation.node + 1);
-    let reader = format!("operation {id} (session {}, at n{node}, answered at {now} ms)", operation.session);
+    let reader = format!("operation {id} (session {}, at n{node}, completed at {now} ms)", operation.session);
     let address = sim.oracle.items[item].address.clone();
-    sim.log(|| format!("{reader} read {address:?}: {} versions, past {:?}", reply.versions.len(), context.vector));
+    sim.log(|| format!("{reader} read {address:?}: versions {}, vector {:?}", reply.versions.len(), context.vector));
     let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
     let started_at = if cloned_node::may_read_purged(sim, operation.node) { 0 } else { operation.started_at };
     if let Err(violation) =
@@ -100,7 +100,7 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     }
     if operation.strictness == Strictness::Strict && reply.stored.primaries() < sim.write_quorum() {
         let message = format!(
-            "operation {id} asked for a strict quorum and was confirmed with {} owners and {} stand-ins of {}",
+            "strict operation {id} was acknowledged by too few owners (owners: {}, fallbacks: {}, W = {})",
             reply.stored.primaries(),
             reply.stored.fallbacks(),
             sim.options.w
@@ -137,7 +137,7 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
     let write_quorum = sim.write_quorum();
     if reply.stored.copies.len() < write_quorum {
         let message =
-            format!("operation {id} was confirmed with {} of {write_quorum} copies", reply.stored.copies.len());
+            format!("operation {id} was acknowledged with only {} of {write_quorum} copies", reply.stored.copies.len());
         sim.violation.get_or_insert(Violation::new(Checker::Durability, message));
     }
     for copy in &reply.stored.copies {
@@ -145,7 +145,7 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
         let Some(node) = peer.and_then(|peer| sim.nodes.get(peer.as_index())) else { continue };
         // A former owner may already have handed over its copy.
         let has_left = sim.options.has_rebalancing() && copy.primary && !node.is_current_owner(history.partition);
-        if node.is_damaged() || history.is_forgotten(reply.dot) || has_left {
+        if node.is_degraded() || history.is_forgotten(reply.dot) || has_left {
             continue;
         }
         let has_dot = |node: &crate::node::SimNode, key: &Bytes| {
@@ -167,13 +167,13 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
             false => {
                 has_dot(node, history.key.as_bytes())
                     || node.disk.hint_keys(history.partition, &history.key).any(|key| has_dot(node, key))
-                    || owners.any(|owner| has_dot(owner, history.key.as_bytes()) || owner.is_damaged())
+                    || owners.any(|owner| has_dot(owner, history.key.as_bytes()) || owner.is_degraded())
                     || has_moved && sim.nodes.iter().any(|new_owner| has_dot(new_owner, history.key.as_bytes()))
             }
         };
         if !found {
             let message = format!(
-                "operation {id} was told that dot {} of {:?} is {} on {}, and it is not there",
+                "the reply to operation {id} reports dot {} of {:?} as {} on {}, but that copy does not exist",
                 reply.dot,
                 history.address,
                 if copy.fsynced { "fsynced" } else { "stored" },
@@ -190,12 +190,12 @@ fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u6
     sim.stats.failures += 1;
     let is_unexpected = matches!(
         failure.code,
-        FailureCode::BadInput | FailureCode::NotAllowed | FailureCode::Uninitialised | FailureCode::Unsupported
+        FailureCode::BadInput | FailureCode::NotAllowed | FailureCode::Uninitialized | FailureCode::Unsupported
     );
     // A node with a replaced disk can be so far behind that the frame fence rejects what it forwards.
-    let is_intact = sim.nodes.get(usize::from(node - 1)).is_some_and(|node| !node.is_damaged());
+    let is_intact = sim.nodes.get(usize::from(node - 1)).is_some_and(|node| !node.is_degraded());
     if is_unexpected || failure.code == FailureCode::Stale && is_intact {
-        let message = format!("operation {id} was refused though nothing is wrong with it: {}", failure.message);
+        let message = format!("operation {id} is valid but was rejected: {}", failure.message);
         sim.report_violation(Checker::Termination, message);
     }
     match failure.code {
@@ -210,7 +210,7 @@ fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u6
 pub(crate) fn handle_timeout(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, attempt: u32) {
     if sim.workload.operations.get(&id).is_some_and(|operation| operation.attempt == attempt) {
         sim.stats.timeouts += 1;
-        retry(sim, object_workload, id, "no answer in time");
+        retry(sim, object_workload, id, "timed out");
     }
 }
 
@@ -223,7 +223,8 @@ fn retry(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reason
     if operation.attempt >= max_attempts {
         return abandon_operation(sim, object_workload, id, reason);
     }
-    let node = u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("at most 50");
+    let node =
+        u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("a simulation has at most 50 nodes");
     requests::send_attempt(sim, id, node);
 }
 
@@ -249,7 +250,7 @@ fn handle_audit_failure(sim: &mut SimCluster, operation: &Operation, reason: &st
     if attempts >= AUDIT_ATTEMPTS_MAX {
         let address = &sim.oracle.items[item].address;
         let message = format!(
-            "all faults are mended, and {address:?} cannot be read at n{} in {attempts} tries: {reason}",
+            "cannot read {address:?} at n{} in {attempts} attempts, although all faults are healed: {reason}",
             operation.node + 1
         );
         sim.report_violation(Checker::Termination, message);

@@ -86,7 +86,7 @@ pub(crate) enum OperationKind {
     },
     Put {
         item: usize,
-        want: WriteMode,
+        mode: WriteMode,
         write_id: WriteId,
         token: Bytes,
         value: Bytes,
@@ -181,7 +181,8 @@ impl Workload {
         let mut sessions = Vec::new();
         for (kind, count) in kinds {
             for _ in 0..count {
-                let preferred_node = u16::try_from(rng.below(u64::from(nodes))).expect("at most 50");
+                let preferred_node =
+                    u16::try_from(rng.below(u64::from(nodes))).expect("a simulation has at most 50 nodes");
                 sessions.push(WorkloadSession::new(kind, preferred_node));
             }
         }
@@ -260,7 +261,7 @@ impl Workload {
         if load.large > 0 && self.rng.chance(load.large) {
             length = (length + LARGE_BYTES).min(VALUE_BYTES_MAX + 1);
         }
-        value.resize(usize::try_from(length).expect("below 200 KB"), b'.');
+        value.resize(usize::try_from(length).expect("a generated value is smaller than 200 KB"), b'.');
         value.into()
     }
 }

@@ -55,7 +55,7 @@ fn each_boot_increments_the_generation_and_keeps_the_disk_id() {
         let boot = store.start_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(100 + generation)).unwrap();
         store.finish_boot().unwrap();
         assert_eq!(boot.generation, BootGeneration::new(u64::try_from(generation).unwrap()));
-        assert_eq!(boot.disk, DiskId::new(101), "minted at the first boot");
+        assert_eq!(boot.disk, DiskId::new(101), "the ID is assigned at the first boot");
         assert_eq!(boot.fresh, generation == 1);
         assert_eq!(boot.same_kernel_boot, generation > 1);
         let identity = DiskIdentity { disk: DiskId::new(101), node: NodeId::new(1), cluster: ClusterId::new(2) };
@@ -70,7 +70,7 @@ fn each_boot_increments_the_generation_and_keeps_the_disk_id() {
 fn boot_reports_whether_the_previous_shutdown_was_clean() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut store = open(temp_dir.path(), Durability::Os);
-    assert!(boot_store(&mut store).clean, "nothing is missing from a fresh directory");
+    assert!(boot_store(&mut store).clean, "a fresh directory counts as clean");
     drop(store);
 
     let mut store = open(temp_dir.path(), Durability::Os);
@@ -94,7 +94,7 @@ fn boot_reports_the_durability_of_the_previous_process() {
     assert_eq!(
         boot(Durability::Interval).previous_durability,
         Durability::Os,
-        "nothing is known: the least is promised"
+        "an unknown durability defaults to the weakest"
     );
     assert_eq!(boot(Durability::Sync).previous_durability, Durability::Interval);
     assert_eq!(boot(Durability::Os).previous_durability, Durability::Sync);
@@ -111,14 +111,14 @@ fn copied_directory_is_detected_despite_same_path_and_inodes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (here, aside) = (temp_dir.path().join("data"), temp_dir.path().join("aside"));
     let boot = |path: &Path| boot_store(&mut open(path, Durability::Os));
-    assert!(!boot(&here).moved, "a new one is where it is");
+    assert!(!boot(&here).moved, "a new directory is not a copy");
     assert!(!boot(&here).moved);
     // A rename is not a copy.
     std::fs::rename(&here, &aside).unwrap();
     assert!(!boot(&aside).moved);
     copy_dir(&aside, &here);
     assert!(boot(&here).moved);
-    assert!(!boot(&here).moved, "it is at home here now");
+    assert!(!boot(&here).moved, "a copy is reported only once");
     // Removing the directory first lets the copy reuse its inodes.
     std::fs::remove_dir_all(&here).unwrap();
     copy_dir(&aside, &here);
@@ -191,12 +191,12 @@ fn meta_records_survive_a_crash() {
 fn unknown_format_is_rejected_with_both_versions() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    rewrite_format(&store, Some(&3_u16.to_be_bytes()));
+    rewrite_format(&store, Some(&4_u16.to_be_bytes()));
     drop(store);
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
-    assert!(matches!(error, OpenError::FormatUnknown { found: 3, .. }), "{error}");
+    assert!(matches!(error, OpenError::FormatUnknown { found: 4, .. }), "{error}");
     let text = error.to_string();
-    for word in ["p0002", "format 3", "format 2", "newer quorate"] {
+    for word in ["p0002", "format 4", "format 3", "newer quorate"] {
         assert!(text.contains(word), "{word} in {text}");
     }
 }
@@ -204,9 +204,9 @@ fn unknown_format_is_rejected_with_both_versions() {
 #[test]
 fn older_format_is_rejected_with_advice_to_export() {
     let temp_dir = tempfile::tempdir().unwrap();
-    rewrite_format(&open(temp_dir.path(), Durability::Os), Some(&1_u16.to_be_bytes()));
+    rewrite_format(&open(temp_dir.path(), Durability::Os), Some(&2_u16.to_be_bytes()));
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err().to_string();
-    assert!(error.contains("storage format 1") && error.contains("export"), "{error}");
+    assert!(error.contains("storage format 2") && error.contains("export"), "{error}");
 }
 
 #[test]
@@ -280,14 +280,14 @@ fn partition_is_created_while_a_shard_runs() {
     let (seven, key) = (PartitionId::new(7), item_key("t", 1, b""));
     let missing = storage.commit(&batch(vec![put(0, &key, b"v"), put(7, &key, b"v")]));
     assert_eq!(missing, Err(CommitError::PartitionMissing(seven)));
-    assert!(matches!(storage.read(ReadId::new(1), seven, &key), Lookup::Ready(Err(_))), "unknown, not absent");
+    assert!(matches!(storage.read(ReadId::new(1), seven, &key), Lookup::Ready(Err(_))), "expected a read error");
     assert!(storage.load(seven).is_err() && !storage.has_partition(seven));
     create_partition_7(&mut storage, &events);
     create_partition_7(&mut storage, &events);
     storage.commit(&batch(vec![put(7, &key, b"v")])).unwrap();
     assert_eq!(storage.read(ReadId::new(2), seven, &key), Lookup::Ready(Ok(Some(Bytes::from_static(b"v")))));
     let zero = storage.read(ReadId::new(3), PartitionId::new(0), &key);
-    assert_eq!(zero, Lookup::Ready(Ok(None)), "of a refused batch nothing is written");
+    assert_eq!(zero, Lookup::Ready(Ok(None)), "a rejected batch must write nothing");
     drop(storage);
     drop(shard_handle);
     drop(store);
@@ -310,12 +310,12 @@ fn dropped_and_recreated_partition_is_empty() {
         assert!(storage.load(seven).unwrap().log.is_empty());
         storage.commit(&batch(vec![put(7, &key, b"v")])).unwrap();
         storage.drop_partition(seven);
-        assert!(!storage.has_partition(seven), "its old place may still be there, and is not to be used");
+        assert!(!storage.has_partition(seven), "the old column family must not be used, even if it still exists");
         assert_eq!(storage.commit(&batch(vec![put(7, &key, b"v")])), Err(CommitError::PartitionMissing(seven)));
     }
     drop(storage);
     drop(shard_handle);
-    wait_for("the place is given back", || !store.partitions().contains(&seven));
+    wait_for("the column family is dropped", || !store.partitions().contains(&seven));
     store.close().unwrap();
     assert!(!open(temp_dir.path(), Durability::Os).partitions().contains(&seven));
 }

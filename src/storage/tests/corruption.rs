@@ -14,6 +14,7 @@ use crate::MetaStore;
 use crate::column_family::CfName;
 use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::sync_wal;
+use crate::meta::CORRUPT_FAMILIES;
 use crate::open::open_database;
 use crate::rebuild::{RebuildReport, Rebuilder};
 use crate::tuning::Tuning;
@@ -102,7 +103,7 @@ fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, String>> {
         Lookup::Ready(result) => result,
         Lookup::Pending => match next_event(&events) {
             Event::Completed(ReadCompletion::Read { result, .. }) => result,
-            other => unreachable!("{other:?} for a read"),
+            other => unreachable!("expected a read completion, got {other:?}"),
         },
     };
     let generation = |found: Option<Bytes>| found.map(|value| generation_of(&value));
@@ -125,9 +126,9 @@ fn detect_corruption(temp_dir: &Path) -> usize {
             Err(_) => unreadable += 1,
         }
     }
-    assert!(unreadable > 0, "the damage is somewhere");
+    assert!(unreadable > 0, "no read hit the corruption");
     assert_eq!(store.corrupt_family_count(), 1);
-    wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
+    wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
     // Both the corrupt partition and the others still accept writes.
     write(&store, 0, ITEMS..ITEMS + 10, 1);
     write(&store, 1, 0..10, 2);
@@ -141,7 +142,7 @@ fn count_lost_items(store: &Store) -> usize {
     for (n, found) in read_all(store) {
         match found {
             Ok(None) => lost += 1,
-            Ok(Some(generation)) => assert_eq!(generation, newest_generation(n), "item {n} went back in time"),
+            Ok(Some(generation)) => assert_eq!(generation, newest_generation(n), "item {n} is outdated"),
             Err(error) => unreachable!("item {n} is unreadable after a rebuild: {error}"),
         }
     }
@@ -185,17 +186,17 @@ fn rebuild_skips_a_corrupt_block_without_exposing_older_records() {
     let rebuilt = store.rebuild_reports().unwrap();
     let [RebuildReport { partition: Some(ZERO), kept, gaps }] = rebuilt.as_slice() else { unreachable!("{rebuilt:?}") };
     let lost = count_lost_items(&store);
-    println!("{unreadable} of {ITEMS} items unreadable; {kept} kept, {gaps} gaps, {lost} gone after the rebuild");
+    println!("{unreadable} of {ITEMS} items unreadable; {kept} kept, {gaps} gaps, {lost} lost in the rebuild");
     assert_eq!(u64::try_from(lost).unwrap() + kept, ITEMS + 10);
     // The corrupt block hides its own items, and the items of lower levels within its key range.
-    assert!(lost >= unreadable && lost <= 4 * unreadable + 4, "{lost} gone for {unreadable}");
+    assert!(lost >= unreadable && lost <= 4 * unreadable + 4, "{lost} lost, {unreadable} unreadable");
     assert!(*gaps >= 1);
     // The change log is discarded, because it lists writes whose items are lost.
     let shard_handle = store.shard_handle(callbacks().0);
     assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default());
     drop(shard_handle);
     let quarantined = temp_dir.path().join("quarantine/p0000").join(file.file_name().unwrap());
-    assert!(quarantined.exists(), "{} is set aside", quarantined.display());
+    assert!(quarantined.exists(), "{} must be quarantined", quarantined.display());
     assert!(temp_dir.path().join("quarantine/p0000/reasons.txt").exists());
     assert_eq!(store.corrupt_family_count(), 0);
     store.close().unwrap();
@@ -263,7 +264,7 @@ fn corrupt_change_log_triggers_a_rebuild_at_the_first_open() {
         matches!(rebuilt.as_slice(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 1.. }]),
         "{rebuilt:?}"
     );
-    assert!(read_all(&store).values().all(|found| *found == Ok(Some(1))), "the items were elsewhere");
+    assert!(read_all(&store).values().all(|found| *found == Ok(Some(1))), "the items are in another file");
     let shard_handle = store.shard_handle(callbacks().0);
     assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "only items are kept");
 }
@@ -312,7 +313,7 @@ fn store_survives_corruption_in_any_part_of_a_table_file() {
         ("the range tombstones", |file| Some(range_tombstones(file))),
         ("the properties", |file| Some(file.len() - 700)),
         ("the footer", |file| Some(file.len() - GARBAGE.len())),
-        ("all of it", |_| None),
+        ("the entire file", |_| None),
     ];
     for (what, offset) in offsets {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -330,14 +331,14 @@ fn store_survives_corruption_in_any_part_of_a_table_file() {
                 assert!(found.is_err() || found == Ok(Some(newest_generation(n))), "{what}: item {n}: {found:?}");
             }
             if store.corrupt_family_count() > 0 {
-                wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
+                wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
             }
         }
         store.close().unwrap();
         let store = open(temp_dir.path(), Durability::Os);
         let lost = count_lost_items(&store);
         println!(
-            "{what}: {early:?} at the first open, then {:?}; {lost} of {ITEMS} gone",
+            "{what}: {early:?} at the first open, then {:?}; {lost} of {ITEMS} lost",
             store.rebuild_reports().unwrap()
         );
         write(&store, 0, 0..ITEMS, 3);
@@ -355,7 +356,7 @@ fn open_without_rebuild(temp_dir: &Path) -> Store {
     let families = names.iter().map(|name| rocksdb::ColumnFamilyDescriptor::new(name, all.get(of(name)).clone()));
     let db = DB::open_cf_descriptors(&tuning.db_options(), &database, families).unwrap();
     let meta = db.cf_handle("meta").unwrap();
-    db.delete_cf(&meta, "damaged").unwrap();
+    db.delete_cf(&meta, CORRUPT_FAMILIES).unwrap();
     drop(meta);
     drop(db);
     open(temp_dir, Durability::Os)
@@ -371,14 +372,14 @@ fn block_corrupted_during_staging_loses_only_its_own_range() {
     let found = rebuild.find_readable(name).unwrap();
     corrupt_file(&file, 300_000);
     let staged = rebuild.stage_probed(name, found).unwrap();
-    assert!(staged.gaps > 0 && staged.kept < ITEMS, "the damage was met: {staged:?}");
+    assert!(staged.gaps > 0 && staged.kept < ITEMS, "staging must hit the corruption: {staged:?}");
     rebuild.swap(name).unwrap();
     drop(store);
     let store = open(temp_dir.path(), Durability::Os);
     let lost = count_lost_items(&store);
-    println!("{staged:?}; {lost} of {ITEMS} gone");
+    println!("{staged:?}; {lost} of {ITEMS} lost");
     // Only the key range of one block is lost, not the half of the partition that follows it.
-    assert!(lost > 0 && lost < 200, "{lost} gone");
+    assert!(lost > 0 && lost < 200, "{lost} lost");
     let shard_handle = store.shard_handle(callbacks().0);
     assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "only items are kept");
 }
@@ -467,9 +468,9 @@ fn corruption_hit_by_a_compaction_is_found_without_stopping_writes() {
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop(handle);
     write(&store, 1, 0..10, 2);
-    wait_for("the family is found", || store.corrupt_family_count() == 1);
-    wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
-    assert_eq!(store.database.check_failure(), Ok(()), "the disk has not failed");
+    wait_for("the corruption is detected", || store.corrupt_family_count() == 1);
+    wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
+    assert_eq!(store.database.check_failure(), Ok(()), "corruption is not a disk failure");
     drop(store);
     let store = open(temp_dir.path(), Durability::Os);
     let rebuilt = store.rebuild_reports().unwrap();
@@ -500,12 +501,12 @@ fn corruption_under_a_range_tombstone_is_found_and_loses_nothing() {
     assert_eq!(
         (log(&store), store.corrupt_family_count(), store.rebuild_reports().unwrap().len()),
         (1, 0, 0),
-        "no reader meets it"
+        "reads must skip the corrupt block"
     );
     let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop(handle);
-    wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
+    wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
     drop(store);
     let store = open(temp_dir.path(), Durability::Os);
     assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: 10, gaps: 0 }]);
@@ -523,12 +524,12 @@ fn corruption_is_recorded_after_another_corrupt_family_is_dropped() {
     let database = open_database(&path, &tuning, &partitions, Arc::new(sync_wal), Arc::default()).unwrap();
     let [zero, one] = partitions.map(CfName::Partition);
     let mut monitor = CorruptionMonitor::default();
-    let recorded = || MetaStore::new(&database).record("damaged").unwrap();
-    database.record_corruption(zero, "rot");
+    let recorded = || MetaStore::new(&database).record(CORRUPT_FAMILIES).unwrap();
+    database.record_corruption(zero, "bad checksum");
     monitor.tick(&database, 1);
     assert_eq!(recorded().as_deref(), Some(&b"p0000\n"[..]));
     database.drop_family(zero).unwrap();
-    database.record_corruption(one, "rot");
+    database.record_corruption(one, "bad checksum");
     monitor.tick(&database, 2);
     assert_eq!(recorded().as_deref(), Some(&b"p0001\n"[..]));
 }
@@ -538,7 +539,7 @@ fn rebuild_of_an_intact_family_keeps_everything() {
     let temp_dir = tempfile::tempdir().unwrap();
     two_generations(temp_dir.path());
     let store = open(temp_dir.path(), Durability::Os);
-    store.meta().put_record("damaged", b"p0000\n").unwrap();
+    store.meta().put_record(CORRUPT_FAMILIES, b"p0000\n").unwrap();
     store.close().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 0 }]);

@@ -109,7 +109,7 @@ fn every_shard_receives_increasing_durable_sequences() {
                 storage.request_sync(sequence);
             }
             while durable < last {
-                let Event::Durable(sequence) = next_event(&events) else { unreachable!("no failure and no read here") };
+                let Event::Durable(sequence) = next_event(&events) else { unreachable!("expected a Durable event") };
                 assert!(sequence > durable);
                 durable = sequence;
             }
@@ -213,7 +213,7 @@ fn failed_commit_is_final_for_every_shard() {
     // Simulate a disk failure: RocksDB rejects writes to a dropped column family.
     store.database.db().drop_cf("p0000").unwrap();
     let Err(CommitError::Failed { message }) = storage.commit(&single_put(1)) else {
-        unreachable!("the family is gone")
+        unreachable!("a commit to a dropped column family must fail")
     };
     assert_eq!(next_event(&events), Event::Failed(message.clone()));
     assert_eq!(next_event(&other_events), Event::Failed(message.clone()));
@@ -240,7 +240,7 @@ fn commit_waits_for_a_concurrent_commit_and_shares_its_failure() {
     let shard_handle = store.shard_handle(callbacks().0);
     let (answer_tx, answer) = mpsc::channel();
     let second = std::thread::spawn(move || answer_tx.send(shard_handle.storage().commit(&single_put(1))).unwrap());
-    assert!(answer.recv_timeout(Duration::from_millis(50)).is_err(), "it is not known yet what comes before it");
+    assert!(answer.recv_timeout(Duration::from_millis(50)).is_err(), "the second commit must wait for the first");
     fail.send(()).unwrap();
     let failed = CommitError::Failed { message: "no space left".to_owned() };
     assert_eq!(answer.recv_timeout(DEADLINE).unwrap(), Err(failed));

@@ -146,7 +146,7 @@ impl Session<'_> {
             Lookup::Ready(result) => result.unwrap(),
             Lookup::Pending => match next_event(&self.events) {
                 Event::Completed(ReadCompletion::Read { result, .. }) => result.unwrap(),
-                other => unreachable!("{other:?} for a read"),
+                other => unreachable!("expected a read completion, got {other:?}"),
             },
         };
         match (found, self.map.get_mut(&item)) {
@@ -155,7 +155,7 @@ impl Session<'_> {
             // A small record is cached as it was read, even if corrupt, because its reader verifies it.
             (Some(found), Some(expected))
                 if found[..found.len() - 1] == expected.on_disk[..expected.on_disk.len() - 1] => {}
-            (found, expected) => return Err(format!("it is read as {found:?}, and is {expected:?}")),
+            (found, expected) => return Err(format!("read {found:?}, expected {expected:?}")),
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl Session<'_> {
         let written = self.map.get(&item).and_then(|expected| expected.written.as_ref());
         let header =
             written.map(|record| (ItemHeader::extract(record).unwrap(), RecordDigest::of(key.as_bytes(), record)));
-        if header.as_ref() == Some(&found) { Ok(()) } else { Err(format!("its head is {found:?}, not {header:?}")) }
+        if header.as_ref() == Some(&found) { Ok(()) } else { Err(format!("header is {found:?}, not {header:?}")) }
     }
 }
 

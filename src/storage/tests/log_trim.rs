@@ -44,7 +44,7 @@ fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
         let found: Vec<u64> = image.log.iter().map(|(sequence, _)| *sequence).collect();
         assert_eq!(found, (found[0]..=write).collect::<Vec<_>>());
         let is_logged = |write: u64| log.uses_of(WriteId::new(write.into()), &key(write)).next().is_some();
-        assert!(is_logged(write) && !is_logged(found[0] - 1), "an entry that was not trimmed is gone");
+        assert!(is_logged(write) && !is_logged(found[0] - 1), "an untrimmed entry was deleted");
         assert_eq!(ChangeLog::load(&image.log, LOG_BYTES).unwrap().last(), log.last());
         max_bytes =
             max_bytes.max(image.log.iter().map(|(_, entry)| entry.len()).sum::<usize>().saturating_sub(LOG_BYTES));

@@ -56,7 +56,7 @@ fn next_event(events: &Receiver<Event>) -> Event {
 fn wait_for(what: &str, condition: impl Fn() -> bool) {
     let end = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < end, "{what} within {DEADLINE:?}");
+        assert!(Instant::now() < end, "timed out after {DEADLINE:?} waiting for: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

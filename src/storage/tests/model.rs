@@ -99,7 +99,7 @@ fn apply_step(
                 Lookup::Ready(result) => result.unwrap(),
                 Lookup::Pending => match next_event(events) {
                     Event::Completed(ReadCompletion::Read { result, .. }) => result.unwrap(),
-                    other => unreachable!("{other:?} for a read"),
+                    other => unreachable!("expected a read completion, got {other:?}"),
                 },
             };
             let expected = model.get(&(*partition, key.as_bytes().clone()));
@@ -141,7 +141,7 @@ fn scan_all(
     loop {
         storage.scan(ReadId::new(2), partition, ScanRange { table: table.clone(), after, limit });
         let Event::Completed(ReadCompletion::Scan { result, .. }) = next_event(events) else {
-            unreachable!("a scan's page");
+            unreachable!("expected a scan completion");
         };
         let page = result.unwrap();
         found.extend(page.keys.iter().cloned());

@@ -59,7 +59,7 @@ fn read(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, range: &KeyRan
     storage.read_range(ReadId::new(3), range.clone());
     match next_event(events) {
         Event::Completed(ReadCompletion::Range { result, .. }) => result.unwrap(),
-        other => unreachable!("{other:?} for a range"),
+        other => unreachable!("expected a range completion, got {other:?}"),
     }
 }
 
@@ -99,7 +99,7 @@ fn reverse_range_equals_the_reversed_forward_range() {
                     let page = read(storage, &events, &range);
                     assert!(page.len() <= limit);
                     keys.extend(page.rows().map(|row| Bytes::copy_from_slice(row.key)));
-                    let last = keys.last().expect("there are some").clone();
+                    let last = keys.last().expect("range is not empty").clone();
                     match (page.more, reverse) {
                         (false, _) => return keys,
                         (true, true) => range.until = last,
@@ -146,7 +146,7 @@ fn page_limit_ignores_tombstones_and_always_admits_one_row() {
 
 /// Measures a page of 100 items in a memtable full of other keys, compared with a total-order iterator.
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "benchmark; run it manually"]
 fn cost_of_a_range() {
     for (others, sorts) in [(1_500_u64, 100), (20_000, 100), (50_000, 100), (20_000, 5_000)] {
         let temp_dir = tempfile::tempdir().unwrap();

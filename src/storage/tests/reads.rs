@@ -24,7 +24,7 @@ fn read(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, key: &ItemKey)
                 assert_eq!(id, ReadId::new(77));
                 result
             }
-            other => unreachable!("{other:?} for a read"),
+            other => unreachable!("expected a read completion, got {other:?}"),
         },
     }
 }
@@ -36,7 +36,7 @@ fn scan(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, range: ScanRan
             assert_eq!(id, ReadId::new(5));
             result.unwrap()
         }
-        other => unreachable!("{other:?} for a scan"),
+        other => unreachable!("expected a scan completion, got {other:?}"),
     }
 }
 
@@ -65,11 +65,11 @@ fn reads_after_cache_invalidation_see_the_stored_record() {
     assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"newer"[..]));
     // Simulate corruption by writing directly to RocksDB.
     let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
-    store.database.db().put_cf(&handle, key.as_bytes(), b"rot").unwrap();
+    store.database.db().put_cf(&handle, key.as_bytes(), b"corrupt").unwrap();
     assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"newer"[..]));
     storage.invalidate_cache();
     assert_eq!(storage.item_cache_stats().bytes, 0);
-    assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"rot"[..]));
+    assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"corrupt"[..]));
 }
 
 #[test]
@@ -111,12 +111,12 @@ fn corrupt_table_file_is_an_error_and_never_absent() {
                 }
             }
         }
-        assert!((1..=16).contains(&unreadable), "{unreadable}: a block or two");
+        assert!((1..=16).contains(&unreadable), "{unreadable} unreadable; expected one or two blocks");
     }
     // A scan must fail instead of ending early.
     storage.scan(ReadId::new(5), ZERO, ScanRange { table: Bytes::new(), after: None, limit: 1000 });
     let Event::Completed(ReadCompletion::Scan { result, .. }) = next_event(&events) else {
-        unreachable!("a scan's page")
+        unreachable!("expected a scan completion")
     };
     assert!(result.is_err(), "{result:?}");
 }
@@ -188,7 +188,7 @@ fn scan_of_a_sparse_table_finds_all_keys_and_advances() {
             let table = Bytes::from_static(b"rare");
             let page = scan(&mut storage, &events, ScanRange { table, after: after.clone(), limit });
             assert!(page.keys.len() <= limit.max(1));
-            assert!(!page.more || !page.keys.is_empty(), "an empty page with more would go round for ever");
+            assert!(!page.more || !page.keys.is_empty(), "an empty page with `more` would loop forever");
             found.extend(page.keys.iter().cloned());
             after = page.keys.last().map(|key| ItemKey::from_bytes(key.clone()).unwrap());
             if !page.more {
@@ -229,7 +229,7 @@ fn key_with_many_sort_keys_is_read_and_scanned_in_order() {
             }
         }
         let all = scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: usize::MAX });
-        assert!(all.keys == expected, "in {location}: {} keys, in order or not", all.keys.len());
+        assert!(all.keys == expected, "wrong keys or order in {location}: found {}", all.keys.len());
         let rest = ScanRange { table: Bytes::new(), after: ItemKey::from_bytes(expected[700].clone()), limit: 500 };
         assert_eq!(scan(&mut storage, &events, rest).keys, expected[701..1201], "in {location}");
         flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
@@ -251,10 +251,10 @@ fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
         .unwrap();
     assert_eq!(scan(&mut storage, &events, all()).keys.len(), 2);
     let few = unflushed();
-    assert!(few >= 2, "{few} entries stay");
+    assert!(few >= 2, "only {few} entries are unflushed");
     storage.commit(&oversized_memtable_batch(2)).unwrap();
     let keys = scan(&mut storage, &events, all()).keys.len();
-    assert_eq!(u64::try_from(keys).unwrap(), 3 + SCAN_MEMTABLE_ENTRIES_MAX, "whether it is flushed or not");
+    assert_eq!(u64::try_from(keys).unwrap(), 3 + SCAN_MEMTABLE_ENTRIES_MAX, "the flush must not hide keys");
     assert_eq!(unflushed(), 0);
     assert_eq!(scan(&mut storage, &events, all()).keys.len(), keys);
 }
@@ -335,7 +335,7 @@ fn load_returns_the_change_log_in_sequence_order() {
     let log = [(1, &b"a"[..]), (255, b"b"), (256, b"c")].map(|(n, entry)| (n, Bytes::from_static(entry)));
     assert_eq!(image.log, log);
     storage.commit(&batch(vec![record(vec![3, 1], b"short")])).unwrap();
-    assert!(storage.load(ZERO).is_err(), "a key that is none of ours is damage");
+    assert!(storage.load(ZERO).is_err(), "a malformed change log key must be an error");
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn measure(name: &str, count: u64, mut call: impl FnMut(u64)) {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "benchmark; run it manually"]
 fn cost_of_reads_and_commits() {
     let temp_dir = tempfile::tempdir().unwrap();
     let partitions: Vec<_> = (0..64).map(PartitionId::new).collect();
@@ -64,11 +64,11 @@ fn cost_of_reads_and_commits() {
         });
     }
     let absent = item_key("table", 5, b"absent");
-    measure("read of nothing", 65_536, |n| {
+    measure("read of an absent key", 65_536, |n| {
         black_box(storage.read(ReadId::new(n), PartitionId::new(u16::try_from(n % 64).unwrap()), &absent));
     });
     let names: Vec<_> = partitions.iter().map(ToString::to_string).collect();
-    measure("cf_handle by name, which the shards' tables save", 65_536, |n| {
+    measure("cf_handle by name (shards cache the result)", 65_536, |n| {
         black_box(store.database.db().cf_handle(&names[usize::try_from(n % 64).unwrap()]));
     });
     measure("commit of 1 put of 1024 B, until it is durable", 64, |n| {
@@ -93,7 +93,7 @@ fn cost_of_reads_and_commits() {
 
 /// Measures commits of several shards that contend for RocksDB's write queue or the lock in `Database::commit`.
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "benchmark; run it manually"]
 fn cost_of_contended_commits() {
     for shards in [1, 2, 4] {
         for puts in [1, 64] {

@@ -57,13 +57,13 @@ fn boots_as_restored(path: &Path) -> bool {
 
 #[test]
 fn loss_of_fsynced_writes_is_reported_until_a_boot_finishes() {
-    for damage in [flip_bit, truncate, delete_log] {
+    for corrupt in [flip_bit, truncate, delete_log] {
         for value in ["first synced", "last synced"] {
             let dir = tempfile::tempdir().unwrap();
             // This moves the node's identity out of the log.
             boot_store(&mut open(dir.path(), Durability::Os));
             drop(written_store(dir.path()));
-            damage(dir.path(), value);
+            corrupt(dir.path(), value);
             // A process that crashes before it has recorded the loss must leave the evidence.
             drop(open(dir.path(), Durability::Os));
             assert!(boots_as_restored(dir.path()), "{value}");
@@ -74,10 +74,10 @@ fn loss_of_fsynced_writes_is_reported_until_a_boot_finishes() {
 
 #[test]
 fn corruption_of_the_unsynced_tail_is_not_reported() {
-    for damage in [flip_bit, truncate] {
+    for corrupt in [flip_bit, truncate] {
         let dir = tempfile::tempdir().unwrap();
         drop(written_store(dir.path()));
-        damage(dir.path(), "torn tail");
+        corrupt(dir.path(), "torn tail");
         assert!(!boots_as_restored(dir.path()));
     }
 }
@@ -104,14 +104,14 @@ fn crash_after_dropping_the_last_written_partition_is_not_reported() {
 /// A later flush of another partition keeps the sequence number high, so the watermark alone would miss this.
 #[test]
 fn corruption_before_a_flush_of_another_partition_fails_every_open() {
-    for damage in [flip_bit, truncate, delete_log] {
+    for corrupt in [flip_bit, truncate, delete_log] {
         let dir = tempfile::tempdir().unwrap();
         let store = written_store(dir.path());
         commit(&store, 1, "flushed");
         let family = store.database.family(CfName::Partition(PartitionId::new(1))).unwrap();
         crate::flusher::flush(&store.database, &family, true);
         drop(store);
-        damage(dir.path(), "first synced");
+        corrupt(dir.path(), "first synced");
         for _ in 0..2 {
             let error = Store::open(options(dir.path(), Durability::Os)).unwrap_err();
             assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");

@@ -31,9 +31,9 @@ fn each_call_receives_its_own_reply() {
 #[test]
 fn late_reply_does_not_reach_the_next_call_in_its_slot() {
     let calls = Arc::new(PendingCalls::default());
-    let cancelled = calls.register().unwrap();
-    let correlation = cancelled.correlation();
-    drop(cancelled);
+    let canceled = calls.register().unwrap();
+    let correlation = canceled.correlation();
+    drop(canceled);
     let mut next = calls.register().unwrap();
     assert_eq!(slot_index(next.correlation()), slot_index(correlation));
     calls.complete(reply(correlation, b"late"));
@@ -45,12 +45,12 @@ fn late_reply_does_not_reach_the_next_call_in_its_slot() {
 #[test]
 fn lost_connection_fails_only_calls_without_a_reply() {
     let calls = Arc::new(PendingCalls::default());
-    let (mut answered, mut waiting) = (calls.register().unwrap(), calls.register().unwrap());
-    calls.complete(reply(answered.correlation(), b"in time"));
+    let (mut replied, mut waiting) = (calls.register().unwrap(), calls.register().unwrap());
+    calls.complete(reply(replied.correlation(), b"in time"));
     calls.fail_all("gone");
-    assert!(matches!(poll(&mut answered), Poll::Ready(Ok(_))));
+    assert!(matches!(poll(&mut replied), Poll::Ready(Ok(_))));
     assert!(matches!(poll(&mut waiting), Poll::Ready(Err(CallError::ConnectionLost(reason))) if &*reason == "gone"));
-    drop((answered, waiting));
+    drop((replied, waiting));
     assert_eq!(calls.len(), 0);
 }
 

@@ -24,7 +24,7 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 /// Awaits `future`, and panics with the description `what` if it exceeds the test deadline.
 pub(super) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(DEADLINE, future).await;
-    output.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
+    output.unwrap_or_else(|_| panic!("timed out after {DEADLINE:?} waiting for: {what}"))
 }
 
 /// Polls `condition` every millisecond until it holds.
@@ -64,7 +64,7 @@ pub(super) fn echo(_peer: &Peer, sender: &FrameSender, request: Frame) {
     sender.try_send(Frame::new(header, request.body).to_bytes()).ok();
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "it is a policy")]
+#[expect(clippy::unnecessary_wraps, reason = "`AuthPolicy` requires this signature")]
 pub(super) fn allow_all(_: &Identity) -> Result<(), String> {
     Ok(())
 }
@@ -179,7 +179,7 @@ impl TestServer {
 
     /// Waits until a session has closed, and asserts that a close reason contains `expected`.
     pub(super) async fn assert_closed_with(&self, expected: &str) {
-        wait_until("the server's end of the session", || !self.close_reasons.lock().unwrap().is_empty()).await;
+        wait_until("the server's session to close", || !self.close_reasons.lock().unwrap().is_empty()).await;
         let close_reasons = self.close_reasons.lock().unwrap().clone();
         assert!(close_reasons.iter().any(|reason| reason.contains(expected)), "{close_reasons:?}");
     }
@@ -232,7 +232,7 @@ impl TestClient {
 
     /// Queues a frame, waiting while the send queue is full.
     pub(super) async fn send(&self, class: StreamClass, frame: Bytes) {
-        within("room in the lane", async {
+        within("space in the send queue", async {
             while let Err(error) = self.senders.send(class, frame.clone()) {
                 assert!(matches!(error, SendError::Full { .. }), "{error}; {:?}", self.received.close_reason());
                 tokio::task::yield_now().await;
@@ -243,13 +243,13 @@ impl TestClient {
 
     /// Waits until `count` replies have arrived.
     pub(super) async fn wait_for_replies(&self, count: usize) {
-        wait_until(&format!("{count} answers"), || {
+        wait_until(&format!("{count} replies"), || {
             self.received.len() >= count || self.received.close_reason().is_some()
         })
         .await;
         assert!(
             self.received.len() >= count,
-            "{} of {count} answers; {:?}",
+            "{} of {count} replies; {:?}",
             self.received.len(),
             self.received.close_reason()
         );

@@ -43,13 +43,12 @@ async fn large_bulk_frame_does_not_delay_requests() {
     for n in 0..20 {
         conn.send(StreamClass::Normal, frame(Kind::Get, n, &b"small"[..])).await;
         let received = conn.received.clone();
-        wait_until("a small answer", || received.frames.lock().unwrap().iter().any(|f| f.header.correlation == n))
-            .await;
+        wait_until("a small reply", || received.frames.lock().unwrap().iter().any(|f| f.header.correlation == n)).await;
     }
     conn.wait_for_replies(21).await;
     let frames = conn.received.frames.lock().unwrap();
     let position = frames.iter().position(|frame| frame.header.correlation == large).unwrap();
-    assert!(position >= 10, "the large answer was number {position} of 21");
+    assert!(position >= 10, "the large reply was number {position} of 21");
     assert_eq!(frames[position].body.len(), 48 * MIB);
 }
 
@@ -78,12 +77,12 @@ async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
         }
     }
     // 4 MiB in the queue, 8 MiB in the send window, 16 MiB in the receive window, plus one read batch.
-    assert!(sent * chunk.len() <= 30 * MIB, "{sent} frames were taken");
-    assert!(sent * chunk.len() >= 4 * MIB, "{sent} frames were taken");
+    assert!(sent * chunk.len() <= 30 * MIB, "{sent} frames were queued");
+    assert!(sent * chunk.len() >= 4 * MIB, "{sent} frames were queued");
     assert!(received.load(Ordering::Relaxed) < sent);
     server.gate.open();
-    wait_until("all frames that were taken", || received.load(Ordering::Relaxed) == sent).await;
-    wait_until("room in the lane", || conn.senders.send(StreamClass::Normal, chunk.clone()).is_ok()).await;
+    wait_until("all queued frames", || received.load(Ordering::Relaxed) == sent).await;
+    wait_until("space in the send queue", || conn.senders.send(StreamClass::Normal, chunk.clone()).is_ok()).await;
 }
 
 #[tokio::test]
@@ -95,7 +94,7 @@ async fn paused_reader_detects_a_closed_connection() {
     gate.close();
     senders.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
     let received = ReplyRecorder::default();
-    let error = within("the end", client_session.run(Some(gate), Arc::default(), &received)).await;
+    let error = within("the session to close", client_session.run(Some(gate), Arc::default(), &received)).await;
     assert!(error.to_string().contains("enough"), "{error}");
     assert_eq!(senders.send(StreamClass::Normal, Bytes::new()), Err(SendError::Closed));
 }

@@ -14,7 +14,7 @@ use crate::*;
 
 /// Asserts that the handshake failed and that both sides report `expected`.
 async fn assert_both_report(server: &TestServer, result: Result<Session, SessionError>, expected: &str) {
-    let error = result.expect_err("it should be refused").to_string();
+    let error = result.expect_err("the handshake should fail").to_string();
     assert!(error.contains(expected), "{error}");
     server.assert_closed_with(expected).await;
 }
@@ -38,7 +38,7 @@ async fn peer_from_another_cluster_is_rejected() {
     let server = fixture.serve(echo);
     let wrong = Hello { cluster: Some(ClusterId::new(99)), ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &wrong).await;
-    let expected = format!("the peer belongs to cluster {}, this end to {CLUSTER}", ClusterId::new(99));
+    let expected = format!("the peer belongs to cluster {}, this process to {CLUSTER}", ClusterId::new(99));
     assert_both_report(&server, result, &expected).await;
     assert_eq!(server.stats.snapshot().sessions_rejected, 1);
 }
@@ -50,7 +50,8 @@ async fn client_validates_the_hello_of_the_server() {
     let wrong = hello(Some(NodeId::new(5)));
     let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), wrong, allow_all, echo);
     let result = fixture.connect(Role::Node(PEER), &server).await;
-    let expected = format!("the hello is of node {}, but the certificate is of node {SERVER}", NodeId::new(5));
+    let expected =
+        format!("the peer identifies as node {}, but its certificate belongs to node {SERVER}", NodeId::new(5));
     assert_both_report(&server, result, &expected).await;
 }
 
@@ -70,10 +71,10 @@ async fn hello_that_contradicts_the_certificate_is_rejected() {
         (
             Role::Node(PEER),
             Some(SERVER),
-            format!("the hello is of node {SERVER}, but the certificate is of node {PEER}"),
+            format!("identifies as node {SERVER}, but its certificate belongs to node {PEER}"),
         ),
-        (Role::Node(PEER), None, format!("the hello is of no node, but the certificate is of node {PEER}")),
-        (client(), Some(PEER), format!("the hello is of node {PEER}, but the certificate is of client app")),
+        (Role::Node(PEER), None, format!("identifies as a client, but its certificate belongs to node {PEER}")),
+        (client(), Some(PEER), format!("identifies as node {PEER}, but its certificate belongs to client app")),
     ] {
         let result = fixture.connect_with_hello(role, &server, &hello(node)).await;
         assert_both_report(&server, result, &expected).await;
@@ -86,7 +87,8 @@ async fn disjoint_version_ranges_are_rejected() {
     let server = fixture.serve(echo);
     let newer = Hello { version_min: 3, version_max: 4, ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &newer).await;
-    assert_both_report(&server, result, "no common protocol version: the peer speaks 3 to 4, this end 2 to 2").await;
+    assert_both_report(&server, result, "no common protocol version: the peer supports 3 to 4, this process 2 to 2")
+        .await;
 }
 
 #[tokio::test]
@@ -160,9 +162,9 @@ async fn connection_without_a_hello_is_closed_at_the_deadline() {
     let started = Instant::now();
     let connection = connect_without_hello(&fixture, &server).await;
     let error = describe_close(&within("the close", connection.closed()).await);
-    assert!(error.contains("the hello did not come within 300 ms"), "{error}");
+    assert!(error.contains("no hello frame within 300 ms"), "{error}");
     assert!(started.elapsed() >= options.handshake_timeout);
-    server.assert_closed_with("the hello did not come within 300 ms").await;
+    server.assert_closed_with("no hello frame within 300 ms").await;
 }
 
 #[tokio::test]
@@ -173,9 +175,9 @@ async fn invalid_first_frame_closes_the_connection() {
     for (bytes, expected) in [
         (frame(Kind::Get, 1, &b"hm"[..]), "the first frame must be a hello, but its kind is 32"),
         (frame(Kind::Hello, 0, &b"\xff\xff"[..]), "malformed frame: the hello message is malformed"),
-        (cut, "malformed frame: the frame is cut short in its hello"),
-        (frame(Kind::Hello, 0, vec![0; 70_000]), "announced; the limit here is 65536"),
-        (Bytes::from_static(&[0, 0, 0, 3, 1, 1, 1, 1]), "malformed frame: the frame's length cannot be 3"),
+        (cut, "malformed frame: the frame is truncated in its hello field"),
+        (frame(Kind::Hello, 0, vec![0; 70_000]), "exceeds the limit of 65536 bytes"),
+        (Bytes::from_static(&[0, 0, 0, 3, 1, 1, 1, 1]), "malformed frame: the frame has an invalid length: 3"),
     ] {
         let connection = connect_without_hello(&fixture, &server).await;
         let (mut send, _receive) = connection.open_bi().await.unwrap();
@@ -191,14 +193,14 @@ async fn invalid_first_frame_closes_the_connection() {
 #[tokio::test]
 async fn connecting_to_an_unresponsive_address_times_out() {
     let fixture = Fixture::new();
-    let silent = UdpSocket::bind(loopback()).unwrap();
+    let unresponsive = UdpSocket::bind(loopback()).unwrap();
     let endpoint = bind(loopback(), None, None).unwrap();
     let options = SessionOptions {
         handshake_timeout: Duration::from_millis(200),
         ..SessionOptions::new(ConnectionPurpose::Client)
     };
     let config = fixture.client_config(client(), ConnectionPurpose::Client);
-    let result = connect(&endpoint, config, silent.local_addr().unwrap(), None, &hello(None), options).await;
+    let result = connect(&endpoint, config, unresponsive.local_addr().unwrap(), None, &hello(None), options).await;
     assert_eq!(result.unwrap_err(), SessionError::Unreachable(options.handshake_timeout));
 }
 
@@ -208,7 +210,7 @@ async fn certificate_from_another_ca_is_rejected_with_a_reason() {
     let server = fixture.serve(echo);
     // The connecting side rejects first and sends the reason to the accepting side.
     let error = other_ca.connect(client(), &server).await.unwrap_err().to_string();
-    assert!(error.contains("is not signed by our authority; both ends need the same ca.crt"), "{error}");
+    assert!(error.contains("is not signed by a trusted CA; both ends need the same ca.crt"), "{error}");
     server.assert_closed_with("both ends need the same ca.crt").await;
 }
 
@@ -225,7 +227,7 @@ async fn expired_client_certificate_is_rejected_with_a_reason() {
     let endpoint = bind(loopback(), None, None).unwrap();
     let options = SessionOptions::new(ConnectionPurpose::Client);
     let error = connect(&endpoint, config, server.address, None, &hello(None), options).await.unwrap_err().to_string();
-    assert!(error.contains("the peer refused this end:"), "{error}");
+    assert!(error.contains("rejected by the peer:"), "{error}");
     assert!(error.contains("expired at"), "{error}");
 }
 
@@ -238,6 +240,6 @@ async fn wrong_alpn_protocol_is_rejected_with_a_reason() {
     let endpoint = bind(loopback(), None, None).unwrap();
     let options = SessionOptions::new(ConnectionPurpose::Client);
     let error = connect(&endpoint, config, server.address, None, &hello(None), options).await.unwrap_err().to_string();
-    assert!(error.contains("the peer refused this end: it speaks another protocol"), "{error}");
-    server.assert_closed_with("this end refused the peer: it speaks another protocol").await;
+    assert!(error.contains("rejected by the peer: incompatible application protocol"), "{error}");
+    server.assert_closed_with("rejected the peer: incompatible application protocol").await;
 }

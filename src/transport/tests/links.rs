@@ -154,16 +154,16 @@ async fn link_detects_a_restarted_peer_immediately_and_reconnects() {
     let process = Process::start(&fixture, loopback());
     let (link, owner, _) = connected_link(&fixture, process.address, ConnectionPurpose::Data).await;
     link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
-    wait_until("an answer", || owner.events().len() == 2).await;
+    wait_until("a reply", || owner.events().len() == 2).await;
 
     let process = Process::start(&fixture, process.kill());
     // Send a frame to trigger the stateless reset before the next keep-alive.
     link.send(StreamClass::Normal, frame(Kind::Get, 2, &b""[..])).unwrap();
     wait_until("the end of the old connection", || !owner.down_reasons().is_empty()).await;
-    assert_eq!(owner.down_reasons(), ["the peer has restarted and does not know the connection any more"]);
+    assert_eq!(owner.down_reasons(), ["connection reset: the peer has restarted"]);
     wait_until("the link", || link.is_up()).await;
     link.send(StreamClass::Normal, frame(Kind::Get, 3, &b""[..])).unwrap();
-    wait_until("an answer", || owner.events().last() == Some(&LinkEvent::Frame(3))).await;
+    wait_until("a reply", || owner.events().last() == Some(&LinkEvent::Frame(3))).await;
     process.kill();
 }
 
@@ -185,11 +185,11 @@ async fn link_reconnects_on_inbound_session_from_node_with_new_disk() {
     assert_eq!(
         owner.events(),
         [LinkEvent::Up, restarted, LinkEvent::Up],
-        "a greeting of the same process ends nothing"
+        "an inbound session from the same process must not close the link"
     );
     link.on_inbound_session(new.process_id());
     link.send(StreamClass::Normal, frame(Kind::Get, 2, &b""[..])).unwrap();
-    wait_until("an answer", || owner.events().last() == Some(&LinkEvent::Frame(2))).await;
+    wait_until("a reply", || owner.events().last() == Some(&LinkEvent::Frame(2))).await;
     process.kill();
 }
 
@@ -198,11 +198,11 @@ async fn link_reconnects_on_inbound_session_from_node_with_new_disk() {
 #[tokio::test]
 async fn slow_attempt_restarts_on_an_inbound_session() {
     let fixture = Fixture::new();
-    let silent = UdpSocket::bind(loopback()).unwrap();
+    let unresponsive = UdpSocket::bind(loopback()).unwrap();
     let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
     let options = SessionOptions { handshake_timeout: DEADLINE * 2, ..SessionOptions::new(ConnectionPurpose::Data) };
     let options =
-        LinkOptions { session: options, ..link_options(silent.local_addr().unwrap(), ConnectionPurpose::Data) };
+        LinkOptions { session: options, ..link_options(unresponsive.local_addr().unwrap(), ConnectionPurpose::Data) };
     let (link, driver) = Link::new(options, owner.clone());
     tokio::spawn(driver);
     wait_until("the first attempt", || owner.attempts() == 1).await;
@@ -211,15 +211,16 @@ async fn slow_attempt_restarts_on_an_inbound_session() {
         owner.attempts() > 1
     })
     .await;
-    assert_eq!(link.status().last_error, None, "the first did not end by itself");
+    assert_eq!(link.status().last_error, None, "the first attempt should be interrupted, not fail");
 }
 
 #[tokio::test]
 async fn disconnected_link_fails_sends_immediately_and_reports_the_reason() {
     let fixture = Fixture::new();
-    let silent = UdpSocket::bind(loopback()).unwrap();
+    let unresponsive = UdpSocket::bind(loopback()).unwrap();
     let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
-    let (link, driver) = Link::new(link_options(silent.local_addr().unwrap(), ConnectionPurpose::Data), owner.clone());
+    let (link, driver) =
+        Link::new(link_options(unresponsive.local_addr().unwrap(), ConnectionPurpose::Data), owner.clone());
     tokio::spawn(driver);
     assert_eq!(link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])), Err(SendError::Closed));
     wait_until("an error", || link.status().last_error.is_some()).await;
@@ -241,7 +242,7 @@ async fn link_follows_its_node_to_another_address() {
         [LinkEvent::Up, LinkEvent::Down("the node's address has changed".to_owned()), LinkEvent::Up]
     );
     assert_eq!(link.status().address, new.address);
-    old.assert_closed_with("no more use").await;
+    old.assert_closed_with("no longer needed").await;
 }
 
 #[tokio::test]
@@ -359,7 +360,7 @@ async fn link_owner_does_not_need_to_be_send() {
         .run_until(async {
             wait_until("the link", || link.is_up()).await;
             link.send(StreamClass::Normal, frame(Kind::Get, 4, &b""[..])).unwrap();
-            wait_until("an answer", || events.borrow().last() == Some(&LinkEvent::Frame(4))).await;
+            wait_until("a reply", || events.borrow().last() == Some(&LinkEvent::Frame(4))).await;
         })
         .await;
 }

@@ -16,7 +16,7 @@ fn fixture_with_budget(bytes: usize) -> Fixture {
 
 /// Reads the next reply from a session's first stream.
 async fn read_reply(session: &mut Session, decoder: &mut FrameDecoder) -> Frame {
-    within("an answer", async {
+    within("a reply", async {
         loop {
             if let Some(frame) = decoder.next_frame().unwrap() {
                 return frame;
@@ -35,7 +35,7 @@ async fn frame_over_quota_is_rejected_and_the_session_continues() {
     let large = frame(Kind::Get, 1, vec![7; 250 * KIB]);
     let mut first = fixture.connect(client(), &server).await.unwrap();
     first.send.write_chunk(large.slice(..large.len() - 1)).await.unwrap();
-    wait_until("the first one is paid for", || used() == large.len()).await;
+    wait_until("the first frame's reservation", || used() == large.len()).await;
 
     // The client's quota is exhausted, even in another session.
     let mut second = fixture.connect(client(), &server).await.unwrap();
@@ -45,7 +45,7 @@ async fn frame_over_quota_is_rejected_and_the_session_continues() {
     let reply = read_reply(&mut second, &mut decoder).await;
     let failure: Failure = decode_control(&reply.body, "error").unwrap();
     assert_eq!((reply.header.correlation, failure.code), (2, FailureCode::Overloaded));
-    assert!(failure.retry_after_ms > 0 && failure.message.contains("no room for a frame of 102436 bytes"), "{failure}");
+    assert!(failure.retry_after_ms > 0 && failure.message.contains("memory for a frame of 102436 bytes"), "{failure}");
     // The rest of the rejected frame is discarded, and the next frame is served.
     second.send.write_chunk(rejected.slice(HEADER_BYTES + 9 * KIB..)).await.unwrap();
     second.send.write_chunk(frame(Kind::Get, 3, "small")).await.unwrap();
@@ -64,7 +64,7 @@ async fn frame_over_quota_is_rejected_and_the_session_continues() {
     assert_eq!(read_reply(&mut first, &mut FrameDecoder::new(1024 * KIB)).await.header.correlation, 1);
     assert_eq!(used(), 0);
     first.send.write_chunk(large.slice(..100 * KIB)).await.unwrap();
-    wait_until("the next one is paid for", || used() == large.len()).await;
+    wait_until("the second frame's reservation", || used() == large.len()).await;
     first.peer().connection().close(0_u32.into(), b"");
-    wait_until("nothing is held", || used() == 0).await;
+    wait_until("the reservation to be released", || used() == 0).await;
 }

@@ -36,7 +36,7 @@ async fn concurrent_calls_each_receive_their_own_reply() {
             assert_eq!(reply.body, body);
         });
     }
-    while let Some(request) = within("an answer", calls.join_next()).await {
+    while let Some(request) = within("a reply", calls.join_next()).await {
         request.unwrap();
     }
     assert_eq!(rpc.in_flight(), 0);
@@ -50,7 +50,7 @@ async fn call_without_a_reply_times_out() {
     let timeout = Duration::from_millis(50);
     let error = rpc.call(Kind::Get, Bytes::new(), timeout).await.unwrap_err();
     assert_eq!(error, CallError::TimedOut(timeout));
-    assert_eq!(error.to_string(), "no answer within 50 ms");
+    assert_eq!(error.to_string(), "no response within 50 ms");
     assert_eq!(rpc.in_flight(), 0);
 }
 
@@ -104,5 +104,5 @@ async fn dropping_the_client_closes_the_session() {
     let rpc = rpc_client(&fixture, &server).await;
     rpc.call(Kind::Get, Bytes::new(), TIMEOUT).await.unwrap();
     drop(rpc);
-    server.assert_closed_with("there is no more use for the session").await;
+    server.assert_closed_with("the session is no longer needed").await;
 }

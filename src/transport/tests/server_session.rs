@@ -45,7 +45,7 @@ async fn forbidden_frame_kinds_are_rejected_and_not_delivered() {
         assert_eq!((frame.header.correlation, failure.code), (n, FailureCode::NotAllowed));
         assert_eq!(
             failure.message,
-            format!("client app may not send frames of kind {kind:?}: its certificate is of a client")
+            format!("client app may not send frames of kind {kind:?}: not permitted for client certificates")
         );
     }
     assert_eq!(frames.last().unwrap().body, "fine");
@@ -116,7 +116,7 @@ async fn request_on_a_reply_stream_closes_the_session() {
     });
     let conn = fixture.open_client(client(), &server).await;
     conn.send(StreamClass::Normal, frame(Kind::Get, 8, &b""[..])).await;
-    conn.assert_closed_with("the peer asked (32) on a lane where it may only answer").await;
+    conn.assert_closed_with("the peer sent a request (frame kind 32) on a reply stream").await;
 }
 
 /// Writes raw bytes to the first stream, and finishes it if `finish` is set.
@@ -137,12 +137,12 @@ async fn malformed_frames_end_their_own_session_only() {
     version[4] = 9;
     let oversized = u32::try_from(CLIENT_FRAME_BYTES_MAX + 1).unwrap().to_be_bytes();
     let cases = [
-        (Bytes::from_static(b"\xff\xff\xff\xffnonsense"), false, "a frame of 4294967295 bytes was announced"),
-        (oversized.to_vec().into(), false, "announced; the limit here is 8519680"),
-        (Bytes::from_static(&[0, 0, 0, 1, 0]), false, "the frame's length cannot be 1"),
-        (version.into(), false, "the frame speaks protocol version 9; this node speaks 2"),
-        (full.slice(..90), true, "malformed frame: the frame is cut short in its body"),
-        (frame(Kind::Hello, 0, &b""[..]), false, "a second hello came"),
+        (Bytes::from_static(b"\xff\xff\xff\xffnonsense"), false, "a frame of 4294967295 bytes exceeds the limit"),
+        (oversized.to_vec().into(), false, "exceeds the limit of 8519680"),
+        (Bytes::from_static(&[0, 0, 0, 1, 0]), false, "the frame has an invalid length: 1"),
+        (version.into(), false, "protocol version 9 is not supported; this node uses version 2"),
+        (full.slice(..90), true, "malformed frame: the frame is truncated in its body field"),
+        (frame(Kind::Hello, 0, &b""[..]), false, "received a second hello frame"),
     ];
     let count = cases.len();
     for (bytes, finish, expected) in cases {
@@ -166,13 +166,13 @@ async fn frame_limit_depends_on_the_sender() {
     node.wait_for_replies(1).await;
     let client = fixture.open_client(client(), &server).await;
     client.send(StreamClass::Bulk, large).await;
-    client.assert_closed_with("announced; the limit here is 8519680").await;
+    client.assert_closed_with("exceeds the limit of 8519680").await;
 
     let control =
         fixture.serve_with(SessionOptions::new(ConnectionPurpose::Control), hello(Some(SERVER)), allow_all, echo);
     let node = fixture.open_client(Role::Node(PEER), &control).await;
     node.send(StreamClass::Normal, frame(Kind::Status, 1, vec![0; 5 * 1024 * 1024])).await;
-    node.assert_closed_with("announced; the limit here is 4194304").await;
+    node.assert_closed_with("exceeds the limit of 4194304").await;
 }
 
 #[tokio::test]
@@ -183,10 +183,10 @@ async fn peer_cannot_exceed_the_stream_limit() {
     let connection = session.peer().connection();
     let mut streams = Vec::new();
     for _ in 1..crate::settings::STREAMS_MAX {
-        streams.push(within("a lane", connection.open_bi()).await.unwrap());
+        streams.push(within("a stream", connection.open_bi()).await.unwrap());
     }
     let more = tokio::time::timeout(std::time::Duration::from_millis(100), connection.open_bi()).await;
-    assert!(more.is_err(), "one more lane than allowed was opened");
+    assert!(more.is_err(), "opened more streams than the limit allows");
 }
 
 #[tokio::test]
@@ -200,7 +200,7 @@ async fn traffic_is_counted_for_open_and_closed_connections() {
     assert_eq!(open.connections, 1);
     assert!(open.received_bytes > 50_000 && open.sent_bytes > 50_000, "{open:?}");
     drop(conn);
-    wait_until("the session is over", || server.stats.snapshot().connections == 0).await;
+    wait_until("the session to close", || server.stats.snapshot().connections == 0).await;
     let ended = server.stats.snapshot();
     assert!(ended.received_bytes >= open.received_bytes && ended.sent_packets >= open.sent_packets, "{ended:?}");
 }

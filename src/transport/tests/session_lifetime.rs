@@ -59,14 +59,14 @@ async fn session_closes_when_either_certificate_expires() {
     let conn = connect_with(&fixture.credentials_valid_for(client(), Duration::from_secs(2)), address).await;
     conn.senders.send(StreamClass::Normal, frame(Kind::Get, 1, "a")).unwrap();
     conn.wait_for_replies(1).await;
-    conn.assert_closed_with("certificate has expired at").await;
+    conn.assert_closed_with("certificate expired at").await;
     let end = ended.recv_timeout(DEADLINE).unwrap();
-    assert!(end.contains("certificate has expired at"), "{end}");
+    assert!(end.contains("certificate expired at"), "{end}");
 
     let node = ReloadableCredentials::new(fixture.credentials_valid_for(Role::Node(SERVER), Duration::from_secs(2)));
     let address = serve(node, close_reasons);
     let conn = connect_with(&fixture.credentials_valid_for(client(), HOUR), address).await;
-    conn.assert_closed_with("certificate has expired at").await;
+    conn.assert_closed_with("certificate expired at").await;
 }
 
 #[tokio::test]
@@ -114,7 +114,7 @@ impl LinkOwner for ReloadingOwner {
         self.events.lock().unwrap().push("up".to_owned());
     }
     fn on_frame(&self, frame: Frame) {
-        self.events.lock().unwrap().push(format!("answer {}", frame.header.correlation));
+        self.events.lock().unwrap().push(format!("reply {}", frame.header.correlation));
     }
     fn on_down(&self, reason: &str) {
         self.events.lock().unwrap().push(format!("down: {reason}"));
@@ -161,11 +161,11 @@ async fn link_renews_its_session_without_losing_replies() {
         link.send(StreamClass::Normal, frame(Kind::Get, sent, "a")).unwrap();
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    wait_until("all answers", || {
-        events.lock().unwrap().iter().filter(|events| events.starts_with("answer")).count() as u64 >= sent
+    wait_until("all replies", || {
+        events.lock().unwrap().iter().filter(|events| events.starts_with("reply")).count() as u64 >= sent
     })
     .await;
     let events = events.lock().unwrap();
-    assert_eq!(events.iter().filter(|events| !events.starts_with("answer")).collect::<Vec<_>>(), ["up"]);
+    assert_eq!(events.iter().filter(|events| !events.starts_with("reply")).collect::<Vec<_>>(), ["up"]);
     assert!(ended.try_recv().is_ok(), "the first session has ended");
 }

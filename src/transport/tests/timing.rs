@@ -36,7 +36,7 @@ fn cpu_time() -> Duration {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "benchmark"]
 fn cost_of_a_round_trip() {
     let fixture = Arc::new(Fixture::new());
     let (address_tx, address) = mpsc::channel();

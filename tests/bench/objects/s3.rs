@@ -56,7 +56,7 @@ impl S3Connection {
             if let Some(end) = self.buffer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
                 break end + 4;
             }
-            ensure!(self.stream.read_buf(&mut self.buffer).await? > 0, "{method} {path}: the connection has ended");
+            ensure!(self.stream.read_buf(&mut self.buffer).await? > 0, "{method} {path}: the connection was closed");
         };
         let headers = String::from_utf8_lossy(&self.buffer.split_to(end)).to_ascii_lowercase();
         let length = headers.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
@@ -74,7 +74,7 @@ impl S3Connection {
                 return Ok(length);
             }
             self.buffer.reserve(READ_BYTES);
-            ensure!(self.stream.read_buf(&mut self.buffer).await? > 0, "{method} {path}: the answer is cut short");
+            ensure!(self.stream.read_buf(&mut self.buffer).await? > 0, "{method} {path}: the response is truncated");
         }
     }
 }

@@ -80,12 +80,13 @@ impl TestCluster {
 
     /// Writes the certificates, configurations and client profile without starting any process.
     pub(crate) fn prepare(options: ClusterOptions) -> Self {
-        let dir = tempfile::Builder::new().prefix("quorate-it-").tempdir().expect("a temporary directory");
+        let dir =
+            tempfile::Builder::new().prefix("quorate-it-").tempdir().expect("failed to create a temporary directory");
         make_certificates_for(dir.path(), &ALL_NAMES[..options.nodes]);
-        let ports = PortBlock::reserve().expect("a free block of ports");
+        let ports = PortBlock::reserve().expect("failed to reserve ports");
         let mut token = OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.path().join("token"));
-        let token = token.as_mut().expect("a file in our own directory");
-        token.write_all(TOKEN.as_bytes()).expect("a few bytes");
+        let token = token.as_mut().expect("failed to create the token file");
+        token.write_all(TOKEN.as_bytes()).expect("failed to write the token");
         let names = &ALL_NAMES[..options.nodes];
         let node = |name: &&str| {
             let config = dir.path().join(format!("{name}.toml"));
@@ -98,7 +99,7 @@ impl TestCluster {
         let nodes = names.iter().map(node).collect();
         let cluster = Self { nodes, dir, ports, options };
         for (node, name) in names.iter().enumerate() {
-            fs::write(cluster.path(&format!("{name}.toml")), cluster.config(node)).expect("a configuration");
+            fs::write(cluster.path(&format!("{name}.toml")), cluster.config(node)).expect("failed to write the config");
         }
         cluster.write_profile("client.toml", "app");
         cluster
@@ -140,7 +141,7 @@ impl TestCluster {
              ca = \"certs/ca.crt\"\n",
             nodes.join(", ")
         );
-        fs::write(self.path(file), text).expect("a profile in our own directory");
+        fs::write(self.path(file), text).expect("failed to write the profile");
     }
 
     /// Sets `purge_after` for all nodes, from their next start on.
@@ -151,7 +152,7 @@ impl TestCluster {
     /// Starts a node and waits until it listens.
     pub(crate) fn start_node(&mut self, node: usize) {
         self.nodes[node].start();
-        self.nodes[node].wait_for_log(" listens on ");
+        self.nodes[node].wait_for_log(" listening on ");
     }
 
     /// Runs `quorate cluster create` with the administrator's certificate.
@@ -202,7 +203,7 @@ impl TestCluster {
         self.wait_connected(nodes);
         for node in nodes {
             let http = self.http(*node);
-            wait_for(&format!("{} is ready and trusted", ALL_NAMES[*node]), || {
+            wait_for(&format!("{} is ready and verified", ALL_NAMES[*node]), || {
                 let status = http.try_request("GET", "/v1/cluster/status", &[], &[])?;
                 let ready = http.try_request("GET", "/readyz", &[], &[])?;
                 let verified = status.json()["node"]["unverified"] == false;
@@ -238,7 +239,7 @@ impl TestCluster {
     pub(crate) fn wait_all_writable(&self) {
         for http in self.http_clients() {
             let target = format!("{}?quorum=strict&w=3", item_path("probe", &http.address.to_string()));
-            wait_for("all three copies are made", || {
+            wait_for("a strict write with W = 3 succeeds", || {
                 let response = http.try_request("PUT", &target, &[], b"probe")?;
                 if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
             });
@@ -248,7 +249,7 @@ impl TestCluster {
     /// Loads the credentials named `identity` from `certs/`.
     pub(crate) fn credentials(&self, identity: &str) -> Credentials {
         Credentials::load_at(&self.credential_files(identity), CertTime::now())
-            .expect("certificates that were just made")
+            .expect("the certificates were just issued")
     }
 
     /// Returns the paths of the credentials named `identity`.
@@ -270,14 +271,14 @@ impl TestCluster {
     /// Connects a Rust client that runs on `runtime`.
     pub(crate) fn client(&self, runtime: &Runtime) -> Client {
         let options = ClientOptions::new(self.addresses(), self.credentials("app"));
-        runtime.block_on(Client::connect(options)).expect("a client of a running cluster")
+        runtime.block_on(Client::connect(options)).expect("failed to connect to the cluster")
     }
 
     /// Asserts that the given nodes are running.
     pub(crate) fn assert_running(&mut self, nodes: &[usize]) {
         for node in nodes {
             let running = self.nodes[*node].is_running();
-            assert!(running, "{} has ended", ALL_NAMES[*node]);
+            assert!(running, "{} has exited", ALL_NAMES[*node]);
         }
     }
 }
@@ -285,7 +286,7 @@ impl TestCluster {
 /// Creates a runtime with one worker thread for Rust clients.
 pub(crate) fn runtime() -> Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    runtime.expect("a runtime needs an epoll descriptor")
+    runtime.expect("failed to create the Tokio runtime")
 }
 
 /// Creates the CA and all certificates of a three-node cluster in `dir/certs`.
@@ -307,10 +308,10 @@ pub(crate) fn make_certificates_for(dir: &Path, names: &[&str]) {
 
 /// Changes the permission bits of a file.
 pub(crate) fn change_mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, Permissions::from_mode(mode)).expect("a file of our own");
+    fs::set_permissions(path, Permissions::from_mode(mode)).expect("failed to set the permissions");
 }
 
 /// Converts a path to a string. Panics if the path is not valid UTF-8.
 pub(crate) fn path_string(path: &Path) -> String {
-    path.to_str().expect("a plain name").to_owned()
+    path.to_str().expect("test paths are valid UTF-8").to_owned()
 }

@@ -89,7 +89,7 @@ pub(crate) fn shell_with_timeout(line: &str, directory: &Path, deadline: Duratio
 /// Runs a command with a deadline, draining its output concurrently so that it cannot block on a full pipe.
 fn run_to_completion(command_line: String, mut command: Command, input: &[u8], deadline: Duration) -> CommandOutput {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("the command starts");
+    let mut child = command.spawn().expect("failed to start the command");
     let mut stdin = child.stdin.take().expect("standard input is a pipe");
     let mut stdout = child.stdout.take().expect("standard output is a pipe");
     let mut stderr = child.stderr.take().expect("standard error is a pipe");
@@ -102,13 +102,13 @@ fn run_to_completion(command_line: String, mut command: Command, input: &[u8], d
         let stderr = scope.spawn(move || read_all(&mut stderr));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             wait_for_within(deadline, &command_line, || {
-                child.try_wait().expect("our own child").ok_or_else(|| "it runs still".to_owned())
+                child.try_wait().expect("failed to poll the child").ok_or_else(|| "still running".to_owned())
             })
         }));
         let Ok(status) = result else {
             child.kill().expect("a running child can be killed");
             let stderr_text = String::from_utf8_lossy(&stderr.join().expect("a reader does not panic")).into_owned();
-            panic!("{command_line} did not end; on standard error:\n{stderr_text}");
+            panic!("{command_line} timed out; standard error:\n{stderr_text}");
         };
         let stdout = stdout.join().expect("a reader does not panic");
         let stderr = String::from_utf8_lossy(&stderr.join().expect("a reader does not panic")).into_owned();
@@ -118,7 +118,7 @@ fn run_to_completion(command_line: String, mut command: Command, input: &[u8], d
 
 fn read_all(pipe: &mut impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
-    pipe.read_to_end(&mut bytes).expect("a pipe of our own child");
+    pipe.read_to_end(&mut bytes).expect("failed to read the command's output");
     bytes
 }
 
@@ -149,7 +149,7 @@ impl CommandOutput {
 
     /// Parses standard output as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
-        serde_json::from_slice(&self.stdout).unwrap_or_else(|error| panic!("no JSON ({error}):\n{self}"))
+        serde_json::from_slice(&self.stdout).unwrap_or_else(|error| panic!("invalid JSON ({error}):\n{self}"))
     }
 }
 

@@ -142,7 +142,7 @@ impl FaultProxy {
                 let front = SocketAddr::new(ports.advertised.ip(), ports.advertised.port() + slot);
                 state.nodes.insert(real, node);
                 addresses.push(front);
-                fronts.push((node, real, Arc::new(open(front).expect("a port of our own block"))));
+                fronts.push((node, real, Arc::new(open(front).expect("the port is reserved"))));
             }
         }
         let state = Arc::new(state);
@@ -188,7 +188,8 @@ impl FaultProxy {
     pub(crate) fn report(&self) -> String {
         let mut text = String::new();
         for ((from, to), PacketStats { passed, lost }) in lock(&self.state.stats).iter() {
-            writeln!(text, "{from:?} -> {to:?}: {passed} passed, {lost} lost").expect("text is written to memory");
+            writeln!(text, "{from:?} -> {to:?}: {passed} passed, {lost} lost")
+                .expect("writing to a String cannot fail");
         }
         text
     }
@@ -219,12 +220,16 @@ impl Drop for FaultProxy {
 
 /// Sends an empty packet to unblock the thread that receives on `address`.
 fn wake(address: SocketAddr) {
-    let waker = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
-    waker.send_to(&[], address).expect("a packet to this machine");
+    let waker = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind a UDP port");
+    waker.send_to(&[], address).expect("failed to send the wakeup packet");
 }
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-    thread::Builder::new().name(format!("proxy-{name}")).stack_size(256 * 1024).spawn(run).expect("a thread")
+    thread::Builder::new()
+        .name(format!("proxy-{name}"))
+        .stack_size(256 * 1024)
+        .spawn(run)
+        .expect("failed to spawn a thread")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -322,12 +327,12 @@ impl ProxyState {
         real: SocketAddr,
         front: &Arc<UdpSocket>,
     ) -> Arc<UdpSocket> {
-        let socket = Arc::new(open((Ipv4Addr::LOCALHOST, 0).into()).expect("a free port"));
+        let socket = Arc::new(open((Ipv4Addr::LOCALHOST, 0).into()).expect("failed to bind a UDP port"));
         let (state, upstream, front) = (self.clone(), socket.clone(), front.clone());
         let link = (ProxyPeer::Node(node), peer);
-        let thread = spawn("back", move || serve_upstream(&state, link, from, &upstream, &front));
+        let thread = spawn("upstream", move || serve_upstream(&state, link, from, &upstream, &front));
         let old = lock(&self.upstreams).insert((from, real), Upstream { socket: socket.clone(), thread });
-        assert!(old.is_none(), "a front makes one back for each speaker");
+        assert!(old.is_none(), "a front opens one upstream socket per sender");
         socket
     }
 
@@ -362,44 +367,44 @@ impl ProxyState {
 
 #[test]
 fn proxy_identifies_senders_and_applies_faults_per_direction() {
-    let ports = quorate_bench::cluster::PortBlock::reserve().expect("a free block of ports");
-    let real = [0, 1].map(|node| UdpSocket::bind(ports.control(node)).expect("a port of our own block"));
+    let ports = quorate_bench::cluster::PortBlock::reserve().expect("failed to reserve ports");
+    let real = [0, 1].map(|node| UdpSocket::bind(ports.control(node)).expect("the port is reserved"));
     let nodes =
         [0, 1].map(|node| NodePorts { real: ports.control(node), advertised: ports.control(node + 2), ports: 1 });
     let proxy = FaultProxy::start(&nodes);
-    let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
+    let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind a UDP port");
     for socket in real.iter().chain([&client]) {
-        socket.set_read_timeout(Some(Duration::from_secs(10))).expect("a time above zero");
+        socket.set_read_timeout(Some(Duration::from_secs(10))).expect("the timeout is nonzero");
     }
     let recv = |socket: &UdpSocket| {
         let mut buffer = [0; 64];
-        let (length, from) = socket.recv_from(&mut buffer).expect("a packet within ten seconds");
+        let (length, from) = socket.recv_from(&mut buffer).expect("a packet arrives within ten seconds");
         (String::from_utf8_lossy(&buffer[..length]).into_owned(), from)
     };
     // The reply comes from the address to which the request was sent.
-    real[0].send_to(b"question", nodes[1].advertised).expect("a packet");
-    let (question, upstream) = recv(&real[1]);
-    assert_eq!(question, "question");
-    real[1].send_to(b"answer", upstream).expect("a packet");
-    assert_eq!(recv(&real[0]), ("answer".to_owned(), nodes[1].advertised));
+    real[0].send_to(b"request", nodes[1].advertised).expect("failed to send");
+    let (request, upstream) = recv(&real[1]);
+    assert_eq!(request, "request");
+    real[1].send_to(b"reply", upstream).expect("failed to send");
+    assert_eq!(recv(&real[0]), ("reply".to_owned(), nodes[1].advertised));
 
     // A one-way cut does not affect the reverse direction. A client gets the fault of its side.
     let (first, second) = (ProxyPeer::Node(0), ProxyPeer::Node(1));
     proxy.cut_one_way(&[first], &[second]);
     proxy.set_client_side(7);
     proxy.set_fault(ProxyPeer::Clients(7), second, LinkFault { loss_per_mille: 0, delay: Duration::from_millis(50) });
-    real[0].send_to(b"lost", nodes[1].advertised).expect("a packet");
+    real[0].send_to(b"lost", nodes[1].advertised).expect("failed to send");
     let started = Instant::now();
-    client.send_to(b"from a client", nodes[1].advertised).expect("a packet");
-    assert_eq!(recv(&real[1]).0, "from a client", "the one that was cut is not before it");
+    client.send_to(b"from a client", nodes[1].advertised).expect("failed to send");
+    assert_eq!(recv(&real[1]).0, "from a client", "the dropped packet must not arrive");
     assert!(started.elapsed() >= Duration::from_millis(50), "{:?}", started.elapsed());
-    real[1].send_to(b"the other way", nodes[0].advertised).expect("a packet");
+    real[1].send_to(b"the other way", nodes[0].advertised).expect("failed to send");
     assert_eq!(recv(&real[0]).0, "the other way");
     crate::wait_for("the packet is counted as lost", || match proxy.lost(first, second) {
         1 => Ok(()),
         lost => Err(format!("{lost} lost\n{}", proxy.report())),
     });
     proxy.heal();
-    real[0].send_to(b"again", nodes[1].advertised).expect("a packet");
-    assert_eq!(recv(&real[1]), ("again".to_owned(), upstream), "a speaker keeps its address");
+    real[0].send_to(b"again", nodes[1].advertised).expect("failed to send");
+    assert_eq!(recv(&real[1]), ("again".to_owned(), upstream), "a sender keeps its upstream address");
 }

@@ -98,9 +98,9 @@ impl HttpClient {
         let page = || String::from_utf8_lossy(&self.get("/metrics").body).into_owned();
         // The node caches the page for 250 ms, so only the next version is known to be newer than this call.
         let before = page();
-        let text = wait_for("the next page of numbers", || {
+        let text = wait_for("the metrics page is refreshed", || {
             let text = page();
-            if text == before { Err("the same page".to_owned()) } else { Ok(text) }
+            if text == before { Err("the page is unchanged".to_owned()) } else { Ok(text) }
         });
         let matches_name = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
         let values: Vec<f64> =
@@ -135,12 +135,12 @@ impl HttpResponse {
 
     /// Parses the body as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
-        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("no JSON ({error}):\n{self}"))
+        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("invalid JSON ({error}):\n{self}"))
     }
 
     /// Returns the value of a header, if present.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name).map(|value| value.to_str().expect("our headers are ASCII"))
+        self.headers.get(name).map(|value| value.to_str().expect("response headers are ASCII"))
     }
 
     /// Returns the context token of the response. Panics if there is none.

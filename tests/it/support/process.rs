@@ -60,10 +60,10 @@ impl Process {
     }
 
     pub(crate) fn start(&mut self) {
-        assert!(self.child.is_none(), "{} runs already", self.log.display());
+        assert!(self.child.is_none(), "the process logging to {} was already started", self.log.display());
         self.log_offset = self.full_log().len();
-        let output = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log in our own directory");
-        let errors: File = output.try_clone().expect("another handle of an open file");
+        let output = OpenOptions::new().create(true).append(true).open(&self.log).expect("failed to open the log");
+        let errors: File = output.try_clone().expect("failed to duplicate the log handle");
         let mut command = match self.files_max {
             None => Command::new(PROGRAM),
             Some(files_max) => {
@@ -77,19 +77,19 @@ impl Process {
         command.env_remove("RUST_LOG").env_remove("QUORATE_PROFILE").env_remove("QUORATE_LOG");
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
         command.stdin(Stdio::null()).stdout(output).stderr(errors);
-        self.child = Some(command.spawn().expect("the program under test starts"));
+        self.child = Some(command.spawn().expect("failed to start the binary under test"));
     }
 
     /// Waits until the output of the current run contains `needle`, and returns that output. Panics if the process
     /// exits first.
     pub(crate) fn wait_for_log(&mut self, needle: &str) -> String {
         wait_for(&format!("{needle:?} in {}", self.log.display()), || {
-            let exit_status = self.child.as_mut().and_then(|child| child.try_wait().expect("our own child"));
+            let exit_status = self.child.as_mut().and_then(|child| child.try_wait().expect("failed to poll the child"));
             let log = self.log();
             if log.contains(needle) {
                 return Ok(log);
             }
-            assert!(exit_status.is_none(), "the process has ended ({exit_status:?}) without saying {needle:?}:\n{log}");
+            assert!(exit_status.is_none(), "the process exited ({exit_status:?}) without logging {needle:?}:\n{log}");
             Err(log)
         })
     }
@@ -106,18 +106,18 @@ impl Process {
 
     /// Returns whether the process is alive. A process suspended by a signal counts as alive.
     pub(crate) fn is_running(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| child.try_wait().expect("our own child").is_none())
+        self.child.as_mut().is_some_and(|child| child.try_wait().expect("failed to poll the child").is_none())
     }
 
     /// Sends a signal to the running process.
     pub(crate) fn signal(&mut self, signal: Signal) {
         let running = self.is_running();
-        let child = self.child.as_ref().expect("a signal goes to a process that was started");
-        assert!(running, "a signal goes to a running process:\n{}", self.log());
-        kill_process(Pid::from_child(child), signal).expect("a process of our own");
+        let child = self.child.as_ref().expect("cannot signal a process that was not started");
+        assert!(running, "cannot signal a process that has exited:\n{}", self.log());
+        kill_process(Pid::from_child(child), signal).expect("failed to send the signal");
         if signal == Signal::STOP {
             let process = proc_entry(child);
-            wait_for("the process stands still", || {
+            wait_for("the process is stopped", || {
                 let state = process.stat().map_err(|error| error.to_string())?.state;
                 if state == 'T' { Ok(()) } else { Err(format!("its state is {state}")) }
             });
@@ -126,16 +126,16 @@ impl Process {
 
     /// Returns the resident set size of the running process in bytes.
     pub(crate) fn resident_bytes(&self) -> u64 {
-        let child = self.child.as_ref().expect("memory is a running process's");
+        let child = self.child.as_ref().expect("the process was started");
         let status = proc_entry(child).status().expect("a process has a status until it is waited for");
-        status.vmrss.expect("a running process has memory") * 1024
+        status.vmrss.expect("a running process reports VmRSS") * 1024
     }
 
     /// Waits for the process to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
-        let what = format!("the end of the process of {}", self.log.display());
-        let mut child = self.child.take().expect("only what was started ends");
-        wait_for(&what, || child.try_wait().expect("our own child").ok_or_else(|| self.log()))
+        let what = format!("the process logging to {} exits", self.log.display());
+        let mut child = self.child.take().expect("the process was started");
+        wait_for(&what, || child.try_wait().expect("failed to poll the child").ok_or_else(|| self.log()))
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -160,5 +160,5 @@ impl Drop for Process {
 
 /// Returns the `/proc` entry of a child process.
 fn proc_entry(child: &Child) -> procfs::process::Process {
-    procfs::process::Process::new(child.id().cast_signed()).expect("a process is there until it is waited for")
+    procfs::process::Process::new(child.id().cast_signed()).expect("a child stays in /proc until it is waited for")
 }

@@ -65,7 +65,7 @@ impl ProxiedCluster {
         let seeds = seeds.iter().map(|node| self.address(*node)).collect();
         let mut options = ClientOptions::new(seeds, self.credentials("app"));
         options.quorums = Quorums { read: Some(2), write: Some(2), strictness: Strictness::Sloppy };
-        runtime.block_on(Client::connect(options)).expect("a client of a running cluster")
+        runtime.block_on(Client::connect(options)).expect("failed to connect to the cluster")
     }
 
     /// Converts node indexes to proxy peers.

@@ -129,8 +129,8 @@ pub(crate) fn run_on_terminal(
     let output = std::process::Command::new("python3").args(["-c", SCRIPT, &spec.to_string()]).output();
     let output = output.unwrap_or_else(|error| panic!("python3: {error}; `make deps-system` installs it"));
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let report: serde_json::Value =
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("python3 said {error}:\n{stderr}"));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout)
+        .unwrap_or_else(|error| panic!("invalid script output: {error}\n{stderr}"));
     TerminalOutput {
         code: report["code"].as_i64(),
         output: report["output"].as_str().unwrap_or_default().to_owned(),

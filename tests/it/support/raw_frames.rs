@@ -55,25 +55,24 @@ pub(crate) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Fra
 
 /// Returns a client endpoint bound to a free UDP port.
 pub(crate) fn client_endpoint() -> Endpoint {
-    bind((Ipv4Addr::LOCALHOST, 0).into(), None, None).expect("a free port")
+    bind((Ipv4Addr::LOCALHOST, 0).into(), None, None).expect("failed to bind a UDP port")
 }
 
 /// Returns the QUIC Initial packets of `count` abandoned connection attempts. They contain no certificate, so an
 /// unauthenticated attacker could send the same packets.
 pub(crate) async fn initial_packets(credentials: &Credentials, count: usize) -> Vec<Vec<u8>> {
-    let sink = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-    let address = sink.local_addr().expect("a port that was just opened");
-    let crypto = quic_client_config(credentials, ExpectedNode::AnyNode).expect("credentials that were loaded");
+    let sink = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("failed to bind a UDP port");
+    let address = sink.local_addr().expect("the socket is bound");
+    let crypto = quic_client_config(credentials, ExpectedNode::AnyNode).expect("the credentials are valid");
     let (endpoint, config) =
         (client_endpoint(), client_config(crypto, ConnectionPurpose::Client, SegmentationOffload::Off));
     let mut packets = BTreeMap::new();
     let mut buffer = vec![0; 2048];
     while packets.len() < count {
-        let connecting =
-            endpoint.connect_with(config.clone(), address, SERVER_NAME).expect("an address of this machine");
+        let connecting = endpoint.connect_with(config.clone(), address, SERVER_NAME).expect("the address is valid");
         let before = packets.len();
         while packets.len() == before {
-            let length = with_timeout("a first packet", sink.recv(&mut buffer)).await.expect("a socket of our own");
+            let length = with_timeout("an Initial packet", sink.recv(&mut buffer)).await.expect("failed to receive");
             // RFC 9000, section 17.2: flags, a four-byte version, then the length and bytes of the destination
             // connection ID. Later packets of the same attempt have the same ID and are ignored.
             let id_bytes = usize::from(buffer[5]);
@@ -96,14 +95,14 @@ impl RawConnection {
         address: SocketAddr,
         window: Option<u32>,
     ) -> Result<Self, String> {
-        let crypto = quic_client_config(credentials, ExpectedNode::AnyNode).expect("credentials that were loaded");
+        let crypto = quic_client_config(credentials, ExpectedNode::AnyNode).expect("the credentials are valid");
         let mut config = client_config(crypto, ConnectionPurpose::Client, SegmentationOffload::On);
         if let Some(window) = window {
             let mut transport = TransportConfig::default();
             transport.stream_receive_window(window.into()).receive_window(window.into());
             config.transport_config(Arc::new(transport));
         }
-        let connecting = endpoint.connect_with(config, address, SERVER_NAME).expect("an address of this machine");
+        let connecting = endpoint.connect_with(config, address, SERVER_NAME).expect("the address is valid");
         let connection = with_timeout("TLS", connecting).await.map_err(|error| describe_close(&error))?;
         let (send, receive) = connection.open_bi().await.map_err(|error| describe_close(&error))?;
         Ok(Self { connection, send, receive, decoder: FrameDecoder::new(FRAME_BYTES_MAX), _endpoint: endpoint.clone() })
@@ -157,14 +156,14 @@ impl RawConnection {
     /// Sends arbitrary bytes. Tolerates a connection that the node has already closed, so that the test can check the
     /// close reason.
     pub(crate) async fn send_raw(&mut self, bytes: &[u8]) {
-        if let Err(error) = with_timeout("room in the lane", self.send.write_all(bytes)).await {
-            assert!(self.connection.close_reason().is_some(), "the lane takes nothing: {error}");
+        if let Err(error) = with_timeout("stream capacity", self.send.write_all(bytes)).await {
+            assert!(self.connection.close_reason().is_some(), "failed to write to the stream: {error}");
         }
     }
 
     /// Finishes the stream, even in the middle of a frame.
     pub(crate) fn finish(&mut self) {
-        self.send.finish().expect("a lane is finished once");
+        self.send.finish().expect("the stream is finished only once");
     }
 
     /// Returns the next frame, or a description of why the stream ended.
@@ -176,7 +175,7 @@ impl RawConnection {
                 }
                 match self.receive.read_chunk(64 * 1024, true).await {
                     Ok(Some(chunk)) => self.decoder.extend(&chunk.bytes),
-                    Ok(None) => return Err("the lane was finished".to_owned()),
+                    Ok(None) => return Err("the stream was finished".to_owned()),
                     Err(quinn::ReadError::ConnectionLost(error)) => return Err(describe_close(&error)),
                     Err(error) => return Err(error.to_string()),
                 }
@@ -188,29 +187,29 @@ impl RawConnection {
     /// Sends a request, asserts that the reply is an error frame and returns the decoded failure.
     pub(crate) async fn expect_failure(&mut self, frame: &Frame) -> Failure {
         self.send(frame).await;
-        let response = self.next().await.unwrap_or_else(|error| panic!("no answer to {frame:?}: {error}"));
-        assert_eq!(response.kind(), Some(Kind::Error), "to {frame:?}: {response:?}");
+        let response = self.next().await.unwrap_or_else(|error| panic!("no reply to {frame:?}: {error}"));
+        assert_eq!(response.kind(), Some(Kind::Error), "unexpected reply to {frame:?}: {response:?}");
         assert_eq!(response.header.correlation, frame.header.correlation, "{response:?}");
-        decode_control(&response.body, "error").expect("a failure of our own program")
+        decode_control(&response.body, "error").expect("the error frame is well-formed")
     }
 
     /// Waits until the node closes the connection, and returns the reason.
     pub(crate) async fn closed(&self) -> String {
-        describe_close(&with_timeout("the end of the connection", self.connection.closed()).await)
+        describe_close(&with_timeout("the connection to close", self.connection.closed()).await)
     }
 }
 
 impl Drop for RawConnection {
     fn drop(&mut self) {
         // Close explicitly so that the node need not wait for a timeout. This has no effect on a closed connection.
-        self.connection.close(0_u32.into(), b"the test is done with it");
+        self.connection.close(0_u32.into(), b"test finished");
     }
 }
 
 /// Awaits `future`, and panics with `what` in the message if it takes longer than `DEADLINE`.
 async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(DEADLINE, future).await;
-    output.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
+    output.unwrap_or_else(|_| panic!("timed out after {DEADLINE:?} waiting for {what}"))
 }
 
 /// A purge epoch that passes the frame fence of every node.

@@ -48,7 +48,7 @@ impl AuditReport {
         }
         let mut text = format!("copies of {} of {} items differ:\n", self.differences.len(), self.items);
         for line in self.differences.iter().take(REPORTED_DIFFERENCES_MAX) {
-            writeln!(text, "  {line}").expect("text is written to memory");
+            writeln!(text, "  {line}").expect("writing to a String cannot fail");
         }
         Err(text)
     }
@@ -75,7 +75,7 @@ async fn connect_all(cluster: &ProxiedCluster) -> Result<AuditSession, String> {
     for (node, name) in NAMES.iter().enumerate() {
         let failed = |error: quorate_client::ClientError| format!("{name}: {error}");
         let control = AdminClient::connect(&app, cluster.real_address(node), RESPONSE_TIMEOUT).await.map_err(failed)?;
-        owners.insert(control.node().ok_or("a control port is a node's")?, node);
+        owners.insert(control.node().ok_or("the peer has no node ID")?, node);
         if layout.is_none() {
             layout = Some(control.ring().await.map_err(failed)?.1);
         }
@@ -144,7 +144,7 @@ impl AuditSession {
             request.encode(&mut body);
             let frames = vec![self.frame(Kind::Scan, 1, body)];
             let response =
-                self.request_all(owner, frames, Kind::ScanReply).await?.pop().ok_or("a scan has one answer")?;
+                self.request_all(owner, frames, Kind::ScanReply).await?.pop().ok_or("no reply to the scan")?;
             let page = ScanReply::decode(response).map_err(|error| error.to_string())?;
             keys.extend(page.keys.iter().cloned());
             match page.keys.last() {
@@ -162,7 +162,7 @@ impl AuditSession {
             for (correlation, key) in (0..).zip(page) {
                 let parts = ItemKey::from_bytes(key.clone()).and_then(|key| key.parts());
                 let (_, address) =
-                    parts.ok_or_else(|| format!("{} lists a key that is none: {key:?}", NAMES[owner]))?;
+                    parts.ok_or_else(|| format!("{} listed an invalid item key: {key:?}", NAMES[owner]))?;
                 let mut body = Vec::new();
                 ReadRequest { address, dots: Vec::new() }.encode(&mut body);
                 frames.push(self.frame(Kind::Read, correlation, body));
@@ -191,9 +191,9 @@ impl AuditSession {
         while responses.len() < frames.len() {
             let next = tokio::time::timeout(RESPONSE_TIMEOUT, conn.next()).await;
             let frame =
-                next.map_err(|_| format!("{name} does not answer"))?.map_err(|error| format!("{name}: {error}"))?;
+                next.map_err(|_| format!("{name} did not reply"))?.map_err(|error| format!("{name}: {error}"))?;
             if frame.kind() != Some(kind) {
-                return Err(format!("{name} answers {frame:?}"));
+                return Err(format!("unexpected reply from {name}: {frame:?}"));
             }
             responses.insert(frame.header.correlation, frame.body);
         }
@@ -215,7 +215,7 @@ impl ReplicaCopy {
             ReadResult::Found(record) => Self::Found(Siblings::decode(record).map_err(|error| error.to_string())?),
             ReadResult::Absent => Self::Absent,
             ReadResult::Unreadable | ReadResult::Corrupt => Self::Unreadable,
-            ReadResult::Header(_) | ReadResult::Partial(_) => return Err("the whole item was asked for".to_owned()),
+            ReadResult::Header(_) | ReadResult::Partial(_) => return Err("expected a complete item".to_owned()),
         })
     }
 }
@@ -225,10 +225,10 @@ impl std::fmt::Display for ReplicaCopy {
         match self {
             Self::Found(item) => {
                 let dots: Vec<_> = item.versions().iter().map(|version| version.dot.to_string()).collect();
-                write!(f, "has [{}] over {} entries", dots.join(" "), item.vector().len())
+                write!(f, "has [{}] and a version vector of length {}", dots.join(" "), item.vector().len())
             }
-            Self::Absent => f.write_str("has nothing"),
-            Self::Unreadable => f.write_str("cannot read it"),
+            Self::Absent => f.write_str("has no copy"),
+            Self::Unreadable => f.write_str("has an unreadable copy"),
         }
     }
 }

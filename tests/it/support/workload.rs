@@ -25,6 +25,7 @@ pub(crate) const TABLE: &str = "chaos";
 pub(crate) const CARTS: &str = "carts";
 /// The seed nodes of the client on the west side.
 pub(crate) const WEST: [usize; 3] = [0, 1, 2];
+/// The seed nodes of the client on the east side.
 pub(crate) const EAST: [usize; 2] = [3, 4];
 /// The proxy's IDs of the west and east clients.
 pub(crate) const SIDES: [u8; 2] = [0, 1];
@@ -209,7 +210,7 @@ fn lock(history: &Mutex<WriteHistory>) -> MutexGuard<'_, WriteHistory> {
 /// Returns an item address without a sort key.
 pub(crate) fn address(table: &str, key: &str) -> Address {
     let table = Bytes::copy_from_slice(table.as_bytes());
-    Address::new(table, Bytes::copy_from_slice(key.as_bytes()), "".into()).expect("a short key")
+    Address::new(table, Bytes::copy_from_slice(key.as_bytes()), "".into()).expect("the key is valid")
 }
 
 /// Returns the union of the elements in all siblings of a cart.

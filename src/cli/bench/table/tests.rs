@@ -9,7 +9,7 @@ use quorate_bench::settings::{KeyDistribution, OpMix, RunSettings, ValueSize};
 use super::*;
 
 fn operations(us: u64, errors: u64) -> OpStats {
-    let named = (errors > 0).then(|| ("unanswered".to_owned(), errors));
+    let named = (errors > 0).then(|| ("no_response".to_owned(), errors));
     let latency = LatencyDistribution(vec![(us, 990), (us * 10, 10)]);
     OpStats { count: 1000, errors: named.into_iter().collect(), service: latency.clone(), latency }
 }
@@ -49,8 +49,8 @@ fn report(pace: Pacing) -> Report {
         ]),
         processes: vec![process("n1", true), process("client", false)],
         timeline: Vec::new(),
-        events: vec![FaultEvent { at: 0.5, what: "kill n2".to_owned() }],
-        versions: VersionStats { answers: 10, sum: 11, max: 2 },
+        events: vec![FaultEvent { at: 0.5, description: "kill n2".to_owned() }],
+        versions: VersionStats { samples: 10, sum: 11, max: 2 },
         verification: Some(VerificationStats { checked: 500, stale: 1, ..VerificationStats::default() }),
         schedule: (pace != Pacing::Closed).then_some(ScheduleStats {
             offered: 1000.0,
@@ -64,7 +64,7 @@ fn report(pace: Pacing) -> Report {
     };
     Report {
         format: 1,
-        made_at: "2026-11-28T00:00:00Z".to_owned(),
+        created_at: "2026-11-28T00:00:00Z".to_owned(),
         command: Vec::new(),
         program: "quorate 0.1.0 (abc)".to_owned(),
         machine: MachineInfo { cpu: "A CPU".to_owned(), cores: 2, memory_bytes: 8 << 30, kernel: "linux 6".to_owned() },
@@ -94,11 +94,11 @@ put 1024 B, 64 in flight: 1 s after 2 s of warmup
           per s  errors     p50     p90     p99    p99.9   p99.99      max
   put    1000.0       2  712 us  712 us  712 us  7.12 ms  7.12 ms  7.12 ms
 
-  process    CPU  per operation  memory  at most
+  process    CPU  per operation  memory     peak
   n1         2 %        20.0 us  90 MiB  100 MiB
   client     2 %        20.0 us  90 MiB  100 MiB
 
-  errors: 2 of put, unanswered
+  put errors: 2 no_response
   versions per item: 1.100 on average, 2 at most
   checked 500 reads: 0 wrong, 1 stale, 0 writes lost
   at 0.5 s: kill n2
@@ -116,7 +116,7 @@ fn open_loop_report_shows_latency_and_service_time() {
     let text = render(&report(Pacing::Constant(1000.0)));
     assert!(text.contains("  put  latency  1000.0       2  712 us"), "{text}");
     assert!(text.contains("       service                  712 us"), "{text}");
-    assert!(text.contains("1000/s offered; 3 requests sent more than 1 ms late, the latest by 4.20 ms"), "{text}");
+    assert!(text.contains("1000/s offered; 3 requests sent more than 1 ms late, by up to 4.20 ms"), "{text}");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn run_is_compared_with_the_matching_baseline_step() {
         Some(Baseline { steps: vec![step("get", 64, 1.0), step("put", 256, 10.0), step("put", 64, 20.0)] });
     let text = render(&report);
     assert!(
-        text.contains("floor 20.0 us of CPU per operation (what QUIC and RocksDB need alone): 2.0 times that was used"),
+        text.contains("baseline 20.0 us of CPU per operation (QUIC and RocksDB alone); this run used 2.0 times"),
         "{text}"
     );
 }

@@ -70,8 +70,9 @@ fn remove_is_idempotent_and_removed_member_cannot_rejoin() {
     assert_eq!(after.layout().leaving(), [NodeId::new(2)]);
     assert_eq!(after.layout().owned_by(NodeId::new(2)).count(), 0);
     assert_eq!(remove.apply(&after, &[], "ann").unwrap(), None);
-    let gone = Removal { by: RemovedBy::Itself, accept_loss: false };
-    let left = after.next(after.registry().clone().with_removal(NodeId::new(2), gone), after.layout().clone()).unwrap();
+    let removal = Removal { by: RemovedBy::Itself, accept_loss: false };
+    let left =
+        after.next(after.registry().clone().with_removal(NodeId::new(2), removal), after.layout().clone()).unwrap();
     assert_eq!(remove.apply(&left, &[], "ann").unwrap(), None);
     let back = DesiredChange { add: vec![named("n2", address(2))], ..DesiredChange::default() };
     let error = back.apply(&left, &[waiting(2)], "ann").unwrap_err().to_string();
@@ -86,10 +87,10 @@ fn invalid_change_is_rejected_with_a_reason() {
     let taken = DesiredChange { add: vec![named("n2", address(9))], ..DesiredChange::default() };
     let unknown = DesiredChange { weights: vec![named("n9", 3)], ..DesiredChange::default() };
     for (desired, words) in [
-        (&all, "nobody would be left"),
-        (&both, "n5 is to be added and removed"),
-        (&taken, "another member n2"),
-        (&unknown, "no member n9; the members are n1 n2 n3 n4"),
+        (&all, "cannot remove all nodes"),
+        (&both, "cannot both add and remove n5"),
+        (&taken, "a member named n2 already exists"),
+        (&unknown, "unknown member n9; the members are n1, n2, n3, n4"),
     ] {
         let error = desired.apply(&current, &[waiting(5)], "ann").unwrap_err().to_string();
         assert!(error.contains(words), "{error}");
@@ -197,8 +198,8 @@ fn loss_can_be_accepted_after_the_members_were_removed() {
     let accept = DesiredChange { accept_loss: true, ..dead(&["n1", "n2"]) };
     let accepted = accept.apply(&second, &[], "cat").unwrap().unwrap();
     for (node, name) in [(1, "ann"), (2, "bob")] {
-        let gone = Removal { by: RemovedBy::Admin(name.to_owned()), accept_loss: true };
-        assert_eq!(accepted.registry().removal(NodeId::new(node)), Some(&gone));
+        let removal = Removal { by: RemovedBy::Admin(name.to_owned()), accept_loss: true };
+        assert_eq!(accepted.registry().removal(NodeId::new(node)), Some(&removal));
     }
     // Accepting a loss creates no layout, so nothing moves and the previous layout is kept.
     assert_eq!((accepted.layout(), accepted.previous_layout()), (second.layout(), second.previous_layout()));
@@ -216,7 +217,7 @@ fn loss_check_uses_previous_owners_of_unsettled_partitions() {
     let error = data_loss::check_data_loss(&first, second.registry(), &BTreeSet::new(), &BTreeMap::new())
         .unwrap_err()
         .to_string();
-    assert!(error.contains("(n1 and n2) held 2 of the 3 copies of 64 partitions"), "{error}");
+    assert!(error.contains("(n1 and n2) held 2 of 3 replicas of 64 partitions"), "{error}");
     assert!(error.contains("--accept-loss"), "{error}");
     data_loss::check_data_loss(&first, second.registry(), &first.layout().partitions().collect(), &BTreeMap::new())
         .unwrap();

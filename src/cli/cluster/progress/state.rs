@@ -78,7 +78,7 @@ impl ChangeProgress {
         let copies: BTreeMap<(PartitionId, NodeId), &PartitionCopy> = same_cluster
             .filter_map(|(node, reports)| Some((node, reports.moves.as_ref()?)))
             .flat_map(|(node, moves)| moves.copies.iter().map(|copy| ((copy.partition, *node), copy)))
-            .filter(|(_, copy)| copy.role != "stranger")
+            .filter(|(_, copy)| copy.role != "not_owner")
             .collect();
         for partition in layout.partitions() {
             let replicas = copies.range((partition, NodeId::new(0))..=(partition, NodeId::new(u128::MAX)));
@@ -92,7 +92,7 @@ impl ChangeProgress {
             }
         }
         for node in layout.leaving() {
-            match metadata.registry().removal(*node).map(|gone| &gone.by) {
+            match metadata.registry().removal(*node).map(|removal| &removal.by) {
                 Some(RemovedBy::Itself) => progress.left.push(*node),
                 Some(RemovedBy::Admin(_)) => {}
                 None => progress.leaving.push(LeavingMember {
@@ -185,7 +185,7 @@ impl ChangeProgress {
             json!({
                 "partition": pending.partition.as_u16(),
                 "to": roster.name_of(pending.to),
-                "begun": pending.started,
+                "started": pending.started,
                 "waits_for": names(&mut pending.waits_for.iter().copied()),
             })
         });
@@ -197,14 +197,14 @@ impl ChangeProgress {
             "copies": self.copies,
             "moved": self.moved(),
             "bytes": self.bytes,
-            "bytes_there": self.bytes_transferred,
+            "bytes_transferred": self.bytes_transferred,
             "pending": pending.collect::<Vec<_>>(),
             "unsettled": self.unsettled,
-            "waits_for_accepted_loss": self.awaiting_loss_approval,
-            "given_back": self.draining,
+            "awaiting_loss_approval": self.awaiting_loss_approval,
+            "draining": self.draining,
             "leaving": names(&mut self.leaving.iter().map(|leaving| leaving.node)),
-            "silent": names(&mut self.unresponsive.iter().copied()),
-            "outside": names(&mut self.non_members.iter().map(|(node, _)| *node)),
+            "unresponsive": names(&mut self.unresponsive.iter().copied()),
+            "non_members": names(&mut self.non_members.iter().map(|(node, _)| *node)),
         })
     }
 }

@@ -60,7 +60,7 @@ fn progress_runs_from_no_replicas_moved_to_all() {
     assert!(
         started
             .to_text(&metadata, &ProgressTrend::default())
-            .contains("by ann: 0 of 3 copies moved, 0 under way, 3 wait")
+            .contains("by ann: 0 of 3 replicas moved, 0 in progress, 3 waiting")
     );
     let done = ChangeProgress::new(&metadata, &reports_for(metadata.layout(), 1..5));
     assert!(done.is_done() && done.moved() == 3 && done.bytes_transferred == 300);
@@ -75,7 +75,7 @@ fn text_names_blocking_and_unresponsive_members() {
     reports.get_mut(&NodeId::new(4)).unwrap().moves.as_mut().unwrap().copies.push(PartitionCopy {
         partition: to,
         bytes: 40,
-        role: "guest".to_owned(),
+        role: "learner".to_owned(),
         unverified: false,
         is_moving: true,
         waits_for: vec![NodeId::new(2)],
@@ -85,8 +85,8 @@ fn text_names_blocking_and_unresponsive_members() {
     assert_eq!(progress.bytes_transferred, 40);
     let trend = ProgressTrend { throughput: Some((100, Duration::from_secs(1))), ..ProgressTrend::default() };
     let text = progress.to_text(&metadata, &trend);
-    assert!(text.contains(&format!("{to} -> n4   copying; n2 to come")), "{text}");
-    assert!(text.contains("n3 does not answer") && text.contains("--remove n3 --dead"), "{text}");
+    assert!(text.contains(&format!("{to} -> n4   copying; waiting for n2")), "{text}");
+    assert!(text.contains("n3 is not responding") && text.contains("--remove n3 --dead"), "{text}");
     assert!(text.contains("100 B/s, about 2s left"), "{text}");
 }
 
@@ -114,7 +114,7 @@ fn reports_during_transfer(
         moves.copies.extend(new.map(|partition| PartitionCopy {
             partition,
             bytes: 10,
-            role: "guest".to_owned(),
+            role: "learner".to_owned(),
             unverified: false,
             is_moving: true,
             waits_for: Vec::new(),
@@ -151,7 +151,7 @@ fn unresponsive_owner_does_not_block_settled_partitions() {
     reports.insert(NodeId::new(4), MemberReport::default());
     assert!(ChangeProgress::new(&metadata, &reports).is_done());
     let text = text(&metadata, &reports);
-    assert!(text.contains("every copy is where it should be\nn4 does not answer; is it lost"), "{text}");
+    assert!(text.contains("all replicas are in place\nn4 is not responding; if it is permanently lost"), "{text}");
 }
 
 fn status(node: NodeId, hints: u64) -> NodeStatus {
@@ -173,9 +173,9 @@ fn status(node: NodeId, hints: u64) -> NodeStatus {
         stored_bytes: 0,
         hints,
         hint_bytes: 0,
-        in_sync_ms: None,
-        never_in_sync: 0,
-        clock_error_ms: 0,
+        repair_age_ms: None,
+        unrepaired_partitions: 0,
+        clock_skew_ms: 0,
         uptime_s: 0,
         purge: None,
         generation: BootGeneration::new(1),
@@ -186,26 +186,26 @@ fn status(node: NodeId, hints: u64) -> NodeStatus {
 /// Regression test: completion was reported too early, and stopping the leaving node then lost its hints.
 #[test]
 fn change_is_incomplete_until_the_leaving_member_has_left() {
-    let (current, gone) = (grown(), NodeId::new(4));
+    let (current, removed) = (grown(), NodeId::new(4));
     let layout_nodes = current.layout().layout_nodes()[..3].to_vec();
-    let layout = current.layout().next(layout_nodes, vec![gone], "ann").unwrap();
+    let layout = current.layout().next(layout_nodes, vec![removed], "ann").unwrap();
     let metadata = current.next(current.registry().clone(), layout).unwrap();
     let mut reports = reports_for(metadata.layout(), 1..5);
-    reports.get_mut(&gone).unwrap().status = Some(status(gone, 7));
+    reports.get_mut(&removed).unwrap().status = Some(status(removed, 7));
     assert!(!ChangeProgress::new(&metadata, &reports).is_done());
     let output = text(&metadata, &reports);
-    assert!(output.contains("n4 is leaving, and has 0 copies and 7 hints to give away"), "{output}");
-    reports.insert(gone, MemberReport::default());
+    assert!(output.contains("n4 is leaving: 0 replicas and 7 hints left to hand off"), "{output}");
+    reports.insert(removed, MemberReport::default());
     assert!(!ChangeProgress::new(&metadata, &reports).is_done());
     let output = text(&metadata, &reports);
-    assert!(output.contains("n4 is leaving, and does not say what it still has"), "{output}");
+    assert!(output.contains("n4 is leaving: remaining data unknown"), "{output}");
     let departure = Removal { by: RemovedBy::Itself, accept_loss: false };
     let metadata =
-        metadata.next(metadata.registry().clone().with_removal(gone, departure), metadata.layout().clone()).unwrap();
-    reports.remove(&gone);
+        metadata.next(metadata.registry().clone().with_removal(removed, departure), metadata.layout().clone()).unwrap();
+    reports.remove(&removed);
     assert!(ChangeProgress::new(&metadata, &reports).is_done());
     let output = text(&metadata, &reports);
-    assert!(output.ends_with("n4 holds nothing any more and has left; stop it\n"), "{output}");
+    assert!(output.ends_with("n4 has drained and left the cluster; it is safe to stop\n"), "{output}");
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn text_suggests_accept_loss_if_most_owners_are_dead() {
     // A second node dies while the first is being replaced, with and without a later pause.
     for then in [replaced(&one, 2, 5), paused(&replaced(&one, 2, 5), true)] {
         let output = text(&then, &reports_during_transfer(first.layout(), &then, 3..6));
-        assert!(output.contains("4 partitions wait"), "{output}");
+        assert!(output.contains("4 partitions blocked"), "{output}");
         assert!(output.contains("`quorate cluster change --remove n1 --remove n2 --dead --accept-loss`"), "{output}");
         let accepted = [1, 2].map(NodeId::new).into_iter();
         let registry = accepted.fold(then.registry().clone(), |all, node| all.with_removal(node, admin(true)));
@@ -246,7 +246,9 @@ fn foreign_or_empty_node_is_pending_with_join_instructions() {
     let metadata = grown();
     let mut reports = reports_for(metadata.layout(), 1..5);
     let elsewhere = RingParameters { hash_seed: 2, ..metadata.layout().parameters() };
-    for (parameters, words) in [(Some(elsewhere), "n4 belongs to another cluster"), (None, "n4 has an empty disk")] {
+    for (parameters, words) in
+        [(Some(elsewhere), "n4 belongs to another cluster"), (None, "n4 has an empty data directory")]
+    {
         reports.get_mut(&NodeId::new(4)).unwrap().parameters = parameters;
         let progress = ChangeProgress::new(&metadata, &reports);
         assert!(!progress.is_done() && progress.pending.len() == 3);
@@ -263,9 +265,9 @@ fn watch_shows_the_remaining_wait_for_an_unresponsive_member() {
     reports.insert(NodeId::new(3), MemberReport::default());
     let progress = ChangeProgress::new(&metadata, &reports);
     for (seconds, words) in [
-        (0, "n3 does not answer: what waits for it goes on without it after a minute,"),
-        (40, "n3 does not answer since 40s: what waits for it goes on without it in about 20s,"),
-        (90, "n3 does not answer since 1m: what waits for it goes on without it,"),
+        (0, "n3 is not responding; moves continue without it after a minute where"),
+        (40, "n3 is not responding (for 40s); moves continue without it in about 20s where"),
+        (90, "n3 is not responding (for 1m); moves continue without it where"),
     ] {
         let unresponsive = BTreeMap::from([(NodeId::new(3), Duration::from_secs(seconds))]);
         let output = progress.to_text(&metadata, &ProgressTrend { throughput: None, unresponsive });

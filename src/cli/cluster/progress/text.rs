@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{NodeId, plural};
 use quorate_shard::ABSENT_AFTER;
 
 use super::super::super::units;
@@ -43,15 +43,16 @@ impl ChangeProgress {
         let by = if layout.author().is_empty() { String::new() } else { format!(" by {}", layout.author()) };
         let mut parts = vec![format!("layout {}{by}: ", layout.id())];
         if self.is_done() {
-            parts.push("every copy is where it should be".to_owned());
+            parts.push("all replicas are in place".to_owned());
             return parts.concat();
         }
         let started = self.pending.iter().filter(|pending| pending.started).count();
         parts.push(match self.copies {
-            0 => "not done yet".to_owned(),
+            0 => "in progress".to_owned(),
             copies => format!(
-                "{} of {copies} copies moved, {started} under way, {} wait; {} of {}",
+                "{} of {} moved, {started} in progress, {} waiting; {} of {}",
                 self.moved(),
+                plural(copies, "replica"),
                 self.pending.len() - started,
                 units::bytes(self.bytes_transferred),
                 units::bytes(self.bytes)
@@ -64,7 +65,7 @@ impl ChangeProgress {
             parts.push(format!(", {}/s, about {} left", units::bytes(rate), units::age(left)));
         }
         if layout.is_paused() {
-            parts.push("; paused: `quorate cluster resume` goes on".to_owned());
+            parts.push("; paused, continue with `quorate cluster resume`".to_owned());
         }
         parts.concat()
     }
@@ -72,11 +73,12 @@ impl ChangeProgress {
     /// Returns lines that describe the pending transfers and what blocks them.
     fn transfer_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
         let (registry, layout) = (metadata.registry(), metadata.layout());
-        let gone = layout.nodes().iter().filter(|node| registry.removal(**node).is_some());
-        let mut lines: Vec<String> = gone
+        let removed = layout.nodes().iter().filter(|node| registry.removal(**node).is_some());
+        let mut lines: Vec<String> = removed
             .map(|node| {
                 format!(
-                    "{} is gone, and the layout still gives it partitions; `quorate cluster change` plans it anew",
+                    "{} was removed, but the layout still assigns it partitions; run `quorate cluster change` to \
+                     plan a new layout",
                     label_of(registry, *node)
                 )
             })
@@ -86,18 +88,19 @@ impl ChangeProgress {
                 data_loss::awaiting_loss_approval(registry).map(|node| label_of(registry, node)).collect();
             dead.sort_unstable();
             lines.push(format!(
-                "{} partitions wait: half of their copies or more are unverified or were given up ({}), and what only \
-                 those had is lost; to accept that: `quorate cluster change --remove {} --dead --accept-loss`",
-                self.awaiting_loss_approval,
+                "{} blocked: half or more of the replicas are unverified or dead ({}), and writes that \
+                 only they stored are lost; to accept the loss, run `quorate cluster change --remove {} --dead \
+                 --accept-loss`",
+                plural(self.awaiting_loss_approval, "partition"),
                 dead.join(" and "),
                 dead.join(" --remove ")
             ));
         }
         for PendingTransfer { partition, to, started, waits_for } in self.pending.iter().take(LISTED_PARTITIONS_MAX) {
-            let state = if *started { "copying" } else { "waits" };
+            let state = if *started { "copying" } else { "pending" };
             let waiting_for = match waits_for.is_empty() {
                 true => String::new(),
-                false => format!("; {} to come", labels_of(registry, waits_for.iter().copied())),
+                false => format!("; waiting for {}", labels_of(registry, waits_for.iter().copied())),
             };
             lines.push(format!("{partition} -> {}   {state}{waiting_for}", label_of(registry, *to)));
         }
@@ -105,10 +108,13 @@ impl ChangeProgress {
             lines.push(format!("and {} more", self.pending.len() - LISTED_PARTITIONS_MAX));
         }
         if self.unsettled > 0 {
-            lines.push(format!("{} partitions: their owners have yet to agree, or to answer", self.unsettled));
+            lines.push(format!(
+                "waiting for the owners of {} to respond or confirm the move",
+                plural(self.unsettled, "partition")
+            ));
         }
         if self.draining > 0 {
-            lines.push(format!("{} copies are given back by nodes that do not own them any more", self.draining));
+            lines.push(format!("{} left to drain from former owners", plural(self.draining, "replica")));
         }
         lines
     }
@@ -118,15 +124,19 @@ impl ChangeProgress {
         let registry = metadata.registry();
         let leaving = self.leaving.iter().map(|leaving| {
             let remaining = match self.unresponsive.contains(&leaving.node) {
-                true => "and does not say what it still has".to_owned(),
-                false => format!("and has {} copies and {} hints to give away", leaving.copies, leaving.hints),
+                true => "remaining data unknown".to_owned(),
+                false => format!(
+                    "{} and {} left to hand off",
+                    plural(leaving.copies, "replica"),
+                    plural(leaving.hints, "hint")
+                ),
             };
-            format!("{} is leaving, {remaining}", label_of(registry, leaving.node))
+            format!("{} is leaving: {remaining}", label_of(registry, leaving.node))
         });
         let left = self
             .left
             .iter()
-            .map(|node| format!("{} holds nothing any more and has left; stop it", label_of(registry, *node)));
+            .map(|node| format!("{} has drained and left the cluster; it is safe to stop", label_of(registry, *node)));
         leaving.chain(left).collect()
     }
 
@@ -138,13 +148,14 @@ impl ChangeProgress {
             Some(left) if left.as_secs() > 0 => format!(" in about {}", units::age(left)),
             Some(_) => String::new(),
         };
-        let since = since.map(|since| format!(" since {}", units::age(*since))).unwrap_or_default();
+        let since = since.map(|since| format!(" (for {})", units::age(*since))).unwrap_or_default();
         let waits = match self.is_done() {
             true => String::new(),
-            false => format!(": what waits for it goes on without it{when}, where others have it"),
+            false => format!("; moves continue without it{when} where other replicas have the data"),
         };
         format!(
-            "{name} does not answer{since}{waits}; is it lost for good: `quorate cluster change --remove {name} --dead`"
+            "{name} is not responding{since}{waits}; if it is permanently lost, run `quorate cluster change \
+             --remove {name} --dead`"
         )
     }
 }
@@ -154,9 +165,9 @@ fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberRe
     let (name, layout) = (label_of(metadata.registry(), node), metadata.layout().id());
     let address = metadata.registry().member(node).map(|member| member.address.to_string()).unwrap_or_default();
     let reason = match reason {
-        NonMemberReason::NotJoined => "has an empty disk, and waits; it joins",
+        NonMemberReason::NotJoined => "has an empty data directory; add it",
         NonMemberReason::OtherCluster => {
-            "belongs to another cluster; stop it, empty its data directory, start it again, and it joins"
+            "belongs to another cluster; stop it, empty its data directory, restart it, and add it"
         }
     };
     format!("{name} {reason} with `quorate cluster change --add {name}={address} --commit {layout}`")

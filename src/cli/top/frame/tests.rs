@@ -21,13 +21,13 @@ fn frame(width: Option<usize>, glyphs: Glyphs) -> Vec<String> {
 fn every_node_has_a_row_with_its_rates() {
     let lines = frame(None, Glyphs::None);
     assert!(
-        lines[0].starts_with("2 of 3 nodes answer  4.1k gets/s  0 puts/s  0 failed/s  cluster abcd0000"),
+        lines[0].starts_with("2 of 3 nodes responding  4.1k gets/s  0 puts/s  0 failed/s  cluster abcd0000"),
         "{lines:?}"
     );
     let cells = |at: usize| lines[at].split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect::<Vec<_>>();
     assert_eq!(cells(2), COLUMNS.map(|column| column.header));
-    assert_eq!(cells(3), ["n1", "alive", "4.0k", "310 us", "4.0 ms", "0", "-", "-", "0", "2", "4", "0", "6s ago"]);
-    assert_eq!(cells(5)[..3], ["n3", "no answer", "-"]);
+    assert_eq!(cells(3), ["n1", "alive", "4.0k", "310 us", "4.0 ms", "0", "-", "-", "0", "2", "4", "0", "6s"]);
+    assert_eq!(cells(5)[..3], ["n3", "no response", "-"]);
     assert_eq!(lines.len(), 6, "a plain frame has no sparklines: {lines:?}");
 }
 
@@ -56,7 +56,7 @@ fn sparklines_share_a_scale_and_show_gaps() {
     assert!(busy.contains("***") && busy.trim_end().ends_with('#'), "{busy:?}");
     assert!(
         less.trim().starts_with("...") && less.trim_end().ends_with(". ."),
-        "a gap where there was no answer: {less:?}"
+        "a failed poll must leave a gap: {less:?}"
     );
     assert_eq!(unresponsive.trim(), "");
     assert!(lines[header + 1].contains("4.0k max     4.0k"), "{lines:?}");

@@ -27,11 +27,11 @@ fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, ConfigEr
 
 #[test]
 fn example_in_deploy_matches_the_reference() {
-    assert_eq!(EXAMPLE, ServerConfig::reference(), "write it anew: quorate config reference > deploy/quorate.toml");
+    assert_eq!(EXAMPLE, ServerConfig::reference(), "regenerate it: quorate config reference > deploy/quorate.toml");
     assert!(EXAMPLE.lines().all(|line| line.len() <= 120 && line == line.trim_end()));
     let config = parse(EXAMPLE).unwrap();
     assert_eq!(config.durability, Durability::Sync);
-    assert_eq!(config.http.data, HttpData::Off, "data over HTTP is off until somebody asks for it");
+    assert_eq!(config.http.data, HttpData::Off, "the HTTP data API must be off by default");
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn effective_config_covers_every_field_and_round_trips() {
         seen.extend(effective.into_iter().map(|(field, _)| field.to_owned()));
     }
     for field in fields() {
-        assert!(seen.contains(&field.path()), "effective.rs does not know {}", field.path());
+        assert!(seen.contains(&field.path()), "effective.rs omits {}", field.path());
     }
 }
 
@@ -103,13 +103,13 @@ fn every_field_can_come_from_the_environment() {
                 let error = load(FULL, &given).unwrap_err().to_string();
                 assert!(error.starts_with(&format!("environment: {} = ", field.variable())), "{error}");
             }
-            (None, None) => panic!("{path} has no value in the whole file"),
+            (None, None) => panic!("{path} is not set in FULL"),
         }
     }
     let given: Vec<_> = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     for base in ["", MINIMAL, FULL] {
         let loaded = load(base, &given).unwrap();
-        assert_eq!(loaded.config, full, "over {base:?}");
+        assert_eq!(loaded.config, full, "with file {base:?}");
         assert_eq!(loaded.overridden.len(), fields().count() - loopback.len());
     }
 }
@@ -127,22 +127,22 @@ fn one_variable_changes_one_field_and_is_reported() {
 #[test]
 fn environment_errors_name_the_variable() {
     for (name, value, expected) in [
-        ("QUORATE_SHARDS", "100", "environment: QUORATE_SHARDS = 100: use 1 to 64"),
+        ("QUORATE_SHARDS", "100", "environment: QUORATE_SHARDS = 100: must be between 1 and 64"),
         (
             "QUORATE_SHARDS",
             "two",
-            "environment: QUORATE_SHARDS = \"two\": invalid type: string \"two\", expected a whole number",
+            "environment: QUORATE_SHARDS = \"two\": invalid type: string \"two\", expected an integer",
         ),
         (
             "QUORATE_DURABILITY",
             "snyc",
-            "environment: QUORATE_DURABILITY = \"snyc\": did you mean \"sync\"? \
-             it is one of \"sync\", \"interval\", \"os\"",
+            "environment: QUORATE_DURABILITY = \"snyc\": did you mean \"sync\"? expected one of \"sync\", \
+             \"interval\", \"os\"",
         ),
         (
             "QUORATE_STORAGE_BLOCK_CACHE",
             "1 MiB",
-            "environment: QUORATE_STORAGE_BLOCK_CACHE = \"1 MiB\": use 8 MiB to 1024 GiB",
+            "environment: QUORATE_STORAGE_BLOCK_CACHE = \"1 MiB\": must be between 8 MiB and 1024 GiB",
         ),
         ("QUORATE_SHARD", "1", "environment: unknown variable QUORATE_SHARD; did you mean QUORATE_SHARDS?"),
         (
@@ -156,16 +156,16 @@ fn environment_errors_name_the_variable() {
     // A value cannot inject TOML syntax.
     let error = load(MINIMAL, &[("QUORATE_NAME", "a\nlisten = 1")]).unwrap_err().to_string();
     assert!(error.starts_with("environment: QUORATE_NAME = "), "{error}");
-    assert!(error.ends_with(": use 1 to 32 of a-z 0-9 -"), "{error}");
+    assert!(error.ends_with(": must be 1 to 32 characters from a-z, 0-9 and -"), "{error}");
     // An error in the file still names its line when overrides are present.
     let error = load(&with_line("shards = 0"), &[("QUORATE_LOG_LEVEL", "debug")]).unwrap_err().to_string();
-    assert!(error.ends_with("quorate.toml:1: shards = 0: use 1 to 64"), "{error}");
+    assert!(error.ends_with("quorate.toml:1: shards = 0: must be between 1 and 64"), "{error}");
     let non_utf8 = [(OsString::from("QUORATE_NAME"), OsString::from_vec(vec![0xff]))];
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("quorate.toml");
     fs::write(&path, MINIMAL).unwrap();
     let error = ServerConfig::load(&path, non_utf8).unwrap_err().to_string();
-    assert_eq!(error, "environment: QUORATE_NAME = ..: its value is not UTF-8 text");
+    assert_eq!(error, "environment: QUORATE_NAME = ..: the value is not valid UTF-8");
 }
 
 #[test]

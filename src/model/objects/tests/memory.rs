@@ -20,7 +20,7 @@ const KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [5; 16]), previous
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum MemoryError {
     /// A failure that the test injected.
-    #[error("nobody answers")]
+    #[error("no replica is reachable")]
     Unavailable,
     /// The item has reached the sibling limit, as it would on a node.
     #[error("the item has too many versions")]

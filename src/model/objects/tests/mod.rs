@@ -24,7 +24,7 @@ const IDLE_WRITER_MS: u64 = GcGracePeriods::DEFAULT.idle_writer_ms;
 
 /// Runs a future that must complete without waiting.
 fn poll_once<T>(work: impl Future<Output = T>) -> T {
-    work.now_or_never().expect("items in memory answer at once")
+    work.now_or_never().expect("the in-memory store never waits")
 }
 
 struct Fixture {
@@ -144,7 +144,7 @@ fn chunks_are_kept_while_a_hint_may_deliver_their_manifest() {
     for _ in 0..20 {
         fixture.memory.advance(IDLE_WRITER_MS);
         fixture.memory.purge();
-        assert_eq!(fixture.collect_garbage().chunks, 0, "a hint is on its way");
+        assert_eq!(fixture.collect_garbage().chunks, 0, "a hint is still undelivered");
         assert!(fixture.get("a").unwrap() == old);
     }
     fixture.memory.deliver_hints();
@@ -155,7 +155,7 @@ fn chunks_are_kept_while_a_hint_may_deliver_their_manifest() {
         fixture.collect_garbage();
     }
     assert!(fixture.get("a").unwrap() == new);
-    assert_eq!(fixture.memory.count(CHUNKS), 3, "those of the old one are gone");
+    assert_eq!(fixture.memory.count(CHUNKS), 3, "the old object's chunks must be deleted");
 }
 
 #[test]
@@ -166,14 +166,14 @@ fn chunks_of_an_abandoned_upload_are_collected() {
     let put = fixture.objects.put((&fixture.bucket, &name), ObjectLabels::default(), torn, || Ok(String::new()));
     assert!(matches!(poll_once(put), Err(ObjectError::Source(_))));
     assert!(fixture.memory.count(CHUNKS) >= 4);
-    assert_eq!(fixture.collect_garbage(), GcStats::default(), "it may be there yet");
+    assert_eq!(fixture.collect_garbage(), GcStats::default(), "the writer may still be active");
     fixture.memory.advance(IDLE_WRITER_MS);
     assert_eq!(fixture.collect_garbage().abandoned, 1);
     fixture.memory.advance(DAY);
     assert_eq!(
         fixture.collect_garbage(),
         GcStats { deferred: 1, ..GcStats::default() },
-        "somebody remembers its record"
+        "the upload record's tombstone is not purged yet"
     );
     fixture.memory.purge();
     fixture.memory.advance(DAY);
@@ -219,7 +219,7 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     part(2, &two, "two").unwrap();
     part(1, &one, "one").unwrap();
     assert!(matches!(part(0, &one, "none"), Err(ObjectError::InvalidPartOrder)));
-    assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))), "not before it is finished");
+    assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))), "the upload is not complete yet");
     let listed = poll_once(fixture.objects.parts(&fixture.bucket, &name, id)).unwrap();
     assert_eq!(listed.len(), 3);
 
@@ -232,7 +232,7 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     };
     assert!(matches!(complete(&[]), Err(ObjectError::InvalidPartOrder)));
     assert!(matches!(complete(&[(2, "two"), (1, "one")]), Err(ObjectError::InvalidPartOrder)));
-    assert!(matches!(complete(&[(1, "nobody's")]), Err(ObjectError::NoSuchPart(1))));
+    assert!(matches!(complete(&[(1, "unknown")]), Err(ObjectError::NoSuchPart(1))));
     assert!(matches!(complete(&[(2, "two"), (3, "three"), (4, "four")]), Err(ObjectError::NoSuchPart(4))));
     let info = complete(&[(1, "one"), (2, "two"), (3, "three")]).unwrap();
     assert_eq!((info.etag.as_str(), info.labels), ("one-two-three", ObjectLabels::with_content_type("text/plain")));
@@ -240,7 +240,7 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     let sizes = object.parts().unwrap().iter().map(|part| part.size).collect::<Vec<_>>();
     assert_eq!(sizes, [&one, &two, &three].map(|part| part.len() as u64));
     assert!(fixture.get("a").unwrap() == [one, two, three].concat());
-    assert_eq!(fixture.memory.count(CHUNKS), 5 + 6 + 1 + 6, "the attempt that was not chosen goes with the object");
+    assert_eq!(fixture.memory.count(CHUNKS), 5 + 6 + 1 + 6, "an unused attempt is kept as long as the object");
     // The client retries after losing the reply.
     assert_eq!(complete(&[(1, "one"), (2, "two"), (3, "three")]).unwrap().etag, "one-two-three");
     assert!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap().is_empty());
@@ -321,7 +321,7 @@ async fn concurrent_different_completions_leave_one_intact_object() {
         let object = fixture.objects.open(&fixture.bucket, &name).await.unwrap();
         let number = object.info().etag.parse().unwrap();
         assert_eq!(object.read(0..9).try_collect::<Vec<_>>().await.unwrap().concat(), bytes(9, number));
-        assert!(matches!(complete(3).await, Err(ObjectError::NoSuchUpload)), "a third list is no repetition");
+        assert!(matches!(complete(3).await, Err(ObjectError::NoSuchUpload)), "a third part list is not a retry");
     }
 }
 
@@ -366,7 +366,7 @@ fn multipart_upload_is_abandoned_only_after_its_idle_period() {
     assert_eq!(fixture.collect_garbage().abandoned, 0);
     put(idle).unwrap();
     fixture.memory.advance(IDLE_MULTIPART_MS - 1);
-    assert_eq!(fixture.collect_garbage().abandoned, 0, "a part has come meanwhile");
+    assert_eq!(fixture.collect_garbage().abandoned, 0, "uploading a part resets the idle time");
     fixture.memory.advance(1);
     assert_eq!(fixture.collect_garbage().abandoned, 1);
     assert!(matches!(put(idle), Err(ObjectError::NoSuchUpload)));

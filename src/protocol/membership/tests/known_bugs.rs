@@ -49,7 +49,7 @@ fn cluster_converges_quickly_after_a_mass_restart() {
         }
         cluster.run(8 * SECOND);
     }
-    let raised = cluster.nodes[&15].version(id(3)).expect("on the roster").incarnation();
+    let raised = cluster.nodes[&15].version(id(3)).expect("node is on the roster").incarnation();
     assert!(raised > 5, "{raised}");
     for me in 0..10 {
         cluster.stop(me);
@@ -103,7 +103,7 @@ fn mutual_accusations_end_and_traffic_stays_bounded() {
     let before = cluster.datagrams;
     cluster.run(60 * SECOND);
     let calm = cluster.datagrams - before;
-    assert!(calm < 12 * 60 * 3, "{calm} datagrams in a calm minute");
+    assert!(calm < 12 * 60 * 3, "{calm} datagrams in an idle minute");
 }
 
 /// quickwit-oss/chitchat#161: every restart left an entry in the digest, until it outgrew its packet.
@@ -116,7 +116,7 @@ fn ten_thousand_restarts_do_not_grow_the_table() {
     }
     cluster.run(10 * SECOND);
     let membership = &cluster.nodes[&0];
-    assert_eq!(membership.version(id(1)).expect("on the roster").generation().as_u64(), 10_001);
+    assert_eq!(membership.version(id(1)).expect("node is on the roster").generation().as_u64(), 10_001);
     assert_eq!(membership.table_record().len(), 5 + 3 * 29);
     assert!(membership.table_record().len() <= RECORD_BYTES_MAX);
     assert!(membership.counters().broadcasts_now <= 3);
@@ -131,7 +131,7 @@ fn one_way_link_failure_causes_no_suspicion() {
     cluster.run(300 * SECOND);
     assert_eq!(cluster.changes, []);
     let relayed = cluster.nodes[&2].counters().probes_relayed;
-    assert!(relayed > 5, "{relayed} probes were saved by helpers");
+    assert!(relayed > 5, "{relayed} probes succeeded indirectly");
     assert_eq!(cluster.nodes[&2].counters().health_now, 0);
 }
 
@@ -149,7 +149,7 @@ fn member_that_cannot_receive_gets_no_peer_marked_unreachable() {
             .changes
             .iter()
             .any(|(me, node, state)| *me != 4 && *node == of && *state == MemberState::Unreachable);
-        assert!(!marked_unreachable, "{of} was convicted");
+        assert!(!marked_unreachable, "{of} was marked unreachable");
     }
     assert!(cluster.nodes[&4].counters().health_now >= 4);
 }
@@ -194,7 +194,7 @@ fn paused_node_counts_a_stall_and_suspects_no_peer() {
     let mut cluster = TestCluster::new(10);
     cluster.run(5 * SECOND);
     let before = cluster.now;
-    let mut paused_node = cluster.nodes.remove(&3).expect("a member");
+    let mut paused_node = cluster.nodes.remove(&3).expect("node is running");
     cluster.run(3 * SECOND);
     // The node resumes after an hour, with all timers overdue and no input.
     let now = before.after(3_600 * SECOND);

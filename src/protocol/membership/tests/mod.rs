@@ -117,7 +117,7 @@ impl TestCluster {
     }
 
     pub(super) fn number(node: NodeId) -> u64 {
-        u64::try_from(node.as_u128() >> 64).expect("made by id()")
+        u64::try_from(node.as_u128() >> 64).expect("node ID was created by id()")
     }
 
     pub(super) fn run(&mut self, duration: Duration) {
@@ -129,13 +129,13 @@ impl TestCluster {
             let Some(next) = next.filter(|next| *next <= end) else { break };
             self.now = self.now.max(next);
             let me = if let Some(key) = arrival.filter(|(at, _)| *at <= next) {
-                let (from, to, bytes) = self.in_flight.remove(&key).expect("just seen");
+                let (from, to, bytes) = self.in_flight.remove(&key).expect("datagram is in flight");
                 let Some(membership) = self.nodes.get_mut(&to) else { continue };
                 membership.handle_datagram(self.now, id(from), &bytes);
                 to
             } else {
-                let (_, me) = tick.expect("the earliest is a tick");
-                self.nodes.get_mut(&me).expect("just seen").handle_tick(self.now);
+                let (_, me) = tick.expect("next event is a tick");
+                self.nodes.get_mut(&me).expect("node is running").handle_tick(self.now);
                 me
             };
             self.apply_outputs(me);
@@ -179,7 +179,7 @@ impl TestCluster {
     /// Returns the state of member `of` as seen by each other running member.
     pub(super) fn states_of(&self, of: u64) -> Vec<MemberState> {
         let others = self.nodes.iter().filter(|(me, _)| **me != of);
-        others.map(|(_, membership)| membership.state(id(of)).expect("on the roster")).collect()
+        others.map(|(_, membership)| membership.state(id(of)).expect("node is on the roster")).collect()
     }
 
     pub(super) fn all_report(&self, of: u64, state: MemberState) -> bool {

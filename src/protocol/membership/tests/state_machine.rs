@@ -29,7 +29,8 @@ fn suspect(node: u64, version: MemberVersion, accuser: u64) -> MemberUpdate {
 }
 
 fn decoded(membership: &mut Membership) -> Vec<(u64, GossipMessage)> {
-    let read = |(to, bytes): (_, Bytes)| (TestCluster::number(to), GossipMessage::decode(&bytes).expect("our own"));
+    let read =
+        |(to, bytes): (_, Bytes)| (TestCluster::number(to), GossipMessage::decode(&bytes).expect("valid datagram"));
     take_datagrams(membership).into_iter().map(read).collect()
 }
 
@@ -37,8 +38,8 @@ fn decoded(membership: &mut Membership) -> Vec<(u64, GossipMessage)> {
 fn ack_carries_the_sequence_of_the_ping() {
     let mut membership = new_membership(0, 3, at(0));
     membership.handle_datagram(at(1), id(1), &datagram(MessageKind::Ping, 77, member_version(1, 0), &[]));
-    let answers = decoded(&mut membership);
-    assert!(answers.iter().any(|(to, message)| *to == 1 && message.kind == MessageKind::Ack && message.sequence == 77));
+    let replies = decoded(&mut membership);
+    assert!(replies.iter().any(|(to, message)| *to == 1 && message.kind == MessageKind::Ack && message.sequence == 77));
 }
 
 #[test]
@@ -49,7 +50,7 @@ fn accusation_is_refuted_with_the_next_version() {
     let ack = decoded(&mut membership)
         .into_iter()
         .find(|(_, message)| message.kind == MessageKind::Ack)
-        .expect("an answer")
+        .expect("an ack was sent")
         .1;
     assert_eq!(ack.version, member_version(1, 1));
     assert!(ack.updates.iter().any(|update| update.node == id(0) && update.state == MemberState::Alive));
@@ -221,7 +222,7 @@ fn ack_with_wrong_sender_or_sequence_does_not_complete_a_probe() {
         membership.handle_tick(membership.next_deadline());
         pinged = decoded(&mut membership).into_iter().find(|(_, message)| message.kind == MessageKind::Ping);
     }
-    let (target, ping) = pinged.expect("a probe began");
+    let (target, ping) = pinged.expect("a probe was started");
     let other = 3 - target;
     membership.handle_datagram(at(1), id(other), &datagram(MessageKind::Ack, ping.sequence, member_version(1, 0), &[]));
     membership.handle_datagram(
@@ -251,14 +252,14 @@ fn differing_digests_are_fetched_at_most_once_an_interval() {
 fn member_with_different_metadata_is_listed_until_digests_match() {
     let mut membership = new_membership(0, 3, at(0));
     membership.set_digests(5, 6);
-    let say = |roster, layout| {
+    let datagram_with = |roster, layout| {
         let digests = GossipDigests { roster, layout, table: 0 };
         Bytes::from(DatagramBuilder::new(MessageKind::Gossip, 0, member_version(1, 0), digests).finish())
     };
-    membership.handle_datagram(at(1), id(1), &say(5, 6));
+    membership.handle_datagram(at(1), id(1), &datagram_with(5, 6));
     assert_eq!(membership.counters().differing_now, 0);
-    membership.handle_datagram(at(2), id(1), &say(5, 7));
-    membership.handle_datagram(at(2), id(2), &say(4, 6));
+    membership.handle_datagram(at(2), id(1), &datagram_with(5, 7));
+    membership.handle_datagram(at(2), id(2), &datagram_with(4, 6));
     let named: Vec<_> = membership.differing().collect();
     assert_eq!(
         named,
@@ -266,12 +267,12 @@ fn member_with_different_metadata_is_listed_until_digests_match() {
     );
     assert_eq!(membership.counters().differing_now, 2);
     // First a peer adopts this node's digests, and then this node adopts those of the other peer.
-    membership.handle_datagram(at(3), id(2), &say(5, 6));
+    membership.handle_datagram(at(3), id(2), &datagram_with(5, 6));
     assert_eq!(membership.differing().count(), 1);
     membership.set_digests(5, 7);
     assert_eq!(membership.differing().count(), 0);
     // A member that leaves the roster is no longer listed.
-    membership.handle_datagram(at(4), id(2), &say(5, 6));
+    membership.handle_datagram(at(4), id(2), &datagram_with(5, 6));
     membership.set_roster(at(5), MemberIds::new([0, 1].map(id)));
     assert_eq!(membership.counters().differing_now, 0);
 }
@@ -344,7 +345,7 @@ fn unreachable_member_in_a_fetched_table_starts_as_suspect() {
         assert!(ticks < 1_000);
         membership.handle_tick(membership.next_deadline());
     }
-    assert!(membership.next_deadline() < at(7_000), "the accused had the least time only");
+    assert!(membership.next_deadline() < at(7_000), "the suspicion must use the minimum timeout");
 }
 
 #[test]
@@ -354,9 +355,9 @@ fn unreachable_member_is_retried_forever_with_capped_backoff() {
     while membership.next_deadline() < at(3_600_000) {
         let now = membership.next_deadline();
         membership.handle_tick(now);
-        let gone = membership.state(id(1)) == Some(MemberState::Unreachable);
+        let unreachable = membership.state(id(1)) == Some(MemberState::Unreachable);
         let sent = decoded(&mut membership);
-        if gone && sent.iter().any(|(_, message)| message.kind == MessageKind::Ping) {
+        if unreachable && sent.iter().any(|(_, message)| message.kind == MessageKind::Ping) {
             pings.push(now);
         }
     }
@@ -412,10 +413,10 @@ fn unreachable_member_becomes_suspect_and_is_pinged_on_link_up() {
     let outputs: Vec<_> = membership.drain().collect();
     assert_eq!(outputs.first(), Some(&GossipOutput::Changed { node: id(1), state: MemberState::Suspect }));
     let Some(GossipOutput::Send { to, bytes }) = outputs.last() else { panic!("nothing was sent: {outputs:?}") };
-    let ping = GossipMessage::decode(bytes).expect("our own");
+    let ping = GossipMessage::decode(bytes).expect("valid datagram");
     assert_eq!((*to, ping.kind), (id(1), MessageKind::Ping));
     let accused = |update: &MemberUpdate| update.node == id(1) && update.version == member_version(5, 3);
-    assert!(ping.updates.first().is_some_and(accused), "it can refute: {ping:?}");
+    assert!(ping.updates.first().is_some_and(accused), "the ping must carry the accusation: {ping:?}");
     // A member that does not respond over the new link becomes unreachable again.
     let mut ticks = 0;
     while membership.state(id(1)) == Some(MemberState::Suspect) {

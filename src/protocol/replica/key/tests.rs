@@ -50,7 +50,7 @@ fn longest_key_is_within_its_bound() {
 fn malformed_item_keys_are_rejected() {
     let good = item_key(7, "t", b"k", b"s").as_bytes().clone();
     for cut in 0..good.len() {
-        assert_eq!(ItemKey::from_bytes(good.slice(..cut)), None, "cut at {cut}");
+        assert_eq!(ItemKey::from_bytes(good.slice(..cut)), None, "truncated at {cut}");
     }
     let trailing = [&good[..], b"x"].concat();
     let other_kind = [&[2], &good[1..]].concat();

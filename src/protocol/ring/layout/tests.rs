@@ -75,23 +75,23 @@ type RejectionCase = (&'static str, fn(&mut LayoutRecord));
 #[test]
 fn invalid_layout_is_rejected_with_the_reason() {
     let cases: [RejectionCase; 13] = [
-        ("3 partitions", |layout_record| layout_record.parameters.partitions = 3),
-        ("0 replicas", |layout_record| layout_record.parameters.replicas = 0),
+        ("partition count 3", |layout_record| layout_record.parameters.partitions = 3),
+        ("replication factor 0", |layout_record| layout_record.parameters.replicas = 0),
         ("cannot come after", |layout_record| layout_record.number = 7),
         ("cannot come after", |layout_record| (layout_record.number, layout_record.parent) = (1, LayoutId::default())),
-        ("0 nodes", |layout_record| layout_record.nodes.clear()),
+        ("0 owning", |layout_record| layout_record.nodes.clear()),
         ("out of order", |layout_record| layout_record.nodes.swap(0, 1)),
-        ("beyond the limits", |layout_record| layout_record.nodes[0].weight = 0),
-        ("beyond the limits", |layout_record| layout_record.nodes[0].zone = "z".repeat(65)),
-        ("are to stay", |layout_record| layout_record.leaving = vec![layout_record.nodes[0].node]),
+        ("outside its limits", |layout_record| layout_record.nodes[0].weight = 0),
+        ("outside its limits", |layout_record| layout_record.nodes[0].zone = "z".repeat(65)),
+        ("also listed as owners", |layout_record| layout_record.leaving = vec![layout_record.nodes[0].node]),
         ("65 bytes", |layout_record| layout_record.author = "a".repeat(65)),
-        ("names 7 owners", |layout_record| layout_record.owners.truncate(7)),
-        ("partition 3 of the layout", |layout_record| layout_record.owners[6] = layout_record.owners[7]),
-        ("partition 3 of the layout", |layout_record| layout_record.owners[6] = 3),
+        ("owner list has length 7", |layout_record| layout_record.owners.truncate(7)),
+        ("partition 3 has", |layout_record| layout_record.owners[6] = layout_record.owners[7]),
+        ("partition 3 has", |layout_record| layout_record.owners[6] = 3),
     ];
     for (expected, change) in cases {
         let refused = error_after(change);
-        assert!(refused.contains(expected), "{refused}, not {expected}");
+        assert!(refused.contains(expected), "expected {expected:?} in {refused:?}");
     }
     let corrupt = second_record().to_record(first_record().id());
     assert!(matches!(Layout::from_record(&corrupt), Err(LayoutError::Corrupt { .. })));

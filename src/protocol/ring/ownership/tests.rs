@@ -45,7 +45,7 @@ impl TestCluster {
             absent: if self.absent { &self.offline } else { &none },
             all_reported: true,
         };
-        self.nodes.get_mut(&me).expect("a node of the field").actions(others)
+        self.nodes.get_mut(&me).expect("node exists").actions(others)
     }
 
     fn declare_dead(&mut self, number: u128, accept_loss: bool) {
@@ -55,8 +55,8 @@ impl TestCluster {
 
     /// Performs and returns the first action that changes any node's state, or returns `None` if there is none.
     fn step(&mut self) -> Option<(NodeId, Action)> {
-        let here: Vec<NodeId> = self.nodes.keys().copied().filter(|node| !self.offline.contains(node)).collect();
-        for me in here {
+        let online: Vec<NodeId> = self.nodes.keys().copied().filter(|node| !self.offline.contains(node)).collect();
+        for me in online {
             for step in self.actions(me) {
                 let before = self.nodes.clone();
                 self.apply(me, &step);
@@ -69,13 +69,13 @@ impl TestCluster {
     }
 
     fn apply(&mut self, me: NodeId, step: &Action) {
-        let name = self.nodes[&me].config().clone();
-        let hears = |other: &NodeId| !self.offline.contains(other);
+        let own_config = self.nodes[&me].config().clone();
+        let is_online = |other: &NodeId| !self.offline.contains(other);
         match step {
             Action::Adopt(config) => {
-                let here: Vec<NodeId> = self.nodes.keys().copied().filter(hears).collect();
-                for other in here {
-                    let ownership = self.nodes.get_mut(&other).expect("it is there");
+                let online: Vec<NodeId> = self.nodes.keys().copied().filter(is_online).collect();
+                for other in online {
+                    let ownership = self.nodes.get_mut(&other).expect("node exists");
                     if other == me {
                         ownership.adopt(config.clone());
                     } else {
@@ -83,19 +83,19 @@ impl TestCluster {
                     }
                 }
             }
-            Action::Compare(with) if hears(with) && *self.nodes[with].config() == name => {
-                self.nodes.get_mut(&me).expect("it is there").handle_compared(*with);
+            Action::Compare(with) if is_online(with) && *self.nodes[with].config() == own_config => {
+                self.nodes.get_mut(&me).expect("node exists").handle_compared(*with);
             }
             Action::Compare(_) => {}
-            Action::Announce(fingerprint, others) => {
-                for other in others.clone().iter().filter(|other| hears(other)) {
-                    let ownership = self.nodes.get_mut(other).expect("it is there");
-                    if *ownership.config() == name {
-                        ownership.handle_catch_up(me, *fingerprint);
+            Action::Announce(status, others) => {
+                for other in others.clone().iter().filter(|other| is_online(other)) {
+                    let ownership = self.nodes.get_mut(other).expect("node exists");
+                    if *ownership.config() == own_config {
+                        ownership.handle_catch_up(me, *status);
                     }
                 }
             }
-            Action::DropReplica => self.nodes.get_mut(&me).expect("it is there").handle_dropped(),
+            Action::DropReplica => self.nodes.get_mut(&me).expect("node exists").handle_dropped(),
         }
     }
 
@@ -106,7 +106,7 @@ impl TestCluster {
                 return;
             }
         }
-        panic!("it never ends: {:#?}", self.nodes);
+        panic!("cluster did not stabilize: {:#?}", self.nodes);
     }
 
     fn roles(&self) -> Vec<ReplicaRole> {
@@ -123,10 +123,10 @@ use ReplicaRole::{Joining, Learner, Leaving, NotOwner, Owner};
 #[test]
 fn replacement_node_becomes_learner_then_joining_then_owner() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
-    assert_eq!(cluster.step(), None, "nothing is wanted but what is");
+    assert_eq!(cluster.step(), None, "ownership already matches the layout");
     cluster.set_desired(&set_of(2, &[1, 2, 4]));
     assert_eq!(cluster.roles(), [Owner, Owner, Owner, Learner]);
-    assert!([1, 2, 3].iter().all(|owner| cluster.actions(node(*owner)).is_empty()), "nobody waits for a guest");
+    assert!([1, 2, 3].iter().all(|owner| cluster.actions(node(*owner)).is_empty()), "owners have nothing to do yet");
     let mut seen = vec![cluster.roles()];
     while cluster.step().is_some() {
         let roles = cluster.roles();
@@ -134,8 +134,8 @@ fn replacement_node_becomes_learner_then_joining_then_owner() {
             seen.push(roles);
         }
     }
-    let ways: BTreeSet<ReplicaRole> = seen.iter().map(|roles| roles[3]).collect();
-    assert_eq!(ways, BTreeSet::from([Owner, Joining, Learner]), "{seen:?}");
+    let new_node_roles: BTreeSet<ReplicaRole> = seen.iter().map(|roles| roles[3]).collect();
+    assert_eq!(new_node_roles, BTreeSet::from([Owner, Joining, Learner]), "{seen:?}");
     assert!(seen.iter().any(|roles| roles[2] == Leaving), "{seen:?}");
     assert_eq!(cluster.roles(), [Owner, Owner, NotOwner, Owner]);
     assert!(cluster.nodes.values().all(|ownership| *ownership.config() == ReplicaConfig::new(set_of(2, &[1, 2, 4]))));
@@ -155,7 +155,7 @@ fn move_completes_with_one_owner_unreachable() {
     cluster.offline.insert(node(3));
     cluster.set_desired(&set_of(2, &[1, 2, 4]));
     cluster.run_until_stable();
-    assert_eq!(cluster.roles()[3], Learner, "it may answer yet");
+    assert_eq!(cluster.roles()[3], Learner, "the offline owner has not timed out yet");
     cluster.absent = true;
     cluster.run_until_stable();
     assert_eq!(cluster.roles()[3], Owner);
@@ -175,7 +175,7 @@ fn two_dead_owners_block_a_move_until_loss_is_accepted() {
     assert_eq!(cluster.config(1), &ReplicaConfig::new(set_of(1, &[1, 2, 3])));
     (2..=3).for_each(|number| cluster.declare_dead(number, false));
     cluster.run_until_stable();
-    assert_eq!(cluster.roles()[3], Learner, "what only they have would be lost, and nobody has said that it may be");
+    assert_eq!(cluster.roles()[3], Learner, "the loss has not been accepted");
     (2..=3).for_each(|number| cluster.declare_dead(number, true));
     cluster.run_until_stable();
     assert_eq!(cluster.config(4), &ReplicaConfig::new(set_of(2, &[1, 4, 5])));
@@ -186,7 +186,7 @@ fn undo_during_a_move_restores_the_original_owners() {
     let mut cluster = TestCluster::new(4, &set_of(1, &[1, 2, 3]));
     cluster.set_desired(&set_of(2, &[1, 2, 4]));
     while cluster.roles()[3] != Joining {
-        cluster.step().expect("it goes on");
+        cluster.step().expect("move makes progress");
     }
     cluster.set_desired(&set_of(3, &[1, 2, 3]));
     cluster.run_until_stable();
@@ -199,7 +199,7 @@ fn undo_during_a_move_restores_the_original_owners() {
 #[test]
 fn pending_set_of_removed_nodes_is_superseded_not_promoted() {
     let mut cluster = TestCluster::new(3, &set_of(1, &[1]));
-    let pending = ReplicaConfig::new(set_of(1, &[1])).with_pending(set_of(2, &[2])).expect("the first that is open");
+    let pending = ReplicaConfig::new(set_of(1, &[1])).with_pending(set_of(2, &[2])).expect("no set is pending yet");
     cluster.nodes.values_mut().for_each(|ownership| ownership.adopt(pending.clone()));
     cluster.offline.insert(node(2));
     cluster.registry = std::mem::take(&mut cluster.registry)
@@ -217,7 +217,7 @@ fn promotion_waits_for_a_new_owner_that_lost_its_disk() {
     let mut cluster = TestCluster::new(2, &set_of(1, &[1]));
     cluster.set_desired(&set_of(2, &[1, 2]));
     while cluster.roles()[1] != Joining {
-        cluster.step().expect("it goes on");
+        cluster.step().expect("move makes progress");
     }
     cluster.nodes.values_mut().for_each(|ownership| ownership.handle_loss(node(2)));
     cluster.run_until_stable();
@@ -248,7 +248,7 @@ fn orphaned_partition_gets_new_owners_once_loss_is_accepted() {
     cluster.declare_dead(1, false);
     cluster.set_desired(&set_of(2, &[2, 3]));
     cluster.run_until_stable();
-    assert_eq!(cluster.roles()[1], Learner, "nobody has said that it may be lost");
+    assert_eq!(cluster.roles()[1], Learner, "the loss has not been accepted");
     cluster.declare_dead(1, true);
     cluster.run_until_stable();
     assert_eq!(cluster.config(3), &ReplicaConfig::new(set_of(2, &[2, 3])));
@@ -266,7 +266,7 @@ fn last_copy_is_kept_when_the_new_owner_is_removed() {
     assert_eq!(cluster.roles()[0], Leaving);
     cluster.set_desired(&set_of(3, &[3]));
     cluster.run_until_stable();
-    assert_eq!((cluster.roles()[0], cluster.roles()[2]), (NotOwner, Owner), "it has given what it had");
+    assert_eq!((cluster.roles()[0], cluster.roles()[2]), (NotOwner, Owner), "the old owner has handed over");
 }
 
 /// Regression test for seed 9200000887. To an owner that missed a move, its reversal looks like a reordering of the
@@ -280,7 +280,7 @@ fn owner_that_missed_a_move_cannot_promote_its_reversal_alone() {
     cluster.offline = BTreeSet::from([1, 2, 4].map(node));
     cluster.set_desired(&set_of(3, &[2, 1, 3]));
     cluster.run_until_stable();
-    assert_eq!(cluster.config(3).current(), &set_of(1, &[1, 2, 3]), "what 2 and 4 confirmed is on neither 1 nor 3");
+    assert_eq!(cluster.config(3).current(), &set_of(1, &[1, 2, 3]), "1 and 3 lack writes acknowledged by 2 and 4");
     cluster.offline.clear();
     cluster.nodes.get_mut(&node(3)).unwrap().handle_config(&ReplicaConfig::new(set_of(2, &[1, 2, 4])));
     cluster.run_until_stable();

@@ -60,8 +60,8 @@ fn changes() -> impl Strategy<Value = (Vec<Node>, Vec<Vec<Node>>, u8)> {
 
 proptest! {
     #[test]
-    fn a_plan_moves_the_fewest_copies((founders, changes, replicas) in changes()) {
-        let mut now = initial_layout(&founders, 4, replicas);
+    fn a_plan_moves_the_fewest_copies((initial_nodes, changes, replicas) in changes()) {
+        let mut now = initial_layout(&initial_nodes, 4, replicas);
         for nodes in changes {
             let next = change(&now, &nodes);
             prop_assert_eq!(moves(&now, &next), flow::fewest_moves(&now, &to_layout_nodes(&nodes)));
@@ -70,8 +70,8 @@ proptest! {
     }
 
     #[test]
-    fn planning_twice_moves_nothing((founders, changes, replicas) in changes(), bits in 0_u32..8) {
-        let mut now = initial_layout(&founders, bits, replicas);
+    fn planning_twice_moves_nothing((initial_nodes, changes, replicas) in changes(), bits in 0_u32..8) {
+        let mut now = initial_layout(&initial_nodes, bits, replicas);
         for nodes in changes {
             now = change(&now, &nodes);
             let again = change(&now, &nodes);
@@ -82,8 +82,8 @@ proptest! {
     }
 
     #[test]
-    fn replicas_span_as_many_zones_as_possible((founders, changes, replicas) in changes(), bits in 0_u32..8) {
-        let mut now = initial_layout(&founders, bits, replicas);
+    fn replicas_span_as_many_zones_as_possible((initial_nodes, changes, replicas) in changes(), bits in 0_u32..8) {
+        let mut now = initial_layout(&initial_nodes, bits, replicas);
         for nodes in changes {
             now = change(&now, &nodes);
             let layout_nodes = to_layout_nodes(&nodes);
@@ -99,21 +99,21 @@ proptest! {
 
     #[test]
     fn load_follows_weight(
-        founders in prop::collection::vec(1_u32..5, 3..9),
+        initial_nodes in prop::collection::vec(1_u32..5, 3..9),
         weights in prop::collection::vec(1_u32..5, 3..12),
     ) {
         let node = |(id, weight): (u16, &u32)| (id, *weight, 0);
-        let now = initial_layout(&(0..).zip(&founders).map(node).collect::<Vec<_>>(), 8, 3);
+        let now = initial_layout(&(0..).zip(&initial_nodes).map(node).collect::<Vec<_>>(), 8, 3);
         let next = change(&now, &(1..).zip(&weights).map(node).collect::<Vec<_>>());
         let total: u32 = weights.iter().sum();
         // Skip cases in which a heavy node's share is capped because it cannot own a partition twice.
         prop_assume!(weights.iter().all(|weight| 3 * weight <= total));
         for (node, weight) in next.nodes().iter().zip(weights) {
-            let held = u32::try_from(next.owned_by(*node).count()).unwrap();
+            let owned = u32::try_from(next.owned_by(*node).count()).unwrap();
             let fair = 256 * 3 * weight;
-            prop_assert!((fair / total..=fair.div_ceil(total)).contains(&held), "{held} of {fair}/{total}");
+            prop_assert!((fair / total..=fair.div_ceil(total)).contains(&owned), "{owned} of {fair}/{total}");
             let firsts = next.partitions().filter(|at| next.owners(*at).next() == Some(*node)).count();
-            prop_assert!((held as usize / 3..=held.div_ceil(3) as usize).contains(&firsts), "{firsts} of {held}");
+            prop_assert!((owned as usize / 3..=owned.div_ceil(3) as usize).contains(&firsts), "{firsts} of {owned}");
         }
     }
 }
@@ -252,6 +252,6 @@ mod flow {
             }
         }
         let cost = network.cost(source, sink) - needed * NEEDED;
-        usize::try_from(cost).expect("every node has what it needs")
+        usize::try_from(cost).expect("every node has its minimum share")
     }
 }

@@ -88,9 +88,9 @@ fn dropped_table_name_is_reusable_without_its_old_settings() {
 fn out_of_range_settings_are_rejected_with_the_limit() {
     let change = |settings| Tables::default().change(&name("t"), Some(settings), "ann", NOW).unwrap_err().to_string();
     let ttl = change(TableSettings { ttl_ms: Some(0), ..TableSettings::default() });
-    assert_eq!(ttl, "a ttl of 0 ms cannot be; use 1 ms to 3653 days, or leave it out");
+    assert_eq!(ttl, "invalid TTL of 0 ms; use 1 ms to 3653 days, or omit it");
     let versions = change(TableSettings { versions: Some(VERSIONS_KEPT_MAX + 1), ..TableSettings::default() });
-    assert_eq!(versions, "1001 versions of a cell cannot be kept; use 1 to 1000");
+    assert_eq!(versions, "cannot keep 1001 versions of a cell; use 1 to 1000");
     let many = Tables::initial((0..TABLES_MAX).map(|at| (format!("t{at}"), ConflictPolicy::Siblings)));
     assert_eq!(many.change(&name("new"), None, "ann", NOW), Err(TablesError::Full));
     assert!(many.change(&name("t1"), None, "ann", NOW).is_ok());

@@ -78,7 +78,7 @@ proptest! {
                     joined(&items[a], &items[b], initial_policy), joined(&items[b], &items[a], initial_policy)
                 );
                 let both = joined(&items[a], &items[b], initial_policy);
-                prop_assert_eq!(joined(&both, &items[a], initial_policy), both.clone(), "the join is above its parts");
+                prop_assert_eq!(joined(&both, &items[a], initial_policy), both.clone(), "absorption");
                 prop_assert_eq!(joined(&both, &both, initial_policy), both);
             }
             converge(&mut items, initial_policy);
@@ -110,7 +110,7 @@ fn late_lww_write_keeps_siblings_it_has_not_seen() {
     assert_eq!(item.visible(WallTime::default()).with_policy(KeepSiblings).live.len(), 3);
     let latest = item.visible(WallTime::default()).with_policy(LastWriterWins);
     assert_eq!(latest.live.iter().map(|version| version.dot).collect::<Vec<_>>(), [dot(3, 1)]);
-    assert!(latest.context.covers(dot(1, 1)), "whoever writes with it replaces what was not shown, too");
+    assert!(latest.context.covers(dot(1, 1)), "the context must cover hidden siblings");
 }
 
 /// Siblings from before the policy change remain until a write's context covers them.

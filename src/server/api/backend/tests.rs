@@ -26,9 +26,9 @@ fn backend(shards: u16) -> NodeBackend {
     );
     let config = ServerConfig::parse(std::path::Path::new("/etc/quorate/quorate.toml"), &text).unwrap();
     let me = NodeId::new(1);
-    let authority = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
-    let leaf = authority.issue("n1", Role::Node(me), HOUR, CertTime::now()).unwrap();
-    let credentials = Credentials::from_leaf(&authority, &leaf, CertTime::now()).unwrap();
+    let ca = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
+    let leaf = ca.issue("n1", Role::Node(me), HOUR, CertTime::now()).unwrap();
+    let credentials = Credentials::from_leaf(&ca, &leaf, CertTime::now()).unwrap();
     let credentials = ReloadableCredentials::new(credentials);
     let boot = (BootGeneration::new(1), DiskId::new(1), 1);
     let shared = NodeShared::new(config, (me, CLUSTER), boot, Clock::start(), "test");
@@ -92,7 +92,7 @@ fn scrape_does_not_wait_for_shards_or_disk() {
     for inbox in &backend.shared.inboxes {
         let mut inputs = Vec::new();
         inbox.drain_into(&mut inputs);
-        assert!(inputs.is_empty(), "a scrape asks the shards for nothing: {inputs:?}");
+        assert!(inputs.is_empty(), "a scrape must not send input to the shards: {inputs:?}");
     }
 }
 
@@ -106,10 +106,10 @@ fn scrape_of_64_partitions_renders_published_reports() {
     }
     let started = Instant::now();
     let page = metrics_page(&backend, started);
-    println!("a page of {} bytes, {} lines, in {:?}", page.len(), page.lines().count(), started.elapsed());
+    println!("rendered {} bytes ({} lines) in {:?}", page.len(), page.lines().count(), started.elapsed());
     assert!(page.contains("quorate_requests_total{operation=\"get\"} 10\n"), "{page}");
     for partition in 0..PARTITIONS {
-        let line = format!("\nquorate_partition_in_sync_age_seconds{{partition=\"{}\"}} ", PartitionId::new(partition));
+        let line = format!("\nquorate_partition_repair_age_seconds{{partition=\"{}\"}} ", PartitionId::new(partition));
         assert!(page.contains(&line), "{line} is missing in\n{page}");
     }
     let next = self::metrics_page(&backend, started + CACHE_TTL);
@@ -146,5 +146,5 @@ fn ages_keep_growing_without_new_reports() {
     assert_eq!(oldest_hint, Duration::from_secs(69));
     assert!(in_sync_ages.iter().all(|(_, age)| *age == Some(Duration::from_secs(60))));
     let without = ShardReport { hints: (0, 0), oldest_hint: Duration::ZERO, ..published };
-    assert_eq!(without.stats(later).oldest_hint, Duration::ZERO, "no hint grows old");
+    assert_eq!(without.stats(later).oldest_hint, Duration::ZERO, "the age must stay zero without hints");
 }

@@ -39,9 +39,9 @@ fn loopback() -> SocketAddr {
     (Ipv4Addr::LOCALHOST, 0).into()
 }
 
-fn credentials(authority: &Authority, node: NodeId) -> Credentials {
-    let leaf = authority.issue("x", Role::Node(node), HOUR, CertTime::now()).unwrap();
-    Credentials::from_leaf(authority, &leaf, CertTime::now()).unwrap()
+fn credentials(ca: &Authority, node: NodeId) -> Credentials {
+    let leaf = ca.issue("x", Role::Node(node), HOUR, CertTime::now()).unwrap();
+    Credentials::from_leaf(ca, &leaf, CertTime::now()).unwrap()
 }
 
 /// A simulated member process with its own port and session. Dropping it sends no close frame, as with SIGKILL.
@@ -52,13 +52,13 @@ struct FakeProcess {
 
 impl FakeProcess {
     /// Binds `from` and completes a handshake with the node at `to`.
-    fn connect(authority: &Authority, from: SocketAddr, to: SocketAddr, disk: u128) -> Result<Self, SessionError> {
+    fn connect(ca: &Authority, from: SocketAddr, to: SocketAddr, disk: u128) -> Result<Self, SessionError> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let address = runtime.block_on(async {
             // Each disk has its own secret, so this process cannot reset the connections of its predecessor.
             let secret = NodeSecret::new([u8::try_from(disk).unwrap(); 32]);
             let endpoint = bind(from, None, Some(&secret)).unwrap();
-            let crypto = quic_client_config(&credentials(authority, MEMBER), ExpectedNode::Node(ME)).unwrap();
+            let crypto = quic_client_config(&credentials(ca, MEMBER), ExpectedNode::Node(ME)).unwrap();
             let config = client_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On);
             let options = SessionOptions::new(ConnectionPurpose::Control);
             let session = connect(&endpoint, config, to, Some(ME), &hello(MEMBER, disk), options).await?;
@@ -108,11 +108,11 @@ fn authorizer() -> RosterAuthorizer {
 /// Regression test: after a disk replacement, the new process was rejected for 12 s as a duplicate of the dead one.
 #[test]
 fn second_process_is_accepted_only_from_the_same_port() {
-    let authority = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
+    let ca = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let authorizer = authorizer();
     let address = runtime.block_on(async {
-        let crypto = quic_server_config(&credentials(&authority, ME)).unwrap();
+        let crypto = quic_server_config(&credentials(&ca, ME)).unwrap();
         let endpoint =
             bind(loopback(), Some(server_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On)), None)
                 .unwrap();
@@ -120,18 +120,18 @@ fn second_process_is_accepted_only_from_the_same_port() {
         tokio::spawn(accept_all(endpoint, authorizer.clone()));
         address
     });
-    let connect_from = |from, disk| FakeProcess::connect(&authority, from, address, disk);
+    let connect_from = |from, disk| FakeProcess::connect(&ca, from, address, disk);
 
     let first = connect_from(loopback(), 1).unwrap();
     let error = connect_from(loopback(), 2).map(|_| ()).unwrap_err().to_string();
     assert!(error.contains("another process of node"), "{error}");
     let port = first.kill();
     let error = connect_from(loopback(), 2).map(|_| ()).unwrap_err().to_string();
-    assert!(error.contains("another process of node"), "nobody knows yet that the first is gone: {error}");
+    assert!(error.contains("another process of node"), "the killed process should still appear connected: {error}");
 
     let second = connect_from(port, 2).unwrap();
     let sessions = authorizer.lock().processes[&MEMBER].connections.len();
-    assert_eq!(sessions, 1, "that of the process that is gone is not counted any more");
+    assert_eq!(sessions, 1, "the killed process's session should be forgotten");
     let error = connect_from(loopback(), 1).map(|_| ()).unwrap_err().to_string();
     assert!(error.contains("another process of node"), "{error}");
     second.kill();

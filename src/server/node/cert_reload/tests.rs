@@ -12,7 +12,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 struct Fixture {
     dir: tempfile::TempDir,
-    authority: Authority,
+    ca: Authority,
     reloader: CertReloader,
     current: ReloadableCredentials,
     handle: Arc<CertReloadHandle>,
@@ -21,12 +21,12 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(dir.path(), ClusterId::new(7), HOUR * 9, CertTime::now()).unwrap();
-        issue(&authority, dir.path(), 1, HOUR);
+        let ca = Authority::create(dir.path(), ClusterId::new(7), HOUR * 9, CertTime::now()).unwrap();
+        issue(&ca, dir.path(), 1, HOUR);
         let files = CredentialFiles::named(dir.path(), "n1");
         let (reloader, credentials) = CertReloader::load(files, CertTime::now()).unwrap();
         let current = ReloadableCredentials::new(credentials);
-        Self { dir, authority, reloader, current, handle: Arc::default() }
+        Self { dir, ca, reloader, current, handle: Arc::default() }
     }
 
     /// Polls twice, because a change must be stable before it is loaded.
@@ -42,8 +42,8 @@ impl Fixture {
     }
 }
 
-fn issue(authority: &Authority, dir: &Path, node: u128, lifetime: Duration) {
-    let leaf = authority.issue("n1", Role::Node(NodeId::new(node)), lifetime, CertTime::now()).unwrap();
+fn issue(ca: &Authority, dir: &Path, node: u128, lifetime: Duration) {
+    let leaf = ca.issue("n1", Role::Node(NodeId::new(node)), lifetime, CertTime::now()).unwrap();
     leaf.replace(dir, "n1").unwrap();
 }
 
@@ -54,7 +54,7 @@ fn renewed_files_are_loaded_and_subscribers_notified() {
     fixture.poll();
     assert_eq!(fixture.state(), (0, false));
     assert!(!renewals.has_changed().unwrap());
-    issue(&fixture.authority, fixture.dir.path(), 1, HOUR * 5);
+    issue(&fixture.ca, fixture.dir.path(), 1, HOUR * 5);
     fixture.poll();
     assert_eq!(fixture.state(), (1, false));
     assert!(renewals.has_changed().unwrap());
@@ -64,10 +64,10 @@ fn renewed_files_are_loaded_and_subscribers_notified() {
 #[test]
 fn change_is_loaded_on_second_poll_or_when_forced() {
     let mut fixture = Fixture::new();
-    issue(&fixture.authority, fixture.dir.path(), 1, HOUR * 5);
+    issue(&fixture.ca, fixture.dir.path(), 1, HOUR * 5);
     assert!(matches!(fixture.reloader.poll(false, CertTime::now()), CertPollResult::Changing));
     assert!(matches!(fixture.reloader.poll(false, CertTime::now()), CertPollResult::New(_)));
-    issue(&fixture.authority, fixture.dir.path(), 1, HOUR * 6);
+    issue(&fixture.ca, fixture.dir.path(), 1, HOUR * 6);
     assert!(matches!(fixture.reloader.poll(true, CertTime::now()), CertPollResult::New(_)));
 }
 
@@ -93,11 +93,11 @@ fn invalid_files_keep_current_credentials_until_fixed() {
 #[test]
 fn certificate_of_another_node_is_rejected() {
     let mut fixture = Fixture::new();
-    issue(&fixture.authority, fixture.dir.path(), 2, HOUR * 5);
+    issue(&fixture.ca, fixture.dir.path(), 2, HOUR * 5);
     fixture.poll();
     assert_eq!(fixture.state(), (0, true));
     assert!(
-        fixture.reloader.last_error.as_ref().unwrap().contains("a process keeps its identity"),
+        fixture.reloader.last_error.as_ref().unwrap().contains("but this process runs as"),
         "{:?}",
         fixture.reloader.last_error
     );

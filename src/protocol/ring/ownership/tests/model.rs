@@ -104,7 +104,7 @@ const NO_NODE: NodeId = NodeId::new(0);
 /// The outcome of a search: the number of states, and the trace to the first read that misses an acknowledged write.
 struct SearchResult {
     states: usize,
-    ended: bool,
+    exhaustive: bool,
     lost: Option<Vec<Event>>,
 }
 
@@ -168,10 +168,11 @@ impl Case {
         let me = state.nodes[at].ownership.me;
         let from_peers = state.reached.iter().map(|config| (Some(config), None));
         let from_layouts = self.replica_sets.iter().skip(1).map(|desired| (None, Some(desired)));
-        let news = from_peers.chain(from_layouts).chain([(None, None)]);
+        let inputs = from_peers.chain(from_layouts).chain([(None, None)]);
         // The `Ready` announcements may arrive now or later.
-        let news = news.flat_map(|(config, desired)| [true, false].map(|hears| (config, desired, hears)));
-        for (config, desired, hears) in news {
+        let inputs =
+            inputs.flat_map(|(config, desired)| [true, false].map(|receives_ready| (config, desired, receives_ready)));
+        for (config, desired, receives_ready) in inputs {
             let mut then = state.clone();
             let ownership = &mut Rc::make_mut(&mut then.nodes[at]).ownership;
             if let Some(config) = config {
@@ -182,7 +183,8 @@ impl Case {
                 desired.owners().iter().for_each(|learner| ownership.handle_catch_up(*learner, CatchUpStatus::Warm));
             }
             let name = ownership.config().clone();
-            for (_, ready) in state.ready.iter().filter(|(reported_under, _)| hears && *reported_under == name) {
+            for (_, ready) in state.ready.iter().filter(|(reported_under, _)| receives_ready && *reported_under == name)
+            {
                 ownership.handle_catch_up(*ready, CatchUpStatus::Ready);
             }
             if self.bug == ModelBug::ReadyUncompared {
@@ -192,7 +194,7 @@ impl Case {
             if let Some(Action::Adopt(config)) = actions.first() {
                 ownership.adopt(config.clone());
                 Rc::make_mut(&mut then.reached).insert(config.clone());
-                next.push((("goes by", me, config.id()), then));
+                next.push((("adopts the configuration", me, config.id()), then));
             }
         }
     }
@@ -238,7 +240,7 @@ impl Case {
                 }
             }
             if then != *state {
-                next.push((("is compared with", with, config.id()), then));
+                next.push((("is the partner of an exchange", with, config.id()), then));
             }
         }
     }
@@ -272,7 +274,7 @@ impl Case {
             }
         }
         if self.is_met(sender_config, stored, self.bug == ModelBug::CountOldSetOnly) {
-            next.push((("the write is confirmed", NO_NODE, sender_config.id()), with_write_acked(state)));
+            next.push((("the write is acknowledged", NO_NODE, sender_config.id()), with_write_acked(state)));
         }
     }
 
@@ -291,7 +293,7 @@ impl Case {
             return Ok(());
         };
         let name = read.config.id();
-        next.push((("the read is given up", NO_NODE, name), ModelState { read: None, ..state.clone() }));
+        next.push((("the read is abandoned", NO_NODE, name), ModelState { read: None, ..state.clone() }));
         for model_node in
             state.nodes.iter().filter(|model_node| self.counts(model_node, &read.config) && !model_node.unverified)
         {
@@ -302,35 +304,31 @@ impl Case {
                 if model_node.has_write {
                     read.have.insert(me);
                 }
-                let what = if model_node.has_write { "answers that it has it" } else { "answers that it has nothing" };
+                let what = if model_node.has_write { "replies with the write" } else { "replies without the write" };
                 next.push(((what, me, name), then));
             } else if read.stores && read.have.insert(me) {
                 let at = state.nodes.iter().position(|other| other.ownership.me == me);
                 if let Some(at) = at {
                     Rc::make_mut(&mut then.nodes[at]).has_write = true;
                 }
-                next.push((("stores what was read", me, name), then));
+                next.push((("stores the write-back", me, name), then));
             }
         }
         let old_set_only = self.bug == ModelBug::ReadOldSetOnly;
         if read.stores && self.is_met(&read.config, &read.have, self.bug == ModelBug::StoreMergeOnOldSetOnly) {
-            next.push((("the read shows the write", NO_NODE, name), with_write_acked(state)));
+            next.push((("the read returns the write", NO_NODE, name), with_write_acked(state)));
         }
         if !read.stores && self.is_met(&read.config, &read.answered, old_set_only) {
             match (read.have.is_empty(), read.have == read.answered) {
                 (true, _) if state.write == WriteState::Acked => {
-                    return Err((
-                        "the read shows nothing, and the write was confirmed or shown before it",
-                        NO_NODE,
-                        name,
-                    ));
+                    return Err(("the read misses a write that was already acknowledged or read", NO_NODE, name));
                 }
                 (true, _) => {}
-                (false, true) => next.push((("the read shows the write", NO_NODE, name), with_write_acked(state))),
+                (false, true) => next.push((("the read returns the write", NO_NODE, name), with_write_acked(state))),
                 (false, false) => {
                     let read = ReadState { stores: true, ..read.clone() };
                     next.push((
-                        ("the answers differ", NO_NODE, name),
+                        ("the replies differ", NO_NODE, name),
                         ModelState { read: Some(read), ..state.clone() },
                     ));
                 }
@@ -347,7 +345,7 @@ impl Case {
         };
         let first = self.initial_state();
         let mut seen = BTreeSet::from([hash(&first)]);
-        let mut ways: Vec<(usize, Event)> = vec![(0, ("the beginning", NO_NODE, LayoutId::default()))];
+        let mut parents: Vec<(usize, Event)> = vec![(0, ("initial state", NO_NODE, LayoutId::default()))];
         let mut pending = VecDeque::from([(0, first)]);
         while let Some((from, state)) = pending.pop_front() {
             let actions = match self.next(&state) {
@@ -356,24 +354,24 @@ impl Case {
                     let mut path = vec![wrong];
                     let mut at = from;
                     while at != 0 {
-                        path.push(ways[at].1);
-                        at = ways[at].0;
+                        path.push(parents[at].1);
+                        at = parents[at].0;
                     }
                     path.reverse();
-                    return SearchResult { states: seen.len(), ended: false, lost: Some(path) };
+                    return SearchResult { states: seen.len(), exhaustive: false, lost: Some(path) };
                 }
             };
             for (what, then) in actions {
                 if seen.insert(hash(&then)) {
                     if seen.len() == states_max {
-                        return SearchResult { states: states_max, ended: false, lost: None };
+                        return SearchResult { states: states_max, exhaustive: false, lost: None };
                     }
-                    ways.push((from, what));
-                    pending.push_back((ways.len() - 1, then));
+                    parents.push((from, what));
+                    pending.push_back((parents.len() - 1, then));
                 }
             }
         }
-        SearchResult { states: seen.len(), ended: true, lost: None }
+        SearchResult { states: seen.len(), exhaustive: true, lost: None }
     }
 }
 
@@ -424,9 +422,9 @@ fn case(quorum: u8, replica_sets: &[&[u128]]) -> Case {
 fn search_all(cases: &[(&str, Case, usize)]) {
     for (what, case, states_max) in cases {
         let result = case.search(if *states_max == 0 { usize::MAX } else { *states_max });
-        println!("{what}: {} states, all of them: {}", result.states, result.ended);
+        println!("{what}: {} states, exhaustive: {}", result.states, result.exhaustive);
         assert!(result.lost.is_none(), "{what}: {:#?}", result.lost);
-        assert!(result.ended || *states_max > 0);
+        assert!(result.exhaustive || *states_max > 0);
     }
 }
 
@@ -435,19 +433,19 @@ fn no_interleaving_of_a_move_loses_a_write() {
     search_all(&[
         ("one of two replaced", case(2, &[&[1, 2], &[2, 3]]), 0),
         ("from one to three", case(2, &[&[1], &[1, 2, 3]]), 0),
-        ("one owner, and two layouts at once", case(1, &[&[1], &[2], &[3]]), 30_000),
+        ("one owner, two concurrent layouts", case(1, &[&[1], &[2], &[3]]), 30_000),
         ("one of two replaced, and a disk lost", Case { losses: 1, ..case(2, &[&[1, 2], &[2, 3]]) }, 30_000),
         ("one of three replaced", case(2, &[&[1, 2, 3], &[2, 3, 4]]), 30_000),
     ]);
 }
 
 #[test]
-#[ignore = "minutes and gigabytes: after a change of these rules"]
+#[ignore = "needs minutes and gigabytes of memory; run it after changing the ownership rules"]
 fn no_write_is_lost_in_millions_of_interleavings() {
     search_all(&[
         ("both of two replaced", case(2, &[&[1, 2], &[3, 4]]), 4_000_000),
-        ("one owner, and two layouts at once", case(1, &[&[1], &[2], &[3]]), 4_000_000),
-        ("two layouts at once", case(2, &[&[1, 2], &[2, 3], &[1, 3]]), 4_000_000),
+        ("one owner, two concurrent layouts", case(1, &[&[1], &[2], &[3]]), 4_000_000),
+        ("two concurrent layouts", case(2, &[&[1, 2], &[2, 3], &[1, 3]]), 4_000_000),
         ("one of two replaced, and a disk lost", Case { losses: 1, ..case(2, &[&[1, 2], &[2, 3]]) }, 4_000_000),
         ("one of three replaced", case(2, &[&[1, 2, 3], &[2, 3, 4]]), 4_000_000),
         ("from three to one", case(2, &[&[1, 2, 3], &[1]]), 4_000_000),

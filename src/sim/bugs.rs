@@ -19,7 +19,7 @@ pub enum SimBug {
     Purge(PurgeBug),
     /// A node counts toward R although recovery dropped fsynced batches of a corrupt log. Violates I4 (unknown is not
     /// absent).
-    OverlookLogDamage,
+    IgnoreWalCorruption,
     /// A process that restarts on an older disk reuses the actor IDs of its predecessor. Violates I1 (dots are unique).
     ReuseActor,
     /// A retry uses a new write ID. Violates I3 (retries are idempotent).
@@ -30,43 +30,43 @@ pub enum SimBug {
     TrustLostDisk,
     /// An epoch check passes although the disk lacks an epoch that the peer remembers. Violates I4 (unknown is not
     /// absent).
-    VouchForAnything,
+    AcceptUnknownEpochs,
     /// After a power loss, a node assumes that its previous process ran with `sync` durability. Violates I4 (unknown is
     /// not absent).
-    JudgeByNewDurability,
+    AssumeSyncDurability,
     /// A data directory that was restored from a copy is treated as the original. Violates I4 (unknown is not absent).
-    OverlookCopies,
+    IgnoreCopiedDisk,
     /// A corrupt value gets a new, matching checksum. Violates I5 (checksums are end to end).
-    BlessRot,
+    ChecksumCorruptValue,
     /// A failed fsync is retried, and the retry reports success. Violates I6 (fsync errors are fatal).
     RetrySync,
     /// A replica acknowledges a merge that it never received. Violates I7 (acknowledgments are accurate).
-    ConfirmUnstored,
+    AckWithoutStoring,
     /// The disk drops a batch but reports it as committed. Violates I7 (acknowledgments are accurate).
     DropCommits,
     /// A batch is reported as committed one turn early, so a write can be acknowledged before its commit. Violates I7
     /// (acknowledgments are accurate).
-    AcknowledgeBeforeCommit,
+    AckBeforeCommit,
     /// An fsync is reported as complete as soon as it is requested, so a write is acknowledged before it is durable.
     /// Violates I7 (acknowledgments are accurate).
-    ReleaseBeforeDurable,
+    AckBeforeFsync,
     /// A read's write-back is acknowledged by owners that never received it. Violates I9 (strict reads are monotonic).
     SkipWriteBack,
     /// A malformed frame causes a panic. Violates I12 (input cannot crash a node).
     PanicOnGarbage,
     /// A replica assigns a new dot to a write that it received from the coordinator. Violates I3 (retries are
     /// idempotent).
-    RemintForwarded,
+    ReplicaMintsDot,
     /// The layout places two replicas of a partition on one node.
-    PlanTwoOnOne,
+    ColocateReplicas,
     /// A coordinator replicates its new version without that version's siblings.
     SendNewVersionOnly,
     /// A merge request arrives without its version vector, so it replaces nothing.
     DropContextOnMerge,
     /// A node occasionally fails to reply to a request.
-    SwallowAnswers,
+    DropReplies,
     /// A node occasionally commits a batch to the wrong partition.
-    StoreElsewhere,
+    WriteWrongPartition,
     /// A fallback acknowledges a hint without storing it. Violates I7 (acknowledgments are accurate).
     LoseHint,
     /// A strict write counts hints toward W. Violates I7 (acknowledgments are accurate).
@@ -74,17 +74,17 @@ pub enum SimBug {
     /// Item listings omit the items under some leaves of the Merkle tree.
     SkipTreeLeaf,
     /// A stored Merkle tree is still used after later writes have made it stale.
-    BelieveStaleTree,
+    UseStaleTree,
     /// A write occasionally leaves the item's old header in the cache.
-    KeepOldHead,
+    KeepStaleHeader,
     /// A request's time budget starts when the shard handles it rather than on arrival, so it can outlive its deadline.
-    ForgetArrival,
+    IgnoreQueueTime,
     /// A node sends no more gossip to a member once it has marked that member unreachable.
-    ForgetUnreachable,
+    NeverProbeUnreachable,
     /// A node sends every gossip datagram ten times.
     RepeatGossip,
     /// Shards are not notified when a member becomes reachable again.
-    KeepReturnsFromShards,
+    HideRecoveredPeers,
     /// Object GC deletes chunks based on a majority read, ignoring that a write can become visible late.
     CollectByMajority,
 }
@@ -92,37 +92,37 @@ pub enum SimBug {
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
     const HARNESS_BUGS: [Self; 32] = [
-        Self::OverlookLogDamage,
+        Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
         Self::ErrorAsAbsent,
         Self::TrustLostDisk,
-        Self::VouchForAnything,
-        Self::JudgeByNewDurability,
-        Self::OverlookCopies,
-        Self::BlessRot,
+        Self::AcceptUnknownEpochs,
+        Self::AssumeSyncDurability,
+        Self::IgnoreCopiedDisk,
+        Self::ChecksumCorruptValue,
         Self::RetrySync,
-        Self::ConfirmUnstored,
+        Self::AckWithoutStoring,
         Self::DropCommits,
-        Self::AcknowledgeBeforeCommit,
-        Self::ReleaseBeforeDurable,
+        Self::AckBeforeCommit,
+        Self::AckBeforeFsync,
         Self::SkipWriteBack,
         Self::PanicOnGarbage,
-        Self::RemintForwarded,
-        Self::PlanTwoOnOne,
+        Self::ReplicaMintsDot,
+        Self::ColocateReplicas,
         Self::SendNewVersionOnly,
         Self::DropContextOnMerge,
-        Self::SwallowAnswers,
-        Self::StoreElsewhere,
+        Self::DropReplies,
+        Self::WriteWrongPartition,
         Self::LoseHint,
         Self::CountHintsAsOwners,
         Self::SkipTreeLeaf,
-        Self::BelieveStaleTree,
-        Self::KeepOldHead,
-        Self::ForgetArrival,
-        Self::ForgetUnreachable,
+        Self::UseStaleTree,
+        Self::KeepStaleHeader,
+        Self::IgnoreQueueTime,
+        Self::NeverProbeUnreachable,
         Self::RepeatGossip,
-        Self::KeepReturnsFromShards,
+        Self::HideRecoveredPeers,
         Self::CollectByMajority,
     ];
 

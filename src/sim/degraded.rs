@@ -6,7 +6,7 @@
 use quorate_protocol::replica::decode_verified;
 use quorate_protocol::version::{Dot, Siblings};
 
-use crate::checkers::convergence::{has_true_tree, pending_rebalance};
+use crate::checkers::convergence::{pending_rebalance, tree_matches_disk};
 use crate::checkers::history::ItemHistory;
 use crate::cluster::SimCluster;
 use crate::node::{SimNode, owners_of};
@@ -15,25 +15,25 @@ use crate::node::{SimNode, owners_of};
 fn is_tolerable(sim: &SimCluster, node_idx: u16) -> bool {
     let node = &sim.nodes[usize::from(node_idx)];
     let limit = usize::from(sim.options.data_loss_owners_max());
-    if node.is_damaged() {
+    if node.is_degraded() {
         return true;
     }
     // Any nodes may come to own a partition together.
     if sim.options.has_rebalancing() {
-        return sim.nodes.iter().filter(|node| node.is_damaged()).count() < limit;
+        return sim.nodes.iter().filter(|node| node.is_degraded()).count() < limit;
     }
     let layout = &node.view.layout;
     layout.owned_by(node.view.me).all(|partition| {
         let owners = layout.owner_indices(partition).iter();
-        owners.filter(|owner| sim.nodes[usize::from(**owner)].is_damaged()).count() < limit
+        owners.filter(|owner| sim.nodes[usize::from(**owner)].is_degraded()).count() < limit
     })
 }
 
 /// Marks a node as degraded if the cluster tolerates losing its data. Returns whether the node was marked.
-pub(crate) fn try_damage(sim: &mut SimCluster, node_idx: u16) -> bool {
+pub(crate) fn try_degrade(sim: &mut SimCluster, node_idx: u16) -> bool {
     let is_tolerable = is_tolerable(sim, node_idx);
     if is_tolerable {
-        sim.nodes[usize::from(node_idx)].damaged_at = Some(sim.now);
+        sim.nodes[usize::from(node_idx)].degraded_at = Some(sim.now);
     }
     is_tolerable
 }
@@ -47,9 +47,9 @@ pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     let Some((partition, key)) = sim.nodes[at].disk.random_item(&mut sim.disk_rng) else { return };
     let Some(item_idx) = sim.oracle.index_of(&key) else { return };
     let (item, record) = (&sim.oracle.items[item_idx], sim.nodes[at].disk.stored(partition, &key));
-    let has_same = |node: &&SimNode| !node.is_damaged() && node.disk.stored_durably(partition, &key) == record;
+    let has_same = |node: &&SimNode| !node.is_degraded() && node.disk.stored_durably(partition, &key) == record;
     let others = owners(sim, item).filter(|node| node.view.me != sim.nodes[at].view.me).filter(has_same).count();
-    if others >= usize::from(sim.options.w) && pending_rebalance(sim).is_none() && try_damage(sim, node_idx) {
+    if others >= usize::from(sim.options.w) && pending_rebalance(sim).is_none() && try_degrade(sim, node_idx) {
         sim.trace(|| Some(format!("n{} loses {}", node_idx + 1, key.escape_ascii())));
         sim.nodes[at].disk.lose_record(partition, &key);
         sim.nodes[at].corrupt = true;
@@ -63,14 +63,14 @@ pub(crate) fn clear_repaired(sim: &mut SimCluster) {
     for at in 0..sim.nodes.len() {
         let node = &sim.nodes[at];
         // A request from before the loss may still count the lost copy.
-        if node.damaged_at.is_some_and(|damaged_at| damaged_at < oldest_request)
+        if node.degraded_at.is_some_and(|degraded_at| degraded_at < oldest_request)
             && sim.cloned_node.is_none()
             && (node.removed && !sim.layout().nodes().contains(&node.view.me) || has_recovered(sim, at))
             && pending_rebalance(sim).is_none()
             && sim.oracle.items.iter().all(|item| is_replicated(sim, item))
         {
             sim.log(|| format!("the losses of n{} are repaired", at + 1));
-            (sim.nodes[at].damaged_at, sim.nodes[at].cloned) = (None, false);
+            (sim.nodes[at].degraded_at, sim.nodes[at].cloned) = (None, false);
             sim.stats.repaired_nodes += 1;
         }
     }
@@ -84,9 +84,9 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
     let is_intact = || {
         node.disk.stored_hints().next().is_none()
             && sim.oracle.items.iter().all(is_readable)
-            && node.view.layout.owned_by(node.view.me).all(|partition| has_true_tree(sim, at, partition))
+            && node.view.layout.owned_by(node.view.me).all(|partition| tree_matches_disk(sim, at, partition))
     };
-    let will_lose_more = node.disk.fail_sync || node.disk.boot_record.lacks_state || node.restore_loop.is_some();
+    let will_lose_more = node.disk.fail_sync || node.disk.boot_record.change_log_lost || node.restore_loop.is_some();
     !node.is_unverified() && node.purge_epoch == sim.purge.epoch && !will_lose_more && (!node.corrupt || is_intact())
 }
 
