@@ -117,9 +117,8 @@ pub(crate) struct AntiEntropy {
 impl AntiEntropy {
     /// Requests the next page of items for a Merkle tree build or scrub, if one is due.
     fn build_trees(&mut self, cx: &mut ShardContext<'_>) {
-        let uncommitted = |partition: PartitionId| cx.local.items.uncommitted_items(partition, &cx.env.view);
-        let Some((partition, after)) = cx.local.trees.start_page(cx.now, uncommitted) else { return };
-        let id = cx.local.items.next_read_id();
+        let Some((partition, after)) = cx.start_tree_page() else { return };
+        let id = cx.next_read_id();
         let first = Bytes::from_static(&[KeyKind::Item as u8]);
         let range = ItemRange {
             partition,
@@ -130,25 +129,24 @@ impl AntiEntropy {
             record_bytes: 0,
         };
         self.tree_page = Some(id);
-        cx.storage.list_items(id, range);
+        cx.list_items(id, range);
     }
 
     /// Handles a page of items that was read for a Merkle tree build or scrub.
     fn handle_tree_page(&mut self, cx: &mut ShardContext<'_>, page: Result<ItemPage, ReadError>) {
         self.tree_page = None;
-        cx.env.counters.unreadable += u64::from(page.is_err());
-        let bits = cx.env.view.layout.partition_bits();
-        match cx.local.trees.finish_page(cx.now, page.ok(), bits, &cx.env.throttle) {
+        cx.env_mut().counters.unreadable += u64::from(page.is_err());
+        match cx.finish_tree_page(page.ok()) {
             TreePageResult::InProgress => {}
-            TreePageResult::Built => cx.env.counters.merkle_trees_built += 1,
-            TreePageResult::Scrubbed => cx.env.counters.merkle_trees_scrubbed += 1,
+            TreePageResult::Built => cx.env_mut().counters.merkle_trees_built += 1,
+            TreePageResult::Scrubbed => cx.env_mut().counters.merkle_trees_scrubbed += 1,
             TreePageResult::Mismatch(partition) => {
-                cx.env.counters.corruptions_detected += 1;
-                cx.storage.invalidate_cache();
+                cx.env_mut().counters.corruptions_detected += 1;
+                cx.invalidate_cache();
                 cx.handle_lost_records(partition);
             }
         }
-        self.wake_by(cx.now.instant);
+        self.wake_by(cx.now().instant);
     }
 
     /// Creates the state machine and schedules an exchange of every local partition with each of its other owners.
@@ -157,12 +155,10 @@ impl AntiEntropy {
         let mut anti_entropy = Self { wake_at: Some(now), ..Self::default() };
         for pair in local.pairs(env) {
             // A missing or outdated stored tree indicates an unclean shutdown, so the partition is compared first.
-            let is_dirty = !local.trees.is_ready(pair.partition);
+            let is_dirty = !local.trees().is_ready(pair.partition);
             anti_entropy.schedule.add(pair, now, is_dirty);
         }
-        for partition in local.partitions.keys() {
-            local.trees.schedule_build(*partition);
-        }
+        local.schedule_tree_builds();
         if env.config.unverified {
             local.mark_all_unverified(env);
         }
@@ -190,14 +186,14 @@ impl AntiEntropy {
             self.fail_exchange(cx, exchange_id);
         }
         self.schedule.remove(partition);
-        cx.local.repaired_in_epoch.retain(|pair| pair.partition != partition);
+        cx.local_mut().mark_unrepaired(partition);
         self.unreadable_since.retain(|pair, _| pair.partition != partition);
-        if cx.local.partitions.contains_key(&partition) {
-            for pair in pairs_of(cx.env, partition) {
-                self.schedule.add(pair, cx.now.instant, true);
+        if cx.local().has_partition(partition) {
+            for pair in pairs_of(cx.env(), partition) {
+                self.schedule.add(pair, cx.now().instant, true);
             }
         }
-        self.wake_by(cx.now.instant);
+        self.wake_by(cx.now().instant);
     }
 
     /// Restarts all exchanges, because only those that begin in the new purge epoch count toward its report.
@@ -205,9 +201,9 @@ impl AntiEntropy {
         for exchange_id in self.running.keys().copied().collect::<Vec<_>>() {
             self.fail_exchange(cx, exchange_id);
         }
-        cx.local.repaired_in_epoch.clear();
-        for pair in cx.local.pairs(cx.env) {
-            self.schedule_soon(cx.now, pair);
+        cx.local_mut().mark_all_unrepaired();
+        for pair in cx.local().pairs(cx.env()) {
+            self.schedule_soon(cx.now(), pair);
         }
     }
 
@@ -215,8 +211,8 @@ impl AntiEntropy {
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, up: bool) {
         let peer_index = u16::try_from(peer.as_index()).unwrap_or(u16::MAX);
         if up {
-            self.schedule.mark_peer_dirty(peer_index, cx.now.instant);
-            return self.wake_by(cx.now.instant);
+            self.schedule.mark_peer_dirty(peer_index, cx.now().instant);
+            return self.wake_by(cx.now().instant);
         }
         let with_peer = |(exchange_id, running): (&u64, &RunningExchange)| {
             (running.pair.peer == peer_index).then_some(*exchange_id)
@@ -238,27 +234,26 @@ impl AntiEntropy {
 
     /// Resumes paused exchanges, fails those that timed out, and starts those that are due.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        cx.env.throttle.advance(cx.now.instant);
+        let now = cx.now().instant;
+        cx.env_mut().throttle.advance(now);
         self.build_trees(cx);
         let due: Vec<u64> = self.running.keys().copied().collect();
         for exchange_id in due {
             let Some(running) = self.running.get_mut(&exchange_id) else { continue };
-            if running.pause_until.is_some_and(|until| until <= cx.now.instant) {
+            if running.pause_until.is_some_and(|until| until <= now) {
                 running.pause_until = None;
                 running.exchange.handle_pause();
                 self.drive(cx, exchange_id);
-            } else if running.throttled_until.is_some_and(|until| until <= cx.now.instant) {
+            } else if running.throttled_until.is_some_and(|until| until <= now) {
                 self.drive(cx, exchange_id);
-            } else if running.deadline <= cx.now.instant {
+            } else if running.deadline <= now {
                 self.fail_exchange(cx, exchange_id);
             }
         }
-        let running_max = cx.env.throttle.concurrency(RUNNING_MAX);
+        let running_max = cx.env().throttle.concurrency(RUNNING_MAX);
         while self.schedule.running() < running_max {
-            let LocalState { unverified, awaited_exchanges, .. } = &*cx.local;
-            let urgent =
-                |pair: ExchangePair| unverified.contains_key(&pair.partition) || awaited_exchanges.contains(&pair);
-            let Some(pair) = self.schedule.start_next(cx.now.instant, |pair| can_start(cx, pair), urgent) else {
+            let urgent = |pair| cx.awaits_exchange(pair);
+            let Some(pair) = self.schedule.start_next(now, |pair| can_start(cx, pair), urgent) else {
                 break;
             };
             self.start_exchange(cx, pair);
@@ -269,16 +264,16 @@ impl AntiEntropy {
         let wake_time =
             |running: &RunningExchange| running.pause_until.or(running.throttled_until).unwrap_or(running.deadline);
         let running = self.running.values().map(wake_time);
-        let next = running.chain(scheduled).chain(cx.local.trees.next_page_at()).min();
-        let latest = cx.now.instant.after(POLL_INTERVAL);
+        let next = running.chain(scheduled).chain(cx.local().trees().next_page_at()).min();
+        let latest = now.after(POLL_INTERVAL);
         self.wake_at = Some(next.map_or(latest, |next| next.min(latest)));
     }
 
     fn start_exchange(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair) {
-        cx.env.counters.exchanges_started += 1;
-        cx.env.last_rpc_id += 1;
-        let exchange_id = cx.env.last_rpc_id;
-        let deadline = cx.now.instant.after(EXCHANGE_TIMEOUT);
+        cx.env_mut().counters.exchanges_started += 1;
+        cx.env_mut().last_rpc_id += 1;
+        let exchange_id = cx.env().last_rpc_id;
+        let deadline = cx.now().instant.after(EXCHANGE_TIMEOUT);
         let exchange = Exchange::new();
         let (pause_until, throttled_until, is_driving) = (None, None, false);
         let running = RunningExchange {
@@ -288,7 +283,7 @@ impl AntiEntropy {
             pause_until,
             throttled_until,
             is_driving,
-            incarnation: cx.local.incarnations.get(pair.partition),
+            incarnation: cx.local().incarnation(pair.partition),
             peer_incarnation: None,
             peer_lags: false,
             peer_unverified: false,
@@ -306,9 +301,9 @@ impl AntiEntropy {
         }
         loop {
             let Some(running) = self.running.get_mut(&exchange_id) else { return };
-            running.deadline = cx.now.instant.after(EXCHANGE_TIMEOUT);
+            running.deadline = cx.now().instant.after(EXCHANGE_TIMEOUT);
             let pair = running.pair;
-            if let Some(until) = running.throttled_until.filter(|until| *until > cx.now.instant) {
+            if let Some(until) = running.throttled_until.filter(|until| *until > cx.now().instant) {
                 running.is_driving = false;
                 return self.wake_by(until);
             }
@@ -317,32 +312,32 @@ impl AntiEntropy {
                 running.is_driving = false;
                 return;
             };
-            if cx.env.throttle.is_throttled() && matches!(step, ExchangeStep::Sync(_) | ExchangeStep::ListLocal(..)) {
-                running.throttled_until = Some(cx.now.instant.after(cx.env.throttle.pause(STEP_INTERVAL)));
+            if cx.env().throttle.is_throttled() && matches!(step, ExchangeStep::Sync(_) | ExchangeStep::ListLocal(..)) {
+                running.throttled_until = Some(cx.now().instant.after(cx.env().throttle.pause(STEP_INTERVAL)));
             }
             match step {
                 ExchangeStep::Compare(inner) => {
-                    let root = cx.local.trees.get(pair.partition).map_or(0, MerkleTree::root);
+                    let root = cx.local().trees().get(pair.partition).map_or(0, MerkleTree::root);
                     let request = CompareRequest { partition: pair.partition, root, inner };
                     let rpc = ExchangeRpc::Compare { exchange: exchange_id };
-                    let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Compare, &request);
+                    let rpc_id = cx.send_rpc(pair, Kind::Compare, &request);
                     self.rpcs.insert(rpc_id, rpc);
                 }
                 ExchangeStep::Pause => {
-                    let until = cx.now.instant.after(RECHECK_DELAY);
+                    let until = cx.now().instant.after(RECHECK_DELAY);
                     running.pause_until = Some(until);
                     self.wake_by(until);
                 }
                 ExchangeStep::ListLocal(leaf, after) => {
-                    let id = cx.local.items.next_read_id();
+                    let id = cx.next_read_id();
                     let range = cx.leaf_item_range(pair.partition, leaf, after);
                     self.pages.insert(id, exchange_id);
-                    cx.storage.list_items(id, range);
+                    cx.list_items(id, range);
                 }
                 ExchangeStep::MatchRemote(LeafRange { leaf, after, until, hash }) => {
                     let request = KeysRequest { partition: pair.partition, leaf, after, until, hash };
                     let rpc = ExchangeRpc::Keys { exchange: exchange_id };
-                    let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Keys, &request);
+                    let rpc_id = cx.send_rpc(pair, Kind::Keys, &request);
                     self.rpcs.insert(rpc_id, rpc);
                 }
                 ExchangeStep::Sync(difference) => self.sync_item(cx, exchange_id, pair, difference),
@@ -355,7 +350,7 @@ impl AntiEntropy {
     }
 
     fn sync_item(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, pair: ExchangePair, difference: ItemDiff) {
-        cx.env.counters.differences += 1;
+        cx.env_mut().counters.differences += 1;
         let key = ItemKey::from_bytes(difference.key);
         let Some((key, (_, address))) = key.and_then(|key| Some((key.clone(), key.parts()?))) else {
             return self.finish_item(cx, exchange_id, SyncResult::Failed);
@@ -363,7 +358,7 @@ impl AntiEntropy {
         if difference.on_remote {
             let request = ReadRequest { address, dots: Vec::new() };
             let rpc = ExchangeRpc::Fetch { exchange: exchange_id, key };
-            let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Read, &request);
+            let rpc_id = cx.send_rpc(pair, Kind::Read, &request);
             self.rpcs.insert(rpc_id, rpc);
             return;
         }
@@ -443,8 +438,8 @@ impl AntiEntropy {
         }
         let request = MergeRequest { address: address.clone(), record: stored.record };
         let rpc = ExchangeRpc::Push { exchange: exchange_id, on_success };
-        cx.env.counters.exchange_items_sent += 1;
-        let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Merge, &request);
+        cx.env_mut().counters.exchange_items_sent += 1;
+        let rpc_id = cx.send_rpc(pair, Kind::Merge, &request);
         self.rpcs.insert(rpc_id, rpc);
     }
 
@@ -454,10 +449,9 @@ impl AntiEntropy {
     /// that disk. A leaving node fails the exchange, because it must hand over its data.
     fn continue_one_way(&mut self, cx: &ShardContext<'_>, exchange_id: u64, on_success: SyncResult) -> SyncResult {
         let Some(running) = self.running.get_mut(&exchange_id) else { return SyncResult::Failed };
-        let (pair, local) = (running.pair, &*cx.local);
+        let (pair, readiness) = (running.pair, cx.local().readiness());
         // Continue only if a verification or move can use the exchange, because every further push is wasted.
-        let verifies = local.unverified.get(&pair.partition).is_some_and(|waiting| waiting.contains(&pair.peer));
-        let counts = verifies || local.awaited_exchanges.contains(&pair) && !running.peer_unverified;
+        let counts = readiness.verification_awaits(pair) || readiness.move_awaits(pair) && !running.peer_unverified;
         running.is_one_way = true;
         if counts && !is_leaving(cx, pair.partition) { on_success } else { SyncResult::Failed }
     }
@@ -473,9 +467,10 @@ impl AntiEntropy {
                 let Some(reply) = reply else { return self.fail_exchange(cx, exchange) };
                 let Some(running) = self.running.get_mut(&exchange) else { return };
                 running.peer_unverified |= reply.unverified;
-                running.peer_lags |= !reply.ready || frame.is_some_and(|it| it.header.purge_epoch < cx.env.purge.epoch);
+                running.peer_lags |=
+                    !reply.ready || frame.is_some_and(|it| it.header.purge_epoch < cx.env().purge.epoch);
                 let is_same_copy = *running.peer_incarnation.get_or_insert(reply.incarnation) == reply.incarnation;
-                match cx.local.trees.get(running.pair.partition).filter(|_| reply.ready && is_same_copy) {
+                match cx.local().trees().get(running.pair.partition).filter(|_| reply.ready && is_same_copy) {
                     Some(ours) => running.exchange.handle_sums(ours, &reply.sums),
                     None => running.exchange.fail(),
                 }
@@ -509,7 +504,7 @@ impl AntiEntropy {
                         return self.finish_item(cx, exchange, SyncResult::Failed);
                     }
                 };
-                cx.env.counters.exchange_items_fetched += 1;
+                cx.env_mut().counters.exchange_items_fetched += 1;
                 self.read_and_merge(cx, exchange, partition, &key, &address, theirs);
             }
             ExchangeRpc::Push { exchange, on_success } => {
@@ -581,10 +576,10 @@ impl AntiEntropy {
     /// Counts a completed exchange toward a pending verification or move, once the received items are durable.
     fn handle_completed(&mut self, cx: &mut ShardContext<'_>, running: &RunningExchange, outcome: ExchangeOutcome) {
         let RunningExchange { pair, peer_unverified, peer_incarnation, .. } = *running;
-        if peer_unverified && cx.local.awaited_exchanges.contains(&pair) {
-            self.schedule.expedite(pair, cx.now.instant.after(UNVERIFIED_RETRY_DELAY));
+        if peer_unverified && cx.local().readiness().move_awaits(pair) {
+            self.schedule.expedite(pair, cx.now().instant.after(UNVERIFIED_RETRY_DELAY));
         }
-        if !self.waits_for_disk(cx.now, pair, outcome) {
+        if !self.waits_for_disk(cx.now(), pair, outcome) {
             let incarnation = peer_incarnation.expect("a completed exchange has received a compare reply");
             cx.verify_when_durable(pair, incarnation, peer_unverified);
         }
@@ -613,26 +608,26 @@ impl AntiEntropy {
         let pair = running.pair;
         // The peer detects the mismatch in its own exchange and scrubs its own disk.
         if running.exchange.found_corruption() {
-            cx.local.trees.schedule_scrub(pair.partition);
+            cx.local_mut().trees_mut().schedule_scrub(pair.partition);
         }
         self.rpcs.retain(|_, rpc| rpc.exchange() != exchange_id);
-        if running.incarnation != cx.local.incarnations.get(pair.partition) {
+        if running.incarnation != cx.local().incarnation(pair.partition) {
             outcome = ExchangeOutcome::Failed;
         }
         let agrees = !running.is_one_way && matches!(outcome, ExchangeOutcome::Completed { unreadable: 0, .. });
-        let jitter = u32::try_from(cx.env.rng.next_u64() & 1_023).unwrap_or(0);
-        self.schedule.finish(pair, agrees, cx.now.instant, jitter);
+        let jitter = u32::try_from(cx.env_mut().rng.next_u64() & 1_023).unwrap_or(0);
+        self.schedule.finish(pair, agrees, cx.now().instant, jitter);
         if running.peer_lags {
-            self.schedule.expedite(pair, cx.env.purge_retry_at(cx.now.instant));
+            self.schedule.expedite(pair, cx.env().purge_retry_at(cx.now().instant));
         } else if agrees {
-            cx.local.repaired_in_epoch.insert(pair);
+            cx.local_mut().mark_repaired(pair);
         }
-        self.wake_by(cx.now.instant);
+        self.wake_by(cx.now().instant);
         if outcome == ExchangeOutcome::Failed {
-            cx.env.counters.exchanges_failed += 1;
+            cx.env_mut().counters.exchanges_failed += 1;
             return;
         }
-        cx.env.counters.exchanges_completed += 1;
+        cx.env_mut().counters.exchanges_completed += 1;
         if cx.awaits_exchange(pair) {
             self.handle_completed(cx, &running, outcome);
         }
@@ -641,14 +636,14 @@ impl AntiEntropy {
 
 /// Returns whether the other owner is up and this node's copy is ready to be compared.
 fn can_start(cx: &ShardContext<'_>, ExchangePair { partition, peer }: ExchangePair) -> bool {
-    !cx.env.stopping
-        && cx.env.peers.is_up(PeerIndex::new(peer))
-        && cx.local.trees.is_ready(partition)
-        && !cx.local.transfer_cursors.contains_key(&partition)
-        && !cx.local.due_rows.is_purging(cx.now.instant, partition)
+    !cx.env().stopping
+        && cx.env().peers.is_up(PeerIndex::new(peer))
+        && cx.local().trees().is_ready(partition)
+        && !cx.local().readiness().is_transferring(partition)
+        && !cx.local().due_rows().is_purging(cx.now().instant, partition)
 }
 
 /// Returns whether this node is handing over its copy of `partition` in order to drop it.
 fn is_leaving(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
-    cx.env.role(partition) == ReplicaRole::Leaving
+    cx.env().role(partition) == ReplicaRole::Leaving
 }

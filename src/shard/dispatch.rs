@@ -18,7 +18,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
 use crate::anti_entropy::AntiEntropy;
 use crate::env::{Correlation, ShardEnv, Source, Ticket};
 use crate::handoff::Handoff;
-use crate::local::{CorruptItems, LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
+use crate::local::{LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
 use crate::orphan_hints::OrphanHintRecovery;
 use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
@@ -70,8 +70,8 @@ impl Dispatcher {
     /// Delivers queued shard events to the state machines until none remain.
     pub(crate) fn process_events(&mut self, cx: &mut ShardContext<'_>) {
         self.requests.coordinate_undelivered(cx);
-        while !cx.local.events.is_empty() {
-            for event in std::mem::take(&mut cx.local.events) {
+        while let Some(events) = cx.take_events() {
+            for event in events {
                 self.handle_event(cx, event);
             }
             self.requests.coordinate_undelivered(cx);
@@ -80,7 +80,7 @@ impl Dispatcher {
 
     fn handle_event(&mut self, cx: &mut ShardContext<'_>, event: ShardEvent) {
         match event {
-            ShardEvent::ExchangeNeeded(pair) => self.anti_entropy.schedule_soon(cx.now, pair),
+            ShardEvent::ExchangeNeeded(pair) => self.anti_entropy.schedule_soon(cx.now(), pair),
             ShardEvent::ExchangeConfirmed(pair, config_id) => {
                 cx.mark_compared(pair);
                 self.rebalancer.handle_compared(cx, pair, config_id);
@@ -90,35 +90,36 @@ impl Dispatcher {
                 let correlation = frame.header.correlation;
                 let forwarded = self.requests.forward(cx, source, frame, (partition, Strictness::Strict));
                 if let Err(failure) = forwarded {
-                    cx.env.reply_failure(source, correlation, &failure);
+                    cx.env_mut().reply_failure(source, correlation, &failure);
                 }
             }
             ShardEvent::OwnershipChanged(partition) => {
                 self.anti_entropy.handle_ownership_change(cx, partition);
                 self.recheck.handle_ownership_change(partition);
-                self.transfer.handle_ownership_change(cx.now.instant, partition);
-                cx.env.counters.purge_disturbances += 1;
+                self.transfer.handle_ownership_change(cx.now().instant, partition);
+                cx.env_mut().counters.purge_disturbances += 1;
                 self.restart_requests(cx, partition);
             }
             ShardEvent::PeerConfigUpdated(partition) => self.restart_requests(cx, partition),
-            ShardEvent::Purged => self.anti_entropy.wake_by(cx.now.instant),
+            ShardEvent::Purged => self.anti_entropy.wake_by(cx.now().instant),
         }
     }
 
     /// Adopts the node's purge state, which admits the shard.
     pub(crate) fn handle_purge_state(&mut self, cx: &mut ShardContext<'_>, state: PurgeState) {
-        let previous = std::mem::replace(&mut cx.env.purge, state);
-        cx.env.admitted = true;
+        let now = cx.now().instant;
+        let previous = std::mem::replace(&mut cx.env_mut().purge, state);
+        cx.env_mut().admitted = true;
         if state.horizon > previous.horizon {
-            cx.local.due_rows.handle_new_horizon(cx.now.instant, state.horizon);
+            cx.local_mut().due_rows_mut().handle_new_horizon(now, state.horizon);
             self.purger.handle_new_horizon();
         }
         if state.epoch > previous.epoch {
-            cx.env.purge_epoch_entered_at = cx.now.instant;
+            cx.env_mut().purge_epoch_entered_at = now;
             // A repair in progress holds copies from the previous epoch. It starts again when the item is next read.
-            cx.local.corrupt = CorruptItems::default();
+            cx.local_mut().corrupt_mut().abandon_all();
             self.anti_entropy.handle_new_epoch(cx);
-            self.confirmation.handle_new_epoch(cx.now.instant);
+            self.confirmation.handle_new_epoch(now);
         }
     }
 
@@ -132,8 +133,8 @@ impl Dispatcher {
     /// Handles a request frame from a client or a peer, and replies with an error if the request is rejected.
     pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
         let header = frame.header;
-        let outcome = match cx.env.check_deadline(cx.now, source, &header) {
-            Ok(()) => cx.env.check_purge_epoch(&header).and_then(|()| self.accept(cx, source, frame)),
+        let outcome = match cx.check_deadline(source, &header) {
+            Ok(()) => cx.env_mut().check_purge_epoch(&header).and_then(|()| self.accept(cx, source, frame)),
             Err(failure) => {
                 self.requests.replicator.slow_log.record_expired(cx, source, &frame, failure.code);
                 Err(failure)
@@ -143,15 +144,15 @@ impl Dispatcher {
             if let Some(verb) = Kind::from_u8(header.kind).and_then(Verb::from_kind) {
                 self.requests.replicator.stats.record_failure(verb, failure.code);
             }
-            cx.env.reply_failure(source, header.correlation, &failure);
+            cx.env_mut().reply_failure(source, header.correlation, &failure);
         }
     }
 
     fn accept(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
         match frame.kind() {
             Some(Kind::Ping) => {
-                let pong = cx.env.response_header(Kind::Pong, frame.header.correlation);
-                cx.env.reply(source, Frame::new(pong, Bytes::new()).to_bytes());
+                let pong = cx.env().response_header(Kind::Pong, frame.header.correlation);
+                cx.env_mut().reply(source, Frame::new(pong, Bytes::new()).to_bytes());
                 Ok(())
             }
             Some(Kind::Get) => self.requests.handle_get(cx, source, frame),
@@ -177,10 +178,11 @@ impl Dispatcher {
 
     /// Routes a peer's response to the state machine that sent the request.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
-        cx.env.peers.record_response(peer, cx.now.instant);
+        let now = cx.now().instant;
+        cx.env_mut().peers.record_response(peer, now);
         // Error frames are exempt: they carry no stale data, and may come from a thread that does not know the epoch.
-        if frame.kind() != Some(Kind::Error) && !cx.env.accepts_epoch(frame.header.purge_epoch) {
-            cx.env.counters.frames_fenced += u64::from(cx.env.admitted);
+        if frame.kind() != Some(Kind::Error) && !cx.env().accepts_epoch(frame.header.purge_epoch) {
+            cx.env_mut().counters.frames_fenced += u64::from(cx.env().admitted);
             return self.handle_send_failed(cx, peer, frame.header.correlation);
         }
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
@@ -189,7 +191,7 @@ impl Dispatcher {
         match Correlation::decode(frame.header.correlation) {
             Correlation::Operation(_) | Correlation::Forward(_) => self.requests.handle_reply(cx, peer, frame),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
-            Correlation::Scan(id) => self.scans.handle_response(cx.env, peer, id, Some(&frame)),
+            Correlation::Scan(id) => self.scans.handle_response(cx.env_mut(), peer, id, Some(&frame)),
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, Some(&frame)),
             Correlation::Handoff(delivery_id) => self.handoff.handle_response(cx, peer, delivery_id, &frame),
         }
@@ -200,7 +202,7 @@ impl Dispatcher {
         match Correlation::decode(correlation) {
             Correlation::Operation(id) | Correlation::Forward(id) => self.requests.handle_peer_failure(cx, peer, id),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, None),
-            Correlation::Scan(id) => self.scans.handle_response(cx.env, peer, id, None),
+            Correlation::Scan(id) => self.scans.handle_response(cx.env_mut(), peer, id, None),
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, None),
             Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
         }
@@ -208,7 +210,7 @@ impl Dispatcher {
 
     /// Routes the response to a background request. `frame` is `None` if the request failed.
     fn handle_rpc_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
-        if cx.local.corrupt.has_rpc(rpc_id) {
+        if cx.local().corrupt().has_rpc(rpc_id) {
             repair::handle_response(cx, peer, rpc_id, frame);
         } else if self.recheck.has_rpc(rpc_id) {
             self.recheck.handle_response(cx, rpc_id, frame);
@@ -221,13 +223,13 @@ impl Dispatcher {
 
     /// Notifies the state machines that `peer` went up or down.
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
-        let up = cx.env.peers.is_up(peer);
+        let up = cx.env().peers.is_up(peer);
         Handoff::handle_peer(cx, peer, up);
         self.rebalancer.handle_peer(cx, peer, up);
         self.anti_entropy.handle_peer(cx, peer, up);
         self.process_events(cx);
         if !up {
-            self.transfer.handle_peer_down(cx.now.instant, peer);
+            self.transfer.handle_peer_down(cx.now().instant, peer);
             self.requests.handle_peer_down(cx, peer);
         }
     }
@@ -249,10 +251,11 @@ impl Dispatcher {
 
     /// Runs the due timers of every state machine. Background work runs only while the shard is admitted.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        let now = cx.now();
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
-        self.scans.handle_tick(cx.env, cx.now.instant);
-        if !cx.env.admitted {
+        self.scans.handle_tick(cx.env_mut(), now.instant);
+        if !cx.env().admitted {
             return;
         }
         self.orphan_hints.handle_tick(cx);
@@ -262,8 +265,8 @@ impl Dispatcher {
         self.transfer.handle_tick(cx);
         self.anti_entropy_server.handle_tick(cx);
         self.process_events(cx);
-        if self.anti_entropy.is_due(cx.now) {
-            cx.local.corrupt.expire(cx.now);
+        if self.anti_entropy.is_due(now) {
+            cx.local_mut().corrupt_mut().expire(now);
             self.anti_entropy.handle_tick(cx);
             self.process_events(cx);
         }
@@ -321,7 +324,7 @@ impl Dispatcher {
                 Waiter::Ticket(Ticket::Rebalance(id)) => self.rebalancer.handle_durable(cx, id),
                 // The other tickets are only used for reads.
                 Waiter::Ticket(_) => {}
-                Waiter::Frame(output) => cx.env.outbox.push(output),
+                Waiter::Frame(output) => cx.env_mut().outbox.push(output),
                 Waiter::Exchange(exchange) => self.recheck.handle_exchange(cx, exchange),
             }
             self.process_events(cx);

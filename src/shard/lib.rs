@@ -71,9 +71,7 @@ use bytes::Bytes;
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::MerkleTree;
 use quorate_protocol::purge::{PurgeState, ShardProgress};
-use quorate_protocol::replica::{
-    Batch, ChangeLog, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, Storage,
-};
+use quorate_protocol::replica::{Batch, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, Storage};
 use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
@@ -129,7 +127,7 @@ impl Shard {
         storage: &mut dyn Storage,
         f: impl FnOnce(&mut Dispatcher, &mut ShardContext<'_>) -> T,
     ) -> T {
-        let cx = &mut ShardContext { now, env: &mut self.env, local: &mut self.local, storage };
+        let cx = &mut ShardContext::new(now, &mut self.env, &mut self.local, storage);
         let result = f(&mut self.dispatcher, cx);
         self.dispatcher.process_events(cx);
         result
@@ -161,7 +159,7 @@ impl Shard {
         storage: &mut dyn Storage,
     ) -> Result<(), ReadError> {
         // The creation may have been requested twice, so the partition may already be in use.
-        if !self.local.partitions.contains_key(&partition) {
+        if !self.local.has_partition(partition) {
             self.local.add_partition(&mut self.env, partition, storage)?;
         }
         self.with_context(now, storage, |dispatcher, cx| dispatcher.rebalancer.handle_created(cx, partition));
@@ -188,7 +186,7 @@ impl Shard {
 
     /// Returns the bytes that the current turn writes and sends so far, so that the caller can end a large turn early.
     pub fn turn_bytes(&mut self) -> usize {
-        self.turn_size.update(&self.local.batch.mutations, &self.env.outbox)
+        self.turn_size.update(self.local.mutations(), &self.env.outbox)
     }
 
     /// Returns the number of requests in flight, including scans and range reads.
@@ -214,7 +212,7 @@ impl Shard {
                 self.local.mark_all_unverified(&self.env);
                 self.dispatcher.rebalancer.handle_data_loss(self.env.view.me);
             }
-            false => self.local.mark_disk_verified(),
+            false => self.local.readiness_mut().mark_disk_verified(),
         }
     }
 
@@ -226,7 +224,7 @@ impl Shard {
 
     /// Returns the partitions whose local copies may lack acknowledged writes.
     pub fn unverified_partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.local.unverified.keys().copied()
+        self.local.readiness().unverified_partitions()
     }
 
     /// Applies a `PurgeOutput::Apply` of the node's purge tracker. With `None`, the shard takes no part in replication.
@@ -251,13 +249,13 @@ impl Shard {
 
     /// Records the latest measurement of free disk space, which decides the writes that the shard accepts.
     pub fn set_disk_level(&mut self, level: DiskLevel, space: DiskSpace) {
-        (self.local.disk_level, self.local.disk_space) = (level, space);
+        self.local.set_disk_level(level, space);
     }
 
     /// Returns the level of free disk space that the shard currently applies to writes.
     #[must_use]
     pub fn disk_level(&self) -> DiskLevel {
-        self.local.disk_level
+        self.local.disk_level()
     }
 
     /// Sets the bounds within which this node's wall clock agrees with the clocks of most members.
@@ -364,8 +362,7 @@ impl Shard {
     /// Returns whether [`Shard::take_turn`] is needed, because there are writes to commit or outputs to release.
     #[must_use]
     pub fn has_turn(&self) -> bool {
-        let writes = !self.local.batch.mutations.is_empty() || !self.local.items.dirty_partitions.is_empty();
-        writes || !self.env.outbox.is_empty() || self.local.durability.needs_turn()
+        self.local.has_writes() || !self.env.outbox.is_empty() || self.local.durability().needs_turn()
     }
 
     /// Ends the current turn and returns its writes, which must be committed atomically.
@@ -373,32 +370,23 @@ impl Shard {
     /// The caller must then call [`Shard::handle_committed`], or stop the node if the commit fails.
     pub fn take_turn(&mut self, now: Now) -> Batch {
         self.turn_size = TurnSize::default();
-        for partition in std::mem::take(&mut self.local.items.dirty_partitions) {
-            if let Some(log) = self.local.partitions.get_mut(&partition) {
-                log.flush_into(partition, now.wall_time, &mut self.local.batch);
-            }
-        }
-        let mut batch = std::mem::take(&mut self.local.batch);
-        self.local.trees.invalidate_stored(&mut batch);
-        batch
+        self.local.take_batch(now)
     }
 
     /// Records that the turn's batch was committed with number `sequence`, and releases the turn's outputs.
     ///
     /// Returns whether any operation is waiting for an fsync.
     pub fn handle_committed(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) -> bool {
-        let written = self.local.items.finish_commit();
-        self.local.due_rows.finish_commit();
         self.ready.append(&mut self.env.outbox);
-        for waiters in self.local.durability.commit(sequence, written) {
+        for waiters in self.local.finish_commit(sequence) {
             self.wake_waiters(now, waiters, storage);
         }
-        self.local.durability.wants_fsync()
+        self.local.durability().wants_fsync()
     }
 
     /// Records that all commits up to `sequence` are fsynced, and resumes the operations that waited for them.
     pub fn handle_durable(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) {
-        while let Some(waiters) = self.local.durability.next_durable(sequence) {
+        while let Some(waiters) = self.local.durability_mut().next_durable(sequence) {
             self.wake_waiters(now, waiters, storage);
         }
     }
@@ -406,7 +394,7 @@ impl Shard {
     fn wake_waiters(&mut self, now: Now, waiters: Vec<Waiter>, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.wake_waiters(cx, waiters));
         // The new outputs can be released now, unless a waiter caused a write. Then they wait for the next commit.
-        if self.local.batch.mutations.is_empty() && !self.local.durability.has_waiters() {
+        if self.local.mutations().is_empty() && !self.local.durability().has_waiters() {
             self.ready.append(&mut self.env.outbox);
         }
     }
@@ -416,7 +404,7 @@ impl Shard {
         self.env.stopping = true;
         self.env.outbox.clear();
         self.ready.clear();
-        self.local.durability.abort_turn();
+        self.local.durability_mut().abort_turn();
     }
 
     /// Removes and returns the released outputs, which the caller must execute in order.
@@ -432,16 +420,11 @@ impl Shard {
     /// Panics if the current turn has writes. They would be committed after the trees that already include them.
     #[must_use]
     pub fn store_trees(&mut self) -> Batch {
-        assert!(
-            self.local.batch.mutations.is_empty() && self.local.items.dirty_partitions.is_empty(),
-            "Merkle trees must be stored after the last turn"
-        );
+        assert!(!self.local.has_writes(), "Merkle trees must be stored after the last turn");
         if self.disk_level() != DiskLevel::Normal {
             return Batch::default();
         }
-        let (bits, partitions) = (self.env.view.layout.partition_bits(), &self.local.partitions);
-        let sequence = |partition: PartitionId| partitions.get(&partition).map_or(0, ChangeLog::last);
-        self.local.trees.store_batch(bits, sequence)
+        self.local.store_trees(&self.env)
     }
 
     /// Returns the time as of which `partition` is known to match the copies of all other owners, or `None` if unknown.
@@ -452,20 +435,20 @@ impl Shard {
 
     /// Returns each local partition, in order, with the time as of which it is known to match all other owners' copies.
     pub fn partitions_in_sync(&self) -> impl Iterator<Item = (PartitionId, Option<Instant>)> {
-        self.local.partitions.keys().map(|partition| (*partition, self.partition_in_sync_since(*partition)))
+        self.local.partitions().map(|partition| (partition, self.partition_in_sync_since(partition)))
     }
 
     /// Returns the Merkle tree of `partition`, or `None` if the partition is not local or its tree is still being
     /// built.
     #[must_use]
     pub fn tree(&self, partition: PartitionId) -> Option<&MerkleTree> {
-        self.local.trees.get(partition).filter(|tree| tree.is_ready())
+        self.local.trees().get(partition).filter(|tree| tree.is_ready())
     }
 
     /// Starts a throttled background scrub, which checks all stored items against the Merkle trees to detect
     /// corruption.
     pub fn scrub(&mut self, now: Now) {
-        self.local.trees.scrub_all();
+        self.local.trees_mut().scrub_all();
         self.dispatcher.anti_entropy.wake_by(now.instant);
     }
 
@@ -486,7 +469,7 @@ impl Shard {
     /// A leaving node accepts no new partitions or hints, so the result stays true.
     #[must_use]
     pub fn has_left(&self) -> bool {
-        let is_empty = self.local.partitions.is_empty() && self.local.hints.count() == 0 && self.moves().is_empty();
+        let is_empty = self.local_partition_count() == 0 && self.local.hints().count() == 0 && self.moves().is_empty();
         // A node with a replaced disk does not know which partitions it owns.
         let knows_all_configs = || self.env.partitions().all(|partition| self.env.replica_config(partition).is_known());
         self.env.view.is_leaving()
@@ -496,26 +479,24 @@ impl Shard {
     /// Returns the number of partitions that this shard stores on disk.
     #[must_use]
     pub fn local_partition_count(&self) -> usize {
-        self.local.partitions.len()
+        self.local.partitions().len()
     }
 
     /// Returns the number of stored hints and their total size in bytes.
     #[must_use]
     pub fn hint_usage(&self) -> (u64, u64) {
-        (self.local.hints.count(), self.local.hints.bytes())
+        (self.local.hints().count(), self.local.hints().bytes())
     }
 
     /// Returns how long this process has known of its oldest stored hint, or zero if there are no hints.
     #[must_use]
     pub fn oldest_hint_age(&self, now: Now) -> core::time::Duration {
-        let since =
-            self.local.hints.targets.values().filter(|target| target.count > 0).map(|target| target.oldest_since).min();
-        since.map_or(core::time::Duration::ZERO, |since| now.instant.since(since))
+        self.local.hints().oldest_since().map_or(core::time::Duration::ZERO, |since| now.instant.since(since))
     }
 
     /// Removes and returns the reports of undeliverable hints that were quarantined or redirected since the last call.
     pub fn take_orphan_hints(&mut self) -> Vec<OrphanHint> {
-        std::mem::take(&mut self.local.hints.orphans.reports)
+        self.local.hints_mut().orphans_mut().take_reports()
     }
 
     /// Injects a bug, so that a test can show that a checker detects it.

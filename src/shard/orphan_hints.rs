@@ -80,7 +80,7 @@ pub(crate) struct OrphanHintRecovery {
 impl OrphanHintRecovery {
     /// Returns the time at which to read the next page of orphaned hints.
     pub(crate) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
-        self.scan.next_wake(&local.hints.orphans)
+        self.scan.next_wake(local.hints().orphans())
     }
 
     /// Returns whether `id` identifies the outstanding listing of orphaned hints.
@@ -90,27 +90,27 @@ impl OrphanHintRecovery {
 
     /// Requests the next page of orphaned hints if it is due.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        if self.scan.next_wake(&cx.local.hints.orphans).is_none_or(|at| at > cx.now.instant) {
+        if self.scan.next_wake(cx.local().hints().orphans()).is_none_or(|at| at > cx.now().instant) {
             return;
         }
-        let Some((target, partition, after)) = self.scan.next_position(&cx.local.hints.orphans) else { return };
-        let id = cx.local.items.next_read_id();
+        let Some((target, partition, after)) = self.scan.next_position(cx.local().hints().orphans()) else { return };
+        let id = cx.next_read_id();
         // The listing may still return hints that this turn removes.
-        self.scan.removed = cx.local.items.uncommitted_hints();
+        self.scan.removed = cx.local().items().uncommitted_hints();
         if self.redirects.is_empty() {
-            cx.local.hints.orphans.clear_changes();
+            cx.local_mut().hints_mut().orphans_mut().clear_changes();
         }
         self.scan.page = Some(id);
         self.scan.cursor = Some((target, partition, after.clone()));
-        cx.storage.list_hints(id, HintRange { target, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
+        cx.list_hints(id, HintRange { target, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
     }
 
     /// Redirects or quarantines each hint in a page of orphaned hints.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<HintPage, ReadError>) {
         let scan = &mut self.scan;
         scan.page = None;
-        scan.not_before = cx.now.instant.after(PAGE_INTERVAL);
-        cx.env.counters.unreadable += u64::from(page.is_err());
+        scan.not_before = cx.now().instant.after(PAGE_INTERVAL);
+        cx.env_mut().counters.unreadable += u64::from(page.is_err());
         let page = page.unwrap_or_default();
         if let Some((_, partition, after)) = &mut scan.cursor {
             if let Some((last, _)) = page.hints.last().filter(|_| page.more) {
@@ -123,7 +123,7 @@ impl OrphanHintRecovery {
             let Some((hint, item_key)) = key.hint_parts() else { continue };
             let partition = hint.partition;
             let Some((_, address)) = item_key.parts() else { continue };
-            if self.scan.removed.contains(&key) || cx.local.hints.orphans.has_changed(&key) {
+            if self.scan.removed.contains(&key) || cx.local().hints().orphans().has_changed(&key) {
                 continue;
             }
             let Ok(item) = decode_verified(&address, &record) else {
@@ -168,9 +168,9 @@ impl OrphanHintRecovery {
     /// Returns the keys into which to merge an orphaned hint: the item key if this node is an owner, and a hint key for
     /// every other owner.
     fn destination_keys(cx: &ShardContext<'_>, hint: HintId, item: &ItemKey) -> Vec<ItemKey> {
-        let me = cx.env.view.me;
+        let me = cx.env().view.me;
         let destination = |target| if target == me { item.clone() } else { item.hint_key(HintId { target, ..hint }) };
-        cx.env.owner_nodes(hint.partition).map(destination).collect()
+        cx.env().owner_nodes(hint.partition).map(destination).collect()
     }
 
     /// Merges an orphaned hint into one destination, and removes the hint once all destinations have it.
@@ -193,11 +193,11 @@ impl OrphanHintRecovery {
         }
         let Some(HintRedirect { stored, failed, .. }) = self.redirects.remove(orphan_key) else { return };
         // A write that began before the ownership change may have updated the hint. A later scan then rereads it.
-        let has_changed = cx.local.hints.orphans.has_changed(orphan_key);
+        let has_changed = cx.local().hints().orphans().has_changed(orphan_key);
         let is_done = !failed && !has_changed && is_orphaned(cx, orphan_key);
         if is_done && self.scan.removed.insert(orphan_key.clone()) {
-            cx.env.counters.hints_redirected += 1;
-            cx.local.hints.orphans.report(orphan_key, OrphanReason::TargetNotOwner);
+            cx.env_mut().counters.hints_redirected += 1;
+            cx.local_mut().hints_mut().orphans_mut().report(orphan_key, OrphanReason::TargetNotOwner);
             cx.remove_hint(orphan_key, stored.record.len());
         }
     }
@@ -205,7 +205,7 @@ impl OrphanHintRecovery {
 
 /// Returns whether the target of `hint` does not own the hint's partition.
 fn is_orphaned(cx: &ShardContext<'_>, hint: &ItemKey) -> bool {
-    hint.hint_id().is_some_and(|id| cx.env.hint_target(id.target, id.partition).is_none())
+    hint.hint_id().is_some_and(|id| cx.env().hint_target(id.target, id.partition).is_none())
 }
 
 /// Merges `theirs` into the local item or hint at `key`.
@@ -217,7 +217,7 @@ fn merge_into(
     theirs: StoredItem,
     copy: LocalCopy,
 ) -> bool {
-    let is_local = key.is_hint() || cx.local.partitions.contains_key(&partition);
+    let is_local = key.is_hint() || cx.local().has_partition(partition);
     let Some(ours) = copy.ok().filter(|_| is_local) else { return false };
     let Some(joined) = cx.joined(address, ours.as_ref(), theirs) else { return true };
     let before = ours.as_ref().map_or(0, |stored| stored.record.len());

@@ -139,20 +139,20 @@ impl Rebalancer {
     /// layout or the members change.
     pub(crate) fn handle_view(&mut self, cx: &mut ShardContext<'_>) {
         // A peer that was never up produces no down event.
-        for peer in cx.env.view.others().filter(|peer| !cx.env.peers.is_up(*peer)) {
-            if let Some(node) = cx.env.view.node_of(peer) {
-                self.down_since.entry(node).or_insert(cx.now.instant);
+        for peer in cx.env().view.others().filter(|peer| !cx.env().peers.is_up(*peer)) {
+            if let Some(node) = cx.env().view.node_of(peer) {
+                self.down_since.entry(node).or_insert(cx.now().instant);
             }
         }
-        let is_leaving = cx.env.view.is_leaving();
-        for partition in cx.env.partitions() {
-            let desired = ReplicaSet::of(&cx.env.view.layout, partition);
-            let config = cx.env.replica_config(partition);
-            let is_stored = cx.local.partitions.contains_key(&partition);
+        let is_leaving = cx.env().view.is_leaving();
+        for partition in cx.env().partitions() {
+            let desired = ReplicaSet::of(&cx.env().view.layout, partition);
+            let config = cx.env().replica_config(partition);
+            let is_stored = cx.local().has_partition(partition);
             // A leaving node with an unknown configuration may still be an owner, because its disk may be new.
             if matches_layout(config, &desired)
                 && (config.is_known() || !is_leaving)
-                && is_stored == cx.env.owns(partition)
+                && is_stored == cx.env().owns(partition)
                 && !self.moves.contains_key(&partition)
             {
                 continue;
@@ -162,9 +162,8 @@ impl Rebalancer {
             ownership.handle_layout(desired);
             // The configuration ID is unchanged, so it cannot distinguish a learner's exchanges from a leaving node's.
             if is_stored && ownership.role() != before {
-                cx.local.awaited_exchanges.retain(|pair| pair.partition != partition);
-                cx.local.durability.cancel_exchanges(partition);
-                cx.local.events.push(ShardEvent::OwnershipChanged(partition));
+                cx.local_mut().cancel_exchanges(partition);
+                cx.notify(ShardEvent::OwnershipChanged(partition));
             }
             self.step(cx, partition);
         }
@@ -173,8 +172,8 @@ impl Rebalancer {
     /// Returns the move state of `partition`, creating it if the partition was not moving.
     fn move_state(&mut self, cx: &ShardContext<'_>, partition: PartitionId) -> &mut MoveState {
         self.moves.entry(partition).or_insert_with(|| {
-            let (env, view) = (&cx.env, &cx.env.view);
-            let has_copy = cx.local.partitions.contains_key(&partition);
+            let (env, view) = (cx.env(), &cx.env().view);
+            let has_copy = cx.local().has_partition(partition);
             let quorum = view.layout.parameters().replicas / 2 + 1;
             let mut ownership = Ownership::new(view.me, quorum, env.replica_config(partition).clone(), has_copy);
             ownership.handle_layout(ReplicaSet::of(&view.layout, partition));
@@ -201,11 +200,11 @@ impl Rebalancer {
     ) -> Result<(), Failure> {
         let request = ReplicaConfigRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         let partition = request.partition;
-        let Some(frame) = cx.env.route_to_shard(source, partition, frame)? else { return Ok(()) };
-        let is_ours = request.config == *cx.env.replica_config(partition);
+        let Some(frame) = cx.env_mut().route_to_shard(source, partition, frame)? else { return Ok(()) };
+        let is_ours = request.config == *cx.env().replica_config(partition);
         // A request with an unknown configuration is a query for the owners.
         if is_ours && request.catch_up.is_none() || !request.config.is_known() {
-            cx.env.reply_with_config(source, frame.header.correlation, partition);
+            cx.env_mut().reply_with_config(source, frame.header.correlation, partition);
             return Ok(());
         }
         let state = self.move_state(cx, partition);
@@ -224,19 +223,19 @@ impl Rebalancer {
         let Ok(ReplicaConfigReply { partition, config }) = ReplicaConfigReply::decode(frame.body.clone()) else {
             return;
         };
-        let count = cx.env.view.layout.parameters().partitions as usize;
-        if partition.as_index() >= count || cx.env.other_shard(partition).is_some() {
+        let count = cx.env().view.layout.parameters().partitions as usize;
+        if partition.as_index() >= count || cx.env().other_shard(partition).is_some() {
             return;
         }
-        let ours = cx.env.replica_config(partition);
+        let ours = cx.env().replica_config(partition);
         if let Some(state) = self.moves.get_mut(&partition).filter(|_| ours.pending().is_empty() || config == *ours) {
             state.responded.insert(peer);
         }
         if config == *ours {
             let Some(stale) = self.stale_peers.remove(&(partition, peer)) else { return };
-            cx.local.events.push(ShardEvent::ExchangeNeeded(ExchangePair { partition, peer: peer.as_u16() }));
+            cx.notify(ShardEvent::ExchangeNeeded(ExchangePair { partition, peer: peer.as_u16() }));
             if stale.rejected_request {
-                cx.local.events.push(ShardEvent::PeerConfigUpdated(partition));
+                cx.notify(ShardEvent::PeerConfigUpdated(partition));
             }
             return;
         }
@@ -257,26 +256,26 @@ impl Rebalancer {
 
     /// Sends the current replica configuration to a peer that has an older one, and schedules resends.
     fn update_stale_peer(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, peer: PeerIndex) {
-        let config_id = cx.env.config_id(partition);
+        let config_id = cx.env().config_id(partition);
         let before = self.stale_peers.get(&(partition, peer));
         if before.is_some_and(|stale| stale.config_id == config_id) {
             return;
         }
         let (resend_at, rejected_request) =
-            (cx.now.instant.after(RESEND_INTERVAL), before.is_some_and(|stale| stale.rejected_request));
+            (cx.now().instant.after(RESEND_INTERVAL), before.is_some_and(|stale| stale.rejected_request));
         self.stale_peers.insert((partition, peer), StalePeer { config_id, resend_at, attempts: 1, rejected_request });
         self.wake_by(resend_at);
         Self::send_config(cx, partition, peer, None);
     }
 
     fn send_config(cx: &mut ShardContext<'_>, partition: PartitionId, peer: PeerIndex, status: Option<CatchUpStatus>) {
-        if !cx.env.peers.is_up(peer) {
+        if !cx.env().peers.is_up(peer) {
             return;
         }
-        let config = cx.env.replica_config(partition).clone();
-        let request = ReplicaConfigRequest { partition, from: cx.env.view.me, catch_up: status, config };
+        let config = cx.env().replica_config(partition).clone();
+        let request = ReplicaConfigRequest { partition, from: cx.env().view.me, catch_up: status, config };
         let pair = ExchangePair { partition, peer: peer.as_u16() };
-        cx.env.send_rpc(cx.now, pair, Kind::ReplicaConfig, &request);
+        cx.send_rpc(pair, Kind::ReplicaConfig, &request);
     }
 
     fn wake_by(&mut self, at: Instant) {
@@ -285,16 +284,16 @@ impl Rebalancer {
 
     /// Records that `peer` went up or down, and schedules a tick for the moves in progress.
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, up: bool) {
-        let Some(node) = cx.env.view.node_of(peer) else { return };
+        let Some(node) = cx.env().view.node_of(peer) else { return };
         if up {
             self.down_since.remove(&node);
             self.absent.remove(&node);
         } else {
-            self.down_since.entry(node).or_insert(cx.now.instant);
+            self.down_since.entry(node).or_insert(cx.now().instant);
             self.stale_peers.retain(|(_, stale), _| *stale != peer);
         }
         if !self.moves.is_empty() {
-            self.wake_by(cx.now.instant);
+            self.wake_by(cx.now().instant);
         }
     }
 
@@ -303,12 +302,12 @@ impl Rebalancer {
         if !std::mem::replace(&mut self.started, true) {
             return self.handle_view(cx);
         }
-        if self.wake_at.is_none_or(|at| at > cx.now.instant) {
+        if self.wake_at.is_none_or(|at| at > cx.now().instant) {
             return;
         }
         self.wake_at = None;
-        let now = cx.now.instant;
-        let absent = self.down_since.iter().filter(|(_, since)| now.since(**since) >= cx.env.config.absent_after);
+        let now = cx.now().instant;
+        let absent = self.down_since.iter().filter(|(_, since)| now.since(**since) >= cx.env().config.absent_after);
         self.absent = absent.map(|(node, _)| *node).collect();
         self.stale_peers.retain(|_, stale| stale.attempts < RESENDS_MAX);
         let mut recipients = Vec::new();
@@ -326,7 +325,7 @@ impl Rebalancer {
             if Self::needs_config(cx, partition) {
                 self.query_next_member(cx, partition);
             }
-            let awaited = self.moves.get(&partition).map(|state| self.awaited_members(&cx.env.view, state));
+            let awaited = self.moves.get(&partition).map(|state| self.awaited_members(&cx.env().view, state));
             for peer in awaited.unwrap_or_default() {
                 Self::send_config(cx, partition, peer, None);
             }
@@ -342,7 +341,7 @@ impl Rebalancer {
     /// That is the case if its configuration is unknown, or if the partition may have moved and a former owner was
     /// removed. That owner may have been the only node that would have announced the move.
     fn needs_config(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
-        let (config, view) = (cx.env.replica_config(partition), &cx.env.view);
+        let (config, view) = (cx.env().replica_config(partition), &cx.env().view);
         let is_removed = |node: &NodeId| view.registry.removal(*node).is_some();
         let may_have_moved = || {
             config.replica_sets().flat_map(ReplicaSet::owners).any(is_removed)
@@ -355,11 +354,11 @@ impl Rebalancer {
     /// by all other members, because those owners may not know either.
     fn query_next_member(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(state) = self.moves.get_mut(&partition) else { return };
-        let view = cx.env.view.clone();
+        let view = cx.env().view.clone();
         let desired: Vec<PeerIndex> = view.layout.owners(partition).filter_map(|node| view.peer_of(node)).collect();
         let others = view.others().filter(|peer| !desired.contains(peer));
         let all = desired.iter().copied().chain(others).filter(|peer| *peer != view.my_index());
-        let reachable: Vec<PeerIndex> = all.filter(|peer| cx.env.peers.is_up(*peer)).collect();
+        let reachable: Vec<PeerIndex> = all.filter(|peer| cx.env().peers.is_up(*peer)).collect();
         if let Some(peer) = reachable.get(state.queries_sent % reachable.len().max(1)) {
             state.queries_sent += 1;
             Self::send_config(cx, partition, *peer, None);
@@ -368,21 +367,21 @@ impl Rebalancer {
 
     /// Executes the actions that the move of `partition` needs next, and discards the move state once it is complete.
     fn step(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
-        let view = cx.env.view.clone();
+        let view = cx.env().view.clone();
         let Some(state) = self.moves.get_mut(&partition) else { return };
         let all_responded = view.others().all(|peer| state.responded.contains(&peer));
         let others = PeerView { registry: &view.registry, absent: &self.absent, all_reported: all_responded };
         inject_skipped_exchanges(cx, state);
         // If all other owners are dead, no exchange will come to end the verification.
-        cx.local.verify_if_complete(cx.env, partition);
+        cx.verify_if_complete(partition);
         state.ownership.set_unverified(cx.is_unverified(partition));
         state.ownership.set_paused(view.layout.is_paused());
         let actions = state.ownership.actions(others);
         let is_idle = state.ownership.is_stable() && state.next_config.is_none() && !Self::needs_config(cx, partition);
         let role = state.ownership.role();
         state.was_ready = role == ReplicaRole::Owner || state.was_ready && role == ReplicaRole::Joining;
-        cx.env.set_role(partition, role);
-        if role == ReplicaRole::Learner && !cx.local.partitions.contains_key(&partition) {
+        cx.env_mut().set_role(partition, role);
+        if role == ReplicaRole::Learner && !cx.local().has_partition(partition) {
             self.create(cx, partition);
         }
         for action in actions {
@@ -398,14 +397,14 @@ impl Rebalancer {
             self.moves.remove(&partition);
             return;
         }
-        self.wake_by(cx.now.instant.after(RESEND_INTERVAL));
+        self.wake_by(cx.now().instant.after(RESEND_INTERVAL));
     }
 
     /// Requests storage for a partition that this node is going to own, unless a request is outstanding.
     fn create(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(state) = self.moves.get_mut(&partition) else { return };
         if !std::mem::replace(&mut state.creating, true) {
-            cx.env.outbox.push(crate::Output::Create(partition));
+            cx.env_mut().outbox.push(crate::Output::Create(partition));
         }
     }
 
@@ -414,19 +413,19 @@ impl Rebalancer {
         let state = self.move_state(cx, partition);
         state.creating = false;
         state.ownership.handle_created();
-        cx.local.events.push(ShardEvent::OwnershipChanged(partition));
+        cx.notify(ShardEvent::OwnershipChanged(partition));
         self.step(cx, partition);
     }
 
     /// Starts persisting `config`, merged with any configuration that is already being persisted.
     fn persist_config(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, config: ReplicaConfig) {
-        let view = &cx.env.view;
+        let view = &cx.env().view;
         // An owner without a peer index cannot be contacted, so wait for the roster to list it.
         if config.owners().iter().any(|node| view.peer_of(*node).is_none()) {
             return;
         }
         // An owner receives writes immediately, so its storage must exist first.
-        if config.owners().contains(&view.me) && !cx.local.partitions.contains_key(&partition) {
+        if config.owners().contains(&view.me) && !cx.local().has_partition(partition) {
             return self.create(cx, partition);
         }
         let Some(state) = self.moves.get_mut(&partition) else { return };
@@ -440,23 +439,23 @@ impl Rebalancer {
         state.ownership.handle_config(&config);
         state.next_config = Some(config.clone());
         let value = Some(config.to_record().into());
-        if !cx.env.has_bug(InjectedBug::SkipConfigPersist) {
-            cx.local.batch.mutations.push(Mutation { partition, key: replica_config_key(partition), value });
+        if !cx.env().has_bug(InjectedBug::SkipConfigPersist) {
+            cx.write_metadata(Mutation { partition, key: replica_config_key(partition), value });
         }
         // A node only becomes a current owner after catching up as a joining owner. If the disk has no record of that,
         // it has lost data, possibly including acknowledged writes (I4). The unverified marker is persisted with the
         // configuration, because the next process would otherwise trust the disk.
-        let (me, current) = (cx.env.view.me, config.current().owners());
-        let is_new_owner = !cx.env.replica_config(partition).owners().contains(&me);
+        let (me, current) = (cx.env().view.me, config.current().owners());
+        let is_new_owner = !cx.env().replica_config(partition).owners().contains(&me);
         // The node can also relearn the move in stages from a peer that missed its end. A plain restart is
         // indistinguishable from that, so mark the copy unverified only if another owner remains to verify it.
-        let is_remaining_owner = |node: &NodeId| *node != me && cx.env.view.registry.removal(*node).is_none();
+        let is_remaining_owner = |node: &NodeId| *node != me && cx.env().view.registry.removal(*node).is_none();
         let is_unverified =
             current.contains(&me) && (is_new_owner || !state.was_ready && current.iter().any(is_remaining_owner));
         if is_unverified {
-            cx.local.pending_lost.insert(partition);
-            let is_transferred = !is_new_owner && !cx.local.transfer_cursors.contains_key(&partition);
-            cx.local.batch.mutations.push(transfer_cursor_mutation(
+            cx.local_mut().readiness_mut().begin_loss(partition);
+            let is_transferred = !is_new_owner && !cx.local().readiness().is_transferring(partition);
+            cx.write_metadata(transfer_cursor_mutation(
                 partition,
                 if is_transferred { TRANSFER_UNVERIFIED.into() } else { Bytes::new() },
             ));
@@ -468,22 +467,22 @@ impl Rebalancer {
     /// Adopts a replica configuration that has been fsynced, and sends it to the old and new owners.
     pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(PendingConfig { partition, config, is_unverified }) = self.pending_writes.remove(id) else { return };
-        let (me, before) = (cx.env.view.me, cx.env.replica_config(partition).owners());
+        let (me, before) = (cx.env().view.me, cx.env().replica_config(partition).owners());
         let state = self.move_state(cx, partition);
         if state.next_config.as_ref() == Some(&config) {
             state.next_config = None;
         }
         state.responded.clear();
         state.ownership.adopt(config.clone());
-        cx.env.set_replica_config(partition, config.clone());
-        cx.local.handle_config_change(cx.now, cx.env, partition);
+        cx.env_mut().set_replica_config(partition, config.clone());
+        cx.handle_config_change(partition);
         if is_unverified {
-            cx.local.mark_lost(cx.env, partition);
+            cx.mark_lost(partition);
         }
         if is_unverified && !before.contains(&me) {
-            cx.local.transfer_cursors.insert(partition, Bytes::new());
+            cx.local_mut().readiness_mut().start_transfer(partition);
         }
-        cx.local.events.push(ShardEvent::OwnershipChanged(partition));
+        cx.notify(ShardEvent::OwnershipChanged(partition));
         let mut recipients = config.owners();
         recipients.extend(before.into_iter().filter(|node| !config.owners().contains(node)));
         for peer in peer_indexes(cx, &recipients) {
@@ -494,17 +493,17 @@ impl Rebalancer {
 
     /// Requests an exchange of `partition` with `node` and records that the move is waiting for it.
     fn request_exchange(cx: &mut ShardContext<'_>, partition: PartitionId, node: NodeId) {
-        let Some(peer) = cx.env.view.peer_of(node) else { return };
+        let Some(peer) = cx.env().view.peer_of(node) else { return };
         let pair = ExchangePair { partition, peer: peer.as_u16() };
-        if cx.local.awaited_exchanges.insert(pair) {
-            cx.local.events.push(ShardEvent::ExchangeNeeded(pair));
+        if cx.local_mut().readiness_mut().await_exchange(pair) {
+            cx.notify(ShardEvent::ExchangeNeeded(pair));
         }
     }
 
     /// Counts an exchange toward a move. The exchange completed under `config_id`, and its results are fsynced.
     pub(crate) fn handle_compared(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair, config_id: LayoutId) {
-        let Some(node) = cx.env.view.node_of(PeerIndex::new(pair.peer)) else { return };
-        if config_id != cx.env.config_id(pair.partition) || !cx.local.awaited_exchanges.remove(&pair) {
+        let Some(node) = cx.env().view.node_of(PeerIndex::new(pair.peer)) else { return };
+        if config_id != cx.env().config_id(pair.partition) || !cx.local_mut().readiness_mut().finish_awaited(pair) {
             return;
         }
         if let Some(state) = self.moves.get_mut(&pair.partition) {
@@ -515,7 +514,7 @@ impl Rebalancer {
 
     /// Stops counting the exchange with a partner that failed its recheck, and requests another one.
     pub(crate) fn handle_voided(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair) {
-        if let Some(node) = cx.env.view.node_of(PeerIndex::new(pair.peer))
+        if let Some(node) = cx.env().view.node_of(PeerIndex::new(pair.peer))
             && let Some(state) = self.moves.get_mut(&pair.partition)
         {
             state.ownership.handle_loss(node);
@@ -532,7 +531,7 @@ impl Rebalancer {
         nodes: &[NodeId],
     ) {
         let Some(state) = self.moves.get_mut(&partition) else { return };
-        let (config_id, now) = (cx.env.config_id(partition), cx.now.instant);
+        let (config_id, now) = (cx.env().config_id(partition), cx.now().instant);
         if state.last_announcement.is_some_and(|(announced_config_id, last_announcement, resend_at)| {
             (announced_config_id, last_announcement) == (config_id, status) && resend_at > now
         }) {
@@ -548,12 +547,12 @@ impl Rebalancer {
     fn drop_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         // A pending read may still lead to a write, or this node may be about to own the partition again.
         let is_wanted = self.moves.get(&partition).is_some_and(|state| state.next_config.is_some());
-        if is_wanted || cx.local.items.has_pending_reads(partition) {
+        if is_wanted || cx.local().items().has_pending_reads(partition) {
             return;
         }
-        cx.local.drop_partition(partition);
-        cx.env.outbox.push(crate::Output::Drop(partition));
-        cx.local.events.push(ShardEvent::OwnershipChanged(partition));
+        cx.local_mut().drop_partition(partition);
+        cx.env_mut().outbox.push(crate::Output::Drop(partition));
+        cx.notify(ShardEvent::OwnershipChanged(partition));
         if let Some(state) = self.moves.get_mut(&partition) {
             state.ownership.handle_dropped();
         }
@@ -563,7 +562,7 @@ impl Rebalancer {
     fn reply_to_requesters(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(state) = self.moves.get_mut(&partition).filter(|state| state.next_config.is_none()) else { return };
         for (source, correlation) in std::mem::take(&mut state.requesters) {
-            cx.env.reply_with_config(source, correlation, partition);
+            cx.env_mut().reply_with_config(source, correlation, partition);
         }
     }
 
@@ -580,7 +579,7 @@ fn matches_layout(config: &ReplicaConfig, desired: &ReplicaSet) -> bool {
 
 /// Marks owners as compared without an exchange, if an injected bug calls for that.
 fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
-    let Some(bug) = cx.env.injected_bug() else { return };
+    let Some(bug) = cx.env().injected_bug() else { return };
     let (role, config) = (state.ownership.role(), state.ownership.config());
     let skipped = match (bug, role) {
         (InjectedBug::ReadyWithoutExchange, ReplicaRole::Joining | ReplicaRole::Owner)
@@ -598,6 +597,6 @@ fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
 
 /// Returns the peer indexes of `nodes`, excluding this node.
 fn peer_indexes(cx: &ShardContext<'_>, nodes: &[NodeId]) -> Vec<PeerIndex> {
-    let view = &cx.env.view;
+    let view = &cx.env().view;
     nodes.iter().filter(|node| **node != view.me).filter_map(|node| view.peer_of(*node)).collect()
 }

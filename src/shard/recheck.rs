@@ -58,17 +58,16 @@ impl Recheck {
         self.rpcs.retain(|_, (queried, _)| queried.partition != partition);
         let partners = self.partitions.entry(partition).or_default();
         if partners.incarnations.insert(pair.peer, incarnation).is_some_and(|earlier| earlier != incarnation) {
-            cx.local.events.push(ShardEvent::ExchangeVoided(pair));
+            cx.notify(ShardEvent::ExchangeVoided(pair));
         }
         partners.pending.insert(pair.peer, config_id);
-        let skips = partners.incarnations.len() == 1 || cx.env.has_bug(InjectedBug::SkipRecheck);
+        let skips = partners.incarnations.len() == 1 || cx.env().has_bug(InjectedBug::SkipRecheck);
         for &peer in partners.incarnations.keys().filter(|_| !skips) {
             let (pair, root) =
-                (ExchangePair { partition, peer }, cx.local.trees.get(partition).map_or(0, MerkleTree::root));
-            let rpc_id =
-                cx.env.send_rpc(cx.now, pair, Kind::Compare, &CompareRequest { partition, root, inner: Vec::new() });
-            let timeout = if cx.env.peers.is_up(PeerIndex::new(peer)) { RECHECK_TIMEOUT } else { Duration::ZERO };
-            self.rpcs.insert(rpc_id, (pair, cx.now.instant.after(timeout)));
+                (ExchangePair { partition, peer }, cx.local().trees().get(partition).map_or(0, MerkleTree::root));
+            let rpc_id = cx.send_rpc(pair, Kind::Compare, &CompareRequest { partition, root, inner: Vec::new() });
+            let timeout = if cx.env().peers.is_up(PeerIndex::new(peer)) { RECHECK_TIMEOUT } else { Duration::ZERO };
+            self.rpcs.insert(rpc_id, (pair, cx.now().instant.after(timeout)));
         }
         self.release_if_rechecked(cx, partition);
     }
@@ -89,12 +88,11 @@ impl Recheck {
             partners.pending.remove(&pair.peer);
             // An unverified replica still counts its exchange with a partner that is now unreachable. Otherwise all
             // owners would have to be up simultaneously.
-            if incarnation.is_some()
-                && let Some(waiting) = cx.local.unverified.get_mut(&pair.partition)
-            {
-                waiting.insert(pair.peer);
+            if incarnation.is_some() {
+                cx.local_mut().readiness_mut().void_comparison(pair);
             }
-            cx.local.events.extend([ShardEvent::ExchangeVoided(pair), ShardEvent::ExchangeNeeded(pair)]);
+            cx.notify(ShardEvent::ExchangeVoided(pair));
+            cx.notify(ShardEvent::ExchangeNeeded(pair));
         }
         self.release_if_rechecked(cx, pair.partition);
     }
@@ -110,7 +108,7 @@ impl Recheck {
     }
 
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        while let Some((&rpc_id, _)) = self.rpcs.iter().find(|(_, (_, deadline))| *deadline <= cx.now.instant) {
+        while let Some((&rpc_id, _)) = self.rpcs.iter().find(|(_, (_, deadline))| *deadline <= cx.now().instant) {
             self.handle_response(cx, rpc_id, None);
         }
     }
@@ -119,9 +117,9 @@ impl Recheck {
         if let Some(partners) = self.partitions.get_mut(&partition)
             && self.rpcs.values().all(|(queried, _)| queried.partition != partition)
         {
-            let confirmed =
-                |(peer, config_id)| ShardEvent::ExchangeConfirmed(ExchangePair { partition, peer }, config_id);
-            cx.local.events.extend(std::mem::take(&mut partners.pending).into_iter().map(confirmed));
+            for (peer, config_id) in std::mem::take(&mut partners.pending) {
+                cx.notify(ShardEvent::ExchangeConfirmed(ExchangePair { partition, peer }, config_id));
+            }
         }
     }
 }

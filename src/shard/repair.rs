@@ -8,77 +8,44 @@
 //! more copies are missing from the join, an acknowledged write may be lost, which `quorate_lossy_repairs_total`
 //! counts. If one of those copies is only unavailable, the repair waits for it instead.
 
-use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
-use quorate_protocol::version::Siblings;
+use quorate_protocol::replica::ItemKey;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Frame, Kind, ReadReply, ReadResult};
+use quorate_protocol::wire::{Frame, Kind, ReadReply};
 
 use crate::env::Ticket;
 use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem};
 
 /// Handles another owner's reply with its copy of an item that is corrupt on this node.
 pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
-    let Some(key) = cx.local.corrupt.take_rpc(rpc_id) else { return };
+    let Some(key) = cx.local_mut().corrupt_mut().take_rpc(rpc_id) else { return };
     let reply = frame.filter(|frame| frame.kind() == Some(Kind::ReadReply));
     let reply = reply.and_then(|frame| ReadReply::decode(frame.body.clone()).ok());
     let peer = u16::try_from(peer.as_index()).unwrap_or(u16::MAX);
-    let items = &mut cx.local.corrupt.items;
-    let Some(corrupt) = items.get_mut(&key) else { return };
-    let initial_policy = cx.env.initial_policy(corrupt.address.table());
-    let item = match reply {
-        Some(ReadReply { result: ReadResult::Absent, unverified: false }) => Some(Siblings::default()),
-        Some(ReadReply { result: ReadResult::Found(record), unverified: false }) => {
-            decode_verified(&corrupt.address, &record).ok()
-        }
-        Some(ReadReply { result: ReadResult::Unreadable, .. }) => {
-            corrupt.unavailable += 1;
-            Some(Siblings::default())
-        }
-        Some(ReadReply { result: ReadResult::Corrupt, .. }) => {
-            corrupt.also_corrupt += 1;
-            Some(Siblings::default())
-        }
-        _ => None,
-    };
-    // I4 (unknown is not absent): abandon the repair. The next read of the item starts a new one.
-    let Some(item) = item else { return drop(items.remove(&key)) };
-    // The repair is abandoned at its deadline. Until then, no new one starts.
-    if corrupt.unavailable > 0 && corrupt.missing_copies() >= cx.env.view.write_quorum {
-        return;
-    }
-    corrupt.merged.join(&item, initial_policy);
-    corrupt.waiting.remove(&peer);
-    if !corrupt.waiting.is_empty() {
-        return;
-    }
-    let (partition, address) = (corrupt.partition, corrupt.address.clone());
+    let Some((partition, address)) = cx.merge_repair_reply(&key, peer, reply) else { return };
     match cx.read_local((partition, &key, &address), Ticket::Repair) {
         LocalRead::Ready(copy) => handle_local_read(cx, &key, &copy),
         LocalRead::Pending => {}
-        LocalRead::QueueFull => drop(cx.local.corrupt.items.remove(&key)),
+        LocalRead::QueueFull => drop(cx.local_mut().corrupt_mut().end_repair(&key)),
     }
 }
 
 /// Finishes a repair after all owners have replied and the local copy has been reread. If it is still corrupt, it is
 /// quarantined and replaced.
 pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: &LocalCopy) {
-    let Some(corrupt) = cx.local.corrupt.items.remove(key) else { return };
+    let Some(corrupt) = cx.local_mut().corrupt_mut().end_repair(key) else { return };
     // The copy is readable after all, or the reread failed without confirming the corruption.
     if copy.is_ok() || !corrupt.confirmed {
         return;
     }
     let partition = corrupt.partition;
     cx.handle_lost_records(partition);
-    cx.env.counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env.view.write_quorum);
-    cx.env.counters.corrupt_items_repaired += 1;
-    let quarantined = Mutation { partition, key: key.quarantine_key(), value: Some(corrupt.record) };
-    cx.local.batch.mutations.push(quarantined);
-    cx.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
-    cx.local.items.record_removal(key);
+    cx.env_mut().counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env().view.write_quorum);
+    cx.env_mut().counters.corrupt_items_repaired += 1;
+    cx.quarantine_item(partition, key, corrupt.record);
     if !corrupt.merged.is_empty() {
         let record = corrupt.merged.to_record();
         cx.store(partition, key, None, StoredItem::new(corrupt.merged, record));
     }
     // The corrupt record's contribution to the Merkle tree is unknown, so it cannot be subtracted.
-    cx.local.trees.rebuild(partition);
+    cx.local_mut().trees_mut().rebuild(partition);
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::replica::{ItemKey, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, decode_verified};
+use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::{ReplicaRole, partition_of};
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
@@ -77,7 +77,7 @@ pub(crate) struct PartitionTransfer {
 impl PartitionTransfer {
     /// Returns the time of the next tick, or `None` if no partition needs a transfer.
     pub(crate) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
-        (!local.transfer_cursors.is_empty()).then(|| self.wake_at.unwrap_or_default())
+        local.readiness().has_transfers().then(|| self.wake_at.unwrap_or_default())
     }
 
     /// Retries the transfer of `partition` immediately, because its owners changed or became known.
@@ -107,18 +107,16 @@ impl PartitionTransfer {
 
     /// Starts transfers up to the concurrency limit, and continues those whose pause or timeout has ended.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        let now = cx.now.instant;
-        if cx.local.transfer_cursors.is_empty() || self.wake_at.is_some_and(|at| at > now) {
+        let now = cx.now().instant;
+        if !cx.local().readiness().has_transfers() || self.wake_at.is_some_and(|at| at > now) {
             return;
         }
         self.wake_at = None;
-        let cursors: Vec<(PartitionId, Bytes)> =
-            cx.local.transfer_cursors.iter().map(|(partition, after)| (*partition, after.clone())).collect();
-        for (partition, after) in cursors {
-            if cx.env.stopping || self.transfers.len() >= cx.env.throttle.concurrency(TRANSFERS_MAX) {
+        for (partition, after) in cx.local().readiness().transfers() {
+            if cx.env().stopping || self.transfers.len() >= cx.env().throttle.concurrency(TRANSFERS_MAX) {
                 break;
             }
-            if is_blocked(cx.env, partition) {
+            if is_blocked(cx.env(), partition) {
                 continue;
             }
             // Start each partition at a different owner to spread the load.
@@ -167,26 +165,26 @@ impl PartitionTransfer {
         else {
             return;
         };
-        let others: Vec<u16> = cx.env.remaining_owners(partition).collect();
+        let others: Vec<u16> = cx.env().remaining_owners(partition).collect();
         let is_done = transfer.finished || transfer.attempts >= ATTEMPTS_MAX || others.is_empty();
-        if is_done || !cx.local.partitions.contains_key(&partition) {
+        if is_done || !cx.local().has_partition(partition) {
             return self.finish(cx, partition);
         }
-        let up = |peer: &&u16| cx.env.peers.is_up(PeerIndex::new(**peer));
+        let up = |peer: &&u16| cx.env().peers.is_up(PeerIndex::new(**peer));
         let next = others.iter().cycle().skip(transfer.source_index % others.len()).take(others.len()).find(up);
-        let Some(peer) = next.filter(|_| !is_blocked(cx.env, partition)) else {
+        let Some(peer) = next.filter(|_| !is_blocked(cx.env(), partition)) else {
             // Suspend this transfer so that one that can make progress may start.
-            cx.local.transfer_cursors.insert(partition, transfer.after.clone());
+            cx.local_mut().readiness_mut().resume_transfer_after(partition, transfer.after.clone());
             self.transfers.remove(&partition);
-            return self.wake_by(cx.now.instant);
+            return self.wake_by(cx.now().instant);
         };
         let (pair, request) =
             (ExchangePair { partition, peer: *peer }, PageRequest { partition, after: transfer.after.clone() });
-        let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Page, &request);
+        let rpc_id = cx.send_rpc(pair, Kind::Page, &request);
         // Ignore late replies to earlier requests. A duplicate page would be mistaken for the end of the transfer.
         self.rpcs.retain(|_, rpc_partition| *rpc_partition != partition);
         self.rpcs.insert(rpc_id, partition);
-        (transfer.pending_peer, transfer.wake_at) = (Some(PeerIndex::new(*peer)), cx.now.instant.after(PAGE_TIMEOUT));
+        (transfer.pending_peer, transfer.wake_at) = (Some(PeerIndex::new(*peer)), cx.now().instant.after(PAGE_TIMEOUT));
     }
 
     /// Handles an owner's response to a page request. `frame` is `None` if the request failed.
@@ -198,10 +196,10 @@ impl PartitionTransfer {
         };
         transfer.pending_peer = None;
         // The partition was dropped after the request, so the page cannot be stored.
-        if !cx.local.partitions.contains_key(&partition) {
+        if !cx.local().has_partition(partition) {
             return self.finish(cx, partition);
         }
-        let now = cx.now.instant;
+        let now = cx.now().instant;
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::PageReply));
         let Some(reply) = reply.and_then(|frame| PageReply::decode(frame.body.clone()).ok()) else {
             (transfer.source_index, transfer.attempts, transfer.wake_at) =
@@ -216,8 +214,8 @@ impl PartitionTransfer {
         if let Some((last, _)) = reply.items.last().filter(|_| is_ascending) {
             transfer.after = last.clone();
         }
-        transfer.wake_at = now.after(if cx.env.throttle.is_throttled() {
-            cx.env.throttle.pause(PAGE_INTERVAL)
+        transfer.wake_at = now.after(if cx.env().throttle.is_throttled() {
+            cx.env().throttle.pause(PAGE_INTERVAL)
         } else {
             Duration::ZERO
         });
@@ -240,12 +238,12 @@ impl PartitionTransfer {
     ) {
         let key = ItemKey::from_bytes(key);
         let Some((key, (hash, address))) = key.and_then(|key| Some((key.clone(), key.parts()?))) else { return };
-        if partition_of(hash, cx.env.view.layout.partition_bits()) != partition {
+        if partition_of(hash, cx.env().view.layout.partition_bits()) != partition {
             return;
         }
         let Ok(item) = decode_verified(&address, &record) else { return };
-        cx.env.counters.transfer_received_items += 1;
-        cx.env.counters.transfer_received_bytes += record.len() as u64;
+        cx.env_mut().counters.transfer_received_items += 1;
+        cx.env_mut().counters.transfer_received_bytes += record.len() as u64;
         let (theirs, ticket) = (StoredItem::new(item, record), Ticket::Transfer(self.incoming.next_id()));
         match cx.read_local((partition, &key, &address), ticket) {
             LocalRead::Ready(copy) => cx.repair(&address, partition, &key, theirs, copy),
@@ -268,7 +266,7 @@ impl PartitionTransfer {
         copy: LocalCopy,
     ) {
         let Some(IncomingItem { address, theirs, purge_epoch }) = self.incoming.remove(id) else { return };
-        if cx.local.partitions.contains_key(&partition) && cx.env.accepts_epoch(purge_epoch) {
+        if cx.local().has_partition(partition) && cx.env().accepts_epoch(purge_epoch) {
             cx.repair(&address, partition, key, theirs, copy);
         }
         if let Some(transfer) = self.transfers.get_mut(&partition) {
@@ -285,9 +283,9 @@ impl PartitionTransfer {
         let wake_at = transfer.wake_at;
         if !transfer.finished {
             // The cursor is committed with the items that it covers, or after them.
-            cx.local.batch.mutations.push(transfer_cursor_mutation(partition, transfer.after.clone()));
+            cx.write_metadata(transfer_cursor_mutation(partition, transfer.after.clone()));
         }
-        match transfer.finished || wake_at <= cx.now.instant {
+        match transfer.finished || wake_at <= cx.now().instant {
             true => self.request_next_page(cx, partition),
             false => self.wake_by(wake_at),
         }
@@ -296,14 +294,12 @@ impl PartitionTransfer {
     /// Ends the transfer of `partition` and schedules exchanges to copy anything that it missed.
     fn finish(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         self.transfers.remove(&partition);
-        cx.local.transfer_cursors.remove(&partition);
-        if cx.local.partitions.contains_key(&partition) {
-            let is_unverified = cx.local.lost.contains(&partition) || cx.local.pending_lost.contains(&partition);
-            let marker = if is_unverified { TRANSFER_UNVERIFIED } else { TRANSFER_COMPLETE };
-            cx.local.batch.mutations.push(transfer_cursor_mutation(partition, Bytes::from_static(marker)));
+        let marker = cx.local_mut().readiness_mut().finish_transfer(partition);
+        if cx.local().has_partition(partition) {
+            cx.write_metadata(transfer_cursor_mutation(partition, marker));
         }
-        cx.local.events.extend(pairs_of(cx.env, partition).map(ShardEvent::ExchangeNeeded));
-        self.wake_by(cx.now.instant);
+        pairs_of(cx.env(), partition).for_each(|pair| cx.notify(ShardEvent::ExchangeNeeded(pair)));
+        self.wake_by(cx.now().instant);
     }
 }
 

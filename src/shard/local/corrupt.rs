@@ -12,12 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
-use quorate_protocol::replica::ItemKey;
+use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Kind, ReadRequest};
+use quorate_protocol::wire::{Kind, ReadReply, ReadRequest, ReadResult};
 
+use super::ShardContext;
 use crate::env::{Now, ShardEnv};
 
 /// Maximum number of concurrent item repairs. Further corrupt items are repaired when they are next read.
@@ -30,14 +31,14 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct CorruptItem {
     pub(crate) partition: PartitionId,
-    pub(crate) address: Address,
+    address: Address,
     /// The corrupt record as it was read from disk.
     pub(crate) record: Bytes,
     /// The owners that have not replied yet.
-    pub(crate) waiting: BTreeSet<u16>,
+    waiting: BTreeSet<u16>,
     /// The number of owners that could not read their copies, and of those whose copies are corrupt too.
-    pub(crate) unavailable: u8,
-    pub(crate) also_corrupt: u8,
+    unavailable: u8,
+    also_corrupt: u8,
     /// The merge of the copies received so far.
     pub(crate) merged: Siblings,
     /// Whether the record was still corrupt when reread after the last reply, so that replacing it overwrites no newer
@@ -56,7 +57,7 @@ impl CorruptItem {
 /// The corrupt items that a shard is currently repairing.
 #[derive(Debug, Default)]
 pub(crate) struct CorruptItems {
-    pub(crate) items: BTreeMap<ItemKey, CorruptItem>,
+    items: BTreeMap<ItemKey, CorruptItem>,
     /// The item key of each outstanding repair request, by RPC ID.
     rpcs: BTreeMap<u64, ItemKey>,
 }
@@ -110,10 +111,60 @@ impl CorruptItems {
         self.items.insert(key.clone(), corrupt);
     }
 
+    /// Ends the repair of an item and returns its state.
+    pub(crate) fn end_repair(&mut self, key: &ItemKey) -> Option<CorruptItem> {
+        self.items.remove(key)
+    }
+
+    pub(crate) fn abandon_all(&mut self) {
+        *self = Self::default();
+    }
+
     /// Abandons the repairs whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Now) {
         let Self { items, rpcs } = self;
         items.retain(|_, corrupt| corrupt.deadline > now.instant);
         rpcs.retain(|_, key| items.contains_key(key));
+    }
+}
+
+impl ShardContext<'_> {
+    /// Merges an owner's reply into the repair of `key`. Returns the item's location once all owners have replied.
+    pub(crate) fn merge_repair_reply(
+        &mut self,
+        key: &ItemKey,
+        peer: u16,
+        reply: Option<ReadReply>,
+    ) -> Option<(PartitionId, Address)> {
+        let items = &mut self.local.corrupt.items;
+        let corrupt = items.get_mut(key)?;
+        let initial_policy = self.env.initial_policy(corrupt.address.table());
+        let item = match reply {
+            Some(ReadReply { result: ReadResult::Absent, unverified: false }) => Some(Siblings::default()),
+            Some(ReadReply { result: ReadResult::Found(record), unverified: false }) => {
+                decode_verified(&corrupt.address, &record).ok()
+            }
+            Some(ReadReply { result: ReadResult::Unreadable, .. }) => {
+                corrupt.unavailable += 1;
+                Some(Siblings::default())
+            }
+            Some(ReadReply { result: ReadResult::Corrupt, .. }) => {
+                corrupt.also_corrupt += 1;
+                Some(Siblings::default())
+            }
+            _ => None,
+        };
+        // I4 (unknown is not absent): abandon the repair. The next read of the item starts a new one.
+        let Some(item) = item else {
+            items.remove(key);
+            return None;
+        };
+        // The repair is abandoned at its deadline. Until then, no new one starts.
+        if corrupt.unavailable > 0 && corrupt.missing_copies() >= self.env.view.write_quorum {
+            return None;
+        }
+        corrupt.merged.join(&item, initial_policy);
+        corrupt.waiting.remove(&peer);
+        corrupt.waiting.is_empty().then(|| (corrupt.partition, corrupt.address.clone()))
     }
 }

@@ -53,7 +53,7 @@ impl DueRows {
         self.bounds.iter().filter(is_due).map(|((_, partition), _)| *partition)
     }
 
-    pub(crate) fn finish_commit(&mut self) {
+    pub(super) fn finish_commit(&mut self) {
         while let Some((partition, index, position)) = self.uncommitted.pop() {
             self.lower_bound(partition, index, position);
         }
@@ -137,7 +137,7 @@ impl ShardContext<'_> {
     /// Lets the exchanges of a partition go ahead once its purge index has been scanned.
     pub(crate) fn finish_purge_scan(&mut self, partition: PartitionId, index: DueIndex) {
         if index == DueIndex::Purge && self.local.due_rows.purging.remove(&partition) {
-            self.local.events.push(ShardEvent::Purged);
+            self.notify(ShardEvent::Purged);
         }
     }
 }

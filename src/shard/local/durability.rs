@@ -35,19 +35,19 @@ pub(crate) struct CompletedExchange {
 pub(crate) struct DurabilityQueue {
     durability: Durability,
     /// The waiters for the commit of the current turn and, with `sync` durability, for its fsync.
-    pub(crate) turn_waiters: Vec<Waiter>,
+    pub(super) turn_waiters: Vec<Waiter>,
     /// The commits that await an fsync, in ascending order: sequence number, waiters and written keys.
     unsynced_commits: VecDeque<(u64, Vec<Waiter>, Vec<ItemKey>)>,
     /// The sequence number of the latest commit that wrote each item, until that commit is fsynced.
     pub(super) unsynced_items: BTreeMap<ItemKey, u64>,
     /// The waiters that need an fsync of the current turn although the durability is not `sync`.
-    pub(crate) fsync_waiters: Vec<Waiter>,
+    pub(super) fsync_waiters: Vec<Waiter>,
     /// The sequence number up to which all commits are fsynced.
     durable_sequence: u64,
 }
 
 impl DurabilityQueue {
-    pub(crate) fn new(durability: Durability) -> Self {
+    pub(super) fn new(durability: Durability) -> Self {
         Self {
             durability,
             turn_waiters: Vec::new(),
@@ -91,7 +91,7 @@ impl DurabilityQueue {
 
     /// Records that the current turn, which wrote the keys `written`, was committed as `sequence`. Returns two groups
     /// of waiters to resume, in order.
-    pub(crate) fn commit(&mut self, sequence: u64, written: Vec<ItemKey>) -> [Vec<Waiter>; 2] {
+    pub(super) fn commit(&mut self, sequence: u64, written: Vec<ItemKey>) -> [Vec<Waiter>; 2] {
         let waiters = std::mem::take(&mut self.turn_waiters);
         if !self.is_sync() {
             let fsync_waiters = std::mem::take(&mut self.fsync_waiters);
@@ -136,7 +136,7 @@ impl DurabilityQueue {
     }
 
     /// Discards the waiting exchanges of `partition`, so that they never count toward a move or a verification.
-    pub(crate) fn cancel_exchanges(&mut self, partition: PartitionId) {
+    pub(super) fn cancel_exchanges(&mut self, partition: PartitionId) {
         let committed = self.unsynced_commits.iter_mut().map(|(_, waiters, _)| waiters);
         for waiters in committed.chain([&mut self.turn_waiters, &mut self.fsync_waiters]) {
             waiters.retain(|waiter| !matches!(waiter, Waiter::Exchange(it) if it.pair.partition == partition));

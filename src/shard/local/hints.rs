@@ -9,18 +9,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::replica::{ItemKey, ReadId};
+use quorate_protocol::replica::{HintPage, ItemKey, ReadId};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 
 use super::hint_usage::HintUsage;
 use super::orphans::OrphanHints;
-use crate::env::ShardEnv;
+use crate::env::{ShardEnv, Throttle};
 
 /// Retry delay suggested when the hint limit is reached. It is long because no space is freed until the target returns.
 pub(super) const HINTS_FULL_RETRY_AFTER: core::time::Duration = core::time::Duration::from_secs(5);
 /// Initial number of hints in flight to one target.
 const INITIAL_WINDOW: usize = 4;
+/// Maximum number of hints in flight to one target. 64 hints of 1 KiB fill one batch of packets.
+const WINDOW_MAX: usize = 64;
+/// Time without a response from the target after which a handoff attempt fails.
+pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between storing a hint and delivering it, if the target is up.
 const DELIVERY_DELAY: Duration = Duration::from_millis(200);
 
@@ -32,22 +36,22 @@ pub(crate) const PAGE_BYTES: usize = 1024 * 1024;
 /// The size and delivery state of the hints stored for one target node.
 #[derive(Debug)]
 pub(crate) struct HintTarget {
-    pub(crate) bytes: u64,
-    pub(crate) count: u64,
+    pub(super) bytes: u64,
+    count: u64,
     /// The time since which this process has continuously had hints for the target.
-    pub(crate) oldest_since: Instant,
+    oldest_since: Instant,
     /// The maximum number of hints in flight to the target.
-    pub(crate) window: usize,
+    window: usize,
     /// The key and record size of each hint in flight, by delivery ID.
-    pub(crate) in_flight: BTreeMap<u64, (ItemKey, usize)>,
+    pub(super) in_flight: BTreeMap<u64, (ItemKey, usize)>,
     /// The hints that have been read but not sent yet.
-    pub(crate) queue: VecDeque<(ItemKey, Bytes)>,
+    pub(super) queue: VecDeque<(ItemKey, Bytes)>,
     /// The partition and key that the current delivery pass has reached.
-    pub(crate) cursor: Option<(PartitionId, Option<ItemKey>)>,
+    cursor: Option<(PartitionId, Option<ItemKey>)>,
     /// The outstanding hint listing.
-    pub(crate) page: Option<ReadId>,
+    page: Option<ReadId>,
     /// The hints that changed since the current pass began. Copies that were already read or sent may be incomplete.
-    pub(crate) changed: BTreeSet<ItemKey>,
+    pub(super) changed: BTreeSet<ItemKey>,
     /// The time at which the next delivery pass starts or the current one times out.
     pub(crate) wake_at: Option<Instant>,
     pub(crate) failures: u32,
@@ -57,9 +61,9 @@ pub(crate) struct HintTarget {
 #[derive(Debug, Default)]
 pub(crate) struct Hints {
     usage: BTreeMap<(PeerIndex, PartitionId), HintUsage>,
-    pub(crate) targets: BTreeMap<PeerIndex, HintTarget>,
+    pub(super) targets: BTreeMap<PeerIndex, HintTarget>,
     /// The hints whose target does not own their partition.
-    pub(crate) orphans: OrphanHints,
+    pub(super) orphans: OrphanHints,
     /// The number of hints per purge epoch, including orphans.
     by_epoch: BTreeMap<PurgeEpoch, u64>,
 }
@@ -80,9 +84,135 @@ impl HintTarget {
             failures: 0,
         }
     }
+
+    pub(crate) fn has_hints(&self) -> bool {
+        self.count > 0
+    }
+
+    pub(crate) fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    pub(crate) fn is_window_full(&self, throttle: &Throttle) -> bool {
+        self.in_flight.len() >= throttle.concurrency(self.window)
+    }
+
+    /// Returns whether a hint has changed since the current pass began.
+    pub(crate) fn has_changed(&self, key: &ItemKey) -> bool {
+        self.changed.contains(key)
+    }
+
+    /// Returns the partition and key at which the next listing starts, or `None` if a listing is outstanding.
+    pub(crate) fn next_position(&self) -> Option<(PartitionId, Option<ItemKey>)> {
+        self.page.is_none().then(|| self.cursor.clone().unwrap_or((PartitionId::new(0), None)))
+    }
+
+    /// Records an outstanding listing, which may return outdated copies of the `uncommitted` hints.
+    pub(crate) fn start_page(
+        &mut self,
+        id: ReadId,
+        partition: PartitionId,
+        after: Option<ItemKey>,
+        uncommitted: BTreeSet<ItemKey>,
+    ) {
+        if self.cursor.is_none() && self.in_flight.is_empty() {
+            self.changed.clear();
+        }
+        self.changed.extend(uncommitted);
+        self.page = Some(id);
+        self.cursor = Some((partition, after));
+    }
+
+    /// Queues the hints of a listing and advances the cursor. `page` is `None` if the read failed.
+    fn finish_page(&mut self, page: Option<HintPage>) {
+        self.page = None;
+        // Skip an unreadable partition so that it does not block the others. The next pass retries it.
+        let (hints, more) = page.map_or((Vec::new(), false), |page| (page.hints, page.more));
+        if let Some((partition, after)) = &mut self.cursor {
+            if more {
+                *after = hints.last().map(|(key, _)| key.clone());
+            } else {
+                (*partition, *after) = (PartitionId::new(partition.as_u16().saturating_add(1)), None);
+            }
+        }
+        let is_in_flight = |key: &ItemKey| self.in_flight.values().any(|(sent, _)| sent == key);
+        self.queue.extend(hints.into_iter().filter(|(key, _)| !self.changed.contains(key) && !is_in_flight(key)));
+    }
+
+    pub(crate) fn pop_queued(&mut self) -> Option<(ItemKey, Bytes)> {
+        self.queue.pop_front()
+    }
+
+    /// Records that a hint was sent, and restarts the timeout.
+    pub(crate) fn start_delivery(&mut self, now: Instant, delivery_id: u64, key: ItemKey, record_bytes: usize) {
+        self.in_flight.insert(delivery_id, (key, record_bytes));
+        self.wake_at = Some(now.after(DELIVERY_TIMEOUT));
+    }
+
+    /// Records the target's response to a hint, and returns the hint's key and record size if it was in flight.
+    pub(crate) fn finish_delivery(&mut self, now: Instant, delivery_id: u64) -> Option<(ItemKey, usize)> {
+        let hint = self.in_flight.remove(&delivery_id)?;
+        self.wake_at = self.has_in_flight().then(|| now.after(DELIVERY_TIMEOUT));
+        Some(hint)
+    }
+
+    /// Resets the backoff and widens the window after the target fsynced a hint.
+    pub(crate) fn record_success(&mut self) {
+        self.failures = 0;
+        self.window = (self.window + 1).min(WINDOW_MAX);
+    }
+
+    pub(crate) fn halve_window(&mut self) {
+        self.window = (self.window / 2).max(1);
+    }
+
+    /// Ends the current pass, which counts as a failure if hints remain.
+    pub(crate) fn finish_pass(&mut self) {
+        self.cursor = None;
+        self.failures += u32::from(self.has_hints());
+    }
+
+    /// Abandons the current pass, and schedules another if hints remain.
+    pub(crate) fn abort_pass(&mut self, retry_at: Instant) {
+        self.in_flight.clear();
+        self.queue.clear();
+        self.cursor = None;
+        self.halve_window();
+        self.failures += 1;
+        self.wake_at = self.has_hints().then_some(retry_at);
+    }
 }
 
 impl Hints {
+    pub(crate) fn orphans(&self) -> &OrphanHints {
+        &self.orphans
+    }
+
+    pub(crate) fn orphans_mut(&mut self) -> &mut OrphanHints {
+        &mut self.orphans
+    }
+
+    pub(crate) fn target(&self, peer: PeerIndex) -> Option<&HintTarget> {
+        self.targets.get(&peer)
+    }
+
+    /// Returns the targets that have a timer, with the time at which it fires.
+    pub(crate) fn timers(&self) -> impl Iterator<Item = (PeerIndex, Instant)> {
+        self.targets.iter().filter_map(|(peer, target)| Some((*peer, target.wake_at?)))
+    }
+
+    /// Returns the earliest time since which a target has continuously had hints.
+    pub(crate) fn oldest_since(&self) -> Option<Instant> {
+        self.targets.values().filter(|target| target.has_hints()).map(|target| target.oldest_since).min()
+    }
+
+    /// Passes the result of the listing `id` to the target that is waiting for it, and returns that target.
+    pub(crate) fn finish_page(&mut self, id: ReadId, page: Option<HintPage>) -> Option<PeerIndex> {
+        let (peer, target) = self.targets.iter_mut().find(|(_, target)| target.page == Some(id))?;
+        target.finish_page(page);
+        Some(*peer)
+    }
+
     /// Returns the purge epochs for which hints are stored.
     pub(crate) fn epochs(&self) -> impl Iterator<Item = PurgeEpoch> {
         self.by_epoch.keys().copied()

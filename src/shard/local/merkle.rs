@@ -86,7 +86,7 @@ impl MerkleTrees {
     }
 
     /// Updates the trees of `partition` after an item's hash changed from `before` to `after`.
-    pub(crate) fn update(&mut self, partition: PartitionId, key: &Bytes, bits: u32, before: Option<u64>, after: u64) {
+    pub(super) fn update(&mut self, partition: PartitionId, key: &Bytes, bits: u32, before: Option<u64>, after: u64) {
         for trees in [&mut self.live, &mut self.scrubbing] {
             if let Some(tree) = trees.get_mut(&partition) {
                 tree.update(key, bits, before, after);
@@ -103,7 +103,7 @@ impl MerkleTrees {
     }
 
     /// Discards the Merkle trees of a partition that this node has dropped.
-    pub(crate) fn remove(&mut self, partition: PartitionId) {
+    pub(super) fn remove(&mut self, partition: PartitionId) {
         self.stale |= self.reading.is_some_and(|(reading, _)| reading == partition);
         for trees in [&mut self.live, &mut self.scrubbing] {
             trees.remove(&partition);
@@ -147,7 +147,7 @@ impl MerkleTrees {
     }
 
     /// Adds to `batch` the deletion of the persisted tree of each partition that the batch changes.
-    pub(crate) fn invalidate_stored(&mut self, batch: &mut Batch) {
+    pub(super) fn invalidate_stored(&mut self, batch: &mut Batch) {
         if self.stored.is_empty() {
             return;
         }
@@ -164,7 +164,7 @@ impl MerkleTrees {
     }
 
     /// Returns a batch that persists up to `TREES_PER_BATCH` trees, or an empty batch if all ready trees are persisted.
-    pub(crate) fn store_batch(&mut self, bits: u32, sequence: impl Fn(PartitionId) -> u64) -> Batch {
+    pub(super) fn store_batch(&mut self, bits: u32, sequence: impl Fn(PartitionId) -> u64) -> Batch {
         let mut batch = Batch::default();
         for (partition, tree) in &self.live {
             if batch.mutations.len() == TREES_PER_BATCH {
@@ -222,7 +222,7 @@ impl MerkleTrees {
 
     /// Starts the next page of a tree build or scrub, if one is due. Returns the partition and the key after which to
     /// read.
-    pub(crate) fn start_page<I: IntoIterator<Item = (Bytes, u64)>>(
+    pub(super) fn start_page<I: IntoIterator<Item = (Bytes, u64)>>(
         &mut self,
         now: Now,
         uncommitted: impl FnOnce(PartitionId) -> I,
@@ -247,7 +247,7 @@ impl MerkleTrees {
     }
 
     /// Adds a page of items to the tree being built or scrubbed. `page` is `None` if the read failed.
-    pub(crate) fn finish_page(
+    pub(super) fn finish_page(
         &mut self,
         now: Now,
         page: Option<ItemPage>,

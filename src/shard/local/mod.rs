@@ -12,6 +12,7 @@
 //!
 //! [`ShardEvent`]s are also queued here until the dispatcher processes them at the end of the input.
 
+mod context;
 mod corrupt;
 mod disk_space;
 mod due_rows;
@@ -25,15 +26,15 @@ mod incarnations;
 mod merkle;
 mod orphans;
 mod pending;
+mod readiness;
 mod state;
 
-pub(super) use corrupt::CorruptItems;
 pub use disk_space::{DiskLevel, DiskSpace};
 pub(super) use durability::{CompletedExchange, Waiter};
 pub(super) use events::ShardEvent;
 pub(super) use headers::{ReadDetail, decode_header_reply, replaces_values};
 pub(super) use hint_reads::{HintRead, HintReads};
-pub(super) use hints::{HintTarget, PAGE_BYTES, PAGE_HINTS};
+pub(super) use hints::{DELIVERY_TIMEOUT, HintTarget, PAGE_BYTES, PAGE_HINTS};
 pub(super) use merkle::TreePageResult;
 pub(super) use orphans::OrphanHints;
 pub use orphans::{OrphanHint, OrphanReason};
@@ -77,10 +78,10 @@ pub(crate) struct CompletedRead {
 
 /// A state machine's access to the current time, the shard's state and the storage while it handles one input.
 pub(crate) struct ShardContext<'a> {
-    pub(crate) now: Now,
-    pub(crate) env: &'a mut ShardEnv,
-    pub(crate) local: &'a mut LocalState,
-    pub(crate) storage: &'a mut dyn Storage,
+    now: Now,
+    env: &'a mut ShardEnv,
+    local: &'a mut LocalState,
+    storage: &'a mut dyn Storage,
 }
 
 impl ShardContext<'_> {
@@ -295,6 +296,13 @@ impl ShardContext<'_> {
         }
     }
 
+    /// Moves the corrupt record of an item to quarantine. The caller must rebuild the partition's Merkle tree.
+    pub(crate) fn quarantine_item(&mut self, partition: PartitionId, key: &ItemKey, corrupt: Bytes) {
+        self.local.batch.mutations.push(Mutation { partition, key: key.quarantine_key(), value: Some(corrupt) });
+        self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
+        self.local.items.record_removal(key);
+    }
+
     /// Moves a corrupt hint to quarantine and removes it from the hint usage.
     pub(crate) fn quarantine_hint(&mut self, key: &ItemKey, corrupt: &Bytes) {
         let Some(HintId { target, partition, .. }) = key.hint_id() else { return };
@@ -408,13 +416,9 @@ impl ShardContext<'_> {
         if self.env.has_bug(InjectedBug::VerifyBeforeFsync) {
             return self.mark_compared(pair);
         }
-        if peer_unverified {
-            self.local.unverified_partners.insert(pair);
-        } else if self.local.unverified_partners.remove(&pair)
-            && let Some(waiting) = self.local.unverified.get_mut(&pair.partition)
-        {
-            // The partner counts as verified only once the results of this exchange are durable.
-            waiting.insert(pair.peer);
+        match peer_unverified {
+            true => self.local.readiness.mark_partner_unverified(pair),
+            false => self.local.readiness.mark_partner_verified(pair),
         }
         // An exchange with an unverified owner must not count toward a move. The default ID matches no configuration.
         let config_id = if peer_unverified { LayoutId::default() } else { self.env.config_id(pair.partition) };
@@ -499,12 +503,12 @@ impl ShardContext<'_> {
 
     /// Returns whether this node's copy of `partition` may lack acknowledged writes; see I4 (unknown is not absent).
     pub(crate) fn is_unverified(&self, partition: PartitionId) -> bool {
-        self.local.unverified.contains_key(&partition)
+        self.local.readiness.is_unverified(partition)
     }
 
     /// Returns whether a verification or a partition move is waiting for an exchange of `pair`.
     pub(crate) fn awaits_exchange(&self, pair: ExchangePair) -> bool {
-        self.is_unverified(pair.partition) || self.local.awaited_exchanges.contains(&pair)
+        self.is_unverified(pair.partition) || self.local.readiness.move_awaits(pair)
     }
 
     /// Handles the discovery that records of a partition have been lost or have changed without a write.
@@ -517,15 +521,14 @@ impl ShardContext<'_> {
         }
         for pair in pairs_of(self.env, partition) {
             self.local.repaired_in_epoch.remove(&pair);
-            self.local.events.push(ShardEvent::ExchangeNeeded(pair));
+            self.notify(ShardEvent::ExchangeNeeded(pair));
         }
     }
 
     /// Records that an unverified partition has durably received everything that the peer of `pair` could read, and
     /// marks it verified if that was the last required exchange.
     pub(crate) fn mark_compared(&mut self, pair: ExchangePair) {
-        let Some(waiting) = self.local.unverified.get_mut(&pair.partition) else { return };
-        waiting.remove(&pair.peer);
+        self.local.readiness.mark_compared(pair);
         self.local.verify_if_complete(self.env, pair.partition);
     }
 

@@ -43,7 +43,7 @@ pub(crate) struct OrphanHints {
     /// those hints may be missing from `changed`.
     reclaimed: BTreeSet<(NodeId, PartitionId)>,
     /// The reports that `Shard::take_orphan_hints` has yet to return.
-    pub(crate) reports: Vec<OrphanHint>,
+    reports: Vec<OrphanHint>,
 }
 
 impl OrphanHints {
@@ -107,6 +107,10 @@ impl OrphanHints {
         if let Some((hash, _)) = item.parts().filter(|_| self.reports.len() < REPORTS_MAX) {
             self.reports.push(OrphanHint { target, partition, hash, reason });
         }
+    }
+
+    pub(crate) fn take_reports(&mut self) -> Vec<OrphanHint> {
+        std::mem::take(&mut self.reports)
     }
 
     /// Returns the first target and partition with orphaned hints at or after the given ones, wrapping around at the

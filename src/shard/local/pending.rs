@@ -86,13 +86,13 @@ pub(crate) struct PendingItems {
     #[expect(clippy::disallowed_types, reason = "the keys are collected into ordered sets")]
     pub(super) written: hashbrown::HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this turn: reads of the turn do not see them.
-    pub(crate) removed: BTreeSet<ItemKey>,
+    pub(super) removed: BTreeSet<ItemKey>,
     /// The partitions whose change log has entries to add to this turn's batch.
-    pub(crate) dirty_partitions: BTreeSet<PartitionId>,
+    pub(super) dirty_partitions: BTreeSet<PartitionId>,
     /// The operations waiting for each item's outstanding disk read, in arrival order.
     pub(super) latches: BTreeMap<ItemKey, VecDeque<Ticket>>,
     /// The outstanding disk reads.
-    pub(crate) reads: BTreeMap<ReadId, (PartitionId, ItemKey, Address)>,
+    pub(super) reads: BTreeMap<ReadId, (PartitionId, ItemKey, Address)>,
     last_read_id: u64,
 }
 
@@ -114,7 +114,7 @@ impl Hasher for KeyHasher {
 }
 
 impl PendingItems {
-    pub(crate) fn next_read_id(&mut self) -> ReadId {
+    pub(super) fn next_read_id(&mut self) -> ReadId {
         self.last_read_id += 1;
         ReadId::new(self.last_read_id)
     }
@@ -125,7 +125,7 @@ impl PendingItems {
 
     /// Returns the keys and new hashes of the items in `partition` that this turn changes, with hash 0 for a removal. A
     /// listing from the storage may not include these changes yet.
-    pub(crate) fn uncommitted_items(&self, partition: PartitionId, view: &View) -> BTreeMap<Bytes, u64> {
+    pub(super) fn uncommitted_items(&self, partition: PartitionId, view: &View) -> BTreeMap<Bytes, u64> {
         let bits = view.layout.partition_bits();
         let in_partition = |key: &&ItemKey| {
             !key.is_hint() && key.parts().is_some_and(|(hash, _)| partition_of(hash, bits) == partition)
@@ -153,7 +153,7 @@ impl PendingItems {
     }
 
     /// Records that this turn's batch deletes the item or hint at `key`.
-    pub(crate) fn record_removal(&mut self, key: &ItemKey) {
+    pub(super) fn record_removal(&mut self, key: &ItemKey) {
         self.written.remove(key);
         self.removed.insert(key.clone());
     }
@@ -164,7 +164,7 @@ impl PendingItems {
     }
 
     /// Clears the uncommitted state after a commit, and returns the written keys in arbitrary order.
-    pub(crate) fn finish_commit(&mut self) -> Vec<ItemKey> {
+    pub(super) fn finish_commit(&mut self) -> Vec<ItemKey> {
         self.removed.clear();
         let written = self.written.drain().map(|(key, _)| key).collect();
         self.written.shrink_to(WRITTEN_CAPACITY);

@@ -16,54 +16,41 @@ use rand_core::Rng;
 use super::corrupt::CorruptItems;
 use super::disk_space::{DiskLevel, DiskSpace};
 use super::due_rows::DueRows;
-use super::durability::DurabilityQueue;
+use super::durability::{DurabilityQueue, Waiter};
 use super::events::ShardEvent;
 use super::hint_usage::HintUsage;
 use super::hints::Hints;
 use super::incarnations::Incarnations;
 use super::merkle::MerkleTrees;
 use super::pending::PendingItems;
+use super::readiness::PartitionReadiness;
 use crate::env::{InjectedBug, Now, ShardEnv};
 
 /// The shard state that concerns stored data: uncommitted writes, change logs, Merkle trees and hints.
 #[derive(Debug)]
 pub(crate) struct LocalState {
     /// The partitions that are stored here, with their change logs.
-    pub(crate) partitions: BTreeMap<PartitionId, ChangeLog>,
+    pub(super) partitions: BTreeMap<PartitionId, ChangeLog>,
     /// The sources of dots for each partition's records (`None`) and for its hints of each purge epoch. Two hints for
     /// one item are separate records, so they must not share an actor.
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
-    pub(crate) items: PendingItems,
-    pub(crate) trees: MerkleTrees,
-    pub(crate) incarnations: Incarnations,
-    /// Partitions whose copies may lack acknowledged writes, and the owners that each has yet to be compared with.
-    pub(crate) unverified: BTreeMap<PartitionId, BTreeSet<u16>>,
-    /// The unverified partitions whose ownership this node relearned from peers, because its disk had lost that record
-    /// and possibly acknowledged writes. They stay unverified after a successful epoch check or a restart.
-    pub(crate) lost: BTreeSet<PartitionId>,
-    /// The partitions that become `lost` once their marker is fsynced. They must not be marked complete in the
-    /// meantime.
-    pub(crate) pending_lost: BTreeSet<PartitionId>,
-    /// Pairs whose other owner was unverified during their latest awaited exchange.
-    pub(super) unverified_partners: BTreeSet<ExchangePair>,
-    /// The pairs whose next exchange a partition move is waiting for.
-    pub(crate) awaited_exchanges: BTreeSet<ExchangePair>,
-    /// The last item key received for each partition with an unfinished transfer. Exchanges wait for the transfer to
-    /// end.
-    pub(crate) transfer_cursors: BTreeMap<PartitionId, Bytes>,
+    pub(super) items: PendingItems,
+    pub(super) trees: MerkleTrees,
+    pub(super) incarnations: Incarnations,
+    pub(super) readiness: PartitionReadiness,
     /// The pairs that have completed an exchange with both sides in the current purge epoch.
-    pub(crate) repaired_in_epoch: BTreeSet<ExchangePair>,
-    pub(crate) due_rows: DueRows,
-    pub(crate) hints: Hints,
+    pub(super) repaired_in_epoch: BTreeSet<ExchangePair>,
+    pub(super) due_rows: DueRows,
+    pub(super) hints: Hints,
     /// The corrupt items that are being repaired.
-    pub(crate) corrupt: CorruptItems,
-    pub(crate) durability: DurabilityQueue,
+    pub(super) corrupt: CorruptItems,
+    pub(super) durability: DurabilityQueue,
     /// The writes of the current turn.
-    pub(crate) batch: Batch,
+    pub(super) batch: Batch,
     /// The shard events that the dispatcher has yet to deliver.
-    pub(crate) events: Vec<ShardEvent>,
-    pub(crate) disk_level: DiskLevel,
-    pub(crate) disk_space: DiskSpace,
+    pub(super) events: Vec<ShardEvent>,
+    pub(super) disk_level: DiskLevel,
+    pub(super) disk_space: DiskSpace,
 }
 
 impl LocalState {
@@ -73,7 +60,7 @@ impl LocalState {
     /// Fails if the stored state of a partition cannot be read.
     pub(crate) fn load(env: &mut ShardEnv, storage: &mut dyn Storage) -> Result<Self, ReadError> {
         let (mut partitions, mut trees) = (BTreeMap::new(), MerkleTrees::default());
-        let (mut transfer_cursors, mut lost) = (BTreeMap::new(), BTreeSet::new());
+        let (mut readiness, mut lost) = (PartitionReadiness::default(), BTreeSet::new());
         let mut due_rows = DueRows::default();
         // This includes partitions that the node is about to own or still has to hand over.
         for partition in env.partitions() {
@@ -89,8 +76,8 @@ impl LocalState {
                 match cursor {
                     Some(after) if after == TRANSFER_COMPLETE || after == TRANSFER_UNVERIFIED => {}
                     // Resume the transfer of the previous process.
-                    Some(after) => drop(transfer_cursors.insert(partition, after)),
-                    None if is_lost || is_future_owner() => drop(transfer_cursors.insert(partition, Bytes::new())),
+                    Some(after) => readiness.resume_transfer_after(partition, after),
+                    None if is_lost || is_future_owner() => readiness.start_transfer(partition),
                     None => {}
                 }
                 partitions.insert(partition, log);
@@ -103,12 +90,7 @@ impl LocalState {
             items: PendingItems::default(),
             trees,
             incarnations: Incarnations::new(env.rng.next_u64()),
-            unverified: BTreeMap::new(),
-            lost: BTreeSet::new(),
-            pending_lost: BTreeSet::new(),
-            unverified_partners: BTreeSet::new(),
-            awaited_exchanges: BTreeSet::new(),
-            transfer_cursors,
+            readiness,
             repaired_in_epoch: BTreeSet::new(),
             due_rows,
             hints: Hints::default(),
@@ -126,6 +108,79 @@ impl LocalState {
         Ok(local)
     }
 
+    pub(crate) fn items(&self) -> &PendingItems {
+        &self.items
+    }
+
+    pub(crate) fn readiness(&self) -> &PartitionReadiness {
+        &self.readiness
+    }
+
+    pub(crate) fn readiness_mut(&mut self) -> &mut PartitionReadiness {
+        &mut self.readiness
+    }
+
+    pub(crate) fn trees(&self) -> &MerkleTrees {
+        &self.trees
+    }
+
+    pub(crate) fn trees_mut(&mut self) -> &mut MerkleTrees {
+        &mut self.trees
+    }
+
+    pub(crate) fn hints(&self) -> &Hints {
+        &self.hints
+    }
+
+    pub(crate) fn hints_mut(&mut self) -> &mut Hints {
+        &mut self.hints
+    }
+
+    pub(crate) fn durability(&self) -> &DurabilityQueue {
+        &self.durability
+    }
+
+    pub(crate) fn durability_mut(&mut self) -> &mut DurabilityQueue {
+        &mut self.durability
+    }
+
+    pub(crate) fn due_rows(&self) -> &DueRows {
+        &self.due_rows
+    }
+
+    pub(crate) fn due_rows_mut(&mut self) -> &mut DueRows {
+        &mut self.due_rows
+    }
+
+    pub(crate) fn corrupt(&self) -> &CorruptItems {
+        &self.corrupt
+    }
+
+    pub(crate) fn corrupt_mut(&mut self) -> &mut CorruptItems {
+        &mut self.corrupt
+    }
+
+    pub(crate) fn incarnation(&self, partition: PartitionId) -> u64 {
+        self.incarnations.get(partition)
+    }
+
+    pub(crate) fn disk_level(&self) -> DiskLevel {
+        self.disk_level
+    }
+
+    pub(crate) fn set_disk_level(&mut self, level: DiskLevel, space: DiskSpace) {
+        (self.disk_level, self.disk_space) = (level, space);
+    }
+
+    /// Returns the partitions that are stored here, in order.
+    pub(crate) fn partitions(&self) -> impl ExactSizeIterator<Item = PartitionId> {
+        self.partitions.keys().copied()
+    }
+
+    pub(crate) fn has_partition(&self, partition: PartitionId) -> bool {
+        self.partitions.contains_key(&partition)
+    }
+
     /// Adds a partition whose storage was just created, and schedules its transfer.
     ///
     /// # Errors
@@ -138,7 +193,7 @@ impl LocalState {
     ) -> Result<(), ReadError> {
         let (log, _) = load_partition(env, &mut self.trees, partition, storage)?;
         self.partitions.insert(partition, log);
-        self.transfer_cursors.insert(partition, Bytes::new());
+        self.readiness.start_transfer(partition);
         self.due_rows.add_partition(partition);
         self.trees.schedule_build(partition);
         self.incarnations.renew(partition);
@@ -151,32 +206,27 @@ impl LocalState {
         self.trees.remove(partition);
         self.due_rows.remove_partition(partition);
         self.rotate_actors(partition);
-        self.unverified.remove(&partition);
-        self.lost.remove(&partition);
-        self.transfer_cursors.remove(&partition);
+        self.readiness.drop_partition(partition);
         self.items.dirty_partitions.remove(&partition);
     }
 
     /// Updates hints, actors and pending verification after this node adopted a new replica configuration for
     /// `partition`.
-    pub(crate) fn handle_config_change(&mut self, now: Now, env: &ShardEnv, partition: PartitionId) {
+    pub(super) fn handle_config_change(&mut self, now: Now, env: &ShardEnv, partition: PartitionId) {
         if !env.has_bug(InjectedBug::KeepHintsOfFormerOwners) {
             self.hints.reclassify(env, partition, now.instant);
         }
-        self.awaited_exchanges.retain(|pair| pair.partition != partition);
         // H13 (moves rotate actors): later version vectors must not cover dots from the previous configuration that no
         // other node has seen yet.
         if !env.has_bug(InjectedBug::KeepActorOnMove) {
             self.rotate_actors(partition);
         }
         // An unverified copy must be compared with all of the new owners.
-        if let Some(waiting) = self.unverified.get_mut(&partition) {
-            *waiting = env.remaining_owners(partition).collect();
-        }
+        self.readiness.change_owners(partition, env.remaining_owners(partition));
     }
 
     /// Discards the dot issuers of `partition`, so that its future dots use new actors.
-    pub(crate) fn rotate_actors(&mut self, partition: PartitionId) {
+    pub(super) fn rotate_actors(&mut self, partition: PartitionId) {
         self.issuers.retain(|(issued_for, _), _| *issued_for != partition);
     }
 
@@ -203,70 +253,42 @@ impl LocalState {
     pub(crate) fn has_unverified(&self, env: &ShardEnv) -> bool {
         let is_owner_unknown =
             |partition| env.view.layout.is_owner(partition, env.view.me) && !env.replica_config(partition).is_known();
-        !self.unverified.is_empty() || env.config.unverified && env.partitions().any(is_owner_unknown)
-    }
-
-    /// Marks `partition` as unverified until it has completed an exchange with every other owner.
-    pub(crate) fn mark_unverified(&mut self, env: &ShardEnv, partition: PartitionId) {
-        self.unverified.entry(partition).or_default().extend(env.remaining_owners(partition));
+        self.readiness.unverified_partitions().next().is_some()
+            || env.config.unverified && env.partitions().any(is_owner_unknown)
     }
 
     /// Marks as unverified a partition that this node owns although its disk had no record of that. If no other owner
     /// remains, only `--accept-loss` clears the state.
-    pub(crate) fn mark_lost(&mut self, env: &ShardEnv, partition: PartitionId) {
-        self.pending_lost.remove(&partition);
+    pub(super) fn mark_lost(&mut self, env: &ShardEnv, partition: PartitionId) {
         if env.config.accept_loss && env.remaining_owners(partition).next().is_none() {
+            self.readiness.accept_loss(partition);
             return self
                 .batch
                 .mutations
                 .push(transfer_cursor_mutation(partition, Bytes::from_static(TRANSFER_COMPLETE)));
         }
-        self.lost.insert(partition);
-        self.mark_unverified(env, partition);
-    }
-
-    /// Marks all partitions except the `lost` ones as verified, after the disk was confirmed to be as the last process
-    /// left it.
-    pub(crate) fn mark_disk_verified(&mut self) {
-        self.unverified.retain(|partition, _| self.lost.contains(partition));
-    }
-
-    /// Persists the completion marker of each `lost` partition that has since been verified.
-    pub(crate) fn persist_verified(&mut self) {
-        let Self { lost, pending_lost, unverified, batch, .. } = self;
-        lost.retain(|partition| {
-            let keep = unverified.contains_key(partition);
-            if !keep && !pending_lost.contains(partition) {
-                batch.mutations.push(transfer_cursor_mutation(*partition, Bytes::from_static(TRANSFER_COMPLETE)));
-            }
-            keep
-        });
+        self.readiness.mark_lost(partition, env.remaining_owners(partition));
     }
 
     /// Marks every local partition as unverified until it has completed an exchange with every other owner.
     pub(crate) fn mark_all_unverified(&mut self, env: &ShardEnv) {
-        self.unverified.clear();
         // A partition without other owners stays unverified, because no node can supply the missing writes.
-        let partitions: Vec<PartitionId> = self.partitions.keys().copied().collect();
-        for partition in partitions {
-            self.mark_unverified(env, partition);
-        }
+        let with_owners = |&partition| (partition, env.remaining_owners(partition).collect());
+        self.readiness.mark_all_unverified(self.partitions.keys().map(with_owners));
     }
 
     /// Stops waiting for exchanges with removed members.
     pub(crate) fn forget_removed_peers(&mut self, env: &ShardEnv) {
-        for waiting in self.unverified.values_mut() {
-            waiting.retain(|peer| !env.is_removed(PeerIndex::new(*peer)));
-        }
-        for partition in self.unverified.keys().copied().collect::<Vec<_>>() {
+        self.readiness.forget_peers(|peer| env.is_removed(PeerIndex::new(peer)));
+        for partition in self.readiness.unverified_partitions().collect::<Vec<_>>() {
             self.verify_if_complete(env, partition);
         }
     }
 
     /// Marks a partition as verified if no exchange is outstanding, and no acknowledged write can be missing other than
     /// by a loss that an administrator has accepted.
-    pub(crate) fn verify_if_complete(&mut self, env: &ShardEnv, partition: PartitionId) {
-        if !self.unverified.get(&partition).is_some_and(BTreeSet::is_empty) {
+    pub(super) fn verify_if_complete(&mut self, env: &ShardEnv, partition: PartitionId) {
+        if !self.readiness.is_fully_compared(partition) {
             return;
         }
         let view = &env.view;
@@ -276,18 +298,83 @@ impl LocalState {
             && (env.other_owners(partition).is_empty() || env.owner_nodes(partition).any(has_left));
         let is_unverified = |node| {
             let pair = view.peer_of(node).map(|peer| ExchangePair { partition, peer: peer.as_u16() });
-            node == view.me || pair.is_some_and(|pair| self.unverified_partners.contains(&pair))
+            node == view.me || pair.is_some_and(|pair| self.readiness.is_partner_unverified(pair))
         };
         let quorum = view.layout.parameters().replicas / 2 + 1;
         let mut sets = env.replica_config(partition).replica_sets();
         if !has_no_source && !sets.any(|set| set.has_unaccepted_loss(quorum, &view.registry, is_unverified)) {
-            self.unverified.remove(&partition);
-            self.persist_verified();
+            self.readiness.mark_verified(partition, |verified| {
+                self.batch.mutations.push(transfer_cursor_mutation(verified, Bytes::from_static(TRANSFER_COMPLETE)));
+            });
         }
     }
 
     pub(crate) fn pairs(&self, env: &ShardEnv) -> Vec<ExchangePair> {
         self.partitions.keys().flat_map(|partition| pairs_of(env, *partition)).collect()
+    }
+
+    /// Stops the awaited and the not yet durable exchanges of `partition` from counting.
+    pub(crate) fn cancel_exchanges(&mut self, partition: PartitionId) {
+        self.readiness.cancel_awaited(partition);
+        self.durability.cancel_exchanges(partition);
+    }
+
+    /// Returns whether `pair` has completed an exchange with both sides in the current purge epoch.
+    pub(crate) fn is_repaired(&self, pair: ExchangePair) -> bool {
+        self.repaired_in_epoch.contains(&pair)
+    }
+
+    pub(crate) fn mark_repaired(&mut self, pair: ExchangePair) {
+        self.repaired_in_epoch.insert(pair);
+    }
+
+    pub(crate) fn mark_unrepaired(&mut self, partition: PartitionId) {
+        self.repaired_in_epoch.retain(|pair| pair.partition != partition);
+    }
+
+    pub(crate) fn mark_all_unrepaired(&mut self) {
+        self.repaired_in_epoch.clear();
+    }
+
+    /// Queues a build of every missing Merkle tree.
+    pub(crate) fn schedule_tree_builds(&mut self) {
+        for partition in self.partitions.keys() {
+            self.trees.schedule_build(*partition);
+        }
+    }
+
+    /// Returns the next batch of Merkle trees to persist at shutdown.
+    pub(crate) fn store_trees(&mut self, env: &ShardEnv) -> Batch {
+        let sequence = |partition: PartitionId| self.partitions.get(&partition).map_or(0, ChangeLog::last);
+        self.trees.store_batch(env.view.layout.partition_bits(), sequence)
+    }
+
+    /// Returns the mutations of the current turn, which do not include its change log entries yet.
+    pub(crate) fn mutations(&self) -> &[Mutation] {
+        &self.batch.mutations
+    }
+
+    /// Returns whether the current turn has mutations or change log entries to commit.
+    pub(crate) fn has_writes(&self) -> bool {
+        !self.batch.mutations.is_empty() || !self.items.dirty_partitions.is_empty()
+    }
+
+    /// Removes and returns the writes of the current turn, including its change log entries.
+    pub(crate) fn take_batch(&mut self, now: Now) -> Batch {
+        for partition in std::mem::take(&mut self.items.dirty_partitions) {
+            if let Some(log) = self.partitions.get_mut(&partition) {
+                log.flush_into(partition, now.wall_time, &mut self.batch);
+            }
+        }
+        let mut batch = std::mem::take(&mut self.batch);
+        self.trees.invalidate_stored(&mut batch);
+        batch
+    }
+
+    /// Records that the current turn was committed as `sequence`. Returns two groups of waiters to resume, in order.
+    pub(crate) fn finish_commit(&mut self, sequence: u64) -> [Vec<Waiter>; 2] {
+        self.due_rows.finish_commit();
+        self.durability.commit(sequence, self.items.finish_commit())
     }
 }
 

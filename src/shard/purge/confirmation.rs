@@ -39,41 +39,41 @@ impl EpochConfirmation {
         requests: &RequestCoordinator,
         rebalancer: &Rebalancer,
     ) {
-        if self.check_at.take_if(|at| *at <= cx.now.instant).is_none() {
+        if self.check_at.take_if(|at| *at <= cx.now().instant).is_none() {
             return;
         }
         let blocker = find_blocker(cx, requests, rebalancer);
         self.blocker = blocker.or(Some(PurgeBlocker::Pending));
         match blocker {
-            Some(_) => self.check_at = Some(cx.env.purge_retry_at(cx.now.instant)),
-            None => cx.notify_when_fsynced(Ticket::PurgeEpoch(cx.env.purge.epoch)),
+            Some(_) => self.check_at = Some(cx.env().purge_retry_at(cx.now().instant)),
+            None => cx.notify_when_fsynced(Ticket::PurgeEpoch(cx.env().purge.epoch)),
         }
     }
 
     /// Confirms `epoch`, now that the results of its exchanges and the removal of its hints are fsynced.
     pub(crate) fn handle_durable(&mut self, cx: &ShardContext<'_>, epoch: PurgeEpoch) {
-        if epoch == cx.env.purge.epoch {
+        if epoch == cx.env().purge.epoch {
             self.blocker = None;
         }
     }
 }
 
 fn find_blocker(cx: &ShardContext<'_>, requests: &RequestCoordinator, rebalancer: &Rebalancer) -> Option<PurgeBlocker> {
-    let (env, local) = (&*cx.env, &*cx.local);
+    let (env, local) = (cx.env(), cx.local());
     if let Some(partition) = rebalancer.first_move() {
         return Some(PurgeBlocker::Rebalancing(partition));
     }
     if local.has_unverified(env) {
         return Some(PurgeBlocker::Unverified);
     }
-    let pairs_of = |&partition| env.remaining_owners(partition).map(move |peer| ExchangePair { partition, peer });
-    let unrepaired = local.partitions.keys().flat_map(pairs_of).find(|pair| !local.repaired_in_epoch.contains(pair));
+    let pairs_of = |partition| env.remaining_owners(partition).map(move |peer| ExchangePair { partition, peer });
+    let unrepaired = local.partitions().flat_map(pairs_of).find(|pair| !local.is_repaired(*pair));
     if let Some(ExchangePair { partition, peer }) = unrepaired.filter(|_| !env.has_bug(InjectedBug::ReportUnrepaired)) {
         let node = env.view.node_of(PeerIndex::new(peer)).expect("an owner has a peer index");
         return Some(PurgeBlocker::Exchange(partition, node));
     }
     let is_old = |epoch: PurgeEpoch| epoch < env.purge.epoch && !env.has_bug(InjectedBug::ReportUndrained);
-    if local.hints.epochs().any(is_old) {
+    if local.hints().epochs().any(is_old) {
         return Some(PurgeBlocker::Hints);
     }
     requests.replicator.in_flight.purge_epochs().any(is_old).then_some(PurgeBlocker::Requests)

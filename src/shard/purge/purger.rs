@@ -73,20 +73,20 @@ impl Purger {
     }
 
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        if self.next_wake().is_none_or(|at| at > cx.now.instant) {
+        if self.next_wake().is_none_or(|at| at > cx.now().instant) {
             return;
         }
         if self.scan.is_none() && self.queue.is_empty() {
-            let interval = (cx.env.config.skew_max / PASSES_PER_SKEW).max(PASS_INTERVAL_MIN);
-            self.next_pass_at = cx.now.instant.after(interval);
+            let interval = (cx.env().config.skew_max / PASSES_PER_SKEW).max(PASS_INTERVAL_MIN);
+            self.next_pass_at = cx.now().instant.after(interval);
             for index in [DueIndex::Purge, DueIndex::Expiry] {
-                let due = cx.local.due_rows.partitions_below(index, cx.due_limit(index));
+                let due = cx.local().due_rows().partitions_below(index, cx.due_limit(index));
                 self.queue.extend(due.map(|partition| (partition, index)));
             }
         }
         if self.scan.is_none()
             && let Some((partition, index)) = self.queue.pop_front()
-            && let Some(from) = cx.local.due_rows.take_bound(partition, index)
+            && let Some(from) = cx.local_mut().due_rows_mut().take_bound(partition, index)
         {
             let (after, rows) = (Some(Bytes::new()), VecDeque::new());
             self.scan = Some(IndexScan { partition, index, from, after, page: None, rows });
@@ -98,7 +98,7 @@ impl Purger {
     fn continue_scan(&mut self, cx: &mut ShardContext<'_>) {
         let Some(scan) = &mut self.scan else { return };
         let (partition, index) = (scan.partition, scan.index);
-        if !cx.local.partitions.contains_key(&partition) {
+        if !cx.local().has_partition(partition) {
             self.scan = None;
             return;
         }
@@ -119,8 +119,8 @@ impl Purger {
             return cx.finish_purge_scan(partition, index);
         };
         let (from, until) = (index.row_key(scan.from, &[]), Some(index.row_key(u64::MAX, &[u8::MAX])));
-        let id = *scan.page.insert(cx.local.items.next_read_id());
-        cx.storage.list_items(id, ItemRange { partition, from, after, until, limit: PAGE_ITEMS, record_bytes: 0 });
+        let id = *scan.page.insert(cx.next_read_id());
+        cx.list_items(id, ItemRange { partition, from, after, until, limit: PAGE_ITEMS, record_bytes: 0 });
     }
 
     pub(crate) fn awaits_page(&self, id: ReadId) -> bool {
@@ -132,15 +132,15 @@ impl Purger {
         let Some(scan) = &mut self.scan else { return };
         scan.page = None;
         let Ok(page) = page else {
-            cx.env.counters.unreadable += 1;
-            return cx.local.due_rows.lower_bound(scan.partition, scan.index, scan.from);
+            cx.env_mut().counters.unreadable += 1;
+            return cx.local_mut().due_rows_mut().lower_bound(scan.partition, scan.index, scan.from);
         };
         scan.after = page.items.last().filter(|_| page.more).map(|listed| listed.key.clone());
         let limit = cx.due_limit(scan.index);
         for (position, key) in page.items.iter().filter_map(|listed| DueIndex::parse_row(&listed.key)) {
             if position >= limit {
                 scan.after = None;
-                return cx.local.due_rows.lower_bound(scan.partition, scan.index, position);
+                return cx.local_mut().due_rows_mut().lower_bound(scan.partition, scan.index, position);
             }
             scan.rows.push_back(Row { index: scan.index, position, key });
         }
@@ -153,7 +153,7 @@ impl Purger {
         id: u64,
         copy: LocalCopy,
     ) {
-        if let Some(row) = self.reads.remove(id).filter(|_| cx.local.partitions.contains_key(&partition)) {
+        if let Some(row) = self.reads.remove(id).filter(|_| cx.local().has_partition(partition)) {
             process_row(cx, partition, &row, copy);
         }
     }
@@ -161,14 +161,14 @@ impl Purger {
 
 /// Shrinks the record that `row` refers to. A row that cannot be processed now is left for the next pass.
 fn process_row(cx: &mut ShardContext<'_>, partition: PartitionId, row: &Row, copy: LocalCopy) {
-    let Ok(stored) = copy else { return cx.local.due_rows.lower_bound(partition, row.index, row.position) };
+    let Ok(stored) = copy else { return cx.local_mut().due_rows_mut().lower_bound(partition, row.index, row.position) };
     match stored.filter(|stored| row.index.position(stored.item.due_times()) == Some(row.position)) {
         Some(stored) if row.position < cx.due_limit(row.index) => cx.store_if_due(partition, &row.key, &stored),
-        Some(_) => cx.local.due_rows.lower_bound(partition, row.index, row.position),
+        Some(_) => cx.local_mut().due_rows_mut().lower_bound(partition, row.index, row.position),
         // The record has been rewritten since the row was listed, or it was lost.
         None => {
             let key = row.index.row_key(row.position, row.key.as_bytes());
-            cx.local.batch.mutations.push(Mutation { partition, key, value: None });
+            cx.write_metadata(Mutation { partition, key, value: None });
         }
     }
 }

@@ -73,23 +73,23 @@ impl AntiEntropyServer {
         }
         let unverified = cx.is_unverified(request.partition);
         // Decline during a transfer, or the peer would also push the same items one by one at a much higher cost.
-        let is_transferring = cx.local.transfer_cursors.contains_key(&request.partition);
+        let is_transferring = cx.local().readiness().is_transferring(request.partition);
         let is_busy = is_transferring
-            || request.inner.is_empty() && cx.local.due_rows.is_purging(cx.now.instant, request.partition);
+            || request.inner.is_empty() && cx.local().due_rows().is_purging(cx.now().instant, request.partition);
         let is_ready = |tree: &&MerkleTree| tree.is_ready() && (!is_busy || tree.root() == request.root);
-        let sums = cx.local.trees.get(request.partition).filter(is_ready).map(|tree| match &request.inner[..] {
+        let sums = cx.local().trees().get(request.partition).filter(is_ready).map(|tree| match &request.inner[..] {
             [] if tree.root() == request.root => Vec::new(),
             [] => tree.inner(),
             inner => inner.iter().flat_map(|node| tree.leaves(usize::from(*node))).copied().collect(),
         });
         if sums.is_none() {
-            cx.local.trees.schedule_build(request.partition);
+            cx.local_mut().trees_mut().schedule_build(request.partition);
         }
-        let incarnation = cx.local.incarnations.get(request.partition);
+        let incarnation = cx.local().incarnation(request.partition);
         let reply = CompareReply { ready: sums.is_some(), unverified, incarnation, sums: sums.unwrap_or_default() };
-        let header = cx.env.response_header(Kind::CompareReply, header.correlation);
+        let header = cx.env().response_header(Kind::CompareReply, header.correlation);
         let bytes = Frame::encode(header, &reply);
-        cx.env.reply(source, bytes);
+        cx.env_mut().reply(source, bytes);
         Ok(())
     }
 
@@ -113,10 +113,14 @@ impl AntiEntropyServer {
         self.admit()?;
         let (partition, from) = (request.partition, Bytes::from_static(&[KeyKind::Item as u8]));
         let (until, limit, record_bytes) = (None, PAGE_ITEMS, PAGE_RECORD_BYTES);
-        let id = cx.local.items.next_read_id();
+        let id = cx.next_read_id();
         self.listings.insert(
             id,
-            PendingListing { source, correlation: header.correlation, kind: ListingKind::Records(cx.env.purge.epoch) },
+            PendingListing {
+                source,
+                correlation: header.correlation,
+                kind: ListingKind::Records(cx.env().purge.epoch),
+            },
         );
         self.queued_pages
             .push_back((id, ItemRange { partition, from, after: request.after, until, limit, record_bytes }));
@@ -132,11 +136,11 @@ impl AntiEntropyServer {
     /// Starts reading the queued transfer pages that the rate limit allows.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         while self.metered_page.is_none()
-            && self.not_before <= cx.now.instant
+            && self.not_before <= cx.now().instant
             && let Some((id, range)) = self.queued_pages.pop_front()
         {
-            self.metered_page = cx.env.throttle.transfer_rate.is_limited().then_some((id, cx.now.instant));
-            cx.storage.list_items(id, range);
+            self.metered_page = cx.env().throttle.transfer_rate.is_limited().then_some((id, cx.now().instant));
+            cx.list_items(id, range);
         }
     }
 
@@ -163,12 +167,12 @@ impl AntiEntropyServer {
             let until: Bytes = [request.until.as_ref(), &[0]].concat().into();
             range.until = Some(range.until.map_or_else(|| until.clone(), |end| end.min(until.clone())));
         }
-        let id = cx.local.items.next_read_id();
+        let id = cx.next_read_id();
         self.listings.insert(
             id,
             PendingListing { source, correlation: header.correlation, kind: ListingKind::Keys(request.hash) },
         );
-        cx.storage.list_items(id, range);
+        cx.list_items(id, range);
         Ok(())
     }
 
@@ -179,33 +183,33 @@ impl AntiEntropyServer {
         match (page, kind) {
             (Err(error), _) => {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
-                cx.env.reply_failure(source, correlation, &failure);
+                cx.env_mut().reply_failure(source, correlation, &failure);
             }
             (Ok(page), ListingKind::Records(epoch)) => {
                 let keys = page.items.into_iter().map(|listed| listed.key);
                 let reply = PageReply { more: page.more, items: keys.zip(page.records).collect() };
-                let header = cx.env.response_header(Kind::PageReply, correlation).with_purge_epoch(epoch);
+                let header = cx.env().response_header(Kind::PageReply, correlation).with_purge_epoch(epoch);
                 let bytes = Frame::encode(header, &reply);
-                let delay = cx.env.throttle.transfer_rate.record_sent(bytes.len());
+                let delay = cx.env_mut().throttle.transfer_rate.record_sent(bytes.len());
                 if let Some((_, started_at)) = started_at {
                     let waiting = u32::try_from(self.queued_pages.len()).unwrap_or(u32::MAX).max(1);
                     self.not_before = started_at.after(delay.min(PAUSE_MAX / waiting));
                 }
-                cx.env.reply(source, bytes);
+                cx.env_mut().reply(source, bytes);
             }
             (Ok(page), ListingKind::Keys(hash)) => {
                 let reply = keys_reply(page, hash);
-                cx.env.counters.pages_matched += u64::from(reply.status == PageStatus::Same);
-                let header = cx.env.response_header(Kind::KeysReply, correlation);
+                cx.env_mut().counters.pages_matched += u64::from(reply.status == PageStatus::Same);
+                let header = cx.env().response_header(Kind::KeysReply, correlation);
                 let bytes = Frame::encode(header, &reply);
-                cx.env.reply(source, bytes);
+                cx.env_mut().reply(source, bytes);
             }
         }
     }
 
     pub(crate) fn accept_compare(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
         let request = CompareRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        match cx.env.route_peer_partition(source, request.partition, frame)? {
+        match cx.env_mut().route_peer_partition(source, request.partition, frame)? {
             Some(header) => Self::serve_compare(cx, source, &header, &request),
             None => Ok(()),
         }
@@ -218,7 +222,7 @@ impl AntiEntropyServer {
         frame: Frame,
     ) -> Result<(), Failure> {
         let request = KeysRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        match cx.env.route_peer_partition(source, request.partition, frame)? {
+        match cx.env_mut().route_peer_partition(source, request.partition, frame)? {
             Some(header) => self.serve_keys(cx, source, &header, request),
             None => Ok(()),
         }
@@ -231,7 +235,7 @@ impl AntiEntropyServer {
         frame: Frame,
     ) -> Result<(), Failure> {
         let request = PageRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        match cx.env.route_peer_partition(source, request.partition, frame)? {
+        match cx.env_mut().route_peer_partition(source, request.partition, frame)? {
             Some(header) => self.serve_page(cx, source, &header, request),
             None => Ok(()),
         }

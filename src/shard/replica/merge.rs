@@ -33,12 +33,12 @@ impl ReplicaWriter {
     ) -> Result<(), Failure> {
         let MergeRequest { address, record } =
             MergeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        let (partition, hash, header) = match cx.env.route_peer_request(source, &address, frame)? {
+        let (partition, hash, header) = match cx.env_mut().route_peer_request(source, &address, frame)? {
             Destination::Local(partition, hash, header) => (partition, hash, header),
-            Destination::Remote(partition, _) => return Err(cx.env.not_an_owner(partition)),
+            Destination::Remote(partition, _) => return Err(cx.env().not_an_owner(partition)),
             Destination::Handled => return Ok(()),
         };
-        cx.env.counters.replica_merges += 1;
+        cx.env_mut().counters.replica_merges += 1;
         // I5 (checksums are end to end): verify before storing, so that the sender's corruption does not spread.
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot merge a corrupt item: {error}")))?;
@@ -53,13 +53,13 @@ impl ReplicaWriter {
         frame: Frame,
     ) -> Result<(), Failure> {
         let request = HintRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        let hash = KeyHash::of(&request.address, cx.env.view.layout.parameters().hash_seed);
-        let partition = partition_of(hash, cx.env.view.layout.partition_bits());
-        let Some(frame) = cx.env.route_to_shard(source, partition, frame)? else { return Ok(()) };
-        if cx.env.reject_if_stale(source, &frame.header, partition) {
+        let hash = KeyHash::of(&request.address, cx.env().view.layout.parameters().hash_seed);
+        let partition = partition_of(hash, cx.env().view.layout.partition_bits());
+        let Some(frame) = cx.env_mut().route_to_shard(source, partition, frame)? else { return Ok(()) };
+        if cx.env_mut().reject_if_stale(source, &frame.header, partition) {
             return Ok(());
         }
-        if cx.env.owns(partition) {
+        if cx.env().owns(partition) {
             let message = format!("cannot store a hint for partition {partition}: this node owns the partition");
             return Err(Failure::new(FailureCode::Stale, message));
         }
@@ -75,15 +75,15 @@ impl ReplicaWriter {
         partition: PartitionId,
         hash: KeyHash,
     ) -> Result<(), Failure> {
-        cx.env.counters.hint_requests += 1;
+        cx.env_mut().counters.hint_requests += 1;
         let HintRequest { target, address, record } = request;
-        if target == cx.env.view.me || !cx.env.owner_nodes(partition).any(|owner| owner == target) {
+        if target == cx.env().view.me || !cx.env().owner_nodes(partition).any(|owner| owner == target) {
             let message = format!("invalid hint target: node {target} is not an owner of partition {partition}");
             return Err(Failure::new(FailureCode::Stale, message));
         }
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot store a corrupt hint: {error}")))?;
-        let epoch = header.purge_epoch.min(cx.env.purge.epoch);
+        let epoch = header.purge_epoch.min(cx.env().purge.epoch);
         let key = ItemKey::new(&address, hash).hint_key(HintId { target, partition, epoch });
         self.merge_into(cx, (source, header), (partition, &key, &address), StoredItem::new(item, record))
     }
@@ -96,7 +96,7 @@ impl ReplicaWriter {
         (partition, key, address): (PartitionId, &ItemKey, &Address),
         incoming: StoredItem,
     ) -> Result<(), Failure> {
-        let initial_policy = cx.env.initial_policy(address.table());
+        let initial_policy = cx.env().initial_policy(address.table());
         let is_sufficient = |ours: &Siblings| replaces_values(&incoming.item, ours, initial_policy);
         if let Some(item_header) = cx.read_cached_header((partition, key), is_sufficient) {
             Self::merge(cx, (source, header), address, partition, key, incoming, Ok(Some(item_header)));
@@ -123,14 +123,13 @@ impl ReplicaWriter {
         copy: LocalCopy,
     ) {
         let Some(IncomingMerge { source, header, address, incoming }) = self.pending.remove(id) else { return };
-        if let Err(failure) =
-            cx.env.check_deadline(cx.now, source, &header).and_then(|()| cx.env.check_purge_epoch(&header))
+        if let Err(failure) = cx.check_deadline(source, &header).and_then(|()| cx.env_mut().check_purge_epoch(&header))
         {
-            return cx.env.reply_failure(source, header.correlation, &failure);
+            return cx.env_mut().reply_failure(source, header.correlation, &failure);
         }
         // Ownership may have changed during the read, and new owners may already have synced with this copy. The write
         // must then not count toward a quorum under the old configuration.
-        if !cx.env.reject_if_stale(source, &header, partition) {
+        if !cx.env_mut().reject_if_stale(source, &header, partition) {
             Self::merge(cx, (source, header), &address, partition, key, incoming, copy);
         }
     }
@@ -153,7 +152,7 @@ impl ReplicaWriter {
             Err(unreadable) => {
                 // Joining into an empty copy would turn "unknown" into "absent" for all other versions.
                 let message = format!("cannot merge the item: this node's copy is unreadable: {unreadable}");
-                cx.env.reply_failure(source, header.correlation, &Failure::new(FailureCode::Unreadable, message));
+                cx.env_mut().reply_failure(source, header.correlation, &Failure::new(FailureCode::Unreadable, message));
                 return;
             }
         };
@@ -164,18 +163,18 @@ impl ReplicaWriter {
         if let Some(joined) = cx.joined(address, ours.as_ref(), theirs) {
             let after = joined.record.len();
             if let Err(failure) = cx.check_hint_capacity(key, before, after) {
-                cx.env.counters.hints_rejected += 1;
-                return cx.env.reply_failure(source, header.correlation, &failure);
+                cx.env_mut().counters.hints_rejected += 1;
+                return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }
             if let Err(failure) = cx.check_space_for_merge(before, after) {
-                return cx.env.reply_failure(source, header.correlation, &failure);
+                return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }
             cx.store(partition, key, ours.as_ref(), joined);
         }
-        let fsynced = cx.local.durability.is_sync() || header.wants_fsync();
+        let fsynced = cx.local().durability().is_sync() || header.wants_fsync();
         let kind = if key.is_hint() { Kind::HintReply } else { Kind::MergeReply };
         let reply = MergeReply { fsynced };
-        let reply_header = cx.env.response_header(kind, header.correlation);
+        let reply_header = cx.env().response_header(kind, header.correlation);
         let bytes = Frame::encode(reply_header, &reply);
         match header.wants_fsync() {
             true => cx.reply_when_fsynced(source, key, bytes),

@@ -76,7 +76,7 @@ impl ReplicaReader {
             {
                 match ItemHeader::extract(&stored.record) {
                     Ok(item_header) => {
-                        cx.env.counters.header_replies += 1;
+                        cx.env_mut().counters.header_replies += 1;
                         ReadResult::Header(item_header)
                     }
                     Err(_) => ReadResult::Unreadable,
@@ -105,19 +105,19 @@ impl ReplicaReader {
         address: &Address,
         partition: PartitionId,
     ) {
-        cx.env.counters.replica_reads += u64::from(matches!(requester, Requester::Peer));
-        if cx.local.hints.count_of(partition) == 0 {
+        cx.env_mut().counters.replica_reads += u64::from(matches!(requester, Requester::Peer));
+        if cx.local().hints().count_of(partition) == 0 {
             return match requester {
                 Requester::Peer => {
-                    Self::send_read_reply(cx, (source, correlation), (&[], cx.env.purge.epoch), ReadResult::Absent);
+                    Self::send_read_reply(cx, (source, correlation), (&[], cx.env().purge.epoch), ReadResult::Absent);
                 }
                 Requester::Operator => Self::send_inspected_hints(cx, source, correlation, &[], InspectResult::Absent),
             };
         }
         if self.hint_reads.len() >= HINT_READS_MAX {
-            return cx.env.reply_failure(source, correlation, &latch_full_failure());
+            return cx.env_mut().reply_failure(source, correlation, &latch_full_failure());
         }
-        let hash = KeyHash::of(address, cx.env.view.layout.parameters().hash_seed);
+        let hash = KeyHash::of(address, cx.env().view.layout.parameters().hash_seed);
         let item = (partition, hash, address);
         if let Some(hint_read) = self.hint_reads.start(cx, (requester, source, correlation), item, Ticket::ReplicaHint)
         {
@@ -154,12 +154,12 @@ impl ReplicaReader {
         result: ReadResult,
     ) {
         let reply = ReadReply { result, unverified: false };
-        let epoch = if cx.env.has_bug(InjectedBug::ResetHintEpoch) { cx.env.purge.epoch } else { epoch };
-        let header = cx.env.response_header(Kind::ReadReply, correlation).with_purge_epoch(epoch);
+        let epoch = if cx.env().has_bug(InjectedBug::ResetHintEpoch) { cx.env().purge.epoch } else { epoch };
+        let header = cx.env().response_header(Kind::ReadReply, correlation).with_purge_epoch(epoch);
         let bytes = Frame::encode(header, &reply);
         match cx.newest_unsynced(keys) {
             Some(key) => cx.reply_when_durable(source, &key, bytes),
-            None => cx.env.reply(source, bytes),
+            None => cx.env_mut().reply(source, bytes),
         }
     }
 
@@ -172,7 +172,7 @@ impl ReplicaReader {
     ) -> Result<(), Failure> {
         let InspectRequest { address } =
             InspectRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        match cx.env.route(source, &address, frame)? {
+        match cx.env_mut().route(source, &address, frame)? {
             Destination::Local(partition, hash, header) => {
                 let key = ItemKey::new(&address, hash);
                 let ticket = Ticket::ReplicaRead(self.pending.next_id());
@@ -230,12 +230,12 @@ impl ReplicaReader {
         );
         match cx.newest_unsynced(keys) {
             Some(key) => cx.reply_when_durable(source, &key, bytes),
-            None => cx.env.reply(source, bytes),
+            None => cx.env_mut().reply(source, bytes),
         }
     }
 
     fn encode_inspect_reply(cx: &ShardContext<'_>, correlation: u64, reply: &InspectReply) -> bytes::Bytes {
-        let header = cx.env.response_header(Kind::InspectReply, correlation);
+        let header = cx.env().response_header(Kind::InspectReply, correlation);
         Frame::encode(header, reply)
     }
 
@@ -246,7 +246,7 @@ impl ReplicaReader {
         frame: Frame,
     ) -> Result<(), Failure> {
         let request = ReadRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        match cx.env.route_peer_request(source, &request.address, frame)? {
+        match cx.env_mut().route_peer_request(source, &request.address, frame)? {
             Destination::Local(partition, hash, header) => {
                 let detail = ReadDetail::from_request(&header, request.dots);
                 self.serve_read(cx, (source, header), &request.address, detail, (partition, hash));
@@ -271,7 +271,7 @@ impl ReplicaReader {
     ) -> Result<(), Failure> {
         let PreReadRequest { write_id, read } =
             PreReadRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        match cx.env.route_peer_request(source, &read.address, frame)? {
+        match cx.env_mut().route_peer_request(source, &read.address, frame)? {
             Destination::Local(partition, hash, header) => {
                 let detail = ReadDetail::PreRead { write_id, allows_header: header.wants_header_only() };
                 self.serve_read(cx, (source, header), &read.address, detail, (partition, hash));
@@ -295,7 +295,7 @@ impl ReplicaReader {
         detail: ReadDetail,
         (partition, hash): (PartitionId, KeyHash),
     ) {
-        cx.env.counters.replica_reads += 1;
+        cx.env_mut().counters.replica_reads += 1;
         let key = ItemKey::new(address, hash);
         let item_header = detail.allows_header().then(|| cx.read_cached_header((partition, &key), |_| true)).flatten();
         let local_read = match item_header {
@@ -305,7 +305,7 @@ impl ReplicaReader {
         match local_read {
             LocalRead::Ready(copy) => Self::send_copy(cx, (source, header.correlation), partition, &key, copy, &detail),
             LocalRead::Pending => self.pending.insert(PendingRead::Read { source, header, detail }),
-            LocalRead::QueueFull => cx.env.reply_failure(source, header.correlation, &latch_full_failure()),
+            LocalRead::QueueFull => cx.env_mut().reply_failure(source, header.correlation, &latch_full_failure()),
         }
     }
 
@@ -319,8 +319,8 @@ impl ReplicaReader {
     ) {
         let Some(pending) = self.pending.remove(id) else { return };
         let (source, header) = pending.origin();
-        if let Err(failure) = cx.env.check_deadline(cx.now, source, &header) {
-            return cx.env.reply_failure(source, header.correlation, &failure);
+        if let Err(failure) = cx.check_deadline(source, &header) {
+            return cx.env_mut().reply_failure(source, header.correlation, &failure);
         }
         match pending {
             PendingRead::Read { detail, .. } => {
@@ -342,13 +342,13 @@ impl ReplicaReader {
         detail: &ReadDetail,
     ) {
         let uses: Option<Vec<_>> = match detail {
-            ReadDetail::PreRead { .. } if cx.env.has_bug(InjectedBug::OmitEarlierAttempts) => Some(Vec::new()),
+            ReadDetail::PreRead { .. } if cx.env().has_bug(InjectedBug::OmitEarlierAttempts) => Some(Vec::new()),
             ReadDetail::PreRead { write_id, .. } => Some(cx.logged_writes((partition, key), *write_id).collect()),
             _ => None,
         };
         let result = Self::read_result(cx, copy, detail);
         let reply = ReadReply { result, unverified: cx.is_unverified(partition) };
-        let header = |kind| cx.env.response_header(kind, correlation);
+        let header = |kind| cx.env().response_header(kind, correlation);
         let bytes = match uses {
             Some(uses) => PreReadReply::encode_frame(header(Kind::PreReadReply), &uses, &reply),
             None => Frame::encode(header(Kind::ReadReply), &reply),

@@ -70,7 +70,7 @@ impl Scans {
     pub(crate) fn accept(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
         let request = ScanRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         let (partition, range) = (request.partition, range_of(&request)?);
-        let Some(frame) = cx.env.route_to_shard(source, partition, frame)? else { return Ok(()) };
+        let Some(frame) = cx.env_mut().route_to_shard(source, partition, frame)? else { return Ok(()) };
         if self.len() >= SCANS_MAX {
             let message =
                 format!("too many concurrent scans in this shard (limit: {SCANS_MAX}); retry at a lower rate");
@@ -79,11 +79,11 @@ impl Scans {
         if !request.use_quorum {
             return self.serve(cx, source, frame, partition, range);
         }
-        if !cx.env.owns(partition) {
-            cx.local.events.push(ShardEvent::ForwardToOwner { source, frame, partition });
+        if !cx.env().owns(partition) {
+            cx.notify(ShardEvent::ForwardToOwner { source, frame, partition });
             return Ok(());
         }
-        cx.env.check_owner_limit(partition)?;
+        cx.env().check_owner_limit(partition)?;
         self.coordinate(cx, source, frame, request, &range);
         Ok(())
     }
@@ -98,13 +98,13 @@ impl Scans {
         range: ScanRange,
     ) -> Result<(), Failure> {
         let from_peer = frame.header.forwarded();
-        if from_peer && cx.env.reject_if_stale(source, &frame.header, partition) {
+        if from_peer && cx.env_mut().reject_if_stale(source, &frame.header, partition) {
             return Ok(());
         }
-        let Some(header) = cx.env.route_partition(source, partition, frame)? else { return Ok(()) };
+        let Some(header) = cx.env_mut().route_partition(source, partition, frame)? else { return Ok(()) };
         // The sender relies on this list (I4). A peer counts a joining owner only toward its pending set, but a client
         // cannot make that distinction.
-        if cx.is_unverified(partition) || !from_peer && cx.env.is_catching_up(partition) {
+        if cx.is_unverified(partition) || !from_peer && cx.env().is_catching_up(partition) {
             return Err(unverified_failure(partition));
         }
         self.read(cx, partition, range, ScanRequester::Remote { partition, source, correlation: header.correlation });
@@ -112,9 +112,9 @@ impl Scans {
     }
 
     fn read(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, range: ScanRange, reader: ScanRequester) {
-        let id = cx.local.items.next_read_id();
+        let id = cx.next_read_id();
         self.reads.insert(id, reader);
-        cx.storage.scan(id, partition, range);
+        cx.scan(id, partition, range);
     }
 
     /// Starts a quorum scan by querying all owners concurrently. Listing keys is cheap compared with reading the items,
@@ -129,26 +129,26 @@ impl Scans {
     ) {
         self.last_id += 1;
         let (scan_id, partition) = (self.last_id, request.partition);
-        let (owners, correlation) = (*cx.env.owners(partition), Correlation::scan(scan_id));
-        let budget = remaining_ms(cx.now, deadline_of(source, &frame.header));
+        let (owners, correlation) = (*cx.env().owners(partition), Correlation::scan(scan_id));
+        let budget = remaining_ms(cx.now(), deadline_of(source, &frame.header));
         let request = ScanRequest { use_quorum: false, ..request };
-        let header = cx.env.request_header(Kind::Scan, correlation, budget, partition).as_forwarded();
+        let header = cx.env().request_header(Kind::Scan, correlation, budget, partition).as_forwarded();
         let bytes = Frame::encode(header, &request);
         let mut failed = SlotSet::default();
         for (slot, peer) in owners.slots().zip(owners.peers()) {
-            match peer == cx.env.view.my_index() {
+            match peer == cx.env().view.my_index() {
                 true if !cx.is_unverified(partition) => {
                     self.read(cx, partition, range.clone(), ScanRequester::Local(scan_id));
                 }
-                false if cx.env.peers.is_up(peer) => {
-                    cx.env.outbox.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
+                false if cx.env().peers.is_up(peer) => {
+                    cx.env_mut().outbox.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
                 }
                 _ => failed.insert(slot),
             }
         }
-        let (quorums, counted) = (owners.quorums(scan_quorum(cx.env)), SlotSet::default());
+        let (quorums, counted) = (owners.quorums(scan_quorum(cx.env())), SlotSet::default());
         let scan = CoordinatedScan { source, frame, request, owners, quorums, counted, failed, pages: Vec::new() };
-        self.advance(cx.env, scan_id, scan);
+        self.advance(cx.env_mut(), scan_id, scan);
     }
 
     /// Handles a page of keys that the storage has read for a scan.
@@ -211,7 +211,7 @@ impl Scans {
         for (_, CoordinatedScan { source, frame, .. }) in affected {
             let correlation = frame.header.correlation;
             if let Err(failure) = self.accept(cx, source, frame) {
-                cx.env.reply_failure(source, correlation, &failure);
+                cx.env_mut().reply_failure(source, correlation, &failure);
             }
         }
     }

@@ -25,9 +25,9 @@ use crate::local::ShardContext;
 
 /// Returns the next reachable fallback that the operation has not used yet, and marks it as used.
 fn next_fallback(cx: &mut ShardContext<'_>, operation: &mut Operation) -> Option<PeerIndex> {
-    let fallbacks = cx.env.fallbacks(operation.partition);
+    let fallbacks = cx.env_mut().fallbacks(operation.partition);
     let is_available =
-        |fallback: &&u16| !operation.fallbacks.contains(*fallback) && cx.env.peers.is_up(PeerIndex::new(**fallback));
+        |fallback: &&u16| !operation.fallbacks.contains(*fallback) && cx.env().peers.is_up(PeerIndex::new(**fallback));
     let fallback = *fallbacks.iter().find(is_available)?;
     operation.fallbacks.push(fallback);
     Some(PeerIndex::new(fallback))
@@ -48,14 +48,14 @@ pub(super) fn hint_failed_owners(cx: &mut ShardContext<'_>, operation: &mut Oper
 /// If no fallback is left, records that in the write quorum so that the operation does not wait for one.
 pub(super) fn send_hint(cx: &mut ShardContext<'_>, operation: &mut Operation, slot: Slot) {
     let fallback = next_fallback(cx, operation);
-    let target = cx.env.view.node_of(operation.owners.peer(slot));
+    let target = cx.env().view.node_of(operation.owners.peer(slot));
     let Some(write) = &mut operation.write else { return };
     let (Some(peer), Some(target)) = (fallback, target) else { return write.mark_fallbacks_exhausted(slot) };
     write.assign_fallback(slot, u16::try_from(peer.as_index()).unwrap_or(u16::MAX));
-    let header = operation.request_header(cx, Kind::Hint).with_purge_epoch(operation.hint_epoch(cx.env));
+    let header = operation.request_header(cx, Kind::Hint).with_purge_epoch(operation.hint_epoch(cx.env()));
     let hint = HintRequest { target, address: operation.address.clone(), record: operation.record.clone() };
     let bytes = Frame::encode(header, &hint);
-    cx.env.counters.fallback_requests += 1;
+    cx.env_mut().counters.fallback_requests += 1;
     operation.send(cx, peer, bytes);
 }
 

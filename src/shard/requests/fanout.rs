@@ -22,7 +22,7 @@ use crate::local::ShardContext;
 /// Contacts more replicas until the received and outstanding replies are enough to meet the quorum, or until no replica
 /// is left.
 pub(super) fn fill_read_quorum(cx: &mut ShardContext<'_>, operation: &mut Operation) {
-    let unverified = cx.local.unverified.contains_key(&operation.partition);
+    let unverified = cx.is_unverified(operation.partition);
     while let Some(read) = &operation.read {
         // An unverified local copy does not count toward R, so another replica is needed in its place.
         let mut contacted = read.contacted;
@@ -41,8 +41,7 @@ pub(super) fn fill_read_quorum(cx: &mut ShardContext<'_>, operation: &mut Operat
 /// An owner that is down is recorded as unknown and skipped. Returns `false` if no request was sent.
 pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> bool {
     // A verified owner reads its full local copy, so its peers need to send only the header of a large item.
-    let has_full_local_copy =
-        operation.role == CoordinatorRole::Owner && !cx.local.unverified.contains_key(&operation.partition);
+    let has_full_local_copy = operation.role == CoordinatorRole::Owner && !cx.is_unverified(operation.partition);
     let header = operation.request_header(cx, Kind::Read);
     loop {
         let Some(read) = &mut operation.read else { return false };
@@ -52,13 +51,13 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
         // responsive owners, then preference-list order.
         let (_, needed) = read.quorum.missing(read.contacted);
         let rank = |slot: &Slot| {
-            let penalty = cx.env.peers.penalty(owners.peer(*slot), cx.now.instant);
+            let penalty = cx.env().peers.penalty(owners.peer(*slot), cx.now().instant);
             (!needed.contains(*slot), penalty, *slot)
         };
         let Some(slot) = candidates.min_by_key(rank) else { return send_fallback_read(cx, operation) };
         read.contacted.insert(slot);
         let peer = owners.peer(slot);
-        if !cx.env.peers.is_up(peer) {
+        if !cx.env().peers.is_up(peer) {
             read.quorum.add_result(slot, ReplicaRead::Unknown);
             continue;
         }
@@ -70,8 +69,8 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
             false => header,
         };
         let bytes = encode_read_request(read.purpose, &operation.request, header, request);
-        read.record_sent(slot, cx.now.instant);
-        operation.record_sent(slot, cx.now.instant);
+        read.record_sent(slot, cx.now().instant);
+        operation.record_sent(slot, cx.now().instant);
         operation.send(cx, peer, bytes);
         return true;
     }
@@ -82,15 +81,16 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
 /// No timer is set if all owners have been contacted or if it would not fire before the deadline. A context fetch does
 /// not hedge: its timer ends the fetch after half of the remaining time.
 pub(super) fn schedule_hedge(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
+    let now = cx.now().instant;
     let Some(operation) = replicator.operation(id) else { return };
     let Some(read) = &operation.read else { return };
     let is_pending = |slot: &Slot| read.contacted.contains(*slot) && !read.quorum.has_replied(*slot);
     let pending_peers = operation.remote_slots().filter(is_pending).map(|slot| operation.owners.peer(slot));
-    let hedge_at = cx.now.instant.after(cx.env.peers.hedge_delay(cx.now.instant, pending_peers));
+    let hedge_at = now.after(cx.env_mut().peers.hedge_delay(now, pending_peers));
     let has_candidates = operation.owners.slots().any(|slot| !read.contacted.contains(slot));
     if read.purpose == ReadPurpose::FetchContext {
-        let half_remaining = operation.deadline.since(cx.now.instant) / 2;
-        replicator.in_flight.set_timer(cx.now.instant.after(half_remaining), id, TimerKind::Hedge);
+        let half_remaining = operation.deadline.since(now) / 2;
+        replicator.in_flight.set_timer(now.after(half_remaining), id, TimerKind::Hedge);
     } else if has_candidates && hedge_at < operation.deadline {
         replicator.in_flight.set_timer(hedge_at, id, TimerKind::Hedge);
     }

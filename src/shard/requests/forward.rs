@@ -67,7 +67,7 @@ impl Forwarder {
     ) -> Result<(), Failure> {
         // The sender chose this node as a coordinator, so the two nodes have different replica configurations.
         if frame.header.forwarded() {
-            cx.env.reply_with_config(source, frame.header.correlation, partition);
+            cx.env_mut().reply_with_config(source, frame.header.correlation, partition);
             return Ok(());
         }
         let kind = frame.kind().expect("the request kind is validated before routing");
@@ -82,7 +82,7 @@ impl Forwarder {
             deadline,
         );
         (forward.strictness, forward.attempted) = (strictness, frame.header.is_repeat());
-        forward.purge_epoch = cx.env.purge.epoch;
+        forward.purge_epoch = cx.env().purge.epoch;
         self.start(replicator, cx, forward)
     }
 
@@ -130,8 +130,8 @@ impl Forwarder {
         mut forward: ForwardedRequest,
     ) -> Result<(), Failure> {
         replicator.in_flight.check_capacity()?;
-        cx.env.counters.forwarded_to_owner += 1;
-        forward.started_at = cx.now.instant;
+        cx.env_mut().counters.forwarded_to_owner += 1;
+        forward.started_at = cx.now().instant;
         let id = replicator.in_flight.insert_forward(forward);
         self.try_next_owner(replicator, cx, id);
         Ok(())
@@ -141,25 +141,26 @@ impl Forwarder {
     ///
     /// If no owner is left, the request waits for a new replica configuration, moves to `undelivered`, or fails.
     pub(super) fn try_next_owner(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
+        let now = cx.now();
         loop {
             let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
             let Some(peer) = forward.candidates.pop() else { break };
-            if !cx.env.peers.is_up(peer) {
+            if !cx.env().peers.is_up(peer) {
                 continue;
             }
-            (forward.peer, forward.sent_at) = (peer, cx.now.instant);
-            let header = forward.header(id, cx.now, cx.env).as_forwarded();
+            (forward.peer, forward.sent_at) = (peer, now.instant);
+            let header = forward.header(id, now, cx.env()).as_forwarded();
             (forward.attempted, forward.repeated) = (true, header.is_repeat());
             let bytes = Frame::new(header, forward.body.clone()).to_bytes();
             let partition = forward.partition;
             // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.
             let shares = u32::try_from(forward.candidates.len()).unwrap_or(u32::MAX).saturating_add(2);
-            let share = forward.deadline.since(cx.now.instant) / shares;
-            let peer_timeout = cx.env.peers.fallback_delay(peer, FORWARD_TIMEOUT_FACTOR, cx.now.instant);
+            let share = forward.deadline.since(now.instant) / shares;
+            let peer_timeout = cx.env().peers.fallback_delay(peer, FORWARD_TIMEOUT_FACTOR, now.instant);
             let timeout = peer_timeout.min(share).max(FORWARD_TIMEOUT_MIN);
-            cx.env.peers.record_request(peer, cx.now.instant);
-            cx.env.outbox.push(Output::Send { peer, partition, correlation: id, bytes });
-            replicator.in_flight.set_timer(cx.now.instant.after(timeout), id, TimerKind::ReplicaTimeout);
+            cx.env_mut().peers.record_request(peer, now.instant);
+            cx.env_mut().outbox.push(Output::Send { peer, partition, correlation: id, bytes });
+            replicator.in_flight.set_timer(now.instant.after(timeout), id, TimerKind::ReplicaTimeout);
             return;
         }
         // A peer has a different replica configuration. Keep the request until `restart` sends it again or its deadline
@@ -170,7 +171,7 @@ impl Forwarder {
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
         // An owner that returned an error is reachable, and the client should see that error. Fallback coordination is
         // only for owners that cannot be reached.
-        let has_time = forward.deadline.since(cx.now.instant) >= FALLBACK_TIME_MIN;
+        let has_time = forward.deadline.since(now.instant) >= FALLBACK_TIME_MIN;
         if forward.strictness == Strictness::Sloppy && forward.last_failure.is_none() && has_time {
             self.undelivered.push(forward);
             return;
@@ -195,7 +196,7 @@ impl Forwarder {
     ) {
         let id = frame.header.correlation;
         let Some(forward) = replicator.in_flight.forward_mut(id) else {
-            cx.env.counters.responses_ignored += 1;
+            cx.env_mut().counters.responses_ignored += 1;
             return;
         };
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
@@ -219,7 +220,7 @@ impl Forwarder {
             return;
         }
         let lacks_receipt = forward.repeated && frame.kind() == Some(Kind::PutReply) && !frame.header.is_repeat();
-        if lacks_receipt && !cx.env.has_bug(InjectedBug::AcceptFirstAttemptReply) {
+        if lacks_receipt && !cx.env().has_bug(InjectedBug::AcceptFirstAttemptReply) {
             forward.candidates.push(peer);
             return self.try_next_owner(replicator, cx, id);
         }
@@ -234,7 +235,7 @@ impl Forwarder {
         );
         // The `forwarded` flag tells the client that it should send such requests to another node in the future.
         let header = Header { correlation: forward.correlation, ..frame.header }.as_forwarded();
-        cx.env.reply(forward.source, Frame::new(header, frame.body).to_bytes());
+        cx.env_mut().reply(forward.source, Frame::new(header, frame.body).to_bytes());
     }
 
     /// Handles an owner's timeout by trying the next owner.
@@ -246,7 +247,7 @@ impl Forwarder {
     /// idempotent).
     pub(super) fn on_owner_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
-        let reachable = forward.candidates.iter().any(|peer| cx.env.peers.is_up(*peer));
+        let reachable = forward.candidates.iter().any(|peer| cx.env().peers.is_up(*peer));
         if reachable || (forward.strictness == Strictness::Sloppy && forward.last_failure.is_none()) {
             self.try_next_owner(replicator, cx, id);
         }
@@ -257,7 +258,7 @@ impl Forwarder {
 pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
     let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
     replicator.slow_log.record_forward(cx, &forward, Some(FailureCode::TimedOut));
-    let name = cx.env.view.name_of(forward.peer);
+    let name = cx.env().view.name_of(forward.peer);
     let message = match forward.kind {
         Kind::Put => {
             format!("{name} did not reply in time; the write may still take effect; retry with the same write ID")
@@ -271,8 +272,8 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
 /// Returns the other owners in the partition's current replica set, with the most responsive one last, so that `pop`
 /// yields the best candidate.
 pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId) -> Vec<PeerIndex> {
-    let mut candidates: Vec<PeerIndex> = cx.env.coordinators(partition).collect();
-    candidates.sort_by_key(|peer| cx.env.peers.penalty(*peer, cx.now.instant));
+    let mut candidates: Vec<PeerIndex> = cx.env().coordinators(partition).collect();
+    candidates.sort_by_key(|peer| cx.env().peers.penalty(*peer, cx.now().instant));
     candidates.reverse();
     candidates
 }

@@ -111,16 +111,16 @@ pub(super) fn try_handle_retry(
     let (partition, key) = (operation.partition, operation.key.clone());
     let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
     if changed && let Err(failure) = cx.check_hint_capacity(&key, old_bytes, item.record_bytes()) {
-        cx.env.counters.hints_rejected += 1;
+        cx.env_mut().counters.hints_rejected += 1;
         replicator.reject(cx, id, &failure);
         return true;
     }
-    cx.env.counters.retries_recognized += 1;
+    cx.env_mut().counters.retries_recognized += 1;
     // Derive the token from the client's own context. A context from the pre-read also covers everything written since
     // the first attempt, which the client has not seen.
-    let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env.view.token_keys);
-    put.minted = Some((dot, token, live_version_count(item, cx.now.wall_time)));
-    let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
+    let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
+    put.minted = Some((dot, token, live_version_count(item, cx.now().wall_time)));
+    let quorums = cx.env().quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
     operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
     let record = replicator.replicate(cx, id, item, &[]);
     if changed {

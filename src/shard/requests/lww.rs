@@ -40,17 +40,17 @@ use crate::local::ShardContext;
 
 /// Returns whether a put needs a correct wall clock, to order it or to check or compute its times.
 pub(super) fn needs_clock(cx: &ShardContext<'_>, request: &PutRequest) -> bool {
-    let settings = cx.env.view.settings(request.address.table());
+    let settings = cx.env().view.settings(request.address.table());
     let expires = request.expires_at != Expiry::NEVER || settings.ttl().is_some() && !request.mode.is_delete();
     expires || request.preserved_time.is_some() || settings.conflicts == ConflictPolicy::LastWriterWins
 }
 
 /// Returns an error message if this node's clock is known to be wrong.
 pub(super) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
-    let skew_ms = cx.env.clock_skew_ms(cx.now)?;
+    let skew_ms = cx.env().clock_skew_ms(cx.now())?;
     let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
-    let (name, seconds) = (cx.env.view.roster.name_of(cx.env.view.me), skew_ms.unsigned_abs() / 1_000);
-    let limit = cx.env.config.skew_max.as_secs();
+    let (name, seconds) = (cx.env().view.roster.name_of(cx.env().view.me), skew_ms.unsigned_abs() / 1_000);
+    let limit = cx.env().config.skew_max.as_secs();
     Some(format!(
         "the clock of {name} is {seconds} s {direction} those of most members; TTLs and last-writer-wins tables \
          allow at most {limit} s; correct the clock of {name}"

@@ -199,9 +199,9 @@ impl RequestCoordinator {
     ) -> Result<(), Failure> {
         let body = frame.body.clone();
         let request = GetRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
-        match cx.env.route(source, &request.address, frame)? {
+        match cx.env_mut().route(source, &request.address, frame)? {
             // H7 (joining owners defer).
-            Destination::Local(partition, _, header) if cx.env.should_forward(partition) => {
+            Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {
                 self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
             }
             Destination::Local(partition, hash, header) => {
@@ -224,9 +224,9 @@ impl RequestCoordinator {
         let body = frame.body.clone();
         let request = PutRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
         validate_table(&request.address, &frame.header)?;
-        match cx.env.route(source, &request.address, frame)? {
+        match cx.env_mut().route(source, &request.address, frame)? {
             // H7 (joining owners defer).
-            Destination::Local(partition, _, header) if cx.env.should_forward(partition) => {
+            Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {
                 self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
             }
             Destination::Local(partition, hash, header) => {
@@ -248,13 +248,13 @@ impl RequestCoordinator {
         hash: KeyHash,
     ) -> Result<(), Failure> {
         // Zero selects the default. A get needs W only for a write-back.
-        let quorum = cx.env.quorum(request.r, 0)?;
+        let quorum = cx.env().quorum(request.r, 0)?;
         let get = ClientRequest::Get { r: quorum.r(), w: quorum.w() };
         let GetRequest { address, strictness, .. } = request;
-        let operation = Operation::new(cx.env, source, header, address, placement, hash, strictness, get);
+        let operation = Operation::new(cx.env(), source, header, address, placement, hash, strictness, get);
         let id = self.replicator.register(cx, operation)?;
-        cx.env.counters.gets += 1;
-        cx.env.peers.add_hedge_token();
+        cx.env_mut().counters.gets += 1;
+        cx.env_mut().peers.add_hedge_token();
         let next = self.reads.start_read(&mut self.replicator, cx, id, quorum.r(), ReadPurpose::ClientRead);
         self.advance(cx, next);
         Ok(())
@@ -275,7 +275,7 @@ impl RequestCoordinator {
             cx.check_space_for_new("new values")?;
         }
         // Zero selects the default. A put needs R only for a pre-read.
-        let quorum = cx.env.quorum(0, request.w)?;
+        let quorum = cx.env().quorum(0, request.w)?;
         let context = validate_put(cx, &request)?;
         let (address, strictness) = (request.address.clone(), request.strictness);
         let put = PutState {
@@ -287,15 +287,15 @@ impl RequestCoordinator {
             remote_item: None,
             prior_writes: Vec::new(),
             pre_read_vectors: Vec::new(),
-            pre_read_epoch: cx.env.purge.epoch,
+            pre_read_epoch: cx.env().purge.epoch,
             fetched_context: false,
             is_repeat: header.is_repeat(),
             minted: None,
         };
         let put = ClientRequest::Put(Box::new(put));
-        let operation = Operation::new(cx.env, source, header, address, placement, hash, strictness, put);
+        let operation = Operation::new(cx.env(), source, header, address, placement, hash, strictness, put);
         let id = self.replicator.register(cx, operation)?;
-        cx.env.counters.puts += 1;
+        cx.env_mut().counters.puts += 1;
         self.prepare_put(cx, id);
         Ok(())
     }
@@ -308,13 +308,13 @@ impl RequestCoordinator {
         let ClientRequest::Put(put) = &mut operation.request else { return };
         // In a last-writer-wins table every put needs a pre-read. Otherwise a delayed attempt of a write that already
         // succeeded elsewhere would get the newest timestamp and replace everything that its client has written since.
-        let policy = cx.env.view.policy(operation.address.table());
+        let policy = cx.env().view.policy(operation.address.table());
         let needs_pre_read = put.request.mode.reads_first()
             || policy == ConflictPolicy::LastWriterWins
             || put.is_repeat
             || put.client_context.has_open_receipt;
-        put.pre_read_epoch = cx.env.purge.epoch;
-        let r = if cx.env.has_bug(InjectedBug::OverwriteWithoutQuorum) { 1 } else { put.r };
+        put.pre_read_epoch = cx.env().purge.epoch;
+        let r = if cx.env().has_bug(InjectedBug::OverwriteWithoutQuorum) { 1 } else { put.r };
         if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
             self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
         } else if needs_pre_read {
@@ -342,7 +342,7 @@ impl RequestCoordinator {
         let Some(operation) = self.replicator.operation(id) else { return };
         // The put may have read older hints, and its own hint then belongs to their purge epoch.
         if operation.role == CoordinatorRole::Fallback {
-            operation.relocate_local_copy(cx.env);
+            operation.relocate_local_copy(cx.env());
         }
         // A put that is not a retry and replaces every stored value needs only the item's metadata, which may be
         // cached.
@@ -374,23 +374,23 @@ impl RequestCoordinator {
         };
         let Some(operation) = replicator.operation(id) else { return };
         // The deadline may have passed while the disk read was pending.
-        if operation.deadline <= cx.now.instant {
+        if operation.deadline <= cx.now().instant {
             return replicator.fail(cx, id);
         }
-        operation.timings.record_local_read(cx.now);
+        operation.timings.record_local_read(cx.now());
         let mut item = merge_remote_item(cx, operation, existing.as_ref());
         if try_handle_retry(replicator, cx, id, existing.as_ref(), &mut item) {
             return;
         }
         let Some(operation) = replicator.operation(id) else { return };
-        let policy = cx.env.view.policy(operation.address.table());
+        let policy = cx.env().view.policy(operation.address.table());
         let ClientRequest::Put(put) = &operation.request else { return };
         let lacks_context = !covers_context(cx, operation, &item, &put.context);
         let ClientRequest::Put(put) = &mut operation.request else { return };
         // The client has seen versions that this node has not received. Try once to fetch them from all other owners
         // (`u8::MAX` is capped at their number). A last-writer-wins put replaces them by its timestamp.
         if lacks_context && policy == ConflictPolicy::Siblings && !std::mem::replace(&mut put.fetched_context, true) {
-            cx.env.counters.fetches += 1;
+            cx.env_mut().counters.fetches += 1;
             // Use a new operation ID so that a late reply to the pre-read cannot be mistaken for a reply to the fetch.
             let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");
             let next = self.reads.start_read(replicator, cx, id, u8::MAX, ReadPurpose::FetchContext);
@@ -398,9 +398,9 @@ impl RequestCoordinator {
         }
         // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`). The same goes
         // for a new purge epoch, whose cut can raise a delayed attempt's timestamp above those of later writes.
-        let is_cut_raised = policy == ConflictPolicy::LastWriterWins && put.pre_read_epoch != cx.env.purge.epoch;
+        let is_cut_raised = policy == ConflictPolicy::LastWriterWins && put.pre_read_epoch != cx.env().purge.epoch;
         let is_stale = is_cut_raised || is_pre_read_stale(put, &item, policy);
-        if extend_context_if_full(put, &item, policy) || is_stale && !cx.env.has_bug(InjectedBug::UseStalePreRead) {
+        if extend_context_if_full(put, &item, policy) || is_stale && !cx.env().has_bug(InjectedBug::UseStalePreRead) {
             put.pre_read_vectors.clear();
             put.remote_item = Some(item);
             // Use a new operation ID so that a late reply to the first pre-read cannot be mistaken for a reply to the
@@ -440,14 +440,14 @@ impl RequestCoordinator {
 
     /// Coordinates a sloppy request that no owner answered, as permitted by I2 (fallbacks coordinate last).
     fn coordinate_as_fallback(&mut self, cx: &mut ShardContext<'_>, forward: &ForwardedRequest) {
-        let header = forward.header(forward.correlation, cx.now, cx.env);
+        let header = forward.header(forward.correlation, cx.now(), cx.env());
         let (source, partition, body) = (forward.source, forward.partition, forward.body.clone());
         // `header` carries the remaining time budget, so the budget must be measured from now.
-        let source = Source { arrived: cx.now.instant, ..source };
+        let source = Source { arrived: cx.now().instant, ..source };
         // This node may have become an owner since it forwarded the request.
         let placement =
-            (partition, if cx.env.owns(partition) { CoordinatorRole::Owner } else { CoordinatorRole::Fallback });
-        let seed = cx.env.view.layout.parameters().hash_seed;
+            (partition, if cx.env().owns(partition) { CoordinatorRole::Owner } else { CoordinatorRole::Fallback });
+        let seed = cx.env().view.layout.parameters().hash_seed;
         let result: Result<(), Failure> = match forward.kind {
             Kind::Get => GetRequest::decode(body).map_err(|error| decode_failure(&error)).and_then(|request| {
                 let hash = KeyHash::of(&request.address, seed);
@@ -459,7 +459,7 @@ impl RequestCoordinator {
             }),
         };
         match result {
-            Ok(()) => cx.env.counters.fallback_coordinations += 1,
+            Ok(()) => cx.env_mut().counters.fallback_coordinations += 1,
             Err(failure) => self.replicator.send_failure(cx, forward.verb(), source, forward.correlation, &failure),
         }
     }
@@ -480,7 +480,7 @@ impl RequestCoordinator {
             Some(Kind::ReplicaConfigReply) => return,
             // Treat a reply of an unexpected kind as no reply. The deadline still ends the operation.
             _ => {
-                cx.env.counters.responses_ignored += 1;
+                cx.env_mut().counters.responses_ignored += 1;
                 return;
             }
         };
@@ -516,7 +516,7 @@ impl RequestCoordinator {
 
     /// Fires all timers that are due. Timers of finished requests are skipped.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        while let Some((id, timer)) = self.replicator.in_flight.pop_due(cx.now.instant) {
+        while let Some((id, timer)) = self.replicator.in_flight.pop_due(cx.now().instant) {
             let replicator = &mut self.replicator;
             match (timer, is_forward_id(id)) {
                 (TimerKind::Deadline, false) => replicator.on_deadline(cx, id),
@@ -545,7 +545,7 @@ impl RequestCoordinator {
             Some(LocalReadPurpose::Write(id)) => return self.coordinate_write(cx, id, local),
             Some(LocalReadPurpose::Merge(id)) => return self.replicator.merge_into_local_copy(cx, id, local),
             Some(LocalReadPurpose::ReadRepair { address, merged, purge_epoch })
-                if cx.env.accepts_epoch(purge_epoch) =>
+                if cx.env().accepts_epoch(purge_epoch) =>
             {
                 return cx.repair(&address, partition, key, *merged, local);
             }

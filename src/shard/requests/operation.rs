@@ -163,13 +163,14 @@ impl Operation {
     ///
     /// The correlation ID is the operation ID for all replicas. The sender of a reply identifies the slot.
     pub(super) fn request_header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {
-        cx.env.request_header(kind, self.id, remaining_ms(cx.now, self.deadline), self.partition)
+        cx.env().request_header(kind, self.id, remaining_ms(cx.now(), self.deadline), self.partition)
     }
 
     /// Queues an encoded request for `peer`. The request is sent after the current turn commits.
     pub(super) fn send(&self, cx: &mut ShardContext<'_>, peer: PeerIndex, bytes: Bytes) {
-        cx.env.peers.record_request(peer, cx.now.instant);
-        cx.env.outbox.push(Output::Send { peer, partition: self.partition, correlation: self.id, bytes });
+        let now = cx.now().instant;
+        cx.env_mut().peers.record_request(peer, now);
+        cx.env_mut().outbox.push(Output::Send { peer, partition: self.partition, correlation: self.id, bytes });
     }
 }
 

@@ -78,16 +78,16 @@ const PRE_READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardContext<'_>, id: u64) {
     let Some(operation) = replicator.operation(id).filter(|operation| can_skip_read_quorum(operation)) else { return };
     let (owners, remote_slots) = (operation.owners, operation.remote_slots());
-    let remaining = Duration::from_millis(u64::from(remaining_ms(cx.now, operation.deadline)));
+    let remaining = Duration::from_millis(u64::from(remaining_ms(cx.now(), operation.deadline)));
     let Some(read) = &mut operation.read else { return };
     let contacted = remote_slots.filter(|slot| read.contacted.contains(*slot));
     let timeout = contacted
-        .map(|slot| cx.env.peers.fallback_delay(owners.peer(slot), PRE_READ_TIMEOUT_FACTOR, cx.now.instant))
+        .map(|slot| cx.env().peers.fallback_delay(owners.peer(slot), PRE_READ_TIMEOUT_FACTOR, cx.now().instant))
         .max();
     // The timeout must not be zero. The timer is set again for as long as the local read is pending, so a timer that
     // is due immediately would loop forever.
     let deadline = cx
-        .now
+        .now()
         .instant
         .after(timeout.unwrap_or_default().min(remaining / PRE_READ_BUDGET_DIVISOR).max(PRE_READ_TIMEOUT_MIN));
     read.pre_read_deadline = Some(deadline);

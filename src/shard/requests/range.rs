@@ -61,7 +61,7 @@ const POINT_READS_MAX: usize = 256;
 /// Returns whether this node is unverified and can forward a range read instead. Its own page may lack most items, and
 /// the client would have to read each of them separately.
 fn prefers_verified_owner(cx: &ShardContext<'_>, partition: PartitionId, header: &Header) -> bool {
-    let is_other_owner_up = || cx.env.coordinators(partition).any(|peer| cx.env.peers.is_up(peer));
+    let is_other_owner_up = || cx.env().coordinators(partition).any(|peer| cx.env().peers.is_up(peer));
     cx.is_unverified(partition) && !header.forwarded() && is_other_owner_up()
 }
 
@@ -148,23 +148,23 @@ impl RangeCoordinator {
         let request = RangeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         validate_range(&request)?;
         let original = frame.clone();
-        match cx.env.route(source, &request.first, frame)? {
+        match cx.env_mut().route(source, &request.first, frame)? {
             Destination::Handled => Ok(()),
             // `ForwardToOwner` forwards the request as strict, so this node never coordinates it as a fallback.
             Destination::Remote(partition, frame) => {
-                cx.local.events.push(ShardEvent::ForwardToOwner { source, frame, partition });
+                cx.notify(ShardEvent::ForwardToOwner { source, frame, partition });
                 Ok(())
             }
             // This node is an owner, but it is still joining or is unverified, and another owner is up.
             Destination::Local(partition, _, header)
-                if cx.env.should_forward(partition) || prefers_verified_owner(cx, partition, &header) =>
+                if cx.env().should_forward(partition) || prefers_verified_owner(cx, partition, &header) =>
             {
-                cx.local.events.push(ShardEvent::ForwardToOwner { source, frame: original, partition });
+                cx.notify(ShardEvent::ForwardToOwner { source, frame: original, partition });
                 Ok(())
             }
             Destination::Local(partition, hash, _) => {
                 self.check_capacity()?;
-                cx.env.check_owner_limit(partition)?;
+                cx.env().check_owner_limit(partition)?;
                 self.start_range(cx, source, original, request, (partition, hash))
             }
         }
@@ -179,17 +179,17 @@ impl RangeCoordinator {
         request: RangeRequest,
         (partition, hash): (PartitionId, KeyHash),
     ) -> Result<(), Failure> {
-        let r = cx.env.quorum(request.r, 0)?.r();
-        let owners = *cx.env.owners(partition);
-        let local_slot = owners.slot_of(cx.env.view.my_index());
+        let r = cx.env().quorum(request.r, 0)?.r();
+        let owners = *cx.env().owners(partition);
+        let local_slot = owners.slot_of(cx.env().view.my_index());
         let local_slot = local_slot.expect("a range is routed here only if this node owns its partition");
-        let range = key_range(&request, partition, hash, cx.now.wall_time)?;
+        let range = key_range(&request, partition, hash, cx.now().wall_time)?;
         let deadline = deadline_of(source, &frame.header);
-        let (read_id, query_id) = (cx.local.items.next_read_id(), self.last_id + 1);
+        let (read_id, query_id) = (cx.next_read_id(), self.last_id + 1);
         self.last_id = query_id;
         self.pending_reads
             .insert(read_id, RangeReader::Local { query_id, was_unverified: cx.is_unverified(partition) });
-        cx.storage.read_range(read_id, range.clone());
+        cx.read_range(read_id, range.clone());
         let query = RangeQuery {
             source,
             frame,
@@ -197,7 +197,7 @@ impl RangeCoordinator {
             owners,
             local_slot,
             r,
-            started_at: cx.now.instant,
+            started_at: cx.now().instant,
             deadline,
             range,
             page: RangePage::default(),
@@ -224,19 +224,19 @@ impl RangeCoordinator {
             (None, _) => {}
             (Some(RangeReader::Peer { source, correlation, .. }), Err(error)) => {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
-                cx.env.reply_failure(source, correlation, &failure);
+                cx.env_mut().reply_failure(source, correlation, &failure);
             }
             (Some(RangeReader::Peer { partition, source, correlation, hash, was_unverified }), Ok(page)) => {
-                cx.env.counters.range_peer_rows += page.len() as u64;
-                let unverified = was_unverified || cx.is_unverified(partition) || !cx.env.owns(partition);
+                cx.env_mut().counters.range_peer_rows += page.len() as u64;
+                let unverified = was_unverified || cx.is_unverified(partition) || !cx.env().owns(partition);
                 let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash) };
-                let header = cx.env.response_header(Kind::RangeDigestReply, correlation);
+                let header = cx.env().response_header(Kind::RangeDigestReply, correlation);
                 let bytes = Frame::encode(header, &reply);
-                cx.env.reply(source, bytes);
+                cx.env_mut().reply(source, bytes);
             }
             (Some(RangeReader::Local { query_id, .. }), Err(error)) => self.forward_range(cx, query_id, &error),
             (Some(RangeReader::Local { query_id, was_unverified }), Ok(page)) => {
-                cx.env.counters.range_rows += page.len() as u64;
+                cx.env_mut().counters.range_rows += page.len() as u64;
                 let Some(query) = self.queries.get_mut(&query_id) else { return };
                 // An unverified owner still coordinates if the request was forwarded to it or no other owner is up. The
                 // peers are compared with its page, but the page itself does not count toward R.
@@ -256,16 +256,17 @@ impl RangeCoordinator {
         let RangeQuery { source, frame, range, .. } = query;
         if frame.header.forwarded() {
             let failure = Failure::new(FailureCode::Unreadable, error.to_string());
-            return cx.env.reply_failure(source, frame.header.correlation, &failure);
+            return cx.env_mut().reply_failure(source, frame.header.correlation, &failure);
         }
-        cx.local.events.push(ShardEvent::ForwardToOwner { source, frame, partition: range.partition });
+        cx.notify(ShardEvent::ForwardToOwner { source, frame, partition: range.partition });
     }
 
     /// Sends digest requests to as many more owners as the quorum needs, most responsive first.
     ///
     /// Finishes the query if the quorum is met, and fails it if the quorum is not met and no reply is outstanding.
     fn request_digests(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
-        let trusts_local = cx.env.has_bug(InjectedBug::RangeWithoutQuorum);
+        let now = cx.now();
+        let trusts_local = cx.env().has_bug(InjectedBug::RangeWithoutQuorum);
         let Some(query) = self.queries.get_mut(&query_id) else { return };
         query.r = if trusts_local { 1 } else { query.r };
         let (owners, quorums) = (query.owners, query.owners.quorums(query.r));
@@ -274,26 +275,31 @@ impl RangeCoordinator {
             let pending = query.contacted.difference(query.replied).difference(query.timed_out);
             let (_, needed) = quorums.missing(query.counted.union(pending));
             let candidates = needed.difference(query.contacted).iter();
-            let rank = |slot: &_| (cx.env.peers.penalty(owners.peer(*slot), cx.now.instant), *slot);
+            let rank = |slot: &_| (cx.env().peers.penalty(owners.peer(*slot), now.instant), *slot);
             let Some(slot) = candidates.min_by_key(rank) else { break };
             let peer = owners.peer(slot);
             query.contacted.insert(slot);
-            if !cx.env.peers.is_up(peer) {
+            if !cx.env().peers.is_up(peer) {
                 query.replied.insert(slot);
                 continue;
             }
-            let header = cx.env.request_header(
+            let header = cx.env().request_header(
                 Kind::RangeDigest,
                 Correlation::range(query_id),
-                remaining_ms(cx.now, query.deadline),
+                remaining_ms(now, query.deadline),
                 query.range.partition,
             );
             let request = request.get_or_insert_with(|| digest_request(&query.range, &query.page));
             let bytes = Frame::encode(header, request);
             let partition = query.range.partition;
-            query.timeout_at = cx.now.instant.after(cx.env.peers.fallback_delay(peer, 1, cx.now.instant));
-            cx.env.peers.record_request(peer, cx.now.instant);
-            cx.env.outbox.push(Output::Send { peer, partition, correlation: Correlation::range(query_id), bytes });
+            query.timeout_at = now.instant.after(cx.env().peers.fallback_delay(peer, 1, now.instant));
+            cx.env_mut().peers.record_request(peer, now.instant);
+            cx.env_mut().outbox.push(Output::Send {
+                peer,
+                partition,
+                correlation: Correlation::range(query_id),
+                bytes,
+            });
         }
         if quorums.missing(query.counted).0 == 0 {
             self.finish_range(cx, query_id);
@@ -311,7 +317,7 @@ impl RangeCoordinator {
         frame: Option<&Frame>,
     ) {
         let Some(query) = self.queries.get_mut(&query_id) else {
-            cx.env.counters.responses_ignored += 1;
+            cx.env_mut().counters.responses_ignored += 1;
             return;
         };
         let Some(slot) = query.owners.slot_of(peer) else { return };
@@ -343,19 +349,19 @@ impl RangeCoordinator {
     ) -> Result<(), Failure> {
         let RangeDigestRequest { partition, from, until, reverse, hash } =
             RangeDigestRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        let header = cx.env.route_peer_partition(source, partition, frame)?;
+        let header = cx.env_mut().route_peer_partition(source, partition, frame)?;
         let Some(header) = header else { return Ok(()) };
         self.check_capacity()?;
-        let read_id = cx.local.items.next_read_id();
+        let read_id = cx.next_read_id();
         let correlation = header.correlation;
         self.pending_reads.insert(
             read_id,
             RangeReader::Peer { partition, source, correlation, hash, was_unverified: cx.is_unverified(partition) },
         );
         let (limit, bytes) = (usize::MAX, usize::MAX);
-        cx.storage.read_range(
+        cx.read_range(
             read_id,
-            KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, now: cx.now.wall_time },
+            KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, now: cx.now().wall_time },
         );
         Ok(())
     }
@@ -369,7 +375,7 @@ impl RangeCoordinator {
             let Some(query) = self.queries.remove(&query_id) else { continue };
             let (source, correlation) = (query.source, query.frame.header.correlation);
             if let Err(failure) = self.handle_range(cx, source, query.frame) {
-                cx.env.reply_failure(source, correlation, &failure);
+                cx.env_mut().reply_failure(source, correlation, &failure);
             }
         }
     }
@@ -381,12 +387,12 @@ impl RangeCoordinator {
 
     /// Fails the queries whose deadline has passed, and contacts other owners in place of those that have timed out.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        let due = |query: &RangeQuery| query.timeout_at.min(query.deadline) <= cx.now.instant;
+        let due = |query: &RangeQuery| query.timeout_at.min(query.deadline) <= cx.now().instant;
         let due: Vec<u64> =
             self.queries.iter().filter(|(_, query)| due(query)).map(|(query_id, _)| *query_id).collect();
         for query_id in due {
             let Some(query) = self.queries.get_mut(&query_id) else { continue };
-            if query.deadline <= cx.now.instant {
+            if query.deadline <= cx.now().instant {
                 self.fail_range(cx, query_id);
                 continue;
             }
@@ -399,9 +405,9 @@ impl RangeCoordinator {
     /// Ends a query with `QuorumNotMet`.
     fn fail_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let Some(query) = self.queries.remove(&query_id) else { return };
-        let elapsed_ms = cx.now.instant.since(query.started_at).as_millis();
+        let elapsed_ms = cx.now().instant.since(query.started_at).as_millis();
         let peers = query.contacted.iter().filter(|slot| *slot != query.local_slot);
-        let names: Vec<String> = peers.map(|slot| cx.env.view.name_of(query.owners.peer(slot))).collect();
+        let names: Vec<String> = peers.map(|slot| cx.env().view.name_of(query.owners.peer(slot))).collect();
         let message = format!(
             "read quorum not met: {} of {} to the range read in {elapsed_ms} ms ({} did not reply or may \
              lack acknowledged writes); retry with the same cursor",
@@ -409,22 +415,22 @@ impl RangeCoordinator {
             plural(query.r, "reply"),
             names.join(", ")
         );
-        cx.env.counters.ranges_failed += 1;
+        cx.env_mut().counters.ranges_failed += 1;
         let failure = Failure::new(FailureCode::QuorumNotMet, message);
-        cx.env.reply_failure(query.source, query.frame.header.correlation, &failure);
+        cx.env_mut().reply_failure(query.source, query.frame.header.correlation, &failure);
     }
 
     /// Ends a query whose quorum is met, and sends the page to the client.
     fn finish_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let Some(query) = self.queries.remove(&query_id) else { return };
         let ClientPage { items, point_reads, last_sort_key, is_last } = Self::encode_page(cx, &query);
-        let counters = &mut cx.env.counters;
+        let counters = &mut cx.env_mut().counters;
         counters.range_items += items.len() as u64;
         counters.range_point_reads += point_reads as u64;
         *(if point_reads == 0 { &mut counters.ranges_matching } else { &mut counters.ranges_differing }) += 1;
-        let header = cx.env.response_header(Kind::RangeReply, query.frame.header.correlation);
+        let header = cx.env().response_header(Kind::RangeReply, query.frame.header.correlation);
         let bytes = Frame::encode(header, &EncodedPage { end: is_last, last_sort_key, items });
-        cx.env.reply(query.source, bytes);
+        cx.env_mut().reply(query.source, bytes);
     }
 
     /// Builds the client's page from the local page and the differences that the peers reported.
@@ -438,7 +444,8 @@ impl RangeCoordinator {
         let mut last_sort_key = Cow::default();
         let first = &query.request.first;
         let prefix_len = ItemKey::prefix_len(first);
-        let (policy, signer) = (cx.env.view.policy(first.table()), TokenSigner::new(first, &cx.env.view.token_keys));
+        let (policy, signer) =
+            (cx.env().view.policy(first.table()), TokenSigner::new(first, &cx.env().view.token_keys));
         for (key, row) in query.merged_keys() {
             let past_compared = query.compared_until.as_ref().is_some_and(|last| query.is_before(last, key));
             if past_compared
@@ -462,7 +469,7 @@ impl RangeCoordinator {
             // `None` marks the item for a point read.
             let item = row.and_then(|row| query.decode_item(&last_sort_key, row));
             let reply = item.filter(|item| cx.can_evaluate_expiry(item)).map(|item| {
-                let mut visible = item.into_visible(cx.now.wall_time).with_policy(policy);
+                let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
                 if query.request.without_values {
                     visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
                 }

@@ -97,19 +97,19 @@ impl ReadCoordinator {
         purpose: ReadPurpose,
     ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        let initial_policy = cx.env.initial_policy(operation.address.table());
+        let initial_policy = cx.env().initial_policy(operation.address.table());
         // While a partition moves, a sloppy read may count an owner from one replica set as a fallback in another.
         let quorum =
-            ReadQuorum::joint(cx.env.quorums(&operation.owners, r, InjectedBug::ReadCurrentSetOnly), initial_policy)
+            ReadQuorum::joint(cx.env().quorums(&operation.owners, r, InjectedBug::ReadCurrentSetOnly), initial_policy)
                 .with_lending(operation.strictness == Strictness::Sloppy);
         let local_slot = operation.local_slot;
         operation.read = Some(ReadState::new(quorum, purpose, local_slot));
-        operation.sent_at = cx.now.instant;
+        operation.sent_at = cx.now().instant;
         // Contact the peers first, so that a slow local disk overlaps with the round trips instead of adding to them.
         fill_read_quorum(cx, operation);
         let next = match operation.role {
             CoordinatorRole::Fallback => {
-                let hash = KeyHash::of(&operation.address, cx.env.view.layout.parameters().hash_seed);
+                let hash = KeyHash::of(&operation.address, cx.env().view.layout.parameters().hash_seed);
                 let item_ref = (operation.partition, hash, &operation.address);
                 let hint_read = self.hint_reads.start(cx, id, item_ref, Ticket::RequestHint);
                 hint_read.map_or(NextStep::Wait, |hint_read| self.on_local_hints_read(replicator, cx, &hint_read))
@@ -152,7 +152,7 @@ impl ReadCoordinator {
         local: LocalCopy,
     ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        operation.timings.record_local_read(cx.now);
+        operation.timings.record_local_read(cx.now());
         let unverified = cx.is_unverified(operation.partition);
         let reply = match local {
             Err(_) => ReplicaRead::Unknown,
@@ -224,22 +224,23 @@ impl ReadCoordinator {
         peer: PeerIndex,
         frame: Frame,
     ) -> NextStep {
+        let now = cx.now();
         let id = frame.header.correlation;
         let Some(operation) = replicator.in_flight.get_mut(id) else {
-            cx.env.counters.responses_ignored += 1;
+            cx.env_mut().counters.responses_ignored += 1;
             return NextStep::Wait;
         };
         operation.purge_epoch = operation.purge_epoch.min(frame.header.purge_epoch);
         // Only owners have a slot, so `None` means that the peer is a fallback.
         let slot = operation.owners.slot_of(peer);
         if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
-            replicator.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, cx.now.instant));
-            operation.timings.record_reply(slot, cx.now);
+            replicator.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, now.instant));
+            operation.timings.record_reply(slot, now);
         }
         if let (Some(slot), Some(read)) = (slot, &mut operation.read)
             && let Some(sent_at) = read.take_sent_at(slot)
         {
-            cx.env.peers.record_read_latency(peer, cx.now.instant, cx.now.instant.since(sent_at));
+            cx.env_mut().peers.record_read_latency(peer, now.instant, now.instant.since(sent_at));
         }
         let reply = match ReadReply::decode(frame.body) {
             Ok(ReadReply { result: ReadResult::Absent, unverified }) => {
@@ -257,7 +258,7 @@ impl ReadCoordinator {
                 &operation.address,
                 &item_header,
                 unverified,
-                cx.env.has_bug(InjectedBug::TreatHeaderAsItem),
+                cx.env().has_bug(InjectedBug::TreatHeaderAsItem),
             ),
             // The reply to a request from `fetch_values`.
             Ok(ReadReply { result: ReadResult::Partial(record), .. }) => {
@@ -445,7 +446,7 @@ impl ReadCoordinator {
         if read.purpose == ReadPurpose::FetchContext {
             return finish_read_before_write(cx, operation);
         }
-        if read.pre_read_deadline.is_some_and(|deadline| deadline <= cx.now.instant) {
+        if read.pre_read_deadline.is_some_and(|deadline| deadline <= cx.now().instant) {
             return self.on_pre_read_timeout(replicator, cx, id);
         }
         if !read.quorum.is_complete() && read.quorum.status() == QuorumStatus::Met {
@@ -454,7 +455,7 @@ impl ReadCoordinator {
         // Hedges are limited to 5% of reads plus a small burst. Otherwise, when the whole cluster is slow, every
         // coordinator would add to its load.
         let forced_at = operation.arrived_at.after(FORCED_HEDGE_DELAY);
-        if cx.now.instant < forced_at && !cx.env.peers.try_hedge() {
+        if cx.now().instant < forced_at && !cx.env_mut().peers.try_hedge() {
             replicator.in_flight.set_timer(forced_at, id, TimerKind::Hedge);
             return NextStep::Wait;
         }
@@ -462,12 +463,12 @@ impl ReadCoordinator {
         // Record the time waited so far as a lower bound.
         for slot in remote_slots {
             if let Some(sent_at) = read.take_sent_at(slot) {
-                let (peer, now) = (operation.owners.peer(slot), cx.now.instant);
-                cx.env.peers.record_read_latency(peer, now, now.since(sent_at));
+                let (peer, now) = (operation.owners.peer(slot), cx.now().instant);
+                cx.env_mut().peers.record_read_latency(peer, now, now.since(sent_at));
             }
         }
         if send_next_read(cx, operation) {
-            cx.env.counters.hedges += 1;
+            cx.env_mut().counters.hedges += 1;
             schedule_hedge(replicator, cx, id);
         }
         self.poll_read(replicator, cx, id)
@@ -497,19 +498,20 @@ impl ReadCoordinator {
 
     /// Requests the values that the merged item lacks from the replicas whose headers listed them.
     fn fetch_values(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+        let now = cx.now().instant;
         while let Some(operation) = replicator.operation(id)
             && let Some((slot, wanted)) = operation.read.as_mut().and_then(|read| read.quorum.next_fetch())
         {
             let peer = operation.owners.peer(slot);
-            if !cx.env.peers.is_up(peer) {
+            if !cx.env().peers.is_up(peer) {
                 return self.on_replica_read(replicator, cx, id, slot, ReplicaRead::Unknown);
             }
-            cx.env.counters.values_fetched += wanted.len() as u64;
+            cx.env_mut().counters.values_fetched += wanted.len() as u64;
             let request = ReadRequest { address: operation.address.clone(), dots: wanted };
             let header = operation.request_header(cx, Kind::Read);
             operation.send(cx, peer, Frame::encode(header, &request));
-            let delay = cx.env.peers.hedge_delay(cx.now.instant, [peer].into_iter());
-            replicator.in_flight.set_timer(cx.now.instant.after(delay), id, TimerKind::Hedge);
+            let delay = cx.env_mut().peers.hedge_delay(now, [peer].into_iter());
+            replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
         }
         NextStep::Wait
     }
@@ -519,13 +521,13 @@ impl ReadCoordinator {
         if let Some(read) = replicator.operation(id).and_then(|operation| operation.read.as_mut()) {
             read.quorum.mark_fetches_slow();
         }
-        let fetched_before = cx.env.counters.values_fetched;
+        let fetched_before = cx.env().counters.values_fetched;
         let next = self.fetch_values(replicator, cx, id);
         // No other replica that has replied has the values, so ask one more replica for its full copy.
-        if cx.env.counters.values_fetched == fetched_before
+        if cx.env().counters.values_fetched == fetched_before
             && replicator.operation(id).is_some_and(|operation| send_next_read(cx, operation))
         {
-            cx.env.counters.hedges += 1;
+            cx.env_mut().counters.hedges += 1;
             schedule_hedge(replicator, cx, id);
         }
         next
@@ -559,7 +561,7 @@ impl ReadCoordinator {
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
         let (ClientRequest::Get { w, .. }, Some(read)) = (&operation.request, &operation.read) else { return };
-        replicator.stats.record_quorum(Verb::Get, cx.now.instant.since(operation.sent_at));
+        replicator.stats.record_quorum(Verb::Get, cx.now().instant.since(operation.sent_at));
         let up_to_date = match read.quorum.response() {
             GetResponse::Reply => return replicator.finish_get(cx, id),
             GetResponse::Fail { .. } => return replicator.fail(cx, id),
@@ -569,8 +571,8 @@ impl ReadCoordinator {
             }
             GetResponse::Store { holders: up_to_date } => up_to_date,
         };
-        cx.env.counters.write_backs += 1;
-        let quorums = cx.env.quorums(&operation.owners, *w, InjectedBug::WriteBackCurrentSetOnly);
+        cx.env_mut().counters.write_backs += 1;
+        let quorums = cx.env().quorums(&operation.owners, *w, InjectedBug::WriteBackCurrentSetOnly);
         let mut write = WriteQuorum::joint(quorums, Strictness::Strict);
         // A write-back goes to owners only. A hint would add little, because its target will soon get the same versions
         // from the other owners.
@@ -610,10 +612,10 @@ impl ReadCoordinator {
         let bytes = MergeRequest::encode_frame(header, address, item);
         let record = bytes.slice(bytes.len() - item.record_bytes()..);
         for slot in stale {
-            cx.env.counters.read_repairs += 1;
+            cx.env_mut().counters.read_repairs += 1;
             if slot != operation.local_slot {
                 let peer = operation.owners.peer(slot);
-                cx.env.outbox.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
+                cx.env_mut().outbox.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
                 continue;
             }
             let merged = StoredItem::new(item.clone(), record.clone());
@@ -627,7 +629,7 @@ impl ReadCoordinator {
                         purge_epoch,
                     });
                 }
-                LocalRead::QueueFull => cx.env.counters.responses_ignored += 1,
+                LocalRead::QueueFull => cx.env_mut().counters.responses_ignored += 1,
             }
         }
     }
@@ -645,12 +647,12 @@ fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation
     };
     let mut merged = complete_item(&read, operation.local_slot);
     let quorum_missed = read.purpose == ReadPurpose::PreRead && read.quorum.status() != QuorumStatus::Met;
-    cx.env.counters.overwrites_without_read_quorum += u64::from(quorum_missed && put.remote_item.is_none());
+    cx.env_mut().counters.overwrites_without_read_quorum += u64::from(quorum_missed && put.remote_item.is_none());
     put.pre_read_vectors = std::mem::take(&mut read.peer_vectors);
     if let Some(previous) = put.remote_item.take() {
         // This is a context fetch, or a repeated pre-read whose only purpose is to find another attempt of the same
         // write. Keep the context of the first pre-read, so that the put does not replace writes that raced with it.
-        merged.join(&previous, cx.env.initial_policy(operation.address.table()));
+        merged.join(&previous, cx.env().initial_policy(operation.address.table()));
         // Allow yet another pre-read only if this one was slow. On a hot key, the repeats would otherwise never end.
         put.pre_read_vectors.retain(|_| read.is_slow);
         put.pre_read_vectors.iter_mut().for_each(|vector| vector.join(&previous.context()));

@@ -65,8 +65,8 @@ impl Replicator {
     /// the partition more owners than an operation can track.
     pub(super) fn register(&mut self, cx: &ShardContext<'_>, mut operation: Operation) -> Result<u64, Failure> {
         self.in_flight.check_capacity()?;
-        cx.env.check_owner_limit(operation.partition)?;
-        operation.timings.record_start(cx.now);
+        cx.env().check_owner_limit(operation.partition)?;
+        operation.timings.record_start(cx.now());
         self.stats.record_start(operation.request.verb(), operation.address.table());
         Ok(self.in_flight.insert(operation))
     }
@@ -103,10 +103,10 @@ impl Replicator {
         item: &Siblings,
         up_to_date: &[Slot],
     ) -> Bytes {
-        let fsynced = cx.local.durability.is_sync();
+        let fsynced = cx.local().durability().is_sync();
         let operation = self.operation(id).expect("the caller checked that the operation is in flight");
         let mut write = operation.write.take().expect("the caller set the write quorum");
-        operation.sent_at = cx.now.instant;
+        operation.sent_at = cx.now().instant;
         for slot in up_to_date {
             // A read reply does not say whether the copy is fsynced. With `sync` durability it must be, because a peer
             // then returns only fsynced data.
@@ -118,9 +118,9 @@ impl Replicator {
         let mut timeout = None;
         for slot in operation.remote_slots().filter(|slot| !up_to_date.contains(slot)) {
             let peer = operation.owners.peer(slot);
-            if cx.env.peers.is_up(peer) {
-                timeout = timeout.max(Some(cx.env.peers.fallback_delay(peer, 1, cx.now.instant)));
-                operation.record_sent(slot, cx.now.instant);
+            if cx.env().peers.is_up(peer) {
+                timeout = timeout.max(Some(cx.env().peers.fallback_delay(peer, 1, cx.now().instant)));
+                operation.record_sent(slot, cx.now().instant);
                 operation.send(cx, peer, bytes.clone());
             } else {
                 write.add_result(slot, ReplicaAck::Unknown);
@@ -129,13 +129,13 @@ impl Replicator {
         if operation.role == CoordinatorRole::Fallback {
             // The local copy is a hint for the first owner, so this node is the fallback for that owner's slot.
             write.add_result(operation.local_slot, ReplicaAck::Unknown);
-            write.assign_fallback(operation.local_slot, cx.env.view.my_index().as_u16());
+            write.assign_fallback(operation.local_slot, cx.env().view.my_index().as_u16());
         }
         (operation.record, operation.write) = (record.clone(), Some(write));
         hint_failed_owners(cx, operation);
         self.in_flight.charge(id, record.len());
         if let Some(delay) = timeout {
-            self.in_flight.set_timer(cx.now.instant.after(delay), id, TimerKind::ReplicaTimeout);
+            self.in_flight.set_timer(cx.now().instant.after(delay), id, TimerKind::ReplicaTimeout);
         }
         record
     }
@@ -152,7 +152,7 @@ impl Replicator {
             None => decode_verified(&operation.address, &operation.record).unwrap_or_default(),
         };
         let (partition, key) = (operation.partition, operation.key.clone());
-        let (local_slot, initial_policy) = (operation.local_slot, cx.env.initial_policy(operation.address.table()));
+        let (local_slot, initial_policy) = (operation.local_slot, cx.env().initial_policy(operation.address.table()));
         let Ok(stored) = local else { return self.on_replica_write_failed(cx, id, local_slot) };
         let mut item = stored.as_ref().map(|stored| stored.item.clone()).unwrap_or_default();
         if item.join(&merged, initial_policy) {
@@ -171,11 +171,11 @@ impl Replicator {
 
     /// Counts the local copy toward the quorum. The copy is committed and, with `sync` durability, fsynced.
     pub(crate) fn on_local_write_stored(&mut self, cx: &mut ShardContext<'_>, id: u64) {
-        let fsynced = cx.local.durability.is_sync();
+        let fsynced = cx.local().durability().is_sync();
         let Some(operation) = self.operation(id) else { return };
-        operation.timings.record_local_write(cx.now);
+        operation.timings.record_local_write(cx.now());
         let (local_slot, role) = (operation.local_slot, operation.role);
-        let local_peer = cx.env.view.my_index().as_u16();
+        let local_peer = cx.env().view.my_index().as_u16();
         match (&mut operation.write, role) {
             (Some(write), CoordinatorRole::Owner) => write.add_result(local_slot, ReplicaAck::Stored { fsynced }),
             (Some(write), CoordinatorRole::Fallback) => {
@@ -189,7 +189,7 @@ impl Replicator {
     /// Handles an owner's `MergeReply` frame, which can acknowledge several operations at once.
     pub(super) fn handle_merge_replies(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let Ok(MergeReplies { reply, other_correlations: other_ids }) = MergeReplies::decode(frame.body) else {
-            cx.env.counters.responses_ignored += 1;
+            cx.env_mut().counters.responses_ignored += 1;
             return;
         };
         for id in std::iter::once(frame.header.correlation).chain(other_ids) {
@@ -201,13 +201,13 @@ impl Replicator {
     fn handle_merge_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64, reply: MergeReply) {
         let Some(operation) = self.in_flight.get_mut(id) else { return };
         let slot = operation.owners.slot_of(peer);
-        let latency = slot.map(|slot| operation.elapsed_since_sent(slot, cx.now.instant));
+        let latency = slot.map(|slot| operation.elapsed_since_sent(slot, cx.now().instant));
         let (Some(slot), Some(latency), Some(write)) = (slot, latency, &mut operation.write) else {
-            cx.env.counters.responses_ignored += 1;
+            cx.env_mut().counters.responses_ignored += 1;
             return;
         };
         self.stats.record_round_trip(peer, latency);
-        operation.timings.record_reply(slot, cx.now);
+        operation.timings.record_reply(slot, cx.now());
         write.add_result(slot, ReplicaAck::Stored { fsynced: reply.fsynced });
         self.poll_write(cx, id);
     }
@@ -251,7 +251,7 @@ impl Replicator {
     ///
     /// The peer may come back without its disk, so reporting its copy would violate I7 (acknowledgments are accurate).
     pub(super) fn revoke_acks(&mut self, cx: &ShardContext<'_>, id: u64, peer: PeerIndex) {
-        if cx.env.has_bug(InjectedBug::CountDisconnectedAcks) {
+        if cx.env().has_bug(InjectedBug::CountDisconnectedAcks) {
             return;
         }
         let Some(operation) = self.operation(id).filter(|operation| operation.stage == OperationStage::Pending) else {
@@ -300,7 +300,7 @@ impl Replicator {
         let Some(operation) = self.operation(id) else { return };
         let slots = operation.write.as_ref().map(WriteQuorum::final_action).unwrap_or_default();
         operation.stage = OperationStage::AwaitingHints;
-        let deadline = cx.now.instant.after(Duration::from_millis(u64::from(BUDGET_MS_DEFAULT)));
+        let deadline = cx.now().instant.after(Duration::from_millis(u64::from(BUDGET_MS_DEFAULT)));
         operation.deadline = deadline;
         for slot in slots {
             send_hint(cx, operation, slot);
@@ -334,22 +334,24 @@ impl Replicator {
 
     /// Sends the result of a get to the client and removes the operation.
     pub(super) fn finish_get(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let now = cx.now();
         let Some(operation) = self.in_flight.remove(id) else { return };
-        self.slow_log.record(cx.now, &operation, None);
-        cx.env.throttle.observe(cx.now.instant, operation.arrived_at);
+        self.slow_log.record(now, &operation, None);
+        cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         if let Some(live_versions) = send_get_reply(cx, &operation) {
             self.stats.record_versions(live_versions);
-            self.stats.record_success(Verb::Get, cx.now.instant.since(operation.arrived_at));
+            self.stats.record_success(Verb::Get, now.instant.since(operation.arrived_at));
         }
     }
 
     /// Acknowledges a put to the client. The operation stays to wait for the remaining owners if the limits allow it.
     fn finish_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let now = cx.now();
         let Some(operation) = self.in_flight.get_mut(id) else { return };
-        self.stats.record_quorum(Verb::Put, cx.now.instant.since(operation.sent_at));
-        self.stats.record_success(Verb::Put, cx.now.instant.since(operation.arrived_at));
-        self.slow_log.record(cx.now, operation, None);
-        cx.env.throttle.observe(cx.now.instant, operation.arrived_at);
+        self.stats.record_quorum(Verb::Put, now.instant.since(operation.sent_at));
+        self.stats.record_success(Verb::Put, now.instant.since(operation.arrived_at));
+        self.slow_log.record(now, operation, None);
+        cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         send_put_reply(cx, operation);
         let all_replied = operation.write.as_ref().is_none_or(WriteQuorum::all_replied);
         if all_replied || !self.in_flight.try_keep_acked(id) {
@@ -368,11 +370,12 @@ impl Replicator {
     ///
     /// Copies that were already written are not rolled back.
     pub(super) fn fail(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let now = cx.now();
         let Some(operation) = self.in_flight.remove(id) else { return };
-        cx.env.throttle.observe(cx.now.instant, operation.arrived_at);
+        cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         schedule_anti_entropy(cx, &operation);
         let failure = quorum_failure(cx, &operation);
-        self.slow_log.record(cx.now, &operation, Some(failure.code));
+        self.slow_log.record(now, &operation, Some(failure.code));
         self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, &failure);
     }
 
@@ -395,6 +398,6 @@ impl Replicator {
         failure: &Failure,
     ) {
         self.stats.record_failure(verb, failure.code);
-        cx.env.reply_failure(source, correlation, failure);
+        cx.env_mut().reply_failure(source, correlation, failure);
     }
 }

@@ -19,15 +19,15 @@ use crate::local::{ShardContext, ShardEvent};
 pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -> Option<usize> {
     let quorum = &operation.read.as_ref()?.quorum;
     let merged = quorum.merged();
-    let visible = merged.visible(cx.now.wall_time).with_policy(cx.env.view.policy(operation.address.table()));
+    let visible = merged.visible(cx.now().wall_time).with_policy(cx.env().view.policy(operation.address.table()));
     let versions = visible.live.len();
-    let token = visible.context.to_token(&operation.address, &cx.env.view.token_keys);
+    let token = visible.context.to_token(&operation.address, &cx.env().view.token_keys);
     let has_local_copy = quorum.is_counted(operation.local_slot) && quorum.copy_of(operation.local_slot).is_some();
-    let horizon = if has_local_copy && has_all_history(cx, operation) { cx.env.purge.horizon } else { Hlc::ZERO };
+    let horizon = if has_local_copy && has_all_history(cx, operation) { cx.env().purge.horizon } else { Hlc::ZERO };
     let reply = GetReply { token, versions: visible.live, horizon };
-    let header = cx.env.response_header(Kind::GetReply, operation.correlation);
+    let header = cx.env().response_header(Kind::GetReply, operation.correlation);
     let bytes = Frame::encode(header, &reply);
-    cx.env.reply(operation.source, bytes);
+    cx.env_mut().reply(operation.source, bytes);
     Some(versions)
 }
 
@@ -44,11 +44,11 @@ pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
         write_id: put.request.write_id,
         versions: *versions,
         token: token.clone(),
-        stored: StoredCopies { copies: stored_copies(operation, &cx.env.view, &acks) },
+        stored: StoredCopies { copies: stored_copies(operation, &cx.env().view, &acks) },
     };
-    let header = cx.env.response_header(Kind::PutReply, operation.correlation);
+    let header = cx.env().response_header(Kind::PutReply, operation.correlation);
     let header = if put.is_repeat { header.as_repeat() } else { header };
-    cx.env.reply(operation.source, Frame::encode(header, &reply));
+    cx.env_mut().reply(operation.source, Frame::encode(header, &reply));
 }
 
 /// Schedules an anti-entropy exchange with every other owner that has not acknowledged the operation's write.
@@ -62,7 +62,7 @@ pub(super) fn schedule_anti_entropy(cx: &mut ShardContext<'_>, operation: &Opera
     }
     for slot in operation.remote_slots().filter(|slot| !write.is_stored(*slot)) {
         let peer = operation.owners.peer(slot).as_u16();
-        cx.local.events.push(ShardEvent::ExchangeNeeded(ExchangePair { partition: operation.partition, peer }));
+        cx.notify(ShardEvent::ExchangeNeeded(ExchangePair { partition: operation.partition, peer }));
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn schedule_anti_entropy(cx: &mut ShardContext<'_>, operation: &Opera
 ///
 /// The message says how far the request got, which nodes did not respond and whether a write may still become visible.
 pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Failure {
-    let elapsed_ms = cx.now.instant.since(operation.arrived_at).as_millis();
+    let elapsed_ms = cx.now().instant.since(operation.arrived_at).as_millis();
     // The operation was replicating: either a put or the write-back of a strict get.
     if let Some(write) = &operation.write {
         let PutResponse::Fail { copies: acks } = write.response() else {
@@ -81,8 +81,8 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         };
         let missing = operation.owners.slots().filter(|slot| !write.is_stored(*slot));
         let missing = node_names(cx, operation, missing);
-        let (ack_count, stored) = (write.counted(), stored_copies(operation, &cx.env.view, &acks));
-        let stored_on: Vec<String> = stored.iter().map(|copy| cx.env.view.roster.name_of(copy.node)).collect();
+        let (ack_count, stored) = (write.counted(), stored_copies(operation, &cx.env().view, &acks));
+        let stored_on: Vec<String> = stored.iter().map(|copy| cx.env().view.roster.name_of(copy.node)).collect();
         let stored_on = stored_on.join(", ");
         return match &operation.request {
             ClientRequest::Put(put) => {
@@ -137,7 +137,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         reasons.push(format!("{unusable}: unreachable, unreadable or unverified"));
     }
     // A read fails early once too many replies are unusable. Owners that had yet to reply then are not at fault.
-    if cx.now.instant >= operation.deadline && !unresponsive.is_empty() {
+    if cx.now().instant >= operation.deadline && !unresponsive.is_empty() {
         reasons.push(format!("{unresponsive} did not reply"));
     }
     if !read.quorum.is_complete() {
@@ -152,7 +152,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
 
 /// Returns the names of the owners in `slots` as a comma-separated list, for error messages.
 fn node_names(cx: &ShardContext<'_>, operation: &Operation, slots: impl Iterator<Item = Slot>) -> String {
-    let names: Vec<String> = slots.map(|slot| cx.env.view.name_of(operation.owners.peer(slot))).collect();
+    let names: Vec<String> = slots.map(|slot| cx.env().view.name_of(operation.owners.peer(slot))).collect();
     names.join(", ")
 }
 

@@ -45,11 +45,11 @@ impl RequestRestarter<'_> {
         if operation.stage != OperationStage::Pending {
             return replicator.retire(cx, id);
         }
-        let (partition, is_owner) = (operation.partition, cx.env.owns(operation.partition));
-        if !is_owner && operation.role == CoordinatorRole::Owner || cx.env.should_forward(partition) {
+        let (partition, is_owner) = (operation.partition, cx.env().owns(operation.partition));
+        if !is_owner && operation.role == CoordinatorRole::Owner || cx.env().should_forward(partition) {
             return forwarder.forward_operation(replicator, cx, id, "the partition has moved to other nodes");
         }
-        if let Err(failure) = cx.env.check_owner_limit(partition) {
+        if let Err(failure) = cx.env().check_owner_limit(partition) {
             // A write that has been sent may still take effect, and only `fail` says so.
             return if operation.write.is_some() {
                 replicator.fail(cx, id);
@@ -58,8 +58,8 @@ impl RequestRestarter<'_> {
             };
         }
         operation.role = if is_owner { CoordinatorRole::Owner } else { CoordinatorRole::Fallback };
-        operation.owners = *cx.env.owners(partition);
-        operation.relocate_local_copy(cx.env);
+        operation.owners = *cx.env().owners(partition);
+        operation.relocate_local_copy(cx.env());
         (operation.read, operation.write) = (None, None);
         operation.fallbacks.clear();
         match &mut operation.request {
@@ -69,7 +69,7 @@ impl RequestRestarter<'_> {
                 self.0.advance(cx, next);
             }
             ClientRequest::Put(put) if put.minted.is_some() => {
-                let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
+                let quorums = cx.env().quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
                 operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
                 self.resend_write(cx, id);
             }

@@ -174,7 +174,7 @@ impl SlowLog {
         let sent = Some(forward.sent_at.since(source.arrived)).filter(|_| forward.sent_at != Instant::default());
         // Report a reply time only on success. After a failure, the last owner may have returned an error or may never
         // have replied. The failure code shows whether the deadline passed.
-        let replied = Some(cx.now.instant.since(source.arrived)).filter(|_| failure.is_none());
+        let replied = Some(cx.now().instant.since(source.arrived)).filter(|_| failure.is_none());
         let peer = sent.map(|_| PeerTiming { peer: forward.peer, sent, replied });
         self.record_uncoordinated(
             cx,
@@ -196,7 +196,7 @@ impl SlowLog {
     ) {
         let Some(kind) = frame.kind().filter(|kind| Verb::from_kind(*kind).is_some()) else { return };
         let request = (kind, &frame.body, frame.header.correlation);
-        self.record_uncoordinated(cx, source, request, cx.now.instant, None, Some(failure));
+        self.record_uncoordinated(cx, source, request, cx.now().instant, None, Some(failure));
     }
 
     /// Logs a slow request that has no `Operation`, taking the details from its encoded body.
@@ -209,18 +209,18 @@ impl SlowLog {
         peer: Option<PeerTiming>,
         failure: Option<FailureCode>,
     ) {
-        let Some(suppressed) = self.try_admit(cx.now, source.arrived) else { return };
+        let Some(suppressed) = self.try_admit(cx.now(), source.arrived) else { return };
         let Some((verb, address, write_id)) = decode_summary(kind, body) else { return };
-        let hash = KeyHash::of(&address, cx.env.view.layout.parameters().hash_seed);
+        let hash = KeyHash::of(&address, cx.env().view.layout.parameters().hash_seed);
         self.entries.push(SlowRequest {
             verb,
             table: address.table().clone(),
             hash,
-            partition: partition_of(hash, cx.env.view.layout.partition_bits()),
+            partition: partition_of(hash, cx.env().view.layout.partition_bits()),
             correlation,
             write_id,
             failure,
-            elapsed: cx.now.instant.since(source.arrived),
+            elapsed: cx.now().instant.since(source.arrived),
             queued: started_at.since(source.arrived),
             local_read: None,
             peers: peer.into_iter().collect(),

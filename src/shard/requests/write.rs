@@ -27,7 +27,7 @@ use crate::local::{ShardContext, StoredItem};
 /// The checks cover the value's size, the checksum, the expiry time and the context token. An empty token stands for
 /// the empty context.
 pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Result<CausalContext, Failure> {
-    let (value_bytes, limit) = (request.value.len(), cx.env.config.value_bytes_max);
+    let (value_bytes, limit) = (request.value.len(), cx.env().config.value_bytes_max);
     if value_bytes > limit {
         let message = format!(
             "value of {value_bytes} bytes is too large; the limit is {limit} (value_bytes_max); split the \
@@ -41,7 +41,7 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
         return Err(Failure::new(FailureCode::BadInput, message));
     }
     // A node with a wrong clock forwards a put that has a time, and must not reject it first.
-    let now = cx.env.corrected_wall_time(cx.now);
+    let now = cx.env().corrected_wall_time(cx.now());
     if let Err(error) = request.expires_at.validate(now) {
         return Err(Failure::new(FailureCode::BadInput, error.to_string()));
     }
@@ -58,7 +58,7 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
     if request.token.is_empty() {
         return Ok(CausalContext::default());
     }
-    CausalContext::from_token(&request.token, &request.address, &cx.env.view.token_keys)
+    CausalContext::from_token(&request.token, &request.address, &cx.env().view.token_keys)
         .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
 }
 
@@ -72,7 +72,7 @@ pub(super) fn merge_remote_item(
     if let ClientRequest::Put(put) = &operation.request
         && let Some(remote_item) = &put.remote_item
     {
-        item.join(remote_item, cx.env.initial_policy(operation.address.table()));
+        item.join(remote_item, cx.env().initial_policy(operation.address.table()));
     }
     item
 }
@@ -96,16 +96,17 @@ pub(super) fn apply_write(
     let is_complete = has_all_history(cx, operation);
     let ClientRequest::Put(put) = &mut operation.request else { unreachable!("only puts apply a write") };
     let table = operation.address.table();
-    let (initial_policy, policy) = (cx.env.initial_policy(table), cx.env.view.policy(table));
-    let may_have_lww_versions = cx.env.view.may_have_lww_versions(table);
+    let (initial_policy, policy) = (cx.env().initial_policy(table), cx.env().view.policy(table));
+    let may_have_lww_versions = cx.env().view.may_have_lww_versions(table);
     let mut context = put.context.clone();
     // `context.own` is the client's previous write. If it has been replaced and purged, no replica knows it any longer.
-    if !(is_complete && context.hlc < cx.env.purge.horizon) {
+    if !(is_complete && context.hlc < cx.env().purge.horizon) {
         validate_context(&item, &context, policy)?;
     }
     // A dot that is still unknown needs no replacing: it was purged, or the put wins over it by its timestamp.
     context.own = context.own.filter(|own_dot| item.knows(*own_dot));
-    let arrival = Now { wall_time: cx.env.corrected_wall_time(cx.now), ..cx.now }.wall_time_at(operation.arrived_at);
+    let arrival =
+        Now { wall_time: cx.env().corrected_wall_time(cx.now()), ..cx.now() }.wall_time_at(operation.arrived_at);
     let hlc = next_timestamp(above_cut(cx, arrival), item.hlc().max(context.hlc), policy, may_have_lww_versions)?;
     let (partition, key, request) = (operation.partition, operation.key.clone(), &put.request);
     validate_vector_size(&item)?;
@@ -115,15 +116,15 @@ pub(super) fn apply_write(
     // version vector grows by at most the size of the client's token.
     let new_bytes = item.record_bytes() + request.value.len() + request.token.len() + HINT_GROWTH_BYTES;
     let space_check = cx.check_hint_capacity(&key, old_bytes, new_bytes);
-    space_check.inspect_err(|_| cx.env.counters.hints_rejected += 1)?;
+    space_check.inspect_err(|_| cx.env_mut().counters.hints_rejected += 1)?;
     let dot = cx.mint(partition, &key, existing);
     // In a request, `NEVER` means "not specified" and selects the table's default TTL. `EXPLICIT_NEVER` overrides it.
     let expires_at = match (request.mode.is_delete(), request.expires_at) {
         (true, _) | (false, Expiry::EXPLICIT_NEVER) => Expiry::NEVER,
-        (false, Expiry::NEVER) => cx.env.view.default_expiry(table, arrival),
+        (false, Expiry::NEVER) => cx.env().view.default_expiry(table, arrival),
         (false, explicit) => explicit.resolve(arrival),
     };
-    cx.env.counters.expiring_writes += u64::from(expires_at != Expiry::NEVER);
+    cx.env_mut().counters.expiring_writes += u64::from(expires_at != Expiry::NEVER);
     let version = Version {
         dot,
         hlc,
@@ -136,7 +137,7 @@ pub(super) fn apply_write(
         checksum: request.checksum,
         value: request.value.clone(),
     };
-    if cx.env.has_bug(InjectedBug::KeepContextStamps) {
+    if cx.env().has_bug(InjectedBug::KeepContextStamps) {
         context.vector = context.vector.iter().fold(VersionVector::new(), |mut vector, dot| {
             vector.add(dot, context.hlc);
             vector
@@ -144,14 +145,14 @@ pub(super) fn apply_write(
     }
     item.put(&context, version, initial_policy);
     add_receipt(cx, put, dot, &mut item);
-    let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env.view.token_keys);
-    put.minted = Some((dot, token, live_version_count(&item, cx.now.wall_time)));
-    let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
+    let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env().view.token_keys);
+    put.minted = Some((dot, token, live_version_count(&item, cx.now().wall_time)));
+    let quorums = cx.env().quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
     operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
     let record = replicator.replicate(cx, id, &item, &[]);
     // Ask the storage to cache this item, because later requests for it are likely to be coordinated here too.
-    cx.local.batch.coordinated.push(cx.local.batch.mutations.len());
+    cx.cache_next_write();
     cx.store(partition, &key, existing, StoredItem::new(item, record));
     // The ticket comes back after the commit (and the fsync, if required).
     if cx.poll_stored(&key, Ticket::Operation(id)) {
@@ -162,24 +163,24 @@ pub(super) fn apply_write(
 
 /// Adds the receipt for the write `dot` to `item`, if the put is a repeat.
 pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item: &mut Siblings) {
-    if put.is_repeat && !cx.env.has_bug(InjectedBug::OmitReceipts) {
-        let stamp = Hlc::at(above_cut(cx, cx.env.corrected_wall_time(cx.now)));
+    if put.is_repeat && !cx.env().has_bug(InjectedBug::OmitReceipts) {
+        let stamp = Hlc::at(above_cut(cx, cx.env().corrected_wall_time(cx.now())));
         let receipt =
             Receipt { write_id: put.request.write_id, fingerprint: put.fingerprint(), dot, stamp, covered_at: None };
-        item.add_receipt(receipt, cx.env.initial_policy(put.request.address.table()));
+        item.add_receipt(receipt, cx.env().initial_policy(put.request.address.table()));
     }
 }
 
 /// Raises the time of a write to the cut of the purge epoch, so that the horizon cannot pass the write early: I8
 /// (deletes are permanent). A cut is always a whole millisecond.
 fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
-    if cx.env.has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env.purge.cut.wall_time()) }
+    if cx.env().has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env().purge.cut.wall_time()) }
 }
 
 /// Returns whether the coordinator's copy includes every write below the purge horizon that has not been replaced.
 pub(super) fn has_all_history(cx: &ShardContext<'_>, operation: &Operation) -> bool {
     let partition = operation.partition;
-    operation.role == CoordinatorRole::Owner && !cx.is_unverified(partition) && !cx.env.is_catching_up(partition)
+    operation.role == CoordinatorRole::Owner && !cx.is_unverified(partition) && !cx.env().is_catching_up(partition)
 }
 
 /// Returns whether `item` knows every version in `context`, or has purged it.
@@ -192,7 +193,7 @@ pub(super) fn covers_context(
     item: &Siblings,
     context: &CausalContext,
 ) -> bool {
-    let horizon = cx.env.purge.horizon;
+    let horizon = cx.env().purge.horizon;
     let is_known =
         |entry: &VectorEntry| entry.stamp < horizon || item.counter(entry.dot.actor()) >= entry.dot.counter();
     context.own.is_none_or(|dot| item.knows(dot))

@@ -297,10 +297,10 @@ fn partition_transfer_from_removed_owners_is_abandoned() {
     let mut cluster = three_owners_of(5);
     (0..3).for_each(|at| cluster.crash(at));
     cluster.boot(0, true);
-    assert!(!shard(&cluster, 0).local.transfer_cursors.is_empty());
+    assert!(shard(&cluster, 0).local.readiness().has_transfers());
     mark_removed(&mut cluster, &[1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
     run_handoff(&mut cluster);
-    assert!(shard(&cluster, 0).local.transfer_cursors.is_empty());
+    assert!(!shard(&cluster, 0).local.readiness().has_transfers());
 }
 
 /// Regression test: `--accept-loss` cleared the unverified state of the disk, but not that of the partitions missing

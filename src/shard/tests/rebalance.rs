@@ -361,7 +361,7 @@ fn i4_end_of_transfer_keeps_pending_unverified_mark() {
     cluster.boot(1, false);
     let partition = PartitionId::new(0);
     assert_eq!(owners(&cluster, 1, partition), [0, 1, 2]);
-    assert!(shard(&cluster, 1).local.unverified.contains_key(&partition));
+    assert!(shard(&cluster, 1).local.readiness().is_unverified(partition));
 }
 
 /// H1 (configurations must match). A replica whose configuration differs from the request's applies nothing and does

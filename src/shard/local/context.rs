@@ -1,0 +1,126 @@
+//! The methods of `ShardContext` that give access to the time, the shard's state, the event queue and storage listings.
+
+use bytes::Bytes;
+use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::replica::{HintRange, ItemPage, ItemRange, KeyRange, Mutation, ReadId, ScanRange, Storage};
+use quorate_protocol::types::PartitionId;
+use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{Body, Failure, Header, Kind};
+
+use super::{HintTarget, LocalState, ShardContext, ShardEvent, TreePageResult};
+use crate::env::{Now, ShardEnv, Source};
+
+impl<'a> ShardContext<'a> {
+    pub(crate) fn new(
+        now: Now,
+        env: &'a mut ShardEnv,
+        local: &'a mut LocalState,
+        storage: &'a mut dyn Storage,
+    ) -> Self {
+        Self { now, env, local, storage }
+    }
+
+    pub(crate) fn now(&self) -> Now {
+        self.now
+    }
+
+    pub(crate) fn env(&self) -> &ShardEnv {
+        self.env
+    }
+
+    pub(crate) fn env_mut(&mut self) -> &mut ShardEnv {
+        self.env
+    }
+
+    pub(crate) fn local(&self) -> &LocalState {
+        self.local
+    }
+
+    pub(crate) fn local_mut(&mut self) -> &mut LocalState {
+        self.local
+    }
+
+    pub(crate) fn hint_target_mut(&mut self, peer: PeerIndex) -> Option<&mut HintTarget> {
+        self.local.hints.targets.get_mut(&peer)
+    }
+
+    /// Queues an event, which the dispatcher delivers before the current input ends.
+    pub(crate) fn notify(&mut self, event: ShardEvent) {
+        self.local.events.push(event);
+    }
+
+    /// Removes and returns the queued events, or `None` if there are none.
+    pub(crate) fn take_events(&mut self) -> Option<Vec<ShardEvent>> {
+        (!self.local.events.is_empty()).then(|| std::mem::take(&mut self.local.events))
+    }
+
+    /// Sends a background request to another owner of a partition, and returns the ID that identifies its response.
+    pub(crate) fn send_rpc(&mut self, pair: ExchangePair, kind: Kind, body: &impl Body) -> u64 {
+        self.env.send_rpc(self.now, pair, kind, body)
+    }
+
+    /// See [`ShardEnv::check_deadline`].
+    pub(crate) fn check_deadline(&mut self, source: Source, header: &Header) -> Result<(), Failure> {
+        self.env.check_deadline(self.now, source, header)
+    }
+
+    /// Adds a write to the current turn. Items and hints must go through `store` instead.
+    pub(crate) fn write_metadata(&mut self, mutation: Mutation) {
+        self.local.batch.mutations.push(mutation);
+    }
+
+    /// Asks the storage to cache the item that is stored next.
+    pub(crate) fn cache_next_write(&mut self) {
+        self.local.batch.coordinated.push(self.local.batch.mutations.len());
+    }
+
+    /// Reserves the ID under which the result of a storage listing will arrive.
+    pub(crate) fn next_read_id(&mut self) -> ReadId {
+        self.local.items.next_read_id()
+    }
+
+    pub(crate) fn list_items(&mut self, id: ReadId, range: ItemRange) {
+        self.storage.list_items(id, range);
+    }
+
+    pub(crate) fn list_hints(&mut self, id: ReadId, range: HintRange) {
+        self.storage.list_hints(id, range);
+    }
+
+    pub(crate) fn read_range(&mut self, id: ReadId, range: KeyRange) {
+        self.storage.read_range(id, range);
+    }
+
+    pub(crate) fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
+        self.storage.scan(id, partition, range);
+    }
+
+    pub(crate) fn invalidate_cache(&mut self) {
+        self.storage.invalidate_cache();
+    }
+
+    /// Starts the next page of a tree build or scrub, if one is due. Returns the partition and the key to read after.
+    pub(crate) fn start_tree_page(&mut self) -> Option<(PartitionId, Option<Bytes>)> {
+        self.local.trees.start_page(self.now, |partition| self.local.items.uncommitted_items(partition, &self.env.view))
+    }
+
+    /// Adds a page of items to the tree being built or scrubbed. `page` is `None` if the read failed.
+    pub(crate) fn finish_tree_page(&mut self, page: Option<ItemPage>) -> TreePageResult {
+        self.local.trees.finish_page(self.now, page, self.env.view.layout.partition_bits(), &self.env.throttle)
+    }
+
+    /// See [`LocalState::handle_config_change`].
+    pub(crate) fn handle_config_change(&mut self, partition: PartitionId) {
+        self.local.handle_config_change(self.now, self.env, partition);
+    }
+
+    /// See [`LocalState::mark_lost`].
+    pub(crate) fn mark_lost(&mut self, partition: PartitionId) {
+        self.local.mark_lost(self.env, partition);
+    }
+
+    /// See [`LocalState::verify_if_complete`].
+    pub(crate) fn verify_if_complete(&mut self, partition: PartitionId) {
+        self.local.verify_if_complete(self.env, partition);
+    }
+}

@@ -1,0 +1,297 @@
+//! The readiness of each local partition: whether its copy counts toward R, and the work that it is waiting for.
+//!
+//! A copy that may lack acknowledged writes does not count toward R until it has been compared with every other owner:
+//! I4 (unknown is not absent).
+//!
+//! ```text
+//!              ------------- mark_all_unverified ------------->
+//!   verified   <------ mark_verified, mark_disk_verified ------   unverified
+//!    ^    |                                                           |
+//!    |    +----- begin_loss -----> pending loss <----- begin_loss ----+
+//!    |                                  |
+//!    |                                  | mark_lost (the marker is fsynced)
+//!    |                                  v
+//!    +-------- mark_verified -------- lost
+//! ```
+//!
+//! A lost partition is unverified too, and a marker on disk keeps it so after a restart. During a pending loss, the
+//! previous state still applies, and `accept_loss` returns to it. Two other states are independent of verification:
+//!
+//! ```text
+//!   partition:  idle --start_transfer--> transferring --finish_transfer--> idle
+//!   pair:       idle --await_exchange--> awaited by a move --finish_awaited, cancel_awaited--> idle
+//! ```
+//!
+//! This module does not know the cluster. `LocalState::verify_if_complete` decides whether the compared owners suffice.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::replica::{TRANSFER_COMPLETE, TRANSFER_UNVERIFIED};
+use quorate_protocol::types::PartitionId;
+
+/// The verification state, transfer progress and awaited exchanges of a shard's partitions.
+#[derive(Debug, Default)]
+pub(crate) struct PartitionReadiness {
+    /// Partitions whose copies may lack acknowledged writes, and the owners that each has yet to be compared with.
+    unverified: BTreeMap<PartitionId, BTreeSet<u16>>,
+    /// The unverified partitions whose ownership this node relearned from peers, because its disk had lost that record
+    /// and possibly acknowledged writes. They stay unverified after a successful epoch check or a restart.
+    lost: BTreeSet<PartitionId>,
+    /// The partitions that become `lost` once their marker is fsynced. They must not be marked complete in the
+    /// meantime.
+    pending_lost: BTreeSet<PartitionId>,
+    /// Pairs whose other owner was unverified during their latest awaited exchange.
+    unverified_partners: BTreeSet<ExchangePair>,
+    /// The pairs whose next exchange a partition move is waiting for.
+    awaited_exchanges: BTreeSet<ExchangePair>,
+    /// The last item key received for each partition with an unfinished transfer. Exchanges wait for the transfer to
+    /// end.
+    transfer_cursors: BTreeMap<PartitionId, Bytes>,
+}
+
+impl PartitionReadiness {
+    /// Returns whether the copy of `partition` is unverified or lost.
+    pub(crate) fn is_unverified(&self, partition: PartitionId) -> bool {
+        self.unverified.contains_key(&partition)
+    }
+
+    pub(crate) fn unverified_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.unverified.keys().copied()
+    }
+
+    /// Returns whether the verification of a partition is waiting for an exchange of `pair`.
+    pub(crate) fn verification_awaits(&self, pair: ExchangePair) -> bool {
+        self.unverified.get(&pair.partition).is_some_and(|waiting| waiting.contains(&pair.peer))
+    }
+
+    /// Returns whether `partition` is unverified and has no owner left to be compared with.
+    pub(super) fn is_fully_compared(&self, partition: PartitionId) -> bool {
+        self.unverified.get(&partition).is_some_and(BTreeSet::is_empty)
+    }
+
+    pub(super) fn is_partner_unverified(&self, pair: ExchangePair) -> bool {
+        self.unverified_partners.contains(&pair)
+    }
+
+    /// Starts verification anew for all local partitions, each of which is given with its other owners.
+    pub(super) fn mark_all_unverified(&mut self, partitions: impl IntoIterator<Item = (PartitionId, BTreeSet<u16>)>) {
+        self.unverified = partitions.into_iter().collect();
+    }
+
+    /// Marks all partitions except the `lost` ones as verified, after the disk was confirmed to be as the last process
+    /// left it.
+    pub(crate) fn mark_disk_verified(&mut self) {
+        self.unverified.retain(|partition, _| self.lost.contains(partition));
+    }
+
+    /// Marks `partition` as verified. Calls `persist` for each formerly lost partition that needs a completion marker.
+    pub(super) fn mark_verified(&mut self, partition: PartitionId, mut persist: impl FnMut(PartitionId)) {
+        self.unverified.remove(&partition);
+        self.lost.retain(|partition| {
+            let keep = self.unverified.contains_key(partition);
+            if !keep && !self.pending_lost.contains(partition) {
+                persist(*partition);
+            }
+            keep
+        });
+    }
+
+    /// Records that the marker of a lost partition is being persisted.
+    pub(crate) fn begin_loss(&mut self, partition: PartitionId) {
+        self.pending_lost.insert(partition);
+    }
+
+    /// Ends a pending loss without verification, because an administrator has accepted the loss.
+    pub(super) fn accept_loss(&mut self, partition: PartitionId) {
+        self.pending_lost.remove(&partition);
+    }
+
+    /// Marks `partition` as lost until it has been compared with `owners`.
+    pub(super) fn mark_lost(&mut self, partition: PartitionId, owners: impl IntoIterator<Item = u16>) {
+        self.pending_lost.remove(&partition);
+        self.lost.insert(partition);
+        self.unverified.entry(partition).or_default().extend(owners);
+    }
+
+    /// Counts an exchange of `pair` toward the verification of its partition.
+    pub(super) fn mark_compared(&mut self, pair: ExchangePair) {
+        if let Some(waiting) = self.unverified.get_mut(&pair.partition) {
+            waiting.remove(&pair.peer);
+        }
+    }
+
+    /// Requires another exchange of `pair` if its partition is still unverified.
+    pub(crate) fn void_comparison(&mut self, pair: ExchangePair) {
+        if let Some(waiting) = self.unverified.get_mut(&pair.partition) {
+            waiting.insert(pair.peer);
+        }
+    }
+
+    /// Records that the other owner of `pair` was unverified during an exchange.
+    pub(super) fn mark_partner_unverified(&mut self, pair: ExchangePair) {
+        self.unverified_partners.insert(pair);
+    }
+
+    /// Records that the other owner of `pair` was verified during an exchange.
+    pub(super) fn mark_partner_verified(&mut self, pair: ExchangePair) {
+        if self.unverified_partners.remove(&pair) {
+            // The partner counts as verified only once the results of this exchange are durable.
+            self.void_comparison(pair);
+        }
+    }
+
+    /// Stops all verifications from waiting for removed members.
+    pub(super) fn forget_peers(&mut self, is_removed: impl Fn(u16) -> bool) {
+        for waiting in self.unverified.values_mut() {
+            waiting.retain(|peer| !is_removed(*peer));
+        }
+    }
+
+    /// Cancels the exchanges that a move awaits, and restarts any verification with the new `owners`.
+    pub(super) fn change_owners(&mut self, partition: PartitionId, owners: impl IntoIterator<Item = u16>) {
+        self.cancel_awaited(partition);
+        if let Some(waiting) = self.unverified.get_mut(&partition) {
+            *waiting = owners.into_iter().collect();
+        }
+    }
+
+    /// Ends the verification and the transfer of a partition whose storage is being deleted.
+    pub(super) fn drop_partition(&mut self, partition: PartitionId) {
+        self.unverified.remove(&partition);
+        self.lost.remove(&partition);
+        self.transfer_cursors.remove(&partition);
+    }
+
+    /// Returns whether a partition move is waiting for an exchange of `pair`.
+    pub(crate) fn move_awaits(&self, pair: ExchangePair) -> bool {
+        self.awaited_exchanges.contains(&pair)
+    }
+
+    /// Makes a move wait for the next exchange of `pair`. Returns `false` if it was already waiting.
+    pub(crate) fn await_exchange(&mut self, pair: ExchangePair) -> bool {
+        self.awaited_exchanges.insert(pair)
+    }
+
+    /// Ends a move's wait for an exchange of `pair`. Returns `false` if no move was waiting.
+    pub(crate) fn finish_awaited(&mut self, pair: ExchangePair) -> bool {
+        self.awaited_exchanges.remove(&pair)
+    }
+
+    pub(super) fn cancel_awaited(&mut self, partition: PartitionId) {
+        self.awaited_exchanges.retain(|pair| pair.partition != partition);
+    }
+
+    pub(crate) fn is_transferring(&self, partition: PartitionId) -> bool {
+        self.transfer_cursors.contains_key(&partition)
+    }
+
+    pub(crate) fn has_transfers(&self) -> bool {
+        !self.transfer_cursors.is_empty()
+    }
+
+    /// Returns each unfinished transfer with the key after which it resumes.
+    pub(crate) fn transfers(&self) -> Vec<(PartitionId, Bytes)> {
+        self.transfer_cursors.iter().map(|(partition, after)| (*partition, after.clone())).collect()
+    }
+
+    /// Schedules a transfer of `partition` from its first key.
+    pub(crate) fn start_transfer(&mut self, partition: PartitionId) {
+        self.resume_transfer_after(partition, Bytes::new());
+    }
+
+    /// Schedules an interrupted transfer to continue after the key `after`.
+    pub(crate) fn resume_transfer_after(&mut self, partition: PartitionId, after: Bytes) {
+        self.transfer_cursors.insert(partition, after);
+    }
+
+    /// Ends the transfer of `partition`, and returns the marker to persist in place of its cursor.
+    pub(crate) fn finish_transfer(&mut self, partition: PartitionId) -> Bytes {
+        self.transfer_cursors.remove(&partition);
+        let is_lost = self.lost.contains(&partition) || self.pending_lost.contains(&partition);
+        Bytes::from_static(if is_lost { TRANSFER_UNVERIFIED } else { TRANSFER_COMPLETE })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PARTITION: PartitionId = PartitionId::new(7);
+    const PAIR: ExchangePair = ExchangePair { partition: PARTITION, peer: 1 };
+
+    fn lost() -> PartitionReadiness {
+        let mut readiness = PartitionReadiness::default();
+        readiness.begin_loss(PARTITION);
+        readiness.mark_lost(PARTITION, [1, 2]);
+        readiness
+    }
+
+    #[test]
+    fn verified_disk_leaves_only_lost_partitions_unverified() {
+        let mut readiness = lost();
+        readiness.mark_all_unverified([(PARTITION, [1].into()), (PartitionId::new(8), [1].into())]);
+        assert_eq!(readiness.unverified_partitions().count(), 2);
+        readiness.mark_disk_verified();
+        assert!(readiness.unverified_partitions().eq([PARTITION]));
+    }
+
+    #[test]
+    fn verification_waits_until_every_owner_is_compared_or_removed() {
+        let mut readiness = lost();
+        readiness.mark_compared(PAIR);
+        assert!(!readiness.is_fully_compared(PARTITION));
+        readiness.forget_peers(|peer| peer == 2);
+        assert!(readiness.is_fully_compared(PARTITION));
+        let mut persisted = Vec::new();
+        readiness.mark_verified(PARTITION, |partition| persisted.push(partition));
+        assert_eq!(persisted, [PARTITION]);
+        readiness.void_comparison(PAIR);
+        assert!(!readiness.is_unverified(PARTITION));
+    }
+
+    #[test]
+    fn pending_loss_prevents_the_completion_marker_until_accepted() {
+        let mut readiness = lost();
+        readiness.begin_loss(PARTITION);
+        readiness.mark_verified(PARTITION, |_| unreachable!("a loss is pending"));
+        assert_eq!(readiness.finish_transfer(PARTITION), TRANSFER_UNVERIFIED);
+        readiness.accept_loss(PARTITION);
+        assert_eq!(readiness.finish_transfer(PARTITION), TRANSFER_COMPLETE);
+    }
+
+    #[test]
+    fn partner_that_becomes_verified_is_compared_once_more() {
+        let mut readiness = lost();
+        readiness.mark_partner_unverified(PAIR);
+        for awaits in [true, false] {
+            readiness.mark_compared(PAIR);
+            readiness.mark_partner_verified(PAIR);
+            assert_eq!(readiness.verification_awaits(PAIR), awaits);
+        }
+    }
+
+    #[test]
+    fn owner_change_restarts_verification_and_cancels_awaited_exchanges() {
+        let mut readiness = lost();
+        readiness.mark_compared(PAIR);
+        assert!(readiness.await_exchange(PAIR));
+        assert!(!readiness.await_exchange(PAIR));
+        readiness.change_owners(PARTITION, [1, 3]);
+        assert!(readiness.verification_awaits(PAIR));
+        assert!(!readiness.finish_awaited(PAIR));
+    }
+
+    #[test]
+    fn loss_outlasts_a_transfer_but_not_a_drop() {
+        let mut readiness = lost();
+        readiness.resume_transfer_after(PARTITION, "key".into());
+        assert_eq!(readiness.transfers(), [(PARTITION, "key".into())]);
+        assert_eq!(readiness.finish_transfer(PARTITION), TRANSFER_UNVERIFIED);
+        assert!(!readiness.is_transferring(PARTITION));
+        readiness.start_transfer(PARTITION);
+        readiness.drop_partition(PARTITION);
+        assert!(!readiness.has_transfers() && !readiness.is_unverified(PARTITION));
+    }
+}
