@@ -104,7 +104,7 @@ struct SchedulerState {
 pub(crate) struct SendSlot {
     /// The time at which the request was scheduled to be sent.
     pub(crate) intended: Instant,
-    /// The time at which a worker took the slot and sent the request.
+    /// The time at which a worker claimed the scheduled request and sent it.
     pub(crate) taken: Instant,
     /// Whether the request belongs to the measurement rather than the warmup.
     pub(crate) is_measured: bool,
@@ -124,8 +124,8 @@ impl Scheduler {
         Self(RefCell::new(SchedulerState { arrivals, started_at, measured_from, until, idle, wakers, stats }))
     }
 
-    /// Returns the next send slot for `worker`, or `None` once the run has ended. In an open loop, waits until a
-    /// request is due. Workers must be numbered consecutively from 0.
+    /// Returns the next send slot (permission to send one request) for `worker`, or `None` once the run has ended. In
+    /// an open loop, waits until a request is due. Workers must be numbered consecutively from 0.
     pub(crate) async fn next(&self, worker: usize) -> Option<SendSlot> {
         std::future::poll_fn(|cx| {
             let now = Instant::now();
@@ -189,7 +189,7 @@ impl SchedulerState {
         self.next().is_some_and(|next| next <= now)
     }
 
-    /// Takes the next send slot if it is due.
+    /// Takes the next send slot (permission to send one request) if it is due.
     fn take(&mut self, now: Instant) -> Option<SendSlot> {
         let Some(arrivals) = &mut self.arrivals else {
             return Some(SendSlot { intended: now, taken: now, is_measured: now >= self.measured_from });

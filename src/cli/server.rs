@@ -20,8 +20,8 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// Trust the data directory without verification, for this start only. The node counts toward read quorums even if
-    /// it has lost acknowledged writes (after a power loss without `sync` durability, or on a new disk). It is also
-    /// admitted regardless of the directory's age, which can undo deletes on all nodes.
+    /// it has lost acknowledged writes (after a power loss without `sync` durability, or on a new disk). It also joins
+    /// replication regardless of the directory's age, which can undo deletes on all nodes.
     #[arg(long)]
     accept_loss: bool,
 }

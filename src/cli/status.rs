@@ -206,7 +206,8 @@ fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
     ]
 }
 
-/// Describes the purge horizon and what holds it back, as seen by the member with the highest epoch.
+/// Describes the purge horizon (the timestamp below which tombstones are removed) and what holds it back, as seen by
+/// the member with the highest purge epoch.
 fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let conditions = members.iter().filter_map(|member| PurgeCondition::of(member.status.as_ref().ok()?));
     let purge = conditions.max_by_key(|purge| (purge.admitted, purge.epoch))?;

@@ -175,7 +175,7 @@ impl ClusterMap {
         partition_of(KeyHash::of(address, self.view.parameters.hash_seed), self.layout.partition_bits())
     }
 
-    /// Returns a partition's owners in layout order, with their slots.
+    /// Returns a partition's owners in layout order, with their slots (positions in that order).
     pub(crate) fn owners(&self, partition: PartitionId) -> impl Iterator<Item = (usize, &Arc<RemoteNode>)> {
         let indices = self.layout.owner_indices(partition).iter().enumerate();
         indices.filter_map(|(slot, index)| Some((slot, self.layout_nodes.get(usize::from(*index))?)))

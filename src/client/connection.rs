@@ -40,7 +40,7 @@ const GRACE: Duration = Duration::from_millis(50);
 /// A callback that receives the node's `Hello` whenever a connection is established.
 pub(crate) type OnUp = Box<dyn Fn(&Hello) + Send + Sync>;
 
-/// The target node and the callbacks of a `NodeConnection`.
+/// The target node and the callbacks of a client's reconnecting connection.
 pub(crate) struct ConnectionOptions {
     pub(crate) node: NodeId,
     pub(crate) address: SocketAddr,
@@ -250,7 +250,7 @@ fn packet_count(stats: &quinn::ConnectionStats) -> u32 {
     u32::try_from(stats.udp_rx.datagrams & u64::from(u32::MAX)).expect("the value is masked to 32 bits")
 }
 
-/// The link event handler of a `NodeConnection`, which completes or fails its pending calls.
+/// The event handler of a client's connection to one node, which completes or fails the pending calls.
 struct LinkHandler {
     connect_options: ConnectOptions,
     calls: Arc<PendingCalls>,

@@ -201,14 +201,16 @@ impl<'a> Put<'a> {
 
     /// Sets the write ID, so that this request and earlier ones with the same ID are one write.
     ///
-    /// The request counts as a repeat: it reads a quorum first and leaves a receipt in the item.
+    /// The request counts as a repeat (a possible retry): it reads a quorum first and leaves a deduplication receipt in
+    /// the item.
     pub const fn write_id(mut self, write_id: WriteId) -> Self {
         self.write_id = Some(write_id);
         self.attempt = Attempt::Repeat;
         self
     }
 
-    /// Sets a write ID that has never been sent, without the cost of a repeat. Retries must use [`Put::write_id`].
+    /// Sets a write ID that has never been sent, without the quorum read and receipt that deduplicate a possible retry.
+    /// Retries must use [`Put::write_id`].
     ///
     /// Only for Quorate's bulk loaders. If the ID was sent before, a delayed attempt can overwrite a later write.
     #[doc(hidden)]

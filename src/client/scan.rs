@@ -20,7 +20,8 @@ use crate::error::ClientError;
 use crate::retry::{RequestSpec, RetryingRequest};
 use crate::shared::ClientInner;
 
-/// A cursor over item addresses. Call [`next`](Scan::next) until it returns `None`.
+/// A cursor over the addresses (table, key and sort key) of stored items. Call [`next`](Scan::next) until it returns
+/// `None`.
 pub struct Scan {
     shared: Arc<ClientInner>,
     listing: Listing,

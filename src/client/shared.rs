@@ -125,7 +125,7 @@ impl ClientInner {
     }
 }
 
-/// A cluster view and layout, with the session that they were fetched from.
+/// The cluster's members and partition layout, with the connection over which the client fetched them.
 struct FetchedView {
     admin: AdminClient,
     view: ViewReply,

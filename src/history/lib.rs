@@ -59,7 +59,8 @@ pub enum Quorum {
     Sloppy,
 }
 
-/// The writes that one reply showed or wrote. The default is the empty context.
+/// A causal context as the consistency checker models it: the writes that one reply returned or acknowledged. The
+/// default is the empty context.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Context {
     writes: Vec<usize>,
@@ -110,7 +111,7 @@ pub struct AckedWrite {
     pub acked: u64,
 }
 
-/// A read result that the history does not allow.
+/// A read result that violates consistency, given the recorded history of writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Anomaly {
     /// The read shows a value that had already been replaced.

@@ -31,7 +31,7 @@ pub(crate) struct HttpItemStore<D> {
     /// The memory charges for replies that accumulate into one response. `None` disables accounting, as for a
     /// read-modify-write, which holds its replies only briefly.
     charges: Option<Arc<Mutex<Vec<MemoryCharge>>>>,
-    /// The write ID that the client supplied. A write with this ID is a repeat.
+    /// The write ID that the client supplied. A write with this ID is a repeat: it is deduplicated as a possible retry.
     supplied_id: Option<WriteId>,
 }
 

@@ -10,17 +10,18 @@ use quorate_protocol::wire::{
     FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode,
 };
 
-/// The position of a request among the attempts of its write (see `quorate_protocol::version::Receipts`).
+/// A marker of whether a write is a first attempt or a possible retry, which must be deduplicated (see
+/// `quorate_protocol::version::Receipts`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attempt {
     /// The write ID has never been sent. Reads always use this value.
     First,
-    /// The write ID may have been sent before, so the write has to leave a receipt.
+    /// The write ID may have been sent before, so the write has to leave a deduplication receipt in the item.
     Repeat,
 }
 
 impl Attempt {
-    /// Adds the repeat flag to `header` if this is a repeat.
+    /// Adds the repeat flag to `header` if the write may be a retry.
     #[must_use]
     pub const fn mark(self, header: Header) -> Header {
         match self {

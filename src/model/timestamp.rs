@@ -35,7 +35,7 @@ impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
     }
 }
 
-/// The write time and the dot of a write. No two writes of an item have the same stamp.
+/// The write time and the dot (unique version ID) of a write. No two writes of an item have the same stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteStamp {
     /// The coordinator's timestamp, or the original one if the write was imported.

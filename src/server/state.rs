@@ -45,9 +45,11 @@ pub(crate) struct NodeShared {
     pub(crate) cluster: ClusterId,
     pub(crate) generation: BootGeneration,
     pub(crate) disk: DiskId,
-    /// The random disk epoch ID of this process, which alone distinguishes it from a process on a cloned disk.
+    /// The random ID of this process's use of the data directory (its disk epoch), which alone distinguishes it from a
+    /// process on a cloned disk.
     pub(crate) disk_epoch: u64,
-    /// The number of times that this process has advanced the counter of its disk epoch.
+    /// The number of times that this process has advanced the counter of its disk epoch (write progress marker for
+    /// rollback detection).
     pub(crate) disk_epoch_updates: AtomicU32,
     pub(crate) clock: Clock,
     pub(crate) inboxes: Vec<Arc<Inbox>>,
@@ -183,7 +185,8 @@ impl NodeShared {
         *self.purge.lock().unwrap_or_else(PoisonError::into_inner) = Some(summary);
     }
 
-    /// Returns whether the node has learned the purge epoch. Until then, its shards reject requests.
+    /// Returns whether the node has learned the purge epoch (tombstone GC round). Until then, its shards reject
+    /// requests.
     pub(crate) fn is_admitted(&self) -> bool {
         self.purge.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|summary| summary.admitted)
     }

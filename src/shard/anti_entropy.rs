@@ -57,10 +57,12 @@ struct RunningExchange {
     throttled_until: Option<Instant>,
     /// Whether `drive` is running for this exchange. Prevents unbounded recursion when steps complete immediately.
     is_driving: bool,
-    /// The incarnations of this replica and the other one when the exchange began. It fails if either changes.
+    /// The incarnations (numbers that change on possible data loss) of both replicas when the anti-entropy exchange
+    /// began. It fails if either changes.
     incarnation: u64,
     peer_incarnation: Option<u64>,
-    /// The other replica had not entered this purge epoch or was still purging, so the exchange has to be repeated.
+    /// The other replica had not entered this purge epoch (tombstone GC round) or was still purging, so the
+    /// anti-entropy exchange has to be repeated.
     peer_lags: bool,
     /// Whether the peer is unverified and so may lack acknowledged writes.
     peer_unverified: bool,
@@ -110,7 +112,8 @@ pub(crate) struct AntiEntropy {
     /// The outstanding item listing for the Merkle tree that is being built or scrubbed.
     tree_page: Option<ReadId>,
     wake_at: Option<Instant>,
-    /// For each pair whose exchanges encounter unreadable items, the time of the first such exchange.
+    /// For each partition-peer pair whose anti-entropy exchanges encounter unreadable items, the time of the first such
+    /// exchange.
     unreadable_since: BTreeMap<ExchangePair, Instant>,
 }
 
@@ -170,7 +173,7 @@ impl AntiEntropy {
         self.wake_at
     }
 
-    /// Schedules an early exchange for `pair`, for example because the peer may have missed a write.
+    /// Schedules an early anti-entropy exchange for `pair`, for example because the peer may have missed a write.
     pub(crate) fn schedule_soon(&mut self, now: Now, pair: ExchangePair) {
         self.schedule.mark_dirty(pair, now.instant);
         self.wake_by(now.instant);
@@ -196,7 +199,8 @@ impl AntiEntropy {
         self.wake_by(cx.now().instant);
     }
 
-    /// Restarts all exchanges, because only those that begin in the new purge epoch count toward its report.
+    /// Restarts all anti-entropy exchanges, because only those that begin in the new purge epoch count toward its
+    /// report.
     pub(crate) fn handle_new_epoch(&mut self, cx: &mut ShardContext<'_>) {
         for exchange_id in self.running.keys().copied().collect::<Vec<_>>() {
             self.fail_exchange(cx, exchange_id);

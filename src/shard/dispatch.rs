@@ -249,7 +249,8 @@ impl Dispatcher {
         requests.chain(hints).chain(background).chain(moves).min()
     }
 
-    /// Runs the due timers of every state machine. Background work runs only while the shard is admitted.
+    /// Runs the due timers of every state machine. Background work runs only while the shard is admitted to
+    /// replication.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         let now = cx.now();
         self.requests.handle_tick(cx);
@@ -291,7 +292,7 @@ impl Dispatcher {
         }
     }
 
-    /// Passes an item that was read from disk to the state machine identified by `ticket`.
+    /// Passes an item that was read from disk to the state machine that requested it, which is identified by `ticket`.
     fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,

@@ -87,7 +87,7 @@ pub struct Shard {
     env: ShardEnv,
     local: LocalState,
     dispatcher: Dispatcher,
-    /// Outputs whose turn is committed, waiting for `Shard::drain`.
+    /// Outputs whose event-loop turn is committed, waiting for `Shard::drain`.
     ready: Vec<Output>,
     turn_size: TurnSize,
 }
@@ -184,7 +184,8 @@ impl Shard {
         self.env.throttle.share_permille()
     }
 
-    /// Returns the bytes that the current turn writes and sends so far, so that the caller can end a large turn early.
+    /// Returns the bytes that the current event-loop turn writes and sends so far, so that the caller can end a large
+    /// turn early.
     pub fn turn_bytes(&mut self) -> usize {
         self.turn_size.update(self.local.mutations(), &self.env.outbox)
     }
@@ -365,7 +366,7 @@ impl Shard {
         self.local.has_writes() || !self.env.outbox.is_empty() || self.local.durability().needs_turn()
     }
 
-    /// Ends the current turn and returns its writes, which must be committed atomically.
+    /// Ends the current event-loop turn and returns its writes, which must be committed atomically.
     ///
     /// The caller must then call [`Shard::handle_committed`], or stop the node if the commit fails.
     pub fn take_turn(&mut self, now: Now) -> Batch {
@@ -373,7 +374,7 @@ impl Shard {
         self.local.take_batch(now)
     }
 
-    /// Records that the turn's batch was committed with number `sequence`, and releases the turn's outputs.
+    /// Records that the event-loop turn's batch was committed with number `sequence`, and releases the turn's outputs.
     ///
     /// Returns whether any operation is waiting for an fsync.
     pub fn handle_committed(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) -> bool {
@@ -399,7 +400,8 @@ impl Shard {
         }
     }
 
-    /// Discards all unreleased outputs after the turn's batch failed to commit. The caller must stop the node.
+    /// Discards all unreleased outputs after the event-loop turn's batch failed to commit. The caller must stop the
+    /// node.
     pub fn handle_commit_failed(&mut self) {
         self.env.stopping = true;
         self.env.outbox.clear();
@@ -414,7 +416,7 @@ impl Shard {
 
     /// Returns the next batch of Merkle trees to persist at shutdown, so that the next process need not rebuild them.
     ///
-    /// Call this only in a clean shutdown, after the last turn, and commit each batch until one is empty.
+    /// Call this only in a clean shutdown, after the last event-loop turn, and commit each batch until one is empty.
     ///
     /// # Panics
     /// Panics if the current turn has writes. They would be committed after the trees that already include them.

@@ -36,7 +36,7 @@ const RESENDS_MAX: u8 = 10;
 /// Time after which a partition move stops waiting for an unreachable owner, provided that the other owners suffice.
 pub const ABSENT_AFTER: Duration = Duration::from_secs(60);
 
-/// A peer that uses an outdated replica configuration and has been sent the current one.
+/// A peer that uses an outdated replica configuration (list of a partition's owners) and has been sent the current one.
 #[derive(Debug)]
 struct StalePeer {
     /// The ID of the configuration that was sent to the peer.
@@ -67,7 +67,7 @@ struct MoveState {
     responded: BTreeSet<PeerIndex>,
 }
 
-/// A replica configuration that is being fsynced.
+/// A replica configuration (a partition's current and pending owners) that is being fsynced.
 #[derive(Debug)]
 struct PendingConfig {
     partition: PartitionId,
@@ -512,7 +512,8 @@ impl Rebalancer {
         }
     }
 
-    /// Stops counting the exchange with a partner that failed its recheck, and requests another one.
+    /// Stops counting the anti-entropy exchange with a replica that failed to confirm that it still has its data, and
+    /// requests another one.
     pub(crate) fn handle_voided(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair) {
         if let Some(node) = cx.env().view.node_of(PeerIndex::new(pair.peer))
             && let Some(state) = self.moves.get_mut(&pair.partition)

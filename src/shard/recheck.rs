@@ -29,17 +29,18 @@ use crate::local::{CompletedExchange, ShardContext, ShardEvent};
 /// Time after which a partner that has not replied counts as unreachable.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The exchanges that one partition has completed for a move or a verification.
+/// The anti-entropy exchanges that one partition has completed to catch up during a move or after possible data loss.
 #[derive(Debug, Default)]
 struct Partners {
-    /// Each partner's incarnation during its latest exchange.
+    /// Each peer replica's incarnation (a number that changes on possible data loss) during its latest anti-entropy
+    /// exchange.
     incarnations: BTreeMap<u16, u64>,
     /// The exchanges that do not count yet, with the replica configuration under which they will.
     pending: BTreeMap<u16, LayoutId>,
 }
 
-/// The state machine that holds back a completed exchange until the partition's earlier exchange partners confirm that
-/// they have not lost data.
+/// The state machine that delays counting a completed anti-entropy exchange until the replicas that the partition
+/// synced with earlier confirm that they have not lost data.
 #[derive(Debug, Default)]
 pub(crate) struct Recheck {
     partitions: BTreeMap<PartitionId, Partners>,
@@ -48,7 +49,8 @@ pub(crate) struct Recheck {
 }
 
 impl Recheck {
-    /// Handles an exchange whose results are fsynced, by rechecking all partners.
+    /// Handles an anti-entropy exchange whose results are fsynced, by checking that no partner (a replica synced with
+    /// so far) has lost data since.
     ///
     /// That includes the partner of this exchange, whose last reply may be older than the other exchanges.
     pub(crate) fn handle_exchange(&mut self, cx: &mut ShardContext<'_>, exchange: CompletedExchange) {

@@ -13,7 +13,7 @@ pub(crate) struct BootRecord {
     pub(crate) purge_record: Option<Bytes>,
     /// Recovery will find that the write-ahead log has lost fsynced batches.
     pub(crate) wal_corrupt: bool,
-    /// The number of disk epoch records written so far.
+    /// The number of disk epoch records (for rollback detection) written so far.
     pub(crate) records_written: u64,
     /// Whether the node has joined the cluster with this disk.
     pub(crate) created: bool,

@@ -28,8 +28,8 @@ pub enum SimBug {
     ErrorAsAbsent,
     /// A node that lost its disk counts toward R immediately. Violates I4 (unknown is not absent).
     TrustLostDisk,
-    /// An epoch check passes although the disk lacks an epoch that the peer remembers. Violates I4 (unknown is not
-    /// absent).
+    /// An epoch check (disk rollback check) passes although the disk lacks an epoch that the peer remembers. Violates
+    /// I4 (unknown is not absent).
     AcceptUnknownEpochs,
     /// After a power loss, a node assumes that its previous process ran with `sync` durability. Violates I4 (unknown is
     /// not absent).
@@ -44,8 +44,8 @@ pub enum SimBug {
     AckWithoutStoring,
     /// The disk drops a batch but reports it as committed. Violates I7 (acknowledgments are accurate).
     DropCommits,
-    /// A batch is reported as committed one turn early, so a write can be acknowledged before its commit. Violates I7
-    /// (acknowledgments are accurate).
+    /// A batch is reported as committed one event-loop turn early, so a write can be acknowledged before its commit.
+    /// Violates I7 (acknowledgments are accurate).
     AckBeforeCommit,
     /// An fsync is reported as complete as soon as it is requested, so a write is acknowledged before it is durable.
     /// Violates I7 (acknowledgments are accurate).

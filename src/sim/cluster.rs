@@ -89,7 +89,7 @@ pub(crate) struct SimCluster {
     pub(crate) cloned_node: Option<u16>,
     /// The first incarnation of the next clone, so that events for earlier clones are discarded.
     pub(crate) clone_incarnation: u32,
-    /// The highest epoch and horizon of any node.
+    /// The highest purge epoch (tombstone GC round) and purge horizon of any node.
     pub(crate) purge: PurgeState,
     /// Everything below this timestamp must be purged after the faults have ended.
     pub(crate) required_horizon: Hlc,
@@ -182,7 +182,7 @@ impl SimCluster {
         }
     }
 
-    /// Schedules a turn for a shard without new input, in case it has missed a timer.
+    /// Schedules an event-loop turn for a shard without new input, in case it has missed a timer.
     pub(crate) fn wake(&mut self, shard_id: SimShardId) {
         if self.nodes[usize::from(shard_id.node)].running {
             self.schedule_turn(shard_id, self.now + 1);
@@ -199,7 +199,7 @@ impl SimCluster {
         }
     }
 
-    /// Queues an input for a shard and schedules the shard's next turn.
+    /// Queues an input for a shard and schedules the shard's next event-loop turn.
     pub(crate) fn push_input(&mut self, shard_id: SimShardId, input: ShardInput) {
         let node = &mut self.nodes[usize::from(shard_id.node)];
         if !node.running {
@@ -249,7 +249,7 @@ impl SimCluster {
         ClockRange { earliest, latest, known_earliest }
     }
 
-    /// Queues an input for a node's failure detector and schedules the detector's next turn.
+    /// Queues an input for a node's failure detector and schedules the detector's next event-loop turn.
     pub(crate) fn push_gossip_input(&mut self, node_idx: u16, input: GossipInput) {
         let Some(node) = self.nodes.get_mut(usize::from(node_idx)) else { return };
         let Some(gossip) = &mut node.gossip else { return };

@@ -569,11 +569,11 @@ fn apply(image: &mut PartitionData, mutations: &[Mutation]) {
     }
 }
 
-/// A node's disk as one of its shards sees it during a turn.
+/// A node's disk as one of its shards sees it during an event-loop turn.
 pub(crate) struct ShardDisk<'a> {
     pub(crate) disk: &'a mut SimDisk,
     pub(crate) rng: &'a mut SimRng,
-    /// The asynchronous reads started during this turn.
+    /// The asynchronous reads started during this event-loop turn.
     pub(crate) reads: &'a mut Vec<PendingRead>,
     /// The probability that a lookup completes asynchronously, in parts per million.
     pub(crate) async_read_chance: u32,

@@ -31,12 +31,12 @@ use crate::input::ShardInput;
 use crate::network::ControlMessage;
 use crate::node::{SimNode, node_id};
 
-/// An event on a control connection that is passed to a node's `EpochTracker`.
+/// An event on a control connection that is passed to a node's disk rollback detector (`EpochTracker`).
 #[derive(Debug)]
 pub(crate) enum EpochInput {
     /// The connection to a peer came up or went down.
     Link { peer: u16, up: bool },
-    /// An epoch check from a member, or the reply to one.
+    /// An epoch check (disk rollback check) from a member, or the reply to one.
     Frame(ControlMessage, Frame),
 }
 
@@ -129,8 +129,8 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochIn
     }
 }
 
-/// Marks a node as verified once all its shards have completed exchanges with all other owners. Called after each turn
-/// of a shard.
+/// Marks a node as verified once all its shards have completed anti-entropy exchanges with all other owners. Called
+/// after each event-loop turn of a shard.
 pub(crate) fn poll_verification(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[usize::from(node_idx)];
     let Some(epoch_tracker) =

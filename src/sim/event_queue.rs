@@ -33,7 +33,8 @@ impl<E> EventQueue<E> {
     }
 }
 
-/// A timer for the next turn of a shard or failure detector that avoids scheduling duplicate events.
+/// A wake-up timer for the next event-loop iteration (turn) of a simulated shard or failure detector, which avoids
+/// queuing the same wake-up twice.
 ///
 /// Each turn ends by arming the timer for the next deadline, which is usually unchanged. Without deduplication, those
 /// events would make up most of the queue.
@@ -45,7 +46,7 @@ pub(crate) struct TurnTimer {
 }
 
 impl TurnTimer {
-    /// Requests a turn no later than `at`. Returns whether the caller must schedule an event for that time.
+    /// Requests an event-loop turn no later than `at`. Returns whether the caller must schedule an event for that time.
     pub(crate) fn arm(&mut self, at: u64) -> bool {
         if self.deadline.is_some_and(|deadline| deadline <= at) {
             return false;
@@ -56,7 +57,7 @@ impl TurnTimer {
         is_new
     }
 
-    /// Handles a timer event. Returns whether a turn is still due at `now`.
+    /// Handles a timer event. Returns whether an event-loop turn is still due at `now`.
     pub(crate) fn fire(&mut self, now: u64) -> bool {
         self.scheduled.retain(|at| *at > now);
         self.deadline.take_if(|deadline| *deadline == now).is_some()

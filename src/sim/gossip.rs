@@ -44,8 +44,8 @@ use crate::{epoch, purge};
 /// between pings to an unreachable member (30 s), the suspicion timeout for ten members (24 s), and the delay before
 /// differing member tables are fetched (30 s).
 const DETECTOR_CONVERGENCE_NS_MAX: u64 = 84_000_000_000;
-/// The maximum number of consecutive turns after which a detector may request another one immediately. A few are
-/// legitimate, because its own probe may have ended a suspicion.
+/// The maximum number of consecutive event-loop turns after which a detector may request another one immediately. A few
+/// are legitimate, because its own probe may have ended a suspicion.
 const IMMEDIATE_TURNS_MAX: u32 = 3;
 /// The limit on the average datagrams per node and second in an idle cluster. It allows for a probe, an ack, indirect
 /// probes after a loss, and an occasional comparison of member tables.
@@ -115,7 +115,7 @@ pub(crate) fn receive(sim: &mut SimCluster, control_msg: ControlMessage) {
     sim.push_gossip_input(to, input);
 }
 
-/// Runs one turn of a node's failure detector: handles its inbox and timers, then executes its outputs.
+/// Runs one event-loop turn of a node's failure detector: handles its inbox and timers, then executes its outputs.
 pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
     let (clone_idx, cloned_node) = (sim.clone_index(), sim.cloned_node);
     let node = &mut sim.nodes[usize::from(node_idx)];

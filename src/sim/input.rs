@@ -20,7 +20,7 @@ pub(crate) struct SimShardId {
 pub(crate) enum Requester {
     /// One attempt of a client operation.
     Client { operation: u64, attempt: u32 },
-    /// A shard of a peer, in one epoch of its link.
+    /// A shard of another node. `epoch` distinguishes successive connections from that node.
     Peer { node: u16, shard: u16, epoch: u32 },
 }
 

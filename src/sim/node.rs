@@ -38,7 +38,7 @@ pub(crate) struct GossipState {
     pub(crate) membership: Membership,
     pub(crate) inbox: VecDeque<GossipInput>,
     pub(crate) timer: TurnTimer,
-    /// The number of consecutive turns that ended with a deadline that was already due.
+    /// The number of consecutive event-loop turns that ended with a deadline that was already due.
     pub(crate) immediate_turns: u32,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct SimNode {
     /// The time at which the node's last process stopped.
     pub(crate) stopped_at: u64,
     pub(crate) paused_until: u64,
-    /// The factor by which the node's turns are slowed down.
+    /// The factor by which the node's event-loop turns are slowed down.
     pub(crate) slowdown: u64,
     pub(crate) wall_offset_ms: i64,
     pub(crate) drift_ppm: i64,
@@ -75,7 +75,8 @@ pub(crate) struct SimNode {
     /// The time of the node's latest possible loss of data, until that loss is repaired (see `degraded`).
     pub(crate) degraded_at: Option<u64>,
     pub(crate) purge_tracker: Option<PurgeTracker>,
-    /// The epoch that the running process has been admitted in, or `PurgeEpoch::NONE`.
+    /// The purge epoch (tombstone GC round) in which the running process has been admitted to replication, or
+    /// `PurgeEpoch::NONE`.
     pub(crate) purge_epoch: PurgeEpoch,
     /// The time until which purge gossip to this node is lost.
     pub(crate) purge_gossip_lost_until: u64,

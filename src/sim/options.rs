@@ -59,7 +59,8 @@ pub struct SimOptions {
     pub hint_bytes_max: u64,
     /// The maximum size of a partition's change log, in bytes.
     pub log_bytes_max: usize,
-    /// The interval at which nodes try to report their purge epoch, in milliseconds. It is the shortest epoch.
+    /// The interval at which nodes try to report their purge epoch (tombstone GC round), in milliseconds. It is the
+    /// shortest epoch.
     pub purge_tick_ms: u64,
     /// The time that a partition move waits for an unreachable owner, in milliseconds. It is varied because no
     /// simulated fault lasts as long as the server's setting of one minute.
@@ -126,8 +127,8 @@ pub struct LoadOptions {
     pub sloppy: u32,
     /// The probability that a write has a caller-chosen ID and is retried long after its reply, in parts per million.
     pub late_retries: u32,
-    /// Whether the first attempt of a write with a late retry leaves no receipt, so that only the change logs record
-    /// it.
+    /// Whether the first attempt of a write with a late retry leaves no deduplication receipt, so that only the change
+    /// logs record it.
     pub retries_need_log: bool,
     /// The probability that a session incorrectly reuses a write ID for a different value, in parts per million.
     pub reused_ids: u32,
@@ -301,7 +302,8 @@ pub enum Fault {
     ShrinkCluster,
     /// Up to N nodes are destroyed simultaneously, leaving at least N, and an administrator accepts the data loss.
     AcceptLoss,
-    /// Purge gossip to a node is lost, so it falls behind or waits to be admitted.
+    /// Gossip about tombstone GC is lost on its way to a node, so the node falls behind or waits to be admitted to
+    /// replication.
     LosePurgeGossip,
     /// A node is restored from a backup in every purge epoch, each time with the same old data.
     RestoreLoop,

@@ -25,7 +25,7 @@ use crate::node::{SimNode, SimShard};
 use crate::workload::sessions::VALUE_BYTES_LIMIT;
 use crate::{epoch, gossip, links, purge, trace};
 
-/// The maximum number of inputs that a shard handles in one turn, as in the server's driver.
+/// The maximum number of inputs that a shard handles in one event-loop turn, as in the server's driver.
 const INPUTS_PER_TURN: usize = 512;
 
 /// Completes an asynchronous disk read and queues the result for the shard.
@@ -164,8 +164,8 @@ pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     links::break_all_links(sim, node_idx);
 }
 
-/// Runs one turn of a shard: handles inputs and timers, then commits batches and executes outputs until none remain.
-/// Returns whether the turn ran to completion.
+/// Runs one event-loop turn of a shard: handles inputs and timers, then commits batches and executes outputs until none
+/// remain. Returns whether the turn ran to completion.
 pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
     let index = usize::from(shard_id.node);
     let node = &mut sim.nodes[index];
@@ -421,7 +421,8 @@ fn schedule_reads(sim: &mut SimCluster, shard_id: SimShardId, reads: Vec<Pending
     }
 }
 
-/// Checks a shard for overdue requests and unexpected corruption after its turn, and schedules its next turn.
+/// Checks a shard for overdue requests and unexpected corruption after its event-loop turn, and schedules its next
+/// turn.
 fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     epoch::poll_verification(sim, shard_id.node);
     let node = &mut sim.nodes[usize::from(shard_id.node)];

@@ -24,14 +24,15 @@ use crate::{degraded, process};
 /// The interval between ticks after the load.
 const HEAL_TICK_NS: u64 = 100 * MS;
 
-/// The state of `Fault::RestoreLoop`, the schedule that the quiet period exists for.
+/// The state of `Fault::RestoreLoop`, which restores a node from a backup again and again to test that tombstone GC
+/// waits for enough undisturbed rounds (purge epochs).
 ///
 /// In every epoch, the node is restored from a backup, and the next backup is taken as soon as it has been admitted and
 /// before it is repaired. Old data thus stays within the disk fence for any number of epochs.
 #[derive(Debug)]
 pub(crate) struct RestoreLoop {
     backup: DiskImage,
-    /// The cluster's epoch at the latest restore.
+    /// The cluster's purge epoch at the latest restore.
     restored_in: PurgeEpoch,
     restores_left: u32,
 }
@@ -79,7 +80,7 @@ pub(crate) fn peers_of(node: &SimNode) -> Vec<NodeId> {
     node.metadata.registry().members().map(|member| member.id).filter(|id| *id != node.view.me).collect()
 }
 
-/// Lets every node that is not paused report its epoch, and schedules the next tick.
+/// Lets every node that is not paused report its purge epoch (tombstone GC round), and schedules the next tick.
 pub(crate) fn tick(sim: &mut SimCluster) {
     let has_work =
         |node: &SimNode| !node.removed && (!node.is_admitted() || node.disk.has_purge_rows_below(sim.required_horizon));

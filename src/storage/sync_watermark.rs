@@ -23,7 +23,8 @@ use std::sync::{Mutex, PoisonError};
 /// The file's name. It is in RocksDB's directory so that every copy of the database includes it.
 pub(crate) const WATERMARK_FILE: &str = "SYNCED";
 
-/// The file that holds the sync watermark, as a `u64` followed by its complement.
+/// The file that holds the sync watermark (the RocksDB sequence number up to which the write-ahead log is fsynced), as
+/// a `u64` followed by its complement.
 #[derive(Debug)]
 pub(crate) struct SyncWatermark {
     file: File,

@@ -20,7 +20,8 @@ use crate::session_lifetime::{SessionLifetime, SessionSide};
 use crate::settings::ConnectionPurpose;
 use crate::stats::{TransportEvent, TransportStats};
 
-/// The senders for a session's normal and bulk streams. Dropping the last clone closes the session.
+/// The senders for a QUIC session's two streams: the normal one and the bulk stream for large frames. Dropping the last
+/// clone closes the session.
 #[derive(Debug, Clone)]
 pub struct SessionSenders {
     normal: FrameSender,
@@ -43,7 +44,8 @@ impl SessionSenders {
     }
 }
 
-/// The I/O driver of an outgoing session, which writes the frames queued in [`SessionSenders`] and reads the replies.
+/// The I/O driver of an outgoing QUIC session, which writes the frames queued in [`SessionSenders`] and reads the
+/// replies.
 #[derive(Debug)]
 pub struct ClientSession {
     peer: Peer,
@@ -53,7 +55,7 @@ pub struct ClientSession {
     lifetime: SessionLifetime,
 }
 
-/// A receiver for the replies and datagrams of an outgoing session.
+/// A receiver for the replies and datagrams of an outgoing QUIC session.
 pub(crate) trait ReplyHandler {
     /// Handles a reply. An unsupported reply is delivered as an `Error` frame.
     fn on_frame(&self, frame: Frame);
@@ -61,7 +63,7 @@ pub(crate) trait ReplyHandler {
     fn on_datagram(&self, datagram: Bytes);
 }
 
-/// One of the concurrent activities of an outgoing session, such as reading or writing a stream.
+/// One of the concurrent activities of an outgoing QUIC session, such as reading or writing a stream.
 enum ClientTask {
     Read(quinn::RecvStream),
     Write(quinn::SendStream, SendQueueReceiver),
@@ -69,7 +71,7 @@ enum ClientTask {
     Lifetime(SessionLifetime),
 }
 
-/// The kind of stream task that finished without an error in an outgoing session.
+/// The kind of stream task that finished without an error in an outgoing QUIC session.
 enum ClientTaskOutcome {
     ReaderDone,
     WriterDone,

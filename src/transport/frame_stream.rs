@@ -51,7 +51,7 @@ const CHUNKS_MAX: usize = 32;
 /// time.
 const FRAMES_PER_TURN: usize = 256;
 
-/// The choice between a session's normal stream and its lower-priority bulk stream.
+/// The choice between a QUIC session's normal stream and its lower-priority bulk stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StreamClass {
     /// The stream for ordinary requests and replies.

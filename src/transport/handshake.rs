@@ -36,7 +36,8 @@ const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// Size of a frame's length prefix in bytes.
 const LENGTH_BYTES: usize = 4;
 
-/// A policy that decides whether an authenticated peer may open a session. Implemented for closures over an `Identity`.
+/// A policy that decides whether an authenticated peer may open a QUIC session. Implemented for closures over an
+/// `Identity`.
 pub trait AuthPolicy {
     /// Authorizes a peer's identity before any frame is read. An error message is sent to the peer.
     fn authorize(&self, identity: &Identity) -> Result<(), String>;

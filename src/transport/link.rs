@@ -93,7 +93,7 @@ pub struct LinkOptions {
     pub stats: Arc<TransportStats>,
 }
 
-/// A snapshot of a link's connection state, for status reports.
+/// A snapshot of a reconnecting peer link's connection state, for status reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkStatus {
     /// The address that the link connects to.
@@ -110,7 +110,8 @@ pub struct LinkStatus {
 #[derive(Debug, Clone)]
 pub struct Link(Arc<LinkShared>);
 
-/// The state shared by a link's handles and its background task.
+/// The state shared by the handles to a link (an automatically reconnecting connection to one node) and the background
+/// task that keeps it connected.
 #[derive(Debug)]
 struct LinkShared {
     node: NodeId,
@@ -119,7 +120,7 @@ struct LinkShared {
     notify: Notify,
 }
 
-/// The mutable state of a link: its target address, current session and last error.
+/// The mutable state of a link (reconnecting connection): its target address, current session and last error.
 #[derive(Debug)]
 struct LinkState {
     address: SocketAddr,
@@ -433,7 +434,8 @@ const RENEW_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum random delay between a credential reload and the renewal of a link's session.
 const RELOAD_JITTER_MAX: Duration = Duration::from_secs(5);
 
-/// A replaced session that still receives outstanding replies. Holds its senders, because dropping them would close it.
+/// A replaced QUIC session that still receives outstanding replies. Holds its senders, because dropping them would
+/// close it.
 struct DrainingSession<S> {
     session: Pin<Box<S>>,
     peer: Peer,
@@ -473,7 +475,7 @@ async fn wait_reloaded(reloads: &mut Option<CredentialsWatch>) {
     std::future::pending::<()>().await;
 }
 
-/// The reason that a link's connection attempt failed or was abandoned.
+/// The reason that a reconnecting peer link's connection attempt failed or was abandoned.
 enum AttemptError {
     Error(SessionError),
     Interrupted(Interruption),

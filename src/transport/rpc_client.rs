@@ -18,7 +18,7 @@ use crate::session::{Peer, Session};
 use crate::session_error::SessionError;
 use crate::stats::TransportStats;
 
-/// A request-response client over one session. Dropping it closes the session.
+/// A request-response client over one QUIC session. Dropping it closes the session.
 #[derive(Debug)]
 pub struct RpcClient {
     senders: SessionSenders,

@@ -25,7 +25,7 @@ use crate::stats::{TransportEvent, TransportStats};
 
 pub use crate::frame_stream::failure_frame;
 
-/// A handler for the requests of an incoming session. Implemented for closures that handle frames.
+/// A handler for the requests of an incoming QUIC session. Implemented for closures that handle frames.
 pub trait RequestHandler {
     /// Returns whether a request should be processed, before it is validated. An implementation that returns `false`
     /// must send the rejection itself.
@@ -62,7 +62,7 @@ pub(crate) fn check_supported(header: &Header) -> Option<Failure> {
     Some(Failure::new(FailureCode::Unsupported, text))
 }
 
-/// One of the concurrent activities of an incoming session, such as reading or writing a stream.
+/// One of the concurrent activities of an incoming QUIC session, such as reading or writing a stream.
 enum ServerTask {
     /// Waits for the peer to open another stream.
     Accept,
@@ -75,13 +75,13 @@ enum ServerTask {
     Lifetime(SessionLifetime),
 }
 
-/// The result of one task of an incoming session: a stream was accepted or has finished.
+/// The result of one task of an incoming QUIC session: a stream was accepted or has finished.
 enum ServerTaskOutcome {
     Accepted(quinn::SendStream, quinn::RecvStream),
     Finished,
 }
 
-/// The state shared by the stream tasks of an incoming session.
+/// The state shared by the stream tasks of an incoming QUIC session.
 struct ServerSession<H> {
     peer: Peer,
     frame_bytes_max: usize,

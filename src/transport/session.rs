@@ -24,7 +24,7 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum datagram size in bytes. Fits into the 1,200-byte packet that every QUIC path supports.
 pub const DATAGRAM_BYTES_MAX: usize = 1100;
 
-/// The handshake timeout of a session, and the purpose that determines its size limits.
+/// The handshake timeout of a QUIC session, and the purpose that determines its size limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionOptions {
     /// The connection's purpose, which determines the maximum frame size.
@@ -69,7 +69,7 @@ impl PeerCertificate {
     }
 }
 
-/// A cloneable handle to the authenticated remote side of a session.
+/// A cloneable handle to the authenticated remote side of a QUIC session.
 #[derive(Clone)]
 pub struct Peer(Arc<PeerInner>);
 
@@ -181,7 +181,7 @@ pub struct SessionBudgets {
     pub partial_frames: MemoryBudget,
 }
 
-/// The client quotas to which a session charges its queued replies and partial frames.
+/// The client quotas to which a QUIC session charges its queued replies and partial frames.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionQuotas {
     pub(crate) replies: ClientQuota,

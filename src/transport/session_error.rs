@@ -9,7 +9,7 @@ use quorate_protocol::wire::WireError;
 use crate::close_code::{CloseCode, close};
 use crate::settings::SESSION_AGE_MAX;
 
-/// The reason that a session could not be established or has ended.
+/// The reason that a QUIC session could not be established or has ended.
 ///
 /// Requests in flight have an unknown outcome. Reconnecting may succeed unless the message names something to fix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +70,7 @@ pub enum SessionError {
     #[error("the peer has not read any replies for {} s; read them or send fewer concurrent requests", .0.as_secs())]
     WriteStalled(Duration),
     /// The session reached its maximum age. Reconnect to continue.
-    #[error("the session reached its maximum age of {} h; reconnect", SESSION_AGE_MAX.as_secs() / 3600)]
+    #[error("the QUIC session reached its maximum age of {} h; reconnect", SESSION_AGE_MAX.as_secs() / 3600)]
     MaxAgeReached,
     /// The peer's certificate expired during the session.
     #[error("the session ended because the peer's certificate expired at {0}; renew it with `quorate cert renew`")]
@@ -82,7 +82,7 @@ pub enum SessionError {
     )]
     FrameTimeout { bytes: usize, after: Duration },
     /// The local side no longer needs the session.
-    #[error("the session is no longer needed")]
+    #[error("connection closed normally: the session is no longer needed")]
     Done,
 }
 

@@ -28,7 +28,7 @@ const RENEW_SPREAD_PERCENT: u32 = 10;
 /// Sessions with at most this lifetime are not renewed, because the peer's certificate is about to expire.
 const RENEW_MIN: Duration = Duration::from_secs(1);
 
-/// The local side of a session: accepting or connecting.
+/// The local side of a QUIC session: accepting or connecting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionSide {
     /// The local process accepted the connection.
@@ -37,7 +37,7 @@ pub(crate) enum SessionSide {
     Client,
 }
 
-/// The expiry time of one session, and the state for verifying its peer again after a credential reload.
+/// The expiry time of one QUIC session, and the state for verifying its peer again after a credential reload.
 #[derive(Debug)]
 pub(crate) struct SessionLifetime {
     side: SessionSide,

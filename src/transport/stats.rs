@@ -29,7 +29,7 @@ struct TrafficStats {
     closed: QuicStats,
 }
 
-/// A session or frame event that increments a transport counter.
+/// A QUIC session or frame event that increments a transport counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransportEvent {
     Session,

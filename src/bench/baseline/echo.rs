@@ -169,7 +169,10 @@ async fn run(
         EchoLink { connect_options: connect_options.clone(), client: Arc::clone(&client), frames },
     );
     if client.link.set(link.clone()).is_err() {
-        return Err(BaselineError::Echo("the echo client's link was initialized twice".to_owned()));
+        return Err(BaselineError::Echo(
+            "the echo client's connection was initialized twice in the QUIC benchmark; please report this bug"
+                .to_owned(),
+        ));
     }
     let link_task = tokio::spawn(link_task);
     let measured = measure_when_connected(&client, &link, time).await;

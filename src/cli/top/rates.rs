@@ -15,7 +15,8 @@ pub(super) struct NodeRates {
     pub(super) puts: OperationRates,
     /// The number of requests in flight at the end of the interval.
     pub(super) in_flight: u64,
-    /// The 99th percentile of the number of inputs queued for a shard turn, or `None` if there were no turns.
+    /// The 99th percentile of the number of inputs queued for a shard event-loop turn, or `None` if there were no
+    /// turns.
     pub(super) queued: Option<u64>,
 }
 

@@ -23,7 +23,7 @@ use crate::units::ByteSize;
 const INTERVAL_DEFAULT: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 const PURGE_AFTER_DEFAULT: Duration = Duration::from_secs(3_600);
-/// The control thread ticks ten times a second, so shorter purge epochs are not possible.
+/// The control thread ticks ten times a second, so shorter purge epochs (tombstone GC rounds) are not possible.
 const PURGE_AFTER_MIN: Duration = Duration::from_secs(1);
 /// Three times the default of Cassandra's `gc_grace_seconds`. A longer time is probably a wrong unit.
 const PURGE_AFTER_MAX: Duration = Duration::from_secs(30 * 86_400);

@@ -94,7 +94,8 @@ impl From<NodeStatus> for NodeCondition {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Purge")]
 pub struct PurgeCondition {
-    /// False while the node has an empty or restored data directory and has not learned the epoch.
+    /// False while the node has an empty or restored data directory and has not learned the purge epoch (tombstone GC
+    /// round).
     pub admitted: bool,
     /// The node's purge epoch.
     pub epoch: u32,
@@ -102,15 +103,16 @@ pub struct PurgeCondition {
     pub purge_after_ms: u64,
     /// The age of the horizon; null until the cluster has one.
     pub horizon_age_ms: Option<u64>,
-    /// The number of undisturbed epochs until the horizon advances: 1, or more after a restart, repair or ring change.
+    /// The number of undisturbed purge epochs (rounds of tombstone GC) until more tombstones can be removed: 1, or more
+    /// after a restart, repair or ring change.
     pub epochs_to_go: u32,
-    /// The members that hold up the next epoch.
+    /// The members that hold up the next purge epoch.
     pub blocked_by: Vec<BlockingMember>,
     /// The name of the member that reported the lowest wall time. The horizon cannot pass its clock.
     pub slowest_clock: Option<String>,
 }
 
-/// A member that has not confirmed the purge epoch.
+/// A member that delays tombstone garbage collection because it has not confirmed the current round (purge epoch).
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct BlockingMember {
     /// The member's name.

@@ -26,7 +26,7 @@ pub struct GcStats {
     pub deferred: u64,
 }
 
-/// A collector's position in one bucket.
+/// The object garbage collector's scan position in one bucket.
 ///
 /// Each finished upload and each processed GC record leaves a tombstone for `purge_after`, and a range read has to pass
 /// over those. With a cursor, only one pass per [`GcGracePeriods::recheck_ms_min`] does so. That full pass finds idle

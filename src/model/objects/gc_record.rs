@@ -110,7 +110,7 @@ pub enum UploadState {
     Gone,
 }
 
-/// The garbage collector's decision about one GC record.
+/// The garbage collector's decision about an upload whose chunks are marked as possible garbage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GcAction {
     /// Delete the chunks, and then the GC record.

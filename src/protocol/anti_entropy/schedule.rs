@@ -14,8 +14,8 @@ pub struct ExchangePair {
     pub peer: u16,
 }
 
-/// The mean interval between exchanges of one pair. Both replicas initiate exchanges, so they are compared about every
-/// ten seconds, which costs two small frames if they agree.
+/// The mean interval between anti-entropy exchanges of one partition with one peer. Both replicas initiate exchanges,
+/// so they are compared about every ten seconds, which costs two small frames if they agree.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
 /// The initial delay after a failed exchange. It doubles up to [`EXCHANGE_INTERVAL`].
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
@@ -29,7 +29,8 @@ struct ScheduleEntry {
     running: bool,
     /// Whether a write may have been missed since the last exchange started.
     dirty: bool,
-    /// Whether the pair became dirty during the running exchange, which may therefore miss the difference.
+    /// Whether a replica missed a write during the running anti-entropy exchange, which may therefore miss the
+    /// difference.
     rerun: bool,
     failures: u32,
     /// The start time of the last completed exchange.
@@ -41,13 +42,14 @@ struct ScheduleEntry {
 #[derive(Debug, Default)]
 pub struct ExchangeSchedule {
     pairs: BTreeMap<ExchangePair, ScheduleEntry>,
-    /// The idle pairs, ordered by due time. A large cluster has thousands, of which few are due.
+    /// The idle partition-peer pairs, ordered by due time. A large cluster has thousands, of which few are due.
     waiting: BTreeSet<(Instant, ExchangePair)>,
     running: usize,
 }
 
 impl ExchangeSchedule {
-    /// Adds a pair whose exchange is due immediately. Dirty pairs, which may have missed a write, run first.
+    /// Adds a partition-peer pair whose anti-entropy exchange is due immediately. Dirty pairs, which may have missed a
+    /// write, run first.
     pub fn add(&mut self, pair: ExchangePair, now: Instant, dirty: bool) {
         let entry = ScheduleEntry {
             due: now,
@@ -65,8 +67,8 @@ impl ExchangeSchedule {
         self.waiting.insert((now, pair));
     }
 
-    /// Removes all pairs of a partition. Their running exchanges immediately stop counting toward [`RUNNING_MAX`], even
-    /// if they finish later.
+    /// Removes all partition-peer pairs of a partition. Their running anti-entropy exchanges immediately stop counting
+    /// toward [`RUNNING_MAX`], even if they finish later.
     pub fn remove(&mut self, partition: PartitionId) {
         let pairs: Vec<ExchangePair> = self.pairs.range(pairs_of(partition)).map(|(pair, _)| *pair).collect();
         for pair in pairs {
@@ -84,7 +86,8 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Makes the pair's exchange due immediately, because one of its replicas missed a write.
+    /// Makes the partition-peer pair's anti-entropy exchange due immediately, because one of its replicas missed a
+    /// write.
     pub fn mark_dirty(&mut self, pair: ExchangePair, now: Instant) {
         let Some(entry) = self.pairs.get_mut(&pair) else { return };
         let before = entry.due;
@@ -94,7 +97,7 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Makes an idle pair due no later than `deadline`, regardless of its backoff.
+    /// Makes an idle partition-peer pair due no later than `deadline`, regardless of its backoff.
     pub fn expedite(&mut self, pair: ExchangePair, deadline: Instant) {
         if let Some(entry) = self.pairs.get_mut(&pair)
             && self.waiting.remove(&(entry.due, pair))
@@ -104,7 +107,8 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Returns the next eligible pair that is due and marks it as running, unless [`RUNNING_MAX`] is reached.
+    /// Returns the next eligible partition-peer pair that is due and marks it as running, unless [`RUNNING_MAX`] is
+    /// reached.
     ///
     /// Awaited pairs come first, because they block reads or a move. Dirty pairs come next, together with pairs that
     /// are overdue by a full interval, so that dirty pairs cannot starve the others.
@@ -129,7 +133,8 @@ impl ExchangeSchedule {
         Some(pair)
     }
 
-    /// Returns the due time of the next eligible pair, or `None` if there is none or [`RUNNING_MAX`] is reached.
+    /// Returns the due time of the next eligible partition-peer pair, or `None` if there is none or [`RUNNING_MAX`] is
+    /// reached.
     #[must_use]
     pub fn next_due(&self, is_eligible: impl Fn(ExchangePair) -> bool) -> Option<Instant> {
         if self.running >= RUNNING_MAX {
@@ -157,7 +162,8 @@ impl ExchangeSchedule {
         self.waiting.insert((entry.due, pair));
     }
 
-    /// Returns the start time of the pair's last completed exchange. The replicas agree on all earlier writes.
+    /// Returns the start time of the partition-peer pair's last completed anti-entropy exchange. The replicas agree on
+    /// all earlier writes.
     #[must_use]
     pub fn synced_at(&self, pair: ExchangePair) -> Option<Instant> {
         self.pairs.get(&pair)?.synced_at

@@ -48,7 +48,7 @@ pub enum GetResponse {
     /// The replies differ. W owners must store the merged item before the client gets it, or a later read could return
     /// older data: I9 (strict reads are monotonic).
     Store {
-        /// The slots of the replicas that already have the merged item.
+        /// The slots (owner list positions) of the replicas that already have the merged item.
         holders: Vec<Slot>,
     },
     /// The quorum cannot be met.
@@ -137,8 +137,8 @@ impl ReadQuorum {
 
     /// Records one replica's reply.
     ///
-    /// A second reply from the same slot is ignored, unless values are being fetched from that replica. In that case a
-    /// full copy replaces its header, and [`ReplicaRead::Unknown`] discards the header.
+    /// A second reply from the same slot (replica position) is ignored, unless values are being fetched from that
+    /// replica. In that case a full copy replaces its header, and [`ReplicaRead::Unknown`] discards the header.
     pub fn add_result(&mut self, slot: Slot, reply: ReplicaRead) {
         if self.has_replied(slot) {
             return self.handle_fetch_miss(slot, reply);
@@ -273,7 +273,7 @@ impl ReadQuorum {
         self.replies.iter().any(|(reply_slot, _)| *reply_slot == slot)
     }
 
-    /// Returns whether the slot's reply counts toward R.
+    /// Returns whether the reply of the replica in `slot` counts toward R.
     #[must_use]
     pub fn is_counted(&self, slot: Slot) -> bool {
         self.replies.iter().any(|(reply_slot, recorded)| *reply_slot == slot && recorded.counts)

@@ -18,7 +18,7 @@ pub enum ReplicaAck {
 /// The role of a node that acknowledged a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyHolder {
-    /// The slot's owner.
+    /// The partition owner for which the copy is intended, as opposed to a fallback.
     Owner,
     /// An owner counted in place of an owner in another replica set. A read quorum of that set may miss this copy.
     Lent,
@@ -54,8 +54,8 @@ pub enum PutResponse {
 
 /// The state machine that counts the acknowledgments of one write (Dynamo 4.6).
 ///
-/// A slot counts once, through its owner or, for a sloppy request, through a fallback. It counts in every replica set
-/// that contains its owner.
+/// A slot (replica position) counts once, through its owner or, for a sloppy request, through a fallback. It counts in
+/// every replica set that contains its owner.
 #[derive(Debug, Clone)]
 pub struct WriteQuorum {
     quorums: JointQuorum,
@@ -153,13 +153,13 @@ impl WriteQuorum {
         }
     }
 
-    /// Returns whether the slot's owner has replied or failed.
+    /// Returns whether the owner in this slot has replied or failed.
     #[must_use]
     pub const fn has_replied(&self, slot: Slot) -> bool {
         self.stored.union(self.unknown).contains(slot)
     }
 
-    /// Returns whether the slot's owner has acknowledged the write.
+    /// Returns whether the owner in this slot has acknowledged the write.
     #[must_use]
     pub const fn is_stored(&self, slot: Slot) -> bool {
         self.stored.contains(slot)

@@ -147,8 +147,8 @@ impl JointQuorum {
         self.pending.iter().fold(self.current, |all, set| all.union(*set))
     }
 
-    /// Returns the largest number of replies that any replica set needs in addition to `counted`, and the slots of all
-    /// sets that lack a quorum.
+    /// Returns the largest number of replies that any replica set needs in addition to `counted`, and the slots
+    /// (replica positions) of all sets that lack a quorum.
     #[must_use]
     pub fn missing(&self, counted: SlotSet) -> (usize, SlotSet) {
         let shortfall = |set: &SlotSet| {
@@ -173,8 +173,10 @@ impl JointQuorum {
         worst
     }
 
-    /// Like [`Self::status`], but lets an owner in another replica set count in place of a failed owner. When a cluster
-    /// grows from three nodes to four, there is no other fallback.
+    /// Returns whether a sloppy quorum is met, failed or pending while a partition moves between replica sets. Unlike
+    /// [`Self::status`], it lets each set count a node of another set as the fallback for a failed owner ("lending").
+    /// When a cluster grows from three nodes to four, every node is in the old or the new set, so no other fallback
+    /// exists.
     #[must_use]
     pub fn status_with_lending(&self, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
         let all = self.slots();

@@ -2,7 +2,8 @@
 
 use crate::wire::{DiskEpoch, EpochCheck};
 
-/// Maximum number of disk epochs in a data directory's history, about 3 KiB in a frame.
+/// Maximum number of disk epochs (write progress markers for rollback detection) in a data directory's history, about 3
+/// KiB in a frame.
 ///
 /// A peer that missed more restarts than this mistakes the directory for an older copy. That costs a verification by
 /// anti-entropy, but loses no data.
@@ -16,17 +17,18 @@ pub(super) struct EpochHistory {
 }
 
 impl EpochHistory {
-    /// Starts a new epoch with the ID `process` after the `previous` epochs.
+    /// Starts a new disk epoch with the ID `process` after the `previous` epochs.
     pub(super) fn new(previous: Vec<DiskEpoch>, process: u64) -> Self {
         Self { previous, current: DiskEpoch { process, counter: 0 } }
     }
 
-    /// Returns the epoch check that presents this history to a peer.
+    /// Returns the epoch check (disk rollback check) that presents this history to a peer.
     pub(super) fn to_check(&self) -> EpochCheck {
         EpochCheck { current: self.current, previous: self.previous.clone() }
     }
 
-    /// Returns the newest [`EPOCH_HISTORY_MAX`] epochs, including the current one, to persist for the next process.
+    /// Returns the newest [`EPOCH_HISTORY_MAX`] disk epochs, including the current one, to persist for the next
+    /// process.
     pub(super) fn all_epochs(&self) -> Vec<DiskEpoch> {
         let mut epochs = self.previous.clone();
         epochs.push(self.current);
@@ -52,7 +54,7 @@ impl EpochHistory {
 }
 
 /// Returns whether a history contains the process of `epoch` with at least the same counter, because the directory
-/// either went through that epoch or has recorded its loss.
+/// either went through that disk epoch (write progress marker) or has recorded its loss.
 pub(super) fn covers_epoch(current: DiskEpoch, previous: &[DiskEpoch], epoch: DiskEpoch) -> bool {
     let covers = |known: &DiskEpoch| known.process == epoch.process && known.counter >= epoch.counter;
     covers(&current) || previous.iter().any(covers)

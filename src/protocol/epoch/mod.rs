@@ -54,19 +54,19 @@ pub use self::verification::{DiskStatus, UnverifiedReason, Verification};
 use crate::types::{Instant, NodeId};
 use crate::wire::{AbsentMember, DiskEpoch, EpochCheck, EpochCheckReply, WireError, decode_control, encode_control};
 
-/// Interval at which the epoch counter advances while the node writes. Each renewal is fsynced and sends a small frame
-/// to every member.
+/// Interval at which the counter of the disk epoch (a write progress marker for rollback detection) advances while the
+/// node writes. Each renewal is fsynced and sends a small frame to every member.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which an epoch check without a reply is resent. The reply needs only one fsync on the peer.
 const CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a connection after which a restarted node stops waiting for a peer's confirmation. A longer timeout
 /// delays a cluster that starts without one of its nodes; a shorter one may skip a node that is only slow to start.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of disk epochs remembered per peer: the one that it sent, plus those that other members report while
-/// it is disconnected.
+/// Maximum number of disk epochs (write progress markers for rollback detection) remembered per peer: the one that it
+/// sent, plus those that other members report while it is disconnected.
 const PEER_EPOCHS_MAX: usize = 16;
 
-/// The kinds of record that an [`EpochTracker`] persists.
+/// The kinds of record that an [`EpochTracker`] persists to detect a rolled-back or replaced data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EpochRecordKind {
     /// This node's [`Verification`] state.
@@ -77,7 +77,7 @@ pub enum EpochRecordKind {
     Members,
 }
 
-/// The persisted state of an [`EpochTracker`], as read from disk at startup.
+/// The persisted state of disk rollback detection ([`EpochTracker`]), as read from disk at startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EpochRecords {
     /// The encoded [`Verification`] state, if it was ever stored.
@@ -100,7 +100,7 @@ impl EpochRecords {
     }
 }
 
-/// An action that the caller of an [`EpochTracker`] must perform, in the order of output.
+/// An action that the caller of the disk rollback detector ([`EpochTracker`]) must perform, in the order of output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EpochOutput {
     /// Write the record to disk, and wait until it is durable before handling the next output.
@@ -119,18 +119,19 @@ struct PeerEpochState {
     since: Instant,
     /// The time at which the outstanding epoch check was sent, if there is one.
     check_sent_at: Option<Instant>,
-    /// Whether the peer has confirmed this process's epoch history.
+    /// Whether the peer has confirmed this process's disk epoch history, finding no sign of a rollback.
     confirmed: bool,
     /// Whether another member reports that the peer has been disconnected for `DOWN_TIMEOUT`.
     reported_down: bool,
 }
 
-/// A state machine that compares disk epochs with peers to detect a rolled-back or replaced data directory.
+/// A state machine that compares disk epochs (write progress markers) with peers to detect a rolled-back or replaced
+/// data directory.
 #[derive(Debug)]
 pub struct EpochTracker {
     verification: Verification,
     history: EpochHistory,
-    /// Whether the current epoch has been persisted, and may have been sent to a peer.
+    /// Whether the current disk epoch has been persisted, and may have been sent to a peer.
     announced: bool,
     peers: BTreeMap<NodeId, PeerEpochState>,
     peer_epochs: BTreeMap<NodeId, Vec<DiskEpoch>>,
@@ -209,7 +210,8 @@ impl EpochTracker {
         }
     }
 
-    /// Compares a peer's epoch history with the epochs remembered for that peer.
+    /// Compares a peer's disk epochs (write progress markers) with those remembered for that peer, to detect a
+    /// rollback.
     ///
     /// The caller must complete all [`EpochOutput::Persist`] outputs before it sends the returned reply.
     pub fn handle_check(&mut self, now: Instant, from: NodeId, check: &EpochCheck) -> EpochCheckReply {
@@ -238,7 +240,8 @@ impl EpochTracker {
         disconnected.map(absent).collect()
     }
 
-    /// Handles a peer's reply to an epoch check. An epoch that this directory lacks makes the node unverified.
+    /// Handles a peer's reply to an epoch check (disk rollback check). An epoch that this directory lacks makes the
+    /// node unverified.
     pub fn handle_check_reply(&mut self, now: Instant, from: NodeId, reply: &EpochCheckReply) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.check_sent_at = None;
@@ -267,8 +270,8 @@ impl EpochTracker {
         self.send_checks(now);
     }
 
-    /// Merges the epochs that a peer remembers for disconnected members. Skips members that are connected to this node,
-    /// because they report their own epochs.
+    /// Merges the disk epochs (write progress markers) that a peer remembers for disconnected members. Skips members
+    /// that are connected to this node, because they report their own epochs.
     fn merge_absent(&mut self, absent: &[AbsentMember]) {
         let mut changed = false;
         for AbsentMember { node, timed_out: down, epochs } in absent {
@@ -296,7 +299,8 @@ impl EpochTracker {
         }
     }
 
-    /// Resends overdue checks and renews the disk epoch. Call this a few times per second.
+    /// Resends overdue checks and renews the disk epoch (write progress marker for rollback detection). Call this a few
+    /// times per second.
     ///
     /// `written` is a counter that rises with every record written to disk, including this tracker's records.
     pub fn handle_tick(&mut self, now: Instant, written: u64) {
@@ -323,7 +327,8 @@ impl EpochTracker {
         self.outputs.drain(..)
     }
 
-    /// Marks the node as verified if all required peers have confirmed its epoch history.
+    /// Marks the node as verified if all required peers have confirmed its disk epoch history, finding no sign of a
+    /// rollback.
     fn try_verify(&mut self, now: Instant) {
         let mut peers = self.peers.values();
         match self.verification {

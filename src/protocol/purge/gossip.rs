@@ -5,23 +5,26 @@ use serde::{Deserialize, Serialize};
 use super::PurgeState;
 use crate::types::{Hlc, NodeId, PartitionId, WallTime};
 
-/// A member's purge state. It is sent to all other members whenever it changes, and periodically.
+/// A gossip message with one member's progress in cluster-wide tombstone garbage collection. It is sent to all other
+/// members whenever it changes, and periodically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeGossip {
-    /// The sender's epoch, cut and horizon.
+    /// The sender's tombstone GC state: its round (epoch), minimum write timestamp (cut) and purge horizon.
     pub state: PurgeState,
-    /// The cuts of the consecutive undisturbed epochs that precede the sender's epoch, oldest first.
+    /// The cuts (minimum write timestamps) of the consecutive undisturbed tombstone GC rounds that precede the sender's
+    /// epoch, oldest first.
     pub quiet_cuts: Vec<Hlc>,
-    /// Whether the sender's epoch is authoritative. It is not while the sender has an empty or restored directory and
-    /// waits to learn the epoch.
+    /// Whether the sender's purge epoch (tombstone GC round) is authoritative. It is not while the sender has an empty
+    /// or restored directory and waits to learn the epoch.
     pub admitted: bool,
     /// Whether the sender's copies are known to include every write that it acknowledged.
     pub verified: bool,
-    /// The sender's report for its epoch, or the reason why it has none.
+    /// The sender's report for its purge epoch, or the reason why it has none.
     pub report: Result<PurgeReport, PurgeBlocker>,
 }
 
-/// A member's confirmation that it has repaired its partitions in its epoch and holds nothing older to deliver.
+/// A member's confirmation for one round of tombstone GC (purge epoch) that it has repaired its partitions in that
+/// round and holds no older hints or requests to deliver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeReport {
     /// A hash of the member list that the report refers to. Reports count only together with those of the same list.
@@ -32,14 +35,16 @@ pub struct PurgeReport {
     pub disturbed: bool,
 }
 
-/// The reason why a member has not confirmed the current purge epoch, which delays tombstone purging.
+/// The reason why a member is holding up the current cluster-wide round of tombstone garbage collection (purge epoch),
+/// such as undelivered hints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PurgeBlocker {
-    /// Nothing is wrong: the epoch's minimum duration has not passed, or the member is about to report.
+    /// Nothing is wrong: the minimum duration of the purge epoch (tombstone GC round) has not passed, or the member is
+    /// about to report.
     Pending,
     /// There is no recent gossip from the member.
     Unreachable,
-    /// The member has an empty or restored data directory and has yet to learn the epoch.
+    /// The member has an empty or restored data directory and has yet to learn the purge epoch.
     NotAdmitted,
     /// The member's list of members differs from this node's.
     MemberList,
@@ -49,8 +54,8 @@ pub enum PurgeBlocker {
     Rebalancing(PartitionId),
     /// This partition has not completed an exchange with this other owner.
     Exchange(PartitionId, NodeId),
-    /// The member holds hints from an earlier epoch.
+    /// The member holds hints from an earlier purge epoch.
     Hints,
-    /// The member is coordinating requests from an earlier epoch.
+    /// The member is coordinating requests from an earlier purge epoch.
     Requests,
 }

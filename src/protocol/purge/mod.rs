@@ -35,35 +35,36 @@ pub use self::tracker::PurgeBug;
 pub use self::tracker::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeStatus, PurgeTracker, StaleDisk};
 use crate::types::Hlc;
 
-/// The number of consecutive undisturbed epochs after which the horizon passes a timestamp.
+/// The number of consecutive undisturbed purge epochs (tombstone GC rounds) after which the horizon passes a timestamp.
 ///
 /// An exhaustive model of the rules needs 6 without disk faults, 8 with detected losses, 10 with one undetected loss
 /// and 12 with both. With one less, it finds a deleted value that returns. To purge sooner, shorten the epochs.
 pub const QUIET_EPOCHS: u32 = 12;
 
-/// The number of a purge epoch. A new cluster starts in epoch 1.
+/// The number of a purge epoch: a cluster-wide round of tombstone garbage collection that ends when every member has
+/// repaired its partitions. A new cluster starts in epoch 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct PurgeEpoch(u32);
 
 impl PurgeEpoch {
-    /// The epoch of an empty data directory and of a client's frames.
+    /// The purge epoch of an empty data directory and of a client's frames.
     pub const NONE: Self = Self(0);
-    /// The epoch of a new cluster.
+    /// The purge epoch of a new cluster.
     pub const FIRST: Self = Self(1);
 
-    /// Returns the epoch with this number.
+    /// Returns the purge epoch with this number.
     #[must_use]
     pub const fn new(number: u32) -> Self {
         Self(number)
     }
 
-    /// Returns the epoch's number.
+    /// Returns the number of this purge epoch (tombstone GC round).
     #[must_use]
     pub const fn as_u32(self) -> u32 {
         self.0
     }
 
-    /// Returns whether a member in this epoch accepts data that is labeled with `label`.
+    /// Returns whether a member in this purge epoch accepts data that is labeled with `label`.
     #[must_use]
     pub fn accepts(self, label: Self) -> bool {
         label.plus(1) >= self
@@ -80,24 +81,25 @@ impl fmt::Display for PurgeEpoch {
     }
 }
 
-/// The part of a node's purge state that its shards work with.
+/// The tombstone GC state that a node passes to its shards: the current round, the minimum timestamp for new writes and
+/// the timestamp below which tombstones are purged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PurgeState {
-    /// The node's epoch.
+    /// The node's purge epoch.
     pub epoch: PurgeEpoch,
-    /// The lowest timestamp that the node may give a write in this epoch.
+    /// The lowest timestamp that the node may give a write in this purge epoch.
     pub cut: Hlc,
-    /// Tombstones, receipts and vector entries with a lower timestamp can be purged. Zero until the first
-    /// [`QUIET_EPOCHS`] have passed.
+    /// Tombstones, retry deduplication receipts and vector entries with a lower timestamp can be purged. Zero until the
+    /// first [`QUIET_EPOCHS`] have passed.
     pub horizon: Hlc,
 }
 
 /// A shard's progress toward confirming the current purge epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardProgress {
-    /// The epoch that the shard is in.
+    /// The purge epoch that the shard is in.
     pub epoch: PurgeEpoch,
-    /// The reason why the shard cannot confirm that epoch yet, or `None` once it has.
+    /// The reason why the shard cannot confirm that purge epoch yet, or `None` once it has.
     pub blocker: Option<PurgeBlocker>,
     /// The number of times that the shard has lost data or moved a partition since the process started.
     pub disturbances: u64,

@@ -11,25 +11,25 @@ use super::{PurgeBlocker, PurgeEpoch, PurgeGossip, PurgeReport, PurgeState, QUIE
 use crate::types::{Hlc, Instant, NodeId, WallTime};
 use crate::wire::{WireError, decode_control, encode_control};
 
-/// Bounds of the interval at which unchanged gossip is sent again. Between them, it is the duration of an epoch.
+/// Bounds of the interval at which unchanged gossip is sent again. Between them, it is the duration of a purge epoch.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Age from which a member's gossip is no longer shown as its current state.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which a stale node listens to the other members before it stops, to tell its operator what is safe to do.
 const STALE_LISTEN_TIME: Duration = Duration::from_secs(3);
-/// The number of further epochs for which a disturbance is reported. A node that lost its disk does not know which
-/// epoch it reported last, and that may be the one after the epoch that it is admitted in.
+/// The number of further purge epochs (tombstone GC rounds) for which a disturbance is reported. A node that lost its
+/// disk does not know which epoch it reported last, and that may be the one after the epoch that it is admitted in.
 const DISTURBED_EPOCHS: u32 = 2;
-/// The least amount by which the cut rises per epoch: one millisecond.
+/// The least amount by which the cut (the minimum timestamp for new writes) rises per purge epoch: one millisecond.
 const CUT_STEP: u64 = 1 << 16;
 
-/// The settings of a [`PurgeTracker`].
+/// The settings of tombstone garbage collection on one node, such as the minimum time to keep a tombstone.
 #[derive(Debug, Clone, Copy)]
 pub struct PurgeConfig {
     /// This node.
     pub me: NodeId,
-    /// The least time for which a tombstone is kept. An epoch lasts at least `purge_after / QUIET_EPOCHS`.
+    /// The least time for which a tombstone is kept. A purge epoch lasts at least `purge_after / QUIET_EPOCHS`.
     pub purge_after: Duration,
     /// Whether the operator has accepted that this directory may bring back deleted values. It is then admitted
     /// immediately, regardless of its age.
@@ -47,19 +47,20 @@ pub enum DiskOrigin {
     Replaced,
 }
 
-/// A data directory that has missed too many epochs to be merged with the cluster's data.
+/// A data directory that has missed too many purge epochs (tombstone GC rounds) to rejoin the cluster, because it could
+/// bring deleted values back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StaleDisk {
-    /// The directory's epoch.
+    /// The directory's purge epoch.
     pub epoch: PurgeEpoch,
-    /// The epoch of another member.
+    /// The purge epoch of another member.
     pub cluster_epoch: PurgeEpoch,
     /// The members that are known to have complete and current data. Unless these include all other owners of the
     /// node's partitions, the directory may hold the last copy of some items.
     pub verified: BTreeSet<NodeId>,
 }
 
-/// An effect of the purge tracker, which the caller must execute in order.
+/// An action requested by the tombstone GC state machine, which the caller must execute in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PurgeOutput {
     /// Store this record for the next process, and fsync it before executing any later output.
@@ -75,39 +76,42 @@ pub enum PurgeOutput {
 /// A summary for operators of the progress of tombstone purging.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PurgeStatus {
-    /// This node's epoch, cut and horizon.
+    /// This node's tombstone GC state: its round (epoch), minimum write timestamp (cut) and purge horizon.
     pub state: PurgeState,
-    /// The number of undisturbed epochs that are still needed for the horizon to advance. One in normal operation.
+    /// The number of undisturbed purge epochs that are still needed for the horizon to advance. One in normal
+    /// operation.
     pub epochs_to_go: u32,
-    /// The members that hold up the next epoch, which may include this node.
+    /// The members that hold up the next purge epoch, which may include this node.
     pub blocked_by: Vec<(NodeId, PurgeBlocker)>,
-    /// The member whose clock was lowest in the latest reports, and its reading. The cut cannot pass it.
+    /// The member whose clock was lowest in the latest reports, and its reading. The cut (the minimum timestamp for new
+    /// writes) cannot pass it.
     pub slowest_clock: Option<(NodeId, WallTime)>,
 }
 
-/// A deliberate violation of one purge safety rule, to show that the simulator detects it.
+/// A deliberate violation of one safety rule of tombstone GC, to show that the simulator detects it.
 #[cfg(feature = "fault-injection")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PurgeBug {
-    /// Disk fence: a directory is admitted however old it is.
+    /// Disk fence: a directory is admitted to replication however old it is.
     AdmitStaleDisk,
-    /// Admission: an empty or restored directory takes part before it has learned the epoch.
+    /// Admission: an empty or restored directory takes part before it has learned the purge epoch.
     SkipAdmission,
-    /// Quiet period: disturbed epochs count like any other.
+    /// Quiet period: disturbed purge epochs count like any other.
     IgnoreDisturbances,
 }
 
-/// The persistent state of the purge tracker.
+/// The persistent state of a node's tombstone garbage collection.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct PurgeRecord {
     state: PurgeState,
     quiet_cuts: Vec<Hlc>,
     admitted: bool,
-    /// The highest epoch that the directory may enter by following another member.
+    /// The highest purge epoch that the directory may enter by following another member.
     joinable: PurgeEpoch,
 }
 
-/// Tracks the purge epoch of one node: collects reports, enters epochs, and admits or fences the data directory.
+/// One node's state machine for tombstone GC, which collects the members' repair reports, advances the cluster-wide
+/// round (purge epoch) and decides whether the data directory is recent enough to take part in replication.
 ///
 /// Reports and disturbances are not stored. Instead, every process start counts as a disturbance, which also covers a
 /// crash between a repair and the report of it.
@@ -119,16 +123,17 @@ pub struct PurgeTracker {
     peers: BTreeMap<NodeId, Option<(Instant, PurgeGossip)>>,
     members_hash: u64,
     entered_at: Instant,
-    /// The time at which an epoch last advanced the horizon, or else the start of the process.
+    /// The time at which a purge epoch last advanced the horizon, or else the start of the process.
     advanced_at: Instant,
     report: Result<PurgeReport, PurgeBlocker>,
     verified: bool,
-    /// Reports up to and including this epoch are disturbed.
+    /// Reports up to and including this purge epoch are marked as disturbed (for example by a restart), which delays
+    /// tombstone GC.
     disturbed_until: PurgeEpoch,
-    /// The sum of the shards' disturbances at the last tick.
+    /// The sum of the shards' disturbances (events that delay tombstone GC, such as data loss) at the last tick.
     disturbances: u64,
     slowest_clock: Option<(NodeId, WallTime)>,
-    /// The epoch that this directory is too old for, and when that was found out.
+    /// The purge epoch that this directory is too old for, and when that was found out.
     stale: Option<(PurgeEpoch, Instant)>,
     resend_at: Instant,
     outputs: VecDeque<PurgeOutput>,
@@ -196,7 +201,8 @@ impl PurgeTracker {
         self.record.admitted && self.stale.is_none()
     }
 
-    /// Sets the other members that have not been removed. A change is a disturbance and withdraws this node's report.
+    /// Sets the other members that have not been removed. A change is a disturbance, which delays tombstone GC, and
+    /// withdraws this node's report.
     pub fn set_peers(&mut self, now: Instant, peers: impl IntoIterator<Item = NodeId>) {
         let mut previous = std::mem::take(&mut self.peers);
         self.peers = peers.into_iter().map(|node| (node, previous.remove(&node).flatten())).collect();
@@ -213,7 +219,7 @@ impl PurgeTracker {
         }
     }
 
-    /// Handles a new connection to a member, which may be waiting to learn the epoch.
+    /// Handles a new connection to a member, which may be waiting to learn the purge epoch.
     pub fn handle_link_up(&mut self, node: NodeId) {
         self.outputs.push_back(PurgeOutput::Send(node, self.gossip()));
     }
@@ -236,7 +242,7 @@ impl PurgeTracker {
         self.advance_if_all_reported(now);
     }
 
-    /// Reports the epoch once that is due and all `shards` have confirmed it, and resends gossip. Must be called
+    /// Reports the purge epoch once that is due and all `shards` have confirmed it, and resends gossip. Must be called
     /// several times per epoch. `verified` is whether the node's replies count toward R.
     pub fn handle_tick(&mut self, now: Instant, wall_time: WallTime, shards: &[ShardProgress], verified: bool) {
         self.verified = verified;
@@ -306,14 +312,15 @@ impl PurgeTracker {
             .then(|| Hlc::at(wall_time).ahead_of(horizon.wall_time()).max(now.since(self.advanced_at)))
     }
 
-    /// Admits the directory in its own epoch, without asking another member.
+    /// Admits the directory to replication in its own purge epoch (tombstone GC round), without asking another member.
     fn admit_as_is(&mut self, now: Instant) {
         let state = PurgeState { epoch: self.record.state.epoch.max(PurgeEpoch::FIRST), ..self.record.state };
         self.enter(now, state, self.record.quiet_cuts.clone());
         self.disturb();
     }
 
-    /// Admits the directory if every other member is waiting to be admitted too. The newest directory sets the epoch.
+    /// Admits the directory to replication if every other member is waiting to be admitted too. The newest directory
+    /// sets the epoch.
     fn admit_if_all_wait(&mut self, now: Instant) {
         if self.record.admitted || self.stale.is_some() || self.peers.values().any(Option::is_none) {
             return;
@@ -325,7 +332,7 @@ impl PurgeTracker {
         }
     }
 
-    /// Adopts the state of a member whose epoch is authoritative, unless this directory is too old for that.
+    /// Adopts the state of a member whose purge epoch is authoritative, unless this directory is too old for that.
     fn follow(&mut self, now: Instant, theirs: &PurgeGossip) {
         let (ours, was_admitted) = (self.record.state, self.record.admitted);
         let is_fenced = ours.epoch != PurgeEpoch::NONE && !self.config.accept_loss;

@@ -11,8 +11,8 @@
 use crate::types::ActorId;
 use crate::version::{Dot, Siblings};
 
-/// A source of dots for the records of one partition. It lives in memory only, so neither a crash nor a copied or
-/// restored disk can repeat a dot.
+/// A source of dots (unique version IDs, each an actor and a counter) for the records of one partition. It lives in
+/// memory only, so neither a crash nor a copied or restored disk can repeat a dot.
 ///
 /// All actors share one counter. An actor's ID is `base` plus the counter of its first dot, which lets the issuer
 /// recognize its actors in a record without remembering them.

@@ -31,10 +31,10 @@ const USE_BYTES: usize = 48;
 pub const RETRY_WINDOW_MS: u64 = 15 * 60 * 1000;
 /// Size of one partition's log, in bytes. It holds 8,000 to 11,000 writes, which take 25 MiB per 64 partitions.
 pub const LOG_BYTES_MAX: usize = 512 * 1024;
-/// Entries that one turn trims at most, so that its batch stays small.
+/// Entries that one event-loop turn trims at most, so that its batch stays small.
 const TRIM_PER_TURN: usize = 4;
 
-/// A write that the replica has stored.
+/// A write that the replica has stored, remembered by its write ID so that a retry is recognized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct WriteIdUse {
     write_id: WriteId,
@@ -54,7 +54,7 @@ struct LogEntry {
     changes: usize,
 }
 
-/// One partition's change log, indexed by write ID.
+/// One partition's log of recent writes, indexed by write ID to recognize retries.
 #[derive(Debug)]
 pub struct ChangeLog {
     entries: VecDeque<LogEntry>,
@@ -62,7 +62,7 @@ pub struct ChangeLog {
     bytes_max: usize,
     /// The sequence number of the newest entry, or zero.
     last: u64,
-    /// The writes of all entries in order, followed by the `unflushed` writes of the current turn.
+    /// The writes of all entries in order, followed by the `unflushed` writes of the current event-loop turn.
     uses: VecDeque<WriteIdUse>,
     unflushed: usize,
     /// The number of the first element of `uses`. Numbers wrap around.
@@ -101,13 +101,13 @@ impl ChangeLog {
         self.last
     }
 
-    /// Records that the current turn stores a new version of the item `key`.
+    /// Records that the current event-loop turn stores a new version of the item `key`.
     pub fn record(&mut self, key: &ItemKey, version: &Version) {
         let Version { write_id, dot, .. } = *version;
         self.push(WriteIdUse { write_id, dot, fingerprint: version.fingerprint(), key_hash: key_hash(key) });
     }
 
-    /// Adds the writes of the current turn to `batch` as one entry, and trims old entries.
+    /// Adds the writes of the current event-loop turn to `batch` as one entry, and trims old entries.
     pub fn flush_into(&mut self, partition: PartitionId, wall_time: WallTime, batch: &mut Batch) {
         if self.unflushed == 0 {
             return;

@@ -55,8 +55,8 @@ pub enum KeyKind {
     PurgeIndex = 12,
 }
 
-/// An index of a partition's items by one of their [`DueTimes`]. Its rows have empty values, and are written in the
-/// same batch as their items.
+/// An index of a partition's items by the time at which they are due for TTL expiry or for tombstone purging
+/// ([`DueTimes`]). Its rows have empty values, and are written in the same batch as their items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DueIndex {
     /// Items with a value that expires, by milliseconds since 1970.
@@ -96,15 +96,16 @@ impl DueIndex {
     }
 }
 
-/// The part of a hint's key that precedes the item key.
+/// The prefix of a hint's storage key, which identifies its target node, partition and purge epoch (tombstone GC
+/// round).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HintId {
     /// The owner that the hint is kept for.
     pub target: NodeId,
     /// The partition of the item.
     pub partition: PartitionId,
-    /// The oldest purge epoch that the hint's data comes from. Hints of different epochs are stored apart, so that new
-    /// writes to a hot key cannot keep an old hint alive.
+    /// The oldest purge epoch (tombstone GC round) that the hint's data comes from. Hints of different epochs are
+    /// stored apart, so that new writes to a hot key cannot keep an old hint alive.
     pub epoch: PurgeEpoch,
 }
 

@@ -184,7 +184,7 @@ pub struct Mutation {
     pub value: Option<Bytes>,
 }
 
-/// The storage writes of one shard turn, which are committed atomically.
+/// The storage writes of one shard event-loop turn, which are committed atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Batch {
     /// The mutations in order. The last one for a key wins.

@@ -180,8 +180,8 @@ impl Ownership {
         self.latest_config != *theirs
     }
 
-    /// Records that `from` is warm or ready. The caller must ignore announcements whose configuration ID differs from
-    /// this node's.
+    /// Records that `from` is warm (caught up as a learner) or ready (synced as a joining owner). The caller must
+    /// ignore announcements whose configuration ID differs from this node's.
     pub fn handle_catch_up(&mut self, from: NodeId, status: CatchUpStatus) {
         match status {
             CatchUpStatus::Warm => self.warm.insert(from),

@@ -56,7 +56,7 @@ impl Scale for Seconds {
     const UNIT_DIVISOR: f64 = 1e9;
 }
 
-/// The histogram scale for batch sizes, such as inputs per turn or writes per commit.
+/// The histogram scale for batch sizes, such as inputs per event-loop turn or writes per commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchSizes;
 

@@ -118,7 +118,8 @@ impl BootGeneration {
     }
 }
 
-/// The issuer of a dot: a pseudorandom number that one process uses for one item (see `replica::DotIssuer`).
+/// The writer ID in a version vector entry or dot: a pseudorandom number that one process uses for one item (see
+/// `replica::DotIssuer`).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ActorId(u64);
 

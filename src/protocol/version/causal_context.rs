@@ -14,8 +14,9 @@ pub struct CausalContext {
     pub own: Option<Dot>,
     /// The highest timestamp that the client has seen.
     pub hlc: Hlc,
-    /// Whether it covers a retried write whose receipt is open. A put with this context reads a quorum first, because
-    /// it has to find that receipt to replace all attempts of the write.
+    /// Whether the context covers a retried write whose deduplication receipt is open (not yet covered by a later
+    /// write). A put with this context reads a quorum first, because it has to find that receipt to replace all
+    /// attempts of the write.
     pub has_open_receipt: bool,
 }
 

@@ -26,7 +26,8 @@ impl Siblings {
         expired.map(|version| (version.tombstone, version.value) = (true, Bytes::new())).count()
     }
 
-    /// Removes the tombstones, receipts and vector entries that are stamped below `horizon`. Never removes a value.
+    /// Removes the tombstones, retry deduplication receipts and vector entries that are stamped below `horizon`. Never
+    /// removes a value.
     ///
     /// Everything that these replace must be extinct, which the purge horizon guarantees (see [`crate::purge`]). A
     /// vector of up to [`VECTOR_ENTRIES_KEPT`] entries stays as long as the item has a version.
@@ -63,8 +64,8 @@ fn purge_stamp(version: &Version) -> Option<Hlc> {
     version.tombstone.then(|| version.hlc.max(expired_at))
 }
 
-/// Returns whether the write of `receipt` is present under another dot. The receipt must then stay, because a client
-/// that has seen only the receipt's dot may still replace the write.
+/// Returns whether the write of `receipt` is present under another dot. The retry deduplication receipt must then stay,
+/// because a client that has seen only the receipt's dot may still replace the write.
 fn has_other_attempt(versions: &[Version], receipt: &Receipt) -> bool {
     versions.iter().any(|version| version.write_id == receipt.write_id && version.dot != receipt.dot)
 }

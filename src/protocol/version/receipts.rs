@@ -19,7 +19,8 @@ use super::{CausalContext, Dot, RequestFingerprint};
 use crate::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use crate::types::{Hlc, WriteId};
 
-/// An entry in an item record showing that a retried write took effect, and under which dot.
+/// An entry in an item record showing that a retried write took effect, and under which dot (version ID), so that its
+/// other attempts are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receipt {
     /// The ID that all attempts of the write share.
@@ -28,10 +29,11 @@ pub struct Receipt {
     pub fingerprint: RequestFingerprint,
     /// The dot that the write was given.
     pub dot: Dot,
-    /// The timestamp of the latest repeat, which decides when the receipt is evicted or purged.
+    /// The timestamp of the latest retry of the write, which decides when its deduplication receipt is evicted or
+    /// purged.
     pub stamp: Hlc,
-    /// The timestamp of the latest write that found this receipt and whose context covered `dot`. Until there is one,
-    /// the receipt is *open*, and no other attempt is dropped.
+    /// The timestamp of the latest write that found this retry deduplication receipt and whose context covered `dot`.
+    /// Until there is one, the receipt is *open*, and no other attempt is dropped.
     ///
     /// That `dot` has been replaced is not enough. Another attempt of an overwrite may in turn have replaced the write
     /// that did so, and dropping it would lose both. It cannot have replaced a write that found the receipt, because it
@@ -45,7 +47,8 @@ impl Receipt {
     }
 }
 
-/// A summary of the receipts with time-ordered IDs that a record has evicted.
+/// A summary of the retry deduplication receipts with time-ordered write IDs that an item has evicted, used to
+/// recognize retries that are too old to check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvictedReceipts {
     /// The highest of their IDs.
@@ -54,7 +57,7 @@ pub struct EvictedReceipts {
     pub stamp: Hlc,
 }
 
-/// The receipts of an item's retried writes, sorted by write ID, dot and fingerprint.
+/// The receipts that deduplicate an item's retried writes, sorted by write ID, dot and fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Receipts {
     entries: Vec<Receipt>,
@@ -70,32 +73,32 @@ impl Receipts {
             .then(|| Self { entries, evicted: evicted.map(Box::new) })
     }
 
-    /// Returns all receipts.
+    /// Returns all retry deduplication receipts.
     #[must_use]
     pub fn entries(&self) -> &[Receipt] {
         &self.entries
     }
 
-    /// Returns the summary of the evicted receipts.
+    /// Returns the summary of the evicted retry deduplication receipts.
     #[must_use]
     pub fn evicted(&self) -> Option<EvictedReceipts> {
         self.evicted.as_deref().copied()
     }
 
-    /// Returns whether there are neither receipts nor a summary of evicted ones.
+    /// Returns whether there are neither retry deduplication receipts nor a summary of evicted ones.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.evicted.is_none()
     }
 
-    /// Returns the receipts with this write ID.
+    /// Returns the retry deduplication receipts with this write ID.
     pub fn of(&self, write_id: WriteId) -> impl Iterator<Item = &Receipt> {
         let start = self.entries.partition_point(|receipt| receipt.write_id < write_id);
         self.entries[start..].iter().take_while(move |receipt| receipt.write_id == write_id)
     }
 
-    /// Returns whether `write_id` is time-ordered and no newer than an evicted ID. If it has no receipt, it is then
-    /// unknown whether the write has already been executed.
+    /// Returns whether `write_id` is time-ordered and no newer than an evicted ID. If it has no retry deduplication
+    /// receipt, it is then unknown whether the write has already been executed.
     #[must_use]
     pub fn may_have_evicted(&self, write_id: WriteId) -> bool {
         self.evicted().is_some_and(|evicted| write_id <= evicted.write_id) && write_id.created_at().is_some()
@@ -106,12 +109,12 @@ impl Receipts {
         self.evict_oldest();
     }
 
-    /// Returns whether `context` covers the dot of an open receipt.
+    /// Returns whether `context` covers the dot of an open retry deduplication receipt.
     pub(super) fn has_open(&self, context: &CausalContext) -> bool {
         self.entries.iter().any(|receipt| receipt.covered_at.is_none() && context.covers(receipt.dot))
     }
 
-    /// Marks the receipts whose dots are covered by a new write with this context and timestamp.
+    /// Marks the retry deduplication receipts whose dots are covered by a new write with this context and timestamp.
     pub(super) fn mark_covered(&mut self, context: &CausalContext, stamp: Hlc) {
         for receipt in self.entries.iter_mut().filter(|receipt| context.covers(receipt.dot)) {
             receipt.covered_at = receipt.covered_at.max(Some(stamp));
@@ -124,7 +127,7 @@ impl Receipts {
         self.evict_oldest();
     }
 
-    /// Removes what is stamped below `horizon`, except for the receipts that `is_needed` selects.
+    /// Removes what is stamped below `horizon`, except for the retry deduplication receipts that `is_needed` selects.
     pub(super) fn purge(&mut self, horizon: Hlc, is_needed: impl Fn(&Receipt) -> bool) {
         self.entries.retain(|receipt| receipt.stamp >= horizon || is_needed(receipt));
         self.evicted.take_if(|evicted| evicted.stamp < horizon);

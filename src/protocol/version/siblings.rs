@@ -171,7 +171,7 @@ impl Siblings {
         &self.versions
     }
 
-    /// Returns the receipts of writes that were attempted more than once.
+    /// Returns the retry deduplication receipts of writes that were attempted more than once.
     #[must_use]
     pub fn receipts(&self) -> &Receipts {
         &self.receipts
@@ -312,7 +312,7 @@ impl Siblings {
         self.drop_replaced_attempts(initial_policy);
     }
 
-    /// Records that a repeated write took effect as `receipt.dot`.
+    /// Records that a retried write took effect as the version `receipt.dot`.
     pub fn add_receipt(&mut self, receipt: Receipt, initial_policy: ConflictPolicy) {
         self.receipts.add(receipt);
         self.drop_replaced_attempts(initial_policy);
@@ -341,7 +341,7 @@ impl Siblings {
     /// - A version that the other copy has replaced is dropped.
     /// - Of several last-writer-wins versions, the latest is kept.
     /// - A sibling is never dropped for a last-writer-wins write that had not seen it.
-    /// - A sibling whose write was replaced under the dot of a receipt is dropped.
+    /// - A sibling whose write was replaced under the dot of a retry deduplication receipt is dropped.
     /// - A value that has been turned into a tombstone by expiry in either copy is a tombstone in the result.
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         let before = self.clone();
@@ -395,8 +395,8 @@ impl Siblings {
         VisibleItem { live: self.versions, context }
     }
 
-    /// Removes the siblings whose write has been replaced under the dot of one of its receipts. The last version
-    /// always stays, because nothing is left that could have replaced it.
+    /// Removes the siblings whose write has been replaced under the dot of one of its retry deduplication receipts. The
+    /// last version always stays, because nothing is left that could have replaced it.
     ///
     /// The new vector entry also covers the earlier dots of the same actor. That is safe, because records are always
     /// replicated whole: each of those dots is a version here, which stays, or was replaced.
@@ -420,7 +420,8 @@ impl Siblings {
         }
     }
 
-    /// Returns the timestamp at which the write of `version` was replaced under the dot of a receipt, if it was.
+    /// Returns the timestamp at which the write of `version` was replaced under the dot of a retry deduplication
+    /// receipt, if it was.
     fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
         let receipts = self.receipts.of(version.write_id);
         let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));

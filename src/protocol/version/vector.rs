@@ -5,7 +5,7 @@ use std::fmt;
 use super::Dot;
 use crate::types::{ActorId, Hlc};
 
-/// An entry of a [`VersionVector`].
+/// An entry of a [`VersionVector`]: the highest known write counter of one actor (writer).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct VectorEntry {
     /// Covers this dot and every earlier dot that the same actor issued for the item.

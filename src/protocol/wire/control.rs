@@ -158,22 +158,25 @@ pub struct DiskEpoch {
 }
 
 /// A request that a peer check whether the sender's data directory was rolled back or replaced, by comparing disk
-/// epochs.
+/// epochs (write progress markers).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochCheck {
-    /// The current epoch of the sender's data directory.
+    /// The current disk epoch (write progress marker) of the sender's data directory.
     pub current: DiskEpoch,
-    /// The epochs that the peer may now forget: the directory's earlier epochs, and those that the sender has already
-    /// recorded as missing.
+    /// The disk epochs (write progress markers) that the peer may now forget: the directory's earlier epochs, and those
+    /// that the sender has already recorded as missing.
     pub previous: Vec<DiskEpoch>,
 }
 
-/// A peer's reply to an [`EpochCheck`], with any evidence that the requester's disk has lost writes.
+/// A peer's reply to a disk rollback check ([`EpochCheck`]), which lists any write progress that the peer saw from the
+/// requester earlier and that the requester's disk no longer has.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EpochCheckReply {
-    /// The requester's epochs that the peer remembers but the request did not include. Empty if the check passed.
+    /// The requester's disk epochs (write progress markers) that the peer remembers but the request did not include.
+    /// Empty if the check passed.
     pub unknown: Vec<DiskEpoch>,
-    /// The members that the peer cannot reach, with the disk epochs that it remembers for them.
+    /// The members that the peer cannot reach, with the disk epochs (write progress markers for rollback detection)
+    /// that it remembers for them.
     pub absent: Vec<AbsentMember>,
 }
 
@@ -182,9 +185,10 @@ pub struct EpochCheckReply {
 pub struct AbsentMember {
     /// The ID of the unreachable member.
     pub node: NodeId,
-    /// Whether the member has been unreachable for so long that epoch checks need not wait for it.
+    /// Whether the member has been unreachable for so long that epoch checks (disk rollback checks) need not wait for
+    /// it.
     pub timed_out: bool,
-    /// The last known epochs of the member's data directory.
+    /// The last known disk epochs (write progress markers) of the member's data directory.
     pub epochs: Vec<DiskEpoch>,
 }
 
@@ -287,16 +291,16 @@ pub struct NodeStatus {
     pub purge: Option<PurgeSummary>,
 }
 
-/// The state of a member's purge horizon.
+/// The state of a member's purge horizon, the timestamp below which tombstones are garbage collected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeSummary {
-    /// Whether the node has learned the purge epoch and takes part in replication.
+    /// Whether the node has learned the purge epoch (tombstone GC round) and takes part in replication.
     pub admitted: bool,
     /// The node's `purge_after` setting.
     pub purge_after: Duration,
     /// The age of the horizon by the node's clock, or `None` until the cluster has one.
     pub horizon_age: Option<Duration>,
-    /// The epoch, and the members that hold it up.
+    /// The purge epoch (tombstone GC round), and the members that hold it up.
     pub status: PurgeStatus,
 }
 

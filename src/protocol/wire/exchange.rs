@@ -85,7 +85,7 @@ pub struct PageReply {
     pub items: Vec<(Bytes, Bytes)>,
 }
 
-/// The completeness of the item listing in a [`KeysReply`].
+/// The status of a page of keys in an anti-entropy reply: complete, partial, or omitted because the hashes match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum PageStatus {

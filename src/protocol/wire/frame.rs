@@ -20,7 +20,8 @@ const FLAGS_CRITICAL: u16 = 0xff00;
 const FLAG_FORWARDED: u16 = 1;
 /// The receiver must fsync before it acknowledges, regardless of its durability setting.
 const FLAG_FSYNC: u16 = 2;
-/// On a `Put`: an earlier attempt of the write may have been sent. On a `PutReply`: the write has left a receipt.
+/// On a `Put`: an earlier attempt of the write may have been sent. On a `PutReply`: the write has left a retry
+/// deduplication receipt.
 const FLAG_REPEAT: u16 = 4;
 /// The replica may return only the header of a large item, because the coordinator gets the values elsewhere.
 const FLAG_HEADER_ONLY: u16 = 8;
@@ -44,7 +45,8 @@ pub struct Header {
     pub layout_number: u32,
     /// The first 64 bits of the hash of the sender's layout.
     pub layout_hash: u64,
-    /// Between nodes, the purge epoch that the frame's data comes from. Zero in the frames of clients.
+    /// Between nodes, the purge epoch (tombstone GC round) that the frame's data comes from. Zero in the frames of
+    /// clients.
     pub purge_epoch: PurgeEpoch,
 }
 
@@ -111,8 +113,8 @@ impl Header {
         self.flags & FLAG_REPEAT != 0
     }
 
-    /// Marks a `Put` as a repeat. Every attempt but the first must be marked, and once one has been sent, a `PutReply`
-    /// without the mark must not be taken as an acknowledgment.
+    /// Marks a `Put` as a repeat (a possible retry). Every attempt but the first must be marked, and once one has been
+    /// sent, a `PutReply` without the mark must not be taken as an acknowledgment.
     #[must_use]
     pub const fn as_repeat(mut self) -> Self {
         self.flags |= FLAG_REPEAT;

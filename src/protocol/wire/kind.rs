@@ -45,11 +45,13 @@ kinds! {
     Ping = 3,
     /// The reply to a `Ping`.
     Pong = 4,
-    /// Requests that a peer compare the sender's disk epochs with those it remembers, to detect lost data.
+    /// Requests that a peer compare the sender's disk epochs (write progress markers) with those it remembers, to
+    /// detect lost data.
     EpochCheck = 5,
-    /// The disk epochs that the peer remembers and the requester lacks.
+    /// The disk epochs (write progress markers for rollback detection) that the peer remembers and the requester lacks.
     EpochCheckReply = 6,
-    /// Announces the sender's purge epoch and report: a [`crate::purge::PurgeGossip`]. There is no reply.
+    /// Announces the sender's purge epoch (tombstone GC round) and report: a [`crate::purge::PurgeGossip`]. There is no
+    /// reply.
     PurgeGossip = 7,
     /// Requests a member's failure detector state for all members.
     Members = 8,

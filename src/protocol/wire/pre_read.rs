@@ -77,7 +77,7 @@ impl PreReadReply {
     }
 }
 
-/// A borrowed form of [`PreReadReply`], used for encoding.
+/// A borrowed form of [`PreReadReply`] (a replica's reply to the read before a write), used for encoding.
 struct PreReadReplyRef<'a> {
     uses: &'a [(Dot, RequestFingerprint)],
     read: &'a ReadReply,

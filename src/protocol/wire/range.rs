@@ -85,7 +85,7 @@ pub struct EncodedItems {
     count: u16,
 }
 
-/// The sender's form of a [`RangeReply`], with the items already encoded.
+/// One page of a range read as the sender builds it: a [`RangeReply`] with the items already encoded.
 #[derive(Debug)]
 pub struct EncodedPage {
     /// Whether this is the last page of the range.

@@ -49,7 +49,8 @@ pub struct GetReply {
     pub horizon: Hlc,
 }
 
-/// The kind of a write: a put or a delete, of either the versions in its context or the current ones.
+/// The choice of whether a write stores a value or a tombstone, and whether it replaces the versions that the client
+/// has read (its causal context) or those that a quorum read finds first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteMode {
     /// Replace the versions that the context covers with the value.

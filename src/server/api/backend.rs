@@ -183,11 +183,9 @@ impl Backend for NodeBackend {
             return Err("waiting to join a cluster; run `quorate cluster create`".to_owned());
         };
         if !self.shared.is_admitted() {
-            return Err(
-                "this node has an empty or restored data directory and is waiting to learn the purge epoch from \
-                 other members"
-                    .to_owned(),
-            );
+            return Err("this node has an empty or restored data directory and is waiting to learn the purge epoch \
+                 (tombstone GC round) from other members"
+                .to_owned());
         }
         if self.shared.verification() == Verification::Lost {
             return Err("this node may have lost acknowledged writes; it does not count toward read quorums".to_owned());

@@ -24,8 +24,8 @@ pub(crate) const fn record_name(record: EpochRecordKind) -> &'static str {
     }
 }
 
-/// Loads the disk epoch records, determines whether the data directory may have lost writes, and persists the result.
-/// Must run before the node acknowledges any write.
+/// Loads the disk epoch records (for rollback detection), determines whether the data directory may have lost writes,
+/// and persists the result. Must run before the node acknowledges any write.
 pub(crate) fn open(
     (store, boot): (&Store, BootInfo),
     (now, process): (Instant, u64),
@@ -75,8 +75,8 @@ pub(crate) fn open(
     Ok(epochs)
 }
 
-/// Executes the outputs of the disk epoch tracker in order. Records are fsynced on a blocking thread, because a slow
-/// disk must not delay this thread's replies to failure detector probes.
+/// Executes the outputs of the disk epoch tracker (the rollback detector) in order. Records are fsynced on a blocking
+/// thread, because a slow disk must not delay this thread's replies to failure detector probes.
 pub(crate) async fn handle_outputs(
     epochs: &mut EpochTracker,
     store: &Store,
@@ -123,8 +123,8 @@ fn log_verification(verification: Verification, reason: Option<&UnverifiedReason
     }
 }
 
-/// Sends an epoch check, which makes a member compare this node's disk epochs with those that it last saw. The tracker
-/// resends unanswered checks.
+/// Sends an epoch check, which makes a member compare this node's disk epochs (write progress markers for rollback
+/// detection) with those that it last saw. The tracker resends unanswered checks.
 fn send_epoch_check(shared: &NodeShared, node: NodeId, check: &EpochCheck) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), encode_control(check)).to_bytes();

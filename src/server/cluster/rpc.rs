@@ -40,7 +40,7 @@ pub(crate) enum ControlCommand {
     State(oneshot::Sender<NodeState>),
     /// Check a peer's disk epochs against the latest ones that this node saw, to detect a rollback.
     EpochCheck(NodeId, EpochCheck, oneshot::Sender<EpochCheckReply>),
-    /// Handle a peer's reply to this node's disk epoch check.
+    /// Handle a peer's reply to this node's disk epoch check (rollback check).
     EpochCheckReply(NodeId, EpochCheckReply),
     /// Apply new members or a new layout, provided that the current layout has the given ID. The reply is the resulting
     /// cluster metadata.
@@ -55,7 +55,7 @@ pub(crate) enum ControlCommand {
     PurgeGossip(NodeId, PurgeGossip),
     /// Send the purge state to a member whose control link has come up.
     LinkUp(NodeId),
-    /// Recheck the control links, because one went up or down.
+    /// Recheck the control links (gossip connections to other members), because one went up or down.
     LinksChanged,
 }
 
@@ -64,7 +64,7 @@ pub(crate) const COMMAND_QUEUE_MAX: usize = 1_024;
 /// The retry delay suggested when the control command queue is full. Most commands take an fsync.
 const COMMAND_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The state shared by a node's incoming control sessions and outgoing control links.
+/// The state shared by a node's incoming and outgoing control connections, which carry gossip and administration.
 #[derive(Debug, Clone)]
 pub(crate) struct ControlContext {
     pub(crate) shared: Arc<NodeShared>,
@@ -202,9 +202,12 @@ impl ControlHandler {
             }
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
             Some(Kind::EpochCheck) => {
-                let node = peer
-                    .node()
-                    .ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can send disk epoch checks"))?;
+                let node = peer.node().ok_or_else(|| {
+                    Failure::new(
+                        FailureCode::NotAllowed,
+                        "only nodes can send disk epoch checks (data directory rollback checks)",
+                    )
+                })?;
                 let request: EpochCheck = decode_control(&frame.body, "epoch check").map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
                 self.submit(sender, correlation, command, |check_reply| {
@@ -223,8 +226,9 @@ impl ControlHandler {
     }
 
     fn handle_purge_gossip(&self, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
-        let node =
-            peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can send purge gossip"))?;
+        let node = peer.node().ok_or_else(|| {
+            Failure::new(FailureCode::NotAllowed, "only nodes can send purge gossip (tombstone GC progress)")
+        })?;
         let gossip = decode_control(&frame.body, "purge gossip").map_err(bad_input)?;
         // Gossip is sent periodically, so a full queue only delays it.
         drop(self.0.commands.try_send(ControlCommand::PurgeGossip(node, gossip)));
@@ -294,7 +298,7 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
     }
 }
 
-/// The event handler for the outgoing control link to one member.
+/// The event handler for the outgoing control link (the gossip connection) to one member.
 struct ControlLink {
     cx: ControlContext,
     node: NodeId,

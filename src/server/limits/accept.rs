@@ -20,7 +20,7 @@ use super::rejection_log::RejectionLog;
 use super::sessions::{SessionLimit, SessionPermit};
 use crate::cluster::authorize::RosterAuthorizer;
 
-/// A handler for the sessions that a QUIC port accepts.
+/// A handler for the sessions (authenticated connections) that a QUIC port accepts.
 pub(crate) trait SessionHandler: Clone + Send + Sync + 'static {
     /// Returns the `Hello` that this node sends during the handshake.
     fn hello(&self) -> Hello;

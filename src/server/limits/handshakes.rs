@@ -61,7 +61,7 @@ struct HandshakeTable {
     validated: BTreeMap<IpAddr, TokenBucket>,
 }
 
-/// The slot of one pending handshake, released on drop.
+/// A permit that counts one pending handshake toward its port's limit, released on drop.
 #[derive(Debug)]
 pub(crate) struct HandshakePermit {
     handshakes: PendingHandshakes,

@@ -24,7 +24,7 @@ const MEMBER_MAX: usize = 256;
 /// The number of sessions per certificate name that get 1 MiB flow control windows. Further sessions get 128 KiB.
 const LARGE_WINDOW_SESSIONS_MAX: usize = 64;
 
-/// The limiter of open sessions on one port. Clones share the same counters.
+/// The limiter of open sessions (authenticated QUIC connections) on one port. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SessionLimit {
     clients: Arc<AtomicUsize>,
@@ -32,7 +32,7 @@ pub(crate) struct SessionLimit {
     by_role: ClientUsage<AtomicUsize>,
 }
 
-/// The slot of one open session, released on drop.
+/// A permit that counts one open QUIC session toward its port's connection limit, released on drop.
 #[derive(Debug)]
 pub(crate) struct SessionPermit {
     /// The number of open sessions with the same certificate name.

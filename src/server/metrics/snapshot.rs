@@ -39,7 +39,8 @@ pub struct NodeStats {
     pub request_bytes: u64,
     /// Statistics of RocksDB, its write-ahead log and the disk.
     pub storage: StorageStats,
-    /// The number of times that this process has advanced the counter of its disk epoch.
+    /// The number of times that this process has advanced the counter of its disk epoch (write progress marker for
+    /// rollback detection).
     pub disk_epoch_updates: u64,
     /// Statistics of the QUIC connections with nodes and clients.
     pub quic: QuicStats,

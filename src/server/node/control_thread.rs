@@ -249,8 +249,8 @@ impl ControlPlane {
         self.flush_epoch_outputs().await
     }
 
-    /// Passes the cluster's members to the disk epoch tracker. `created` means that this data directory has just
-    /// joined.
+    /// Passes the cluster's members to the disk epoch tracker (the rollback detector). `created` means that this data
+    /// directory has just joined.
     pub(super) async fn join(&mut self, roster: &Roster, created: bool) -> Result<(), NodeError> {
         let others = roster.members().iter().map(|member| member.id).filter(|id| *id != self.shared.node);
         self.epochs.join(self.shared.clock.instant(), others, created);

@@ -114,7 +114,7 @@ pub enum DevError {
     Create(Failure),
     /// The nodes did not connect to each other in time.
     #[error(
-        "the nodes did not connect to each other within {} s; `quorate status` shows the state of their links",
+        "the nodes did not connect to each other within {} s; `quorate status` shows the state of their connections",
         .0.as_secs()
     )]
     NotConnected(Duration),

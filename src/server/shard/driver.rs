@@ -33,12 +33,12 @@ use super::status::{PUBLISH_INTERVAL, ShardReport};
 use crate::clock::Clock;
 use crate::metrics::TurnStats;
 
-/// Maximum number of inputs per shard turn. With small requests, this limits the delay of replies to a few
+/// Maximum number of inputs per shard event-loop turn. With small requests, this limits the delay of replies to a few
 /// milliseconds.
 const INPUTS_PER_TURN: usize = 512;
 
-/// Approximate limit of the bytes that one shard turn writes and sends, equal to the stream buffers for one peer.
-/// Without it, a turn of maximum-size values could reach 512 MiB.
+/// Approximate limit of the bytes that one shard event-loop turn writes and sends, equal to the stream buffers for one
+/// peer. Without it, a turn of maximum-size values could reach 512 MiB.
 const TURN_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The reason that a shard's event loop exited.
@@ -319,7 +319,7 @@ impl<'db> ShardDriver<'db> {
         Ok(())
     }
 
-    /// Persists the Merkle trees after the last turn, so that the next start need not rebuild them.
+    /// Persists the Merkle trees after the last event-loop turn, so that the next start need not rebuild them.
     fn store_trees(&mut self) -> Result<(), CommitError> {
         loop {
             let batch = self.shard.store_trees();

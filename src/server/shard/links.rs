@@ -18,7 +18,7 @@ use quorate_transport::{
 use super::inbox::{Inbox, ShardInput};
 use super::reachability::Reachability;
 
-/// The endpoint, credentials and inbox that all outgoing links of a shard share.
+/// The endpoint, credentials and inbox that all outgoing links (connections to peers) of a shard share.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkContext {
     pub(crate) endpoint: quinn::Endpoint,
@@ -31,7 +31,7 @@ pub(crate) struct LinkContext {
     pub(crate) reachability: Arc<Reachability>,
 }
 
-/// The links from one local shard to each shard of one peer.
+/// The links (reconnecting QUIC connections) from one local shard to each shard of one peer.
 #[derive(Debug)]
 struct PeerLinks {
     id: NodeId,
@@ -135,7 +135,7 @@ fn start_link(cx: &LinkContext, node: NodeId, address: SocketAddr, peer: PeerInd
     link
 }
 
-/// The event handler that forwards a peer link's replies and state changes to the local shard's inbox.
+/// The event handler that forwards a peer connection's replies and state changes to the local shard's inbox.
 struct ShardLink {
     cx: LinkContext,
     node: NodeId,

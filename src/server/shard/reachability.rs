@@ -8,7 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_protocol::types::NodeId;
 
-/// The set of `(member, local shard)` pairs for which the links to all of the member's shards are up.
+/// The set of `(member, local shard)` pairs for which the links (outgoing connections) to all of the member's shards
+/// are up.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability(Mutex<BTreeSet<(NodeId, usize)>>);
 

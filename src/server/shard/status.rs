@@ -94,7 +94,8 @@ impl ShardReport {
 #[derive(Debug, Default)]
 pub(crate) struct StatusCache {
     report: Mutex<Option<Arc<ShardReport>>>,
-    /// Published on every change, so that a purge report does not miss a recent disturbance.
+    /// The shard's tombstone GC progress. It is published on every change, so that the node's report does not miss a
+    /// recent disturbance, such as data loss.
     purge_progress: Mutex<Option<ShardProgress>>,
 }
 
@@ -113,7 +114,7 @@ impl StatusCache {
         *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress);
     }
 
-    /// Returns the shard's input to the purge tracker, or `None` before its first turn.
+    /// Returns the shard's tombstone GC progress, or `None` before its first event-loop turn.
     pub(crate) fn purge_progress(&self) -> Option<ShardProgress> {
         *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }

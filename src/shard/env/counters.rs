@@ -118,7 +118,7 @@ counters! {
     tombstones_purged: u64 => "quorate_tombstones_purged_total",
     /// Number of version vector entries removed because the purge horizon passed them.
     vector_entries_pruned: u64 => "quorate_vector_entries_pruned_total",
-    /// Number of frames from other members rejected because they were from an old purge epoch.
+    /// Number of frames from other members rejected because they were from an old purge epoch (tombstone GC round).
     frames_fenced: u64 => "quorate_frames_fenced_total",
     /// Number of items repaired although W or more copies were corrupt, so that an acknowledged write may be lost.
     lossy_repairs: u64 => "quorate_lossy_repairs_total",

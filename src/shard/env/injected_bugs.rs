@@ -36,7 +36,7 @@ pub enum InjectedBug {
     CountDisconnectedAcks,
     /// Operations that waited for a disk read of an item continue although another read of that item has started.
     BypassLatch,
-    /// I3 (retries are idempotent): a retried write leaves no receipt in the item record.
+    /// I3 (retries are idempotent): a retried write leaves no deduplication receipt in the item record.
     OmitReceipts,
     /// I3 (retries are idempotent): a forwarding node returns the reply to a write's first attempt although it has sent
     /// a retry.
@@ -44,10 +44,11 @@ pub enum InjectedBug {
     /// I8 (deletes are permanent): a coordinator timestamps writes by its wall clock alone, ignoring the purge epoch's
     /// minimum timestamp.
     StampBelowCut,
-    /// I8 (deletes are permanent): a node reports a purge epoch as complete without an exchange with the other owners.
+    /// I8 (deletes are permanent): a node reports a purge epoch as complete without an anti-entropy exchange with the
+    /// other owners.
     ReportUnrepaired,
-    /// I8 (deletes are permanent): a node reports a purge epoch as complete while it has hints or requests from earlier
-    /// epochs.
+    /// I8 (deletes are permanent): a node reports a purge epoch (tombstone GC round) as complete while it has hints or
+    /// requests from earlier epochs.
     ReportUndrained,
     /// I8 (deletes are permanent): a hint is labeled with the current purge epoch, regardless of the age of its data.
     ResetHintEpoch,
@@ -71,7 +72,8 @@ pub enum InjectedBug {
     SyncCurrentSetOnly,
     /// H7 (joining owners defer): an owner coordinates requests before it has caught up.
     CoordinateWhileJoining,
-    /// H8 (partners are rechecked): an exchange counts without a check that earlier partners still have their data.
+    /// H8 (partners are rechecked): an anti-entropy exchange counts without a check that earlier partners still have
+    /// their data.
     SkipRecheck,
     /// H9 (old owners hand over first): a former owner drops a partition before the owners have received its data.
     DropBeforeLastExchange,

@@ -50,8 +50,8 @@ use self::peers::Peers;
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bounds of the delay before a condition of the purge report is tried again. Between them, the delay is half the time
-/// that the epoch has lasted.
+/// Bounds of the delay before a condition for confirming a purge epoch (tombstone GC round) is tried again. Between
+/// them, the delay is half the time that the epoch has lasted.
 const PURGE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 
 /// The settings with which a shard is created.
@@ -92,7 +92,7 @@ pub(crate) struct ShardEnv {
     pub(crate) rng: Xoshiro256PlusPlus,
     pub(crate) peers: Peers,
     partition_table: PartitionTable,
-    /// The outputs of the current turn, held until it is committed.
+    /// The outputs of the current event-loop turn, held until it is committed.
     pub(crate) outbox: Vec<Output>,
     pub(crate) counters: Counters,
     pub(crate) throttle: Throttle,
@@ -173,19 +173,20 @@ impl ShardEnv {
         }
     }
 
-    /// Returns whether data from the purge epoch `label` may be used: the frame fence of I8 (deletes are permanent).
+    /// Returns whether data from the purge epoch (tombstone GC round) `label` is recent enough to use: the frame fence
+    /// of I8 (deletes are permanent).
     pub(crate) fn accepts_epoch(&self, label: PurgeEpoch) -> bool {
         self.admitted && (self.purge.epoch.accepts(label) || self.has_bug(InjectedBug::AcceptOldFrames))
     }
 
-    /// Rejects a request while the shard is not admitted, and a request of another member if its purge epoch is too
-    /// old.
+    /// Rejects a request while the shard is not admitted, and a request of another member if its purge epoch (tombstone
+    /// GC round) is too old.
     pub(crate) fn check_purge_epoch(&mut self, header: &Header) -> Result<(), Failure> {
         let kind = Kind::from_u8(header.kind);
         if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {
-            let message = "this node has an empty or restored data directory and has not yet learned the purge epoch \
-                           from another member; retry or use another node; in a single-node cluster, restart with \
-                           --accept-loss";
+            let message = "cannot serve requests yet: this node has an empty or restored data directory and has not \
+                 yet learned the purge epoch (tombstone GC round) from another member; retry or use another node; in a \
+                 single-node cluster, restart with --accept-loss";
             return Err(Failure::new(FailureCode::Unreadable, message));
         }
         let is_from_member = header.forwarded() || kind.is_some_and(|kind| !kind.is_allowed_from(SenderRole::Client));
@@ -194,7 +195,10 @@ impl ShardEnv {
         }
         self.counters.frames_fenced += 1;
         let (theirs, ours) = (header.purge_epoch, self.purge.epoch);
-        let message = format!("request is from outdated purge epoch {theirs} (current: {ours}); nothing was applied");
+        let message = format!(
+            "request is from outdated purge epoch {theirs} (current: {ours}), a tombstone GC round so old that it \
+             could undo deletes; nothing was applied"
+        );
         Err(Failure::new(FailureCode::Stale, message))
     }
 

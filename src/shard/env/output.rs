@@ -87,7 +87,7 @@ pub enum Output {
     Drop(PartitionId),
 }
 
-/// A running total of the bytes that the current turn writes and sends.
+/// A running total of the bytes that the current event-loop turn writes and sends.
 #[derive(Debug, Default)]
 pub(crate) struct TurnSize {
     mutations: usize,
@@ -96,7 +96,7 @@ pub(crate) struct TurnSize {
 }
 
 impl TurnSize {
-    /// Adds the mutations and outputs that are new since the last call, and returns the turn's total bytes.
+    /// Adds the mutations and outputs that are new since the last call, and returns the event-loop turn's total bytes.
     pub(crate) fn update(&mut self, mutations: &[Mutation], outputs: &[Output]) -> usize {
         let value = |mutation: &Mutation| mutation.value.as_ref().map_or(0, Bytes::len) + mutation.key.len();
         self.bytes += mutations.get(self.mutations..).unwrap_or_default().iter().map(value).sum::<usize>();

@@ -20,7 +20,7 @@ use quorate_protocol::view::{PeerIndex, View};
 /// Maximum number of pending replica sets with which a partition can serve requests.
 const PENDING_SETS_MAX: usize = 3;
 
-/// The nodes in a partition's current and pending replica sets, numbered by slot for counting quorums.
+/// The nodes in a partition's current and pending replica sets, numbered by position (slot) for counting quorums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Owners {
     peers: [u16; SLOTS_MAX],
@@ -78,7 +78,8 @@ impl Owners {
         slots
     }
 
-    /// Returns all slots in the order of preference for coordinating, starting with the current replica set.
+    /// Returns all slots (replica positions) in the order of preference for coordinating, starting with the current
+    /// replica set.
     pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + use<> {
         (0..usize::from(self.count)).map(Slot::new)
     }
@@ -88,7 +89,7 @@ impl Owners {
         usize::from(self.count)
     }
 
-    /// Returns the owners in slot order.
+    /// Returns the owners in the order of their slots (positions for quorum counting).
     pub(crate) fn peers(&self) -> impl Iterator<Item = PeerIndex> + '_ {
         self.peers.iter().take(self.count()).map(|peer| PeerIndex::new(*peer))
     }

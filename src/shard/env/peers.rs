@@ -34,7 +34,7 @@ const FALLBACK_DELAY_MIN: Duration = Duration::from_millis(50);
 /// Maximum wait for an owner before a fallback is used, so that the fallback can still reply before the deadline.
 const FALLBACK_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// The link state, reachability and latency estimates of one peer.
+/// The connection state, reachability and latency estimates of one peer.
 #[derive(Debug, Clone, Copy, Default)]
 struct PeerState {
     up: bool,

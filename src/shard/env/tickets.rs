@@ -25,7 +25,7 @@ pub(crate) enum Ticket {
     Exchange(u64),
     /// A record that the purger is reading.
     Purge(u64),
-    /// The fsync that completes the confirmation of this purge epoch.
+    /// The fsync that completes the confirmation of this purge epoch (tombstone GC round).
     PurgeEpoch(PurgeEpoch),
     /// A read of the item or hint into which an orphaned hint is to be merged.
     OrphanHint(u64),
@@ -41,8 +41,8 @@ pub(crate) enum Ticket {
     Rebalance(u64),
 }
 
-/// The state of operations that are waiting for storage, by ticket ID. Operations that complete immediately are never
-/// inserted.
+/// The state of operations that are waiting for storage, by the ID (ticket) that their completion will carry.
+/// Operations that complete immediately are never inserted.
 #[derive(Debug)]
 pub(crate) struct TicketTable<T> {
     pending: BTreeMap<u64, T>,
@@ -71,7 +71,7 @@ impl<T> TicketTable<T> {
         self.pending.insert(self.last_id, value);
     }
 
-    /// Removes and returns the state of the operation with this ticket ID.
+    /// Removes and returns the state of the operation that waited for storage under this ticket ID.
     pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
         self.pending.remove(&id)
     }

@@ -18,7 +18,8 @@ const PURGE_WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct DueRows {
     /// A lower bound on the positions of each index's rows. An index without a bound has no rows left to list.
     bounds: BTreeMap<(DueIndex, PartitionId), u64>,
-    /// The rows of the current turn. A listing cannot see them before they are committed.
+    /// The expiry and purge index rows written in the current event-loop turn. A listing cannot see them before they
+    /// are committed.
     uncommitted: Vec<(PartitionId, DueIndex, u64)>,
     /// The partitions that have yet to be purged to the current horizon, and the end of the wait for them.
     purging: BTreeSet<PartitionId>,

@@ -9,24 +9,26 @@ use quorate_protocol::types::{Durability, PartitionId};
 
 use crate::env::{Output, Ticket};
 
-/// An operation, reply or exchange that is waiting for a commit or an fsync.
+/// An operation, reply or anti-entropy exchange that is waiting for a commit or an fsync.
 #[derive(Debug)]
 pub(crate) enum Waiter {
-    /// An operation to resume, identified by its ticket.
+    /// A suspended operation to resume after the commit or fsync. The ticket is a tag that identifies the operation and
+    /// the state machine that runs it.
     Ticket(Ticket),
     /// A reply that acknowledges a write or returns its data.
     Frame(Output),
-    /// A completed exchange whose received items were written in this turn or earlier.
+    /// A completed anti-entropy exchange whose received items were written in this event-loop turn or earlier.
     Exchange(CompletedExchange),
 }
 
-/// A finished anti-entropy exchange that is to count toward a partition move or a replica's verification.
+/// A finished anti-entropy exchange that will count as evidence that a new owner, or a replica that may have lost
+/// writes, has caught up.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CompletedExchange {
     pub(crate) pair: ExchangePair,
     /// The replica configuration under which the exchange counts toward a move.
     pub(crate) config_id: LayoutId,
-    /// The partner's incarnation during the exchange.
+    /// The other replica's incarnation (a number that changes on possible data loss) during the anti-entropy exchange.
     pub(crate) incarnation: u64,
 }
 
@@ -34,13 +36,13 @@ pub(crate) struct CompletedExchange {
 #[derive(Debug)]
 pub(crate) struct DurabilityQueue {
     durability: Durability,
-    /// The waiters for the commit of the current turn and, with `sync` durability, for its fsync.
+    /// The waiters for the commit of the current event-loop turn and, with `sync` durability, for its fsync.
     pub(super) turn_waiters: Vec<Waiter>,
     /// The commits that await an fsync, in ascending order: sequence number, waiters and written keys.
     unsynced_commits: VecDeque<(u64, Vec<Waiter>, Vec<ItemKey>)>,
     /// The sequence number of the latest commit that wrote each item, until that commit is fsynced.
     pub(super) unsynced_items: BTreeMap<ItemKey, u64>,
-    /// The waiters that need an fsync of the current turn although the durability is not `sync`.
+    /// The waiters that need an fsync of the current event-loop turn although the durability is not `sync`.
     pub(super) fsync_waiters: Vec<Waiter>,
     /// The sequence number up to which all commits are fsynced.
     durable_sequence: u64,
@@ -67,13 +69,13 @@ impl DurabilityQueue {
         !self.turn_waiters.is_empty() || !self.fsync_waiters.is_empty()
     }
 
-    /// Returns whether anything is waiting for the commit of the current turn.
+    /// Returns whether anything is waiting for the commit of the current event-loop turn.
     pub(crate) fn has_waiters(&self) -> bool {
         !self.turn_waiters.is_empty()
     }
 
-    /// Queues `waiter` behind the current turn if that writes the item, or else behind the fsync of the item's last
-    /// write. Returns the waiter if it does not need to wait.
+    /// Queues `waiter` behind the current event-loop turn if that writes the item, or else behind the fsync of the
+    /// item's last write. Returns the waiter if it does not need to wait.
     pub(super) fn enqueue(&mut self, key: &ItemKey, written_in_turn: bool, waiter: Waiter) -> Option<Waiter> {
         if written_in_turn {
             self.turn_waiters.push(waiter);
@@ -89,8 +91,8 @@ impl DurabilityQueue {
         }
     }
 
-    /// Records that the current turn, which wrote the keys `written`, was committed as `sequence`. Returns two groups
-    /// of waiters to resume, in order.
+    /// Records that the current event-loop turn, which wrote the keys `written`, was committed as `sequence`. Returns
+    /// two groups of waiters to resume, in order.
     pub(super) fn commit(&mut self, sequence: u64, written: Vec<ItemKey>) -> [Vec<Waiter>; 2] {
         let waiters = std::mem::take(&mut self.turn_waiters);
         if !self.is_sync() {
@@ -143,7 +145,7 @@ impl DurabilityQueue {
         }
     }
 
-    /// Discards the waiters of the current turn after its commit failed.
+    /// Discards the waiters of the current event-loop turn after its commit failed.
     pub(crate) fn abort_turn(&mut self) {
         self.turn_waiters.clear();
         self.fsync_waiters.clear();

@@ -12,7 +12,8 @@ use crate::env::Source;
 pub(crate) enum ShardEvent {
     /// Two replicas should be compared soon, for example because one may have missed a write.
     ExchangeNeeded(ExchangePair),
-    /// A completed exchange counts, under this replica configuration: its partners have been rechecked.
+    /// A completed anti-entropy exchange now counts under this replica configuration, because the replicas that this
+    /// node synced with have confirmed that they lost no data since.
     ExchangeConfirmed(ExchangePair, LayoutId),
     /// An earlier exchange no longer counts toward a move, because the partner may have lost data since.
     ExchangeVoided(ExchangePair),

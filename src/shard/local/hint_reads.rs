@@ -22,7 +22,7 @@ pub(crate) struct HintRead<A> {
     /// Whether any of the hints was unreadable.
     pub(crate) unreadable: bool,
     pub(crate) item: Siblings,
-    /// The oldest purge epoch among the hints that were found, and that in which the read began.
+    /// The oldest purge epoch (tombstone GC round) among the hints that were found, and that in which the read began.
     pub(crate) epoch: PurgeEpoch,
     pub(crate) keys: Vec<ItemKey>,
 }
@@ -47,7 +47,7 @@ impl<A> HintReads<A> {
     }
 
     /// Starts reading all hints for an item, and returns the result if it is available immediately. Otherwise the
-    /// remaining hints arrive later with a ticket and must be passed to `handle_read`.
+    /// remaining hints arrive later with a ticket (completion tag) and must be passed to `handle_read`.
     pub(crate) fn start(
         &mut self,
         cx: &mut ShardContext<'_>,

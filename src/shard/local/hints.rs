@@ -64,7 +64,7 @@ pub(crate) struct Hints {
     pub(super) targets: BTreeMap<PeerIndex, HintTarget>,
     /// The hints whose target does not own their partition.
     pub(super) orphans: OrphanHints,
-    /// The number of hints per purge epoch, including orphans.
+    /// The number of hints per purge epoch (tombstone GC round), including orphans.
     by_epoch: BTreeMap<PurgeEpoch, u64>,
 }
 

@@ -12,7 +12,8 @@ pub(crate) struct Incarnations {
 }
 
 impl Incarnations {
-    /// Creates the incarnations of a process from a random number.
+    /// Creates the incarnations (per-partition numbers that change on possible data loss) of a process from a random
+    /// number.
     pub(super) const fn new(initial: u64) -> Self {
         Self { initial, renewed: BTreeMap::new() }
     }

@@ -67,7 +67,8 @@ use crate::env::{InjectedBug, Now, Output, ShardEnv, Source, Ticket};
 /// large.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
 
-/// The result of an asynchronous disk read of an item, with the tickets of the operations that waited for it.
+/// The result of an asynchronous disk read of an item, with the tickets (completion tags) of the operations that waited
+/// for it.
 #[derive(Debug)]
 pub(crate) struct CompletedRead {
     pub(crate) partition: PartitionId,
@@ -86,7 +87,7 @@ pub(crate) struct ShardContext<'a> {
 
 impl ShardContext<'_> {
     /// Reads this node's copy of an item, including uncommitted writes. If the read needs the disk, the result is
-    /// delivered later with `ticket`.
+    /// delivered later to the operation tagged `ticket`.
     pub(crate) fn read_local(
         &mut self,
         (partition, key, address): (PartitionId, &ItemKey, &Address),
@@ -166,7 +167,8 @@ impl ShardContext<'_> {
         copy
     }
 
-    /// Decodes the result of a disk read that returned `Pending`, and releases the item's latch.
+    /// Decodes the result of a disk read that returned `Pending`, and releases the item's latch (the queue of
+    /// operations waiting for that read).
     pub(crate) fn finish_read(
         &mut self,
         id: ReadId,
@@ -196,7 +198,8 @@ impl ShardContext<'_> {
         })
     }
 
-    /// Replaces the record `before` with `stored` in this turn, and updates the change log, the indexes and the tree.
+    /// Replaces the record `before` with `stored` in this event-loop turn, and updates the change log, the indexes and
+    /// the tree.
     ///
     /// Expired values and everything below the purge horizon are removed first. An item that is then empty has no
     /// record.
@@ -250,8 +253,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Writes a hint in the current turn and updates the hint usage. `before` is the size of the record that it
-    /// replaces.
+    /// Writes a hint in the current event-loop turn and updates the hint usage. `before` is the size of the record that
+    /// it replaces.
     fn store_hint(&mut self, key: &ItemKey, before: Option<usize>, stored: StoredItem) {
         let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
         let (before, after) = (before.map(HintUsage::of_record), HintUsage::of_record(stored.record.len()));
@@ -274,7 +277,7 @@ impl ShardContext<'_> {
         self.local.items.record_write(key, stored);
     }
 
-    /// Deletes a hint in the current turn and updates the hint usage.
+    /// Deletes a hint in the current event-loop turn and updates the hint usage.
     pub(crate) fn remove_hint(&mut self, key: &ItemKey, record_bytes: usize) {
         let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
         self.local.hints.count_removed(epoch);
@@ -378,15 +381,15 @@ impl ShardContext<'_> {
         issuer.or_insert_with(|| DotIssuer::new(self.env.rng.next_u64())).next_dot(stored.map(|stored| &stored.item))
     }
 
-    /// Returns whether the local copy of an item is committed and, with `sync` durability, fsynced. If not, `ticket` is
-    /// notified once it is.
+    /// Returns whether the local copy of an item is committed and, with `sync` durability, fsynced. If not, the
+    /// operation tagged `ticket` is notified once it is.
     pub(crate) fn poll_stored(&mut self, key: &ItemKey, ticket: Ticket) -> bool {
         let written = self.local.items.is_written(key);
         self.local.durability.enqueue(key, written, Waiter::Ticket(ticket)).is_some()
     }
 
     /// Returns whether the local copy of an item needs no further fsync under the configured durability. If it does,
-    /// `ticket` is notified after that fsync.
+    /// the operation tagged `ticket` is notified after that fsync.
     pub(crate) fn poll_durable(&mut self, key: &ItemKey, ticket: Ticket) -> bool {
         let written = self.local.items.is_written(key) && self.local.durability.is_sync();
         self.local.durability.enqueue(key, written, Waiter::Ticket(ticket)).is_some()
@@ -425,8 +428,8 @@ impl ShardContext<'_> {
         self.local.durability.turn_waiters.push(Waiter::Exchange(CompletedExchange { pair, config_id, incarnation }));
     }
 
-    /// Notifies `ticket` once the current turn and all earlier ones are fsynced, regardless of the configured
-    /// durability.
+    /// Notifies the operation tagged `ticket` once the current event-loop turn and all earlier ones are fsynced,
+    /// regardless of the configured durability.
     pub(crate) fn notify_when_fsynced(&mut self, ticket: Ticket) {
         match self.local.durability.is_sync() {
             true => self.local.durability.turn_waiters.push(Waiter::Ticket(ticket)),
@@ -506,7 +509,7 @@ impl ShardContext<'_> {
         self.local.readiness.is_unverified(partition)
     }
 
-    /// Returns whether a verification or a partition move is waiting for an exchange of `pair`.
+    /// Returns whether a verification or a partition move is waiting for an anti-entropy exchange of `pair`.
     pub(crate) fn awaits_exchange(&self, pair: ExchangePair) -> bool {
         self.is_unverified(pair.partition) || self.local.readiness.move_awaits(pair)
     }
@@ -525,8 +528,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Records that an unverified partition has durably received everything that the peer of `pair` could read, and
-    /// marks it verified if that was the last required exchange.
+    /// Records that an unverified partition (one that may have lost writes) has durably received everything that the
+    /// peer of `pair` could read, and marks it verified if that was the last required exchange.
     pub(crate) fn mark_compared(&mut self, pair: ExchangePair) {
         self.local.readiness.mark_compared(pair);
         self.local.verify_if_complete(self.env, pair.partition);

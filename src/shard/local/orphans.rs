@@ -8,7 +8,7 @@ use quorate_protocol::types::{NodeId, PartitionId};
 
 use super::hint_usage::HintUsage;
 
-/// Maximum number of orphaned hints reported individually per turn. The counters include all of them.
+/// Maximum number of orphaned hints reported individually per event-loop turn. The counters include all of them.
 const REPORTS_MAX: usize = 16;
 
 /// A report of a hint that could not be delivered to its target and was quarantined or redirected instead.

@@ -18,8 +18,8 @@ use crate::env::{RETRY_AFTER, Ticket};
 /// Maximum number of operations that can wait for the disk read of one item. Further ones are rejected as overloaded.
 pub(super) const LATCH_QUEUE_MAX: usize = 1_024;
 
-/// Capacity that the map of uncommitted writes keeps between turns. Draining a hash map takes time proportional to its
-/// capacity.
+/// Capacity that the map of uncommitted writes keeps between event-loop turns. Draining a hash map takes time
+/// proportional to its capacity.
 const WRITTEN_CAPACITY: usize = 100;
 
 /// A decoded item together with its encoded record.
@@ -72,7 +72,7 @@ pub(crate) type LocalCopy = Result<Option<StoredItem>, UnreadableCopy>;
 pub(crate) enum LocalRead {
     /// The read completed without waiting for the disk.
     Ready(LocalCopy),
-    /// The read is waiting for the disk. Its result will be delivered with the ticket.
+    /// The read is waiting for the disk. Its result will be delivered with the ticket (completion tag).
     Pending,
     /// Too many operations are waiting for this item. The ticket was not queued.
     QueueFull,
@@ -81,13 +81,13 @@ pub(crate) enum LocalRead {
 /// A shard's uncommitted item writes and outstanding disk reads.
 #[derive(Debug, Default)]
 pub(crate) struct PendingItems {
-    /// The items written in this turn, which later reads in the turn must see. This is a hash map because every read
-    /// checks it and its allocation is reused across turns.
+    /// The items written in this event-loop turn, which later reads in the turn must see. This is a hash map because
+    /// every read checks it and its allocation is reused across turns.
     #[expect(clippy::disallowed_types, reason = "the keys are collected into ordered sets")]
     pub(super) written: hashbrown::HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
-    /// Hints and items removed in this turn: reads of the turn do not see them.
+    /// Hints and items removed in this event-loop turn: reads of the turn do not see them.
     pub(super) removed: BTreeSet<ItemKey>,
-    /// The partitions whose change log has entries to add to this turn's batch.
+    /// The partitions whose change log has entries to add to this event-loop turn's batch.
     pub(super) dirty_partitions: BTreeSet<PartitionId>,
     /// The operations waiting for each item's outstanding disk read, in arrival order.
     pub(super) latches: BTreeMap<ItemKey, VecDeque<Ticket>>,
@@ -96,7 +96,8 @@ pub(crate) struct PendingItems {
     last_read_id: u64,
 }
 
-/// An unkeyed hasher for the item keys written in one turn. A turn has too few keys for hash flooding to matter.
+/// An unkeyed hasher for the item keys written in one event-loop turn. A turn has too few keys for hash flooding to
+/// matter.
 #[derive(Debug, Default)]
 pub(super) struct KeyHasher(u64);
 
@@ -123,8 +124,8 @@ impl PendingItems {
         self.written.contains_key(key)
     }
 
-    /// Returns the keys and new hashes of the items in `partition` that this turn changes, with hash 0 for a removal. A
-    /// listing from the storage may not include these changes yet.
+    /// Returns the keys and new hashes of the items in `partition` that this event-loop turn changes, with hash 0 for a
+    /// removal. A listing from the storage may not include these changes yet.
     pub(super) fn uncommitted_items(&self, partition: PartitionId, view: &View) -> BTreeMap<Bytes, u64> {
         let bits = view.layout.partition_bits();
         let in_partition = |key: &&ItemKey| {
@@ -146,19 +147,20 @@ impl PendingItems {
         self.latches.contains_key(key)
     }
 
-    /// Records that this turn's batch writes the item or hint at `key`.
+    /// Records that this event-loop turn's batch writes the item or hint at `key`.
     pub(super) fn record_write(&mut self, key: &ItemKey, stored: StoredItem) {
         self.removed.remove(key);
         self.written.insert(key.clone(), stored);
     }
 
-    /// Records that this turn's batch deletes the item or hint at `key`.
+    /// Records that this event-loop turn's batch deletes the item or hint at `key`.
     pub(super) fn record_removal(&mut self, key: &ItemKey) {
         self.written.remove(key);
         self.removed.insert(key.clone());
     }
 
-    /// Returns the keys of the hints that this turn writes or removes, which the storage does not reflect yet.
+    /// Returns the keys of the hints that this event-loop turn writes or removes, which the storage does not reflect
+    /// yet.
     pub(crate) fn uncommitted_hints(&self) -> BTreeSet<ItemKey> {
         self.written.keys().chain(&self.removed).filter(|key| key.is_hint()).cloned().collect()
     }

@@ -31,21 +31,22 @@ use crate::env::{InjectedBug, Now, ShardEnv};
 pub(crate) struct LocalState {
     /// The partitions that are stored here, with their change logs.
     pub(super) partitions: BTreeMap<PartitionId, ChangeLog>,
-    /// The sources of dots for each partition's records (`None`) and for its hints of each purge epoch. Two hints for
-    /// one item are separate records, so they must not share an actor.
+    /// The sources of dots for each partition's records (`None`) and for its hints of each purge epoch (tombstone GC
+    /// round). Two hints for one item are separate records, so they must not share an actor.
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
     pub(super) items: PendingItems,
     pub(super) trees: MerkleTrees,
     pub(super) incarnations: Incarnations,
     pub(super) readiness: PartitionReadiness,
-    /// The pairs that have completed an exchange with both sides in the current purge epoch.
+    /// The partition-peer pairs that have completed an anti-entropy exchange with both sides in the current purge
+    /// epoch.
     pub(super) repaired_in_epoch: BTreeSet<ExchangePair>,
     pub(super) due_rows: DueRows,
     pub(super) hints: Hints,
     /// The corrupt items that are being repaired.
     pub(super) corrupt: CorruptItems,
     pub(super) durability: DurabilityQueue,
-    /// The writes of the current turn.
+    /// The writes of the current event-loop turn.
     pub(super) batch: Batch,
     /// The shard events that the dispatcher has yet to deliver.
     pub(super) events: Vec<ShardEvent>,
@@ -383,7 +384,7 @@ pub(crate) fn transfer_cursor_mutation(partition: PartitionId, after: Bytes) -> 
     Mutation { partition, key: Bytes::from_static(&[KeyKind::TransferProgress as u8]), value: Some(after) }
 }
 
-/// Returns one exchange pair for each other owner of `partition`.
+/// Returns one anti-entropy pair (partition and peer) for each other owner of `partition`.
 pub(crate) fn pairs_of(env: &ShardEnv, partition: PartitionId) -> impl Iterator<Item = ExchangePair> + use<> {
     env.other_owners(partition).into_iter().map(move |peer| ExchangePair { partition, peer })
 }

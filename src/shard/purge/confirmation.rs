@@ -10,8 +10,8 @@ use crate::local::ShardContext;
 use crate::rebalance::Rebalancer;
 use crate::requests::RequestCoordinator;
 
-/// The state machine that confirms a purge epoch once the shard has repaired its partitions, drained older hints and
-/// requests, and fsynced the result.
+/// The state machine that confirms a purge epoch (tombstone GC round) once the shard has repaired its partitions,
+/// drained older hints and requests, and fsynced the result.
 #[derive(Debug)]
 pub(crate) struct EpochConfirmation {
     /// The condition that the confirmation is waiting for, or `None` once the shard's purge epoch is confirmed.
@@ -50,7 +50,7 @@ impl EpochConfirmation {
         }
     }
 
-    /// Confirms `epoch`, now that the results of its exchanges and the removal of its hints are fsynced.
+    /// Confirms `epoch`, now that the results of its anti-entropy exchanges and the removal of its hints are fsynced.
     pub(crate) fn handle_durable(&mut self, cx: &ShardContext<'_>, epoch: PurgeEpoch) {
         if epoch == cx.env().purge.epoch {
             self.blocker = None;

@@ -17,8 +17,8 @@ use quorate_protocol::types::{Instant, PartitionId};
 use crate::env::{Ticket, TicketTable};
 use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, latch_full_error};
 
-/// Maximum number of index rows processed per tick. A turn has at most as many inputs, so the purger keeps up with a
-/// saturated shard.
+/// Maximum number of index rows processed per tick. An event-loop turn has at most as many inputs, so the purger keeps
+/// up with a saturated shard.
 const ROWS_PER_TICK: usize = 512;
 /// Maximum number of concurrent disk reads by the purger. The storage's read queue is shared with client requests.
 const READS_MAX: usize = 64;

@@ -39,7 +39,7 @@ struct PendingListing {
 enum ListingKind {
     /// Item keys and hashes. They are omitted if their running hash equals this one from the peer.
     Keys(u64),
-    /// Item records, labeled with the purge epoch in which they were requested.
+    /// Item records, labeled with the purge epoch (tombstone GC round) in which they were requested.
     Records(PurgeEpoch),
 }
 

@@ -113,8 +113,8 @@ impl ReplicaWriter {
         Ok(())
     }
 
-    /// Resumes a merge whose disk read has finished, unless its deadline, purge epoch or configuration is no longer
-    /// valid.
+    /// Resumes a merge whose disk read has finished, unless its deadline, purge epoch (tombstone GC round) or
+    /// configuration is no longer valid.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,

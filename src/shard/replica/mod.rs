@@ -145,8 +145,8 @@ impl ReplicaReader {
         Self::send_read_reply(cx, (source, correlation), (&hint_read.keys, hint_read.epoch), result);
     }
 
-    /// Replies with the hints under `keys`. The reply is labeled with their oldest purge epoch, so that copies of them
-    /// do not look newer than they are.
+    /// Replies with the hints under `keys`. The reply is labeled with their oldest purge epoch (tombstone GC round), so
+    /// that copies of them do not look newer than they are.
     fn send_read_reply(
         cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),

@@ -46,12 +46,13 @@ use super::write::{add_receipt, covers_context, live_version_count};
 use crate::env::{InjectedBug, Ticket};
 use crate::local::{ShardContext, StoredItem};
 
-/// The classification of a put by the earlier uses of its write ID.
+/// The classification of a put by the earlier uses of its write ID (idempotency key), which distinguishes a new write
+/// from a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteIdStatus {
     /// The ID has no known use, so the put is a new write.
     Unused,
-    /// The ID has no known use, but the item may have evicted its receipt.
+    /// The ID has no known use, but the item may have evicted its retry deduplication receipt.
     Forgotten,
     /// The put is a retry of the write with this dot.
     Retry(Dot),

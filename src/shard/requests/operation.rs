@@ -47,13 +47,14 @@ pub(crate) struct Operation {
     pub(crate) strictness: Strictness,
     /// Whether another node forwarded this request. A request is never forwarded a second time.
     pub(super) forwarded: bool,
-    /// The oldest purge epoch that the request or any copy that it has read comes from. Its hints get this epoch, and
-    /// the node reports no later epoch while the request is in flight.
+    /// The oldest purge epoch (tombstone GC round) that the request or any copy that it has read comes from. Its hints
+    /// get this epoch, and the node reports no later epoch while the request is in flight.
     pub(super) purge_epoch: PurgeEpoch,
     pub(crate) arrived_at: Instant,
     /// The time at which the current read or replication phase began.
     pub(super) sent_at: Instant,
-    /// The time of the latest quorum read or merge sent to each slot's owner, not counting value fetches and resends.
+    /// The time of the latest quorum read or merge sent to the owner in each slot, not counting value fetches and
+    /// resends.
     pub(super) slot_sent_at: [Instant; REPLICAS_MAX],
     /// The request's deadline. In the `AwaitingHints` stage, the deadline for the fallbacks' replies.
     pub(crate) deadline: Instant,
@@ -166,7 +167,7 @@ impl Operation {
         cx.env().request_header(kind, self.id, remaining_ms(cx.now(), self.deadline), self.partition)
     }
 
-    /// Queues an encoded request for `peer`. The request is sent after the current turn commits.
+    /// Queues an encoded request for `peer`. The request is sent after the current event-loop turn commits.
     pub(super) fn send(&self, cx: &mut ShardContext<'_>, peer: PeerIndex, bytes: Bytes) {
         let now = cx.now().instant;
         cx.env_mut().peers.record_request(peer, now);
@@ -174,7 +175,8 @@ impl Operation {
     }
 }
 
-/// The progress of an operation relative to the client's reply. Only a put goes beyond `Pending`.
+/// The progress of a coordinated request: before the reply to the client, or waiting for the remaining replicas after
+/// it. Only a put goes beyond `Pending`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OperationStage {
     /// The client is waiting for the reply.
@@ -203,7 +205,7 @@ impl ClientRequest {
     }
 }
 
-/// The state of a put.
+/// The state of a put that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct PutState {
     pub(crate) request: PutRequest,
@@ -226,7 +228,8 @@ pub(crate) struct PutState {
     pub(super) pre_read_epoch: PurgeEpoch,
     /// Whether the put has tried to fetch the versions that its context covers.
     pub(super) fetched_context: bool,
-    /// Whether an earlier attempt of this write may have been sent. The put then leaves a receipt in the item.
+    /// Whether an earlier attempt of this write may have been sent. The put then leaves a retry deduplication receipt
+    /// in the item.
     pub(super) is_repeat: bool,
     /// The dot, context token and live version count for the reply. Set once the write has a dot, whether newly minted
     /// or taken from an earlier attempt.
@@ -287,7 +290,7 @@ pub(crate) struct ReadState {
     pub(super) peer_vectors: Vec<VersionVector>,
     /// The earlier uses of the write ID that the owners have reported.
     pub(super) prior_writes: Vec<(Dot, RequestFingerprint)>,
-    /// The time at which each slot's owner was queried. Cleared when it is used for a latency sample.
+    /// The time at which the owner in each slot was queried. Cleared when it is used for a latency sample.
     sent_at: [Option<Instant>; REPLICAS_MAX],
 }
 
@@ -322,7 +325,7 @@ impl ReadState {
     }
 }
 
-/// The coordinator's relationship to the partition of a request.
+/// The coordinator's relationship to the partition of a request: owner or fallback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CoordinatorRole {
     /// The coordinator owns the partition.
@@ -337,7 +340,7 @@ fn request_epoch(env: &ShardEnv, header: &Header) -> PurgeEpoch {
     if header.forwarded() { header.purge_epoch.min(env.purge.epoch) } else { env.purge.epoch }
 }
 
-/// Returns the slot and the storage key of the coordinator's local copy.
+/// Returns the slot (replica position) and the storage key of the coordinator's local copy.
 ///
 /// An owner uses its own slot and the item's key. A fallback uses slot 0 and the key of a hint for that slot's owner.
 ///
@@ -385,9 +388,11 @@ pub(crate) struct ForwardedRequest {
     pub(crate) strictness: Strictness,
     /// The purge epoch in which the request reached this node.
     pub(super) purge_epoch: PurgeEpoch,
-    /// Whether an attempt has been sent, by this node or by the client. Any further attempt of a put is a repeat.
+    /// Whether an attempt has been sent, by this node or by the client. Any further attempt of a put is a repeat
+    /// (flagged as a possible retry).
     pub(super) attempted: bool,
-    /// Whether a repeat has been sent, so that only a reply to a repeat acknowledges the put.
+    /// Whether a repeat (an attempt flagged as a possible retry) has been sent, so that only a reply to a repeat
+    /// acknowledges the put.
     pub(super) repeated: bool,
     /// Whether an owner replied with a different replica configuration. The request restarts once the two nodes
     /// agree on the owners.

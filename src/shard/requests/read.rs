@@ -196,7 +196,8 @@ impl ReadCoordinator {
     /// Adds a fallback coordinator's own hints to the read quorum.
     ///
     /// A fallback knows only the writes that were sent to it, so having no hint does not prove that the item is absent.
-    /// The local slot is therefore recorded as unknown, and the hints count toward R only if they contain data.
+    /// The local slot (replica position) is therefore recorded as unknown, and the hints count toward R only if they
+    /// contain data.
     fn on_local_hints_read(
         &mut self,
         replicator: &mut Replicator,

@@ -143,7 +143,7 @@ impl Replicator {
     /// Merges the item that an operation is replicating into the local copy, and counts that copy once it is stored.
     ///
     /// This serves the write-back of a strict get, and a put that was restarted after its dot was minted. If the local
-    /// copy is unreadable or there is no space, the local slot counts as failed.
+    /// copy is unreadable or there is no space, the local slot (replica position) counts as failed.
     pub(super) fn merge_into_local_copy(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
         let Some(operation) = self.operation(id) else { return };
         let merged = match &operation.read {

@@ -23,7 +23,7 @@ use super::operation::{ClientRequest, CoordinatorRole, OperationStage, ReadPurpo
 use crate::env::InjectedBug;
 use crate::local::ShardContext;
 
-/// A wrapper around `RequestCoordinator` that restarts its in-flight requests.
+/// A wrapper around the request coordinator that restarts in-flight gets and puts when their partition's owners change.
 pub(crate) struct RequestRestarter<'a>(pub(crate) &'a mut RequestCoordinator);
 
 impl RequestRestarter<'_> {
@@ -82,7 +82,8 @@ impl RequestRestarter<'_> {
         }
     }
 
-    /// Replicates a put that already has its dot to the present owners, and merges it into the local copy.
+    /// Replicates a put that already has its dot (version ID) to the partition's current owners, and merges it into the
+    /// local copy.
     fn resend_write(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, reads, .. } = &mut *self.0;
         let Some(operation) = replicator.operation(id) else { return };
@@ -92,10 +93,10 @@ impl RequestRestarter<'_> {
         replicator.poll_write(cx, id);
     }
 
-    /// Sends a forwarded request to the present owners if a peer has answered it with a different replica
-    /// configuration.
+    /// Forwards a client request again, to the partition's current owners, if a peer rejected it because the two nodes
+    /// disagreed on who the owners are.
     ///
-    /// Any other forwarded request is left alone, because an owner that already received it may still reply.
+    /// Any other forwarded request is not resent, because an owner that already received it may still reply.
     fn restart_forward(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
         if !replicator.in_flight.forward_mut(id).is_some_and(|forward| forward.stale_owners) {

@@ -62,7 +62,7 @@ impl Verb {
     }
 }
 
-/// Statistics for the requests of one [`Verb`].
+/// Statistics for the requests of one type ([`Verb`]), such as get or put.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VerbStats {
     /// Time from the arrival of a request to its reply, for successful requests only.

@@ -12,7 +12,7 @@ use std::collections::BinaryHeap;
 
 use quorate_protocol::types::Instant;
 
-/// The event that a timer signals.
+/// The event that a request's timer signals: its deadline, a speculative read or a replica timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TimerKind {
     /// The request's deadline has passed.

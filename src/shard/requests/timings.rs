@@ -6,7 +6,8 @@ use quorate_protocol::types::limits::REPLICAS_MAX;
 
 use crate::env::Now;
 
-/// The times at which an operation reached each stage. A zero `Instant` means that it has not reached that stage.
+/// The times at which a coordinated get or put reached each stage. A zero `Instant` means that it has not reached that
+/// stage.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RequestTimings {
     /// The time at which the shard started the operation.
@@ -15,8 +16,8 @@ pub(super) struct RequestTimings {
     pub(crate) local_read_at: Instant,
     /// The time at which the local write was committed and, with `sync` durability, fsynced.
     pub(crate) stored_at: Instant,
-    /// The time of each owner's reply, indexed by slot. Slots from `REPLICAS_MAX` up exist only while a partition
-    /// moves, and are not timed.
+    /// The time of each owner's reply, indexed by slot (replica position). Slots from `REPLICAS_MAX` up exist only
+    /// while a partition moves, and are not timed.
     pub(crate) replied_at: [Instant; REPLICAS_MAX],
     /// The slots to which a request was sent.
     pub(crate) contacted: SlotSet,

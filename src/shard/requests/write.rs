@@ -77,7 +77,7 @@ pub(super) fn merge_remote_item(
     item
 }
 
-/// Applies a new write to `item`, stores the result in the current turn and sends it to the other owners.
+/// Applies a new write to `item`, stores the result in the current event-loop turn and sends it to the other owners.
 ///
 /// `existing` is the local copy and `item` is the result of [`merge_remote_item`]. Every check runs before the dot is
 /// minted, so an error means that nothing was written.
@@ -161,7 +161,7 @@ pub(super) fn apply_write(
     Ok(())
 }
 
-/// Adds the receipt for the write `dot` to `item`, if the put is a repeat.
+/// Adds the deduplication receipt for the write `dot` to `item`, if the put may be a retry.
 pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item: &mut Siblings) {
     if put.is_repeat && !cx.env().has_bug(InjectedBug::OmitReceipts) {
         let stamp = Hlc::at(above_cut(cx, cx.env().corrected_wall_time(cx.now())));
@@ -171,8 +171,8 @@ pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item:
     }
 }
 
-/// Raises the time of a write to the cut of the purge epoch, so that the horizon cannot pass the write early: I8
-/// (deletes are permanent). A cut is always a whole millisecond.
+/// Raises the time of a write to the minimum timestamp (cut) of the current tombstone GC round, so that the purge
+/// horizon cannot pass the write early: I8 (deletes are permanent). A cut is always a whole millisecond.
 fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
     if cx.env().has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env().purge.cut.wall_time()) }
 }

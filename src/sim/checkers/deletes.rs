@@ -63,7 +63,9 @@ pub(crate) fn check_commit(
         item.apply_horizon(&unpruned, sim.purge.horizon, sim.now);
         if let Some(dot) = before.dots().find(|dot| !after.knows(*dot) && !item.is_forgotten(*dot)) {
             let (node, address) = (node_idx + 1, &item.address);
-            let message = format!("n{node} dropped {dot} of {address:?}, which the purge horizon has not passed");
+            let message = format!(
+                "n{node} dropped {dot} of {address:?}, which the purge horizon (tombstone GC cutoff) has not passed"
+            );
             return Err(Violation::new(Checker::Deletes, message));
         }
     }
@@ -75,7 +77,8 @@ pub(crate) fn check_commit(
     sim.oracle.check_duplicates_replaced(at, &before, &after)
 }
 
-/// Checks a node's disk when the node is admitted, and all disks when the horizon passes a write.
+/// Checks a node's disk when the node is admitted to replication, and all disks when the purge horizon (tombstone GC
+/// cutoff) passes a write.
 pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: PurgeState) {
     let node = &mut sim.nodes[usize::from(node_idx)];
     let previous = std::mem::replace(&mut node.purge_epoch, state.epoch);
@@ -117,7 +120,8 @@ fn copies_of(sim: &SimCluster, item: &ItemHistory) -> Vec<(u16, Siblings)> {
     copies.collect()
 }
 
-/// Returns whether a node is too far behind to pass data on. It is checked again if it is admitted.
+/// Returns whether a node is too many tombstone GC rounds behind to pass data on. It is checked again if it is
+/// admitted.
 fn is_fenced(sim: &SimCluster, node: &SimNode) -> bool {
     !sim.purge.epoch.accepts(node.purge_epoch)
 }
@@ -127,8 +131,8 @@ fn check_all_copies(sim: &SimCluster, at: usize) -> Result<(), Violation> {
     copies_of(sim, item).iter().try_for_each(|(holder, copy)| check_extinct(item, *holder, copy))
 }
 
-/// Checks that a version cannot enter a later epoch by moving from hint to hint. `hint_epoch` is `None` for an owner's
-/// copy.
+/// Checks that a version cannot enter a later purge epoch (tombstone GC round) by moving from hint to hint.
+/// `hint_epoch` is `None` for an owner's copy.
 fn check_hint_age(
     sim: &mut SimCluster,
     at: usize,
@@ -158,7 +162,8 @@ fn check_extinct(item: &ItemHistory, node_idx: u16, copy: &Siblings) -> Result<(
         return Ok(());
     };
     let message = format!(
-        "n{} holds {} (write {}) of {:?}, although the write that replaced it is below the purge horizon",
+        "n{} holds {} (write {}) of {:?}, although the write that replaced it is below the purge horizon \
+         (tombstone GC cutoff)",
         node_idx + 1,
         version.dot,
         version.write_id,

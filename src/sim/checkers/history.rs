@@ -86,7 +86,8 @@ pub(crate) struct ItemHistory {
     pub(crate) vanished_on: Vec<u16>,
     /// The lowest timestamp in any copy that the purge horizon has yet to pass.
     pub(crate) oldest_stamp: Hlc,
-    /// For each version that has so far been stored only in hints, the purge epoch in which it was written.
+    /// For each version that has so far been stored only in hints, the purge epoch (tombstone GC round) in which it was
+    /// written.
     pub(crate) hinted_only: BTreeMap<Dot, PurgeEpoch>,
     /// The number of sessions that write the item, if all of them use read-modify-write. It bounds the sibling count.
     pub(crate) rmw_sessions: Option<usize>,

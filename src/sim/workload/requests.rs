@@ -23,7 +23,8 @@ use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 const TIMEOUT_SLACK_NS: u64 = 200 * MS;
 /// The maximum delay between the completion of a write and its late retry, in milliseconds.
 const LATE_RETRY_MS_MAX: u64 = 5_000;
-/// Clients do not retry for longer than `purge_after`. An attempt may take two more epochs to execute.
+/// Clients do not retry for longer than `purge_after`. An attempt may take two more purge epochs (tombstone GC rounds)
+/// to execute.
 const RETRY_EPOCHS_MAX: u32 = QUIET_EPOCHS - 2;
 /// The attempt number that marks a late retry, whose response the client ignores.
 const LATE_ATTEMPT: u32 = u32::MAX;

@@ -133,7 +133,7 @@ pub(crate) struct Workload {
     pub(crate) sessions: Vec<WorkloadSession>,
     pub(crate) operations: BTreeMap<u64, Operation>,
     pub(crate) started: u64,
-    /// The purge epoch in which each operation began.
+    /// The purge epoch (tombstone GC round) in which each operation began.
     pub(crate) start_epochs: BTreeMap<u64, PurgeEpoch>,
     /// The number of operations started by object sessions. They are included in `started`.
     pub(crate) started_for_objects: u64,
