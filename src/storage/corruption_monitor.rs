@@ -47,7 +47,7 @@ impl CorruptionMonitor {
         self.scan_queue = names.filter(|name| !corrupt.contains(name)).map(|name| (name, Vec::new())).collect();
     }
 
-    /// Reads up to `SLICE_BYTES` of the first column family in the scan queue.
+    /// Reads about `SLICE_BYTES` of the first column family in the scan queue, and always at least one record.
     fn scan_slice(&mut self, database: &Database) {
         let Some((name, from)) = self.scan_queue.pop_front() else { return };
         let Some(handle) = database.cf_handle(name) else { return };
@@ -60,11 +60,11 @@ impl CorruptionMonitor {
         iter.seek(&from);
         let mut bytes = 0;
         while let Some((key, value)) = iter.item() {
-            bytes += key.len() + value.len();
-            if bytes > SLICE_BYTES {
+            if bytes >= SLICE_BYTES {
                 self.scan_queue.push_front((name, key.to_vec()));
                 return;
             }
+            bytes += key.len() + value.len();
             iter.next();
         }
         if let Err(error) = iter.status() {
@@ -99,3 +99,26 @@ impl CorruptionMonitor {
 const ROUNDS_PER_POLL: u32 = 4;
 /// Bytes scanned for corruption per tick: a few milliseconds of disk time, four times per second.
 const SLICE_BYTES: usize = 4 * 1024 * 1024;
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::types::Durability;
+
+    use super::*;
+
+    #[test]
+    fn scan_advances_past_a_record_larger_than_a_slice() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = crate::tests::open(temp_dir.path(), Durability::Os);
+        let handle = store.database.cf_handle(CfName::Hints).unwrap();
+        for key in [b"a", b"b"] {
+            store.database.db().put_cf(&handle, key, vec![0; SLICE_BYTES + 1]).unwrap();
+        }
+        let mut monitor = CorruptionMonitor::default();
+        monitor.scan_queue.push_back((CfName::Hints, Vec::new()));
+        monitor.scan_slice(&store.database);
+        assert_eq!(monitor.scan_queue, [(CfName::Hints, b"b".to_vec())]);
+        monitor.scan_slice(&store.database);
+        assert_eq!(monitor.scan_queue, []);
+    }
+}

@@ -75,7 +75,7 @@ fn options(path: &Path, durability: Durability) -> StoreOptions {
 }
 
 /// Opens a store with partitions 0 to 3.
-fn open(path: &Path, durability: Durability) -> Store {
+pub(crate) fn open(path: &Path, durability: Durability) -> Store {
     let store = Store::open(options(path, durability)).unwrap();
     store.create_partitions(&[0, 1, 2, 3].map(PartitionId::new)).unwrap()
 }
