@@ -264,7 +264,7 @@ impl Storage for ShardStorage<'_> {
                     Err(error) => Lookup::Ready(Err(error)),
                 }
             }
-            Err(error) => Lookup::Ready(Err(self.database.read_error(CfName::Partition(partition), error))),
+            Err(error) => Lookup::Ready(Err(self.database.read_error(writer.family.name(), error))),
         }
     }
 

@@ -548,3 +548,23 @@ fn rebuild_of_an_intact_family_keeps_everything() {
     let image = shard_handle.storage().load(ZERO).unwrap();
     assert_eq!(image.log.len(), 1, "nothing is missing, so the log is kept: {image:?}");
 }
+
+#[test]
+fn corrupt_cached_hint_marks_the_hints_column_family() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let hint = key(0).hint_key(HintId { target: NodeId::new(7), partition: ZERO, epoch: PurgeEpoch::FIRST });
+    let (db, handle) = (store.database.db(), store.database.cf_handle(CfName::Hints).unwrap());
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    db.put_cf(&handle, hint.as_bytes(), random_bytes(1, 3000)).unwrap();
+    flush_family(&store, CfName::Hints);
+    corrupt_file(&newest_table(&store, "hints"), 0);
+    // Skip the checksum, so that the corrupt block enters the block cache.
+    let mut unverified = rocksdb::ReadOptions::default();
+    unverified.set_verify_checksums(false);
+    db.get_cf_opt(&handle, hint.as_bytes(), &unverified).unwrap_err();
+
+    assert!(matches!(storage.read(ReadId::new(1), ZERO, &hint), Lookup::Ready(Err(_))));
+    assert_eq!(store.database.corrupt_families(), [CfName::Hints].into());
+}
