@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::types::Address;
+use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
 
 use super::error::ObjectError;
@@ -46,7 +47,7 @@ impl ListOptions {
     pub fn start_after(&self, name: &str) -> Bytes {
         match self.common_prefix(name) {
             Some(group) if group == name => prefix_end(group),
-            _ => successor(name.as_bytes()),
+            _ => successor(name.as_bytes()).expect("UTF-8 never contains 0xFF"),
         }
     }
 
@@ -87,7 +88,6 @@ impl<I: ItemStore> ObjectStore<I> {
             let wanted = options.limit - page.objects.len() - page.common_prefixes.len();
             // With a delimiter, most of the items read may be skipped, so read fewer.
             let limit = if options.delimiter.is_empty() { wanted } else { wanted.min(DELIMITED_PAGE_ITEMS) };
-            // The successor of a maximum-length name is too long for a sort key, which `start_address` handles.
             let Some(first) = start_address(bucket, &from) else { return Err(malformed(OBJECT_NAME)) };
             let range = RangeRequest {
                 until: until.clone(),
@@ -124,18 +124,8 @@ impl<I: ItemStore> ObjectStore<I> {
 const DELIMITED_PAGE_ITEMS: usize = 100;
 const OBJECT_NAME: &str = "object name";
 
-/// Returns the first valid address at or after the sort key `from`. A key that is too long is truncated and its last
-/// byte incremented.
+/// Returns the first valid address at or after the position `from`, which may be too long for a sort key.
 fn start_address(bucket: &BucketName, from: &Bytes) -> Option<Address> {
-    use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
-    let from = match from.get(..SORT_KEY_BYTES_MAX) {
-        Some(truncated) if from.len() > SORT_KEY_BYTES_MAX => {
-            let mut truncated = truncated.to_vec();
-            let last = truncated.last_mut()?;
-            *last = last.saturating_add(1);
-            truncated.into()
-        }
-        _ => from.clone(),
-    };
+    let from = if from.len() > SORT_KEY_BYTES_MAX { successor(from)? } else { from.clone() };
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), from).ok()
 }

@@ -4,6 +4,7 @@
 //! was acknowledged before it, regardless of the cluster's default quorums.
 
 use bytes::Bytes;
+use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, Expiry, Strictness, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode};
@@ -119,7 +120,7 @@ impl<I: ItemStore> ObjectStore<I> {
     ) -> Result<(Vec<(Bytes, GetReply)>, Option<Bytes>), StoreError<I>> {
         let QuorumOptions { r, strictness, .. } = self.quorum();
         let page = read_page(&self.items, RangeRequest { r, strictness, ..request }).await.map_err(store_error)?;
-        Ok((page.items, page.last_key.map(|last_key| successor(&last_key))))
+        Ok((page.items, page.last_key.and_then(|last_key| successor(&last_key))))
     }
 
     /// Creates a bucket, or fails with [`ObjectError::BucketExists`].
@@ -230,7 +231,11 @@ pub(super) const fn malformed<E: std::error::Error + 'static>(what: &'static str
     ObjectError::Record(record::FormatError::Malformed { what })
 }
 
-/// Returns the smallest sort key that is greater than `sort`.
-pub(super) fn successor(sort: &[u8]) -> Bytes {
-    [sort, &[0]].concat().into()
+/// Returns the smallest valid sort key that is greater than `sort`, if there is one. `sort` may have any length.
+pub(super) fn successor(sort: &[u8]) -> Option<Bytes> {
+    let Some(longest) = sort.get(..SORT_KEY_BYTES_MAX) else { return Some([sort, &[0]].concat().into()) };
+    // The key cannot be extended, so increment its last byte that is below 0xFF.
+    let end = longest.iter().rposition(|byte| *byte < u8::MAX)?;
+    let (last, prefix) = longest.get(..=end)?.split_last()?;
+    Some([prefix, &[last + 1]].concat().into())
 }

@@ -45,6 +45,8 @@ struct MemoryState {
     next_id: u64,
     /// The number of tombstones that range reads have passed over.
     tombstones_scanned: usize,
+    /// The maximum number of items, including tombstones, that one range read passes over.
+    page_items_max: Option<usize>,
 }
 
 impl MemoryStore {
@@ -70,6 +72,10 @@ impl MemoryStore {
         for _ in 0..yields {
             tokio::task::yield_now().await;
         }
+    }
+
+    pub(super) fn limit_pages(&self, items: usize) {
+        self.state().page_items_max = Some(items);
     }
 
     pub(super) fn lose_next_manifest(&self) {
@@ -168,8 +174,8 @@ impl ItemStore for MemoryStore {
             let same = address.table() == first.table() && address.key() == first.key();
             same && (request.until.is_empty() || *address.sort() < request.until)
         };
-        for (address, item) in all.take_while(|(address, _)| within(address)) {
-            if items.len() == usize::from(request.limit) {
+        for (scanned, (address, item)) in all.take_while(|(address, _)| within(address)).enumerate() {
+            if items.len() == usize::from(request.limit) || state.page_items_max == Some(scanned) {
                 return Ok(RangeReply { end: false, last_sort_key: last_key, items });
             }
             last_key = address.sort().clone();

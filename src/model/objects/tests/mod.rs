@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use futures_util::{FutureExt as _, TryStreamExt as _, stream};
 use memory::{MemoryError, MemoryStore};
 use proptest::prelude::*;
-use quorate_protocol::types::limits::VERSIONS_MAX;
+use quorate_protocol::types::limits::{SORT_KEY_BYTES_MAX, VERSIONS_MAX};
 
 use super::gc_record::GcGracePeriods;
 use super::*;
@@ -433,4 +433,22 @@ proptest! {
         prop_assert_eq!(found, objects);
         prop_assert_eq!(found_groups, groups.into_iter().collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn paging_continues_after_a_sort_key_of_maximum_length() {
+    let Fixture { memory, objects, bucket } = &Fixture::new();
+    memory.limit_pages(1);
+    let names = ["a", "b", "c"].map(|letter| object_name(&letter.repeat(SORT_KEY_BYTES_MAX)));
+    for name in &names {
+        let etag = || Ok(String::new());
+        poll_once(objects.put((bucket, name), ObjectLabels::default(), source(&bytes(1, 0)), etag)).unwrap();
+        poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), "")).unwrap();
+    }
+    poll_once(objects.delete(bucket, &names[0])).unwrap();
+    let uploads = poll_once(objects.uploads(bucket)).map(|uploads| uploads.len());
+    let found = (uploads, poll_once(objects.has_objects(bucket)));
+    assert!(matches!(found, (Ok(3), Ok(true))), "{found:?}");
+    let options = ListOptions { limit: 10, ..ListOptions::default() };
+    assert_eq!(poll_once(objects.list(bucket, &options)).unwrap().objects.len(), 2);
 }
