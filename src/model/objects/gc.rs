@@ -68,7 +68,11 @@ impl<I: ItemStore> ObjectStore<I> {
         };
         let (mut stats, mut error) = (GcStats::default(), None);
         for (address, token, upload) in uploads {
-            match self.abandon_if_idle(bucket, (address, token), &upload).await {
+            let abandoned = match upload {
+                Ok(upload) => self.abandon_if_idle(bucket, (address, token), &upload).await,
+                Err(failed) => Err(failed.into()),
+            };
+            match abandoned {
                 Ok(abandoned) => stats.abandoned += u64::from(abandoned),
                 Err(failed) => error = error.or(Some(failed)),
             }
@@ -83,7 +87,7 @@ impl<I: ItemStore> ObjectStore<I> {
             for (sort, found) in records {
                 let address = Address::new(until.table().as_bytes().clone(), until.key().clone(), sort);
                 let (Ok(address), Some(version)) = (address, newest(&found.versions)) else { continue };
-                match self.process_gc_record(bucket, address, found.token, &GcRecord::decode(&version.value)?).await {
+                match self.process_gc_record(bucket, address, found.token, &version.value).await {
                     Ok(Some(chunks)) => stats.chunks += chunks,
                     Ok(None) => stats.deferred += 1,
                     Err(failed) => error = error.or(Some(failed)),
@@ -150,8 +154,9 @@ impl<I: ItemStore> ObjectStore<I> {
         bucket: &BucketName,
         address: Address,
         token: Bytes,
-        gc_record: &GcRecord,
+        encoded: &[u8],
     ) -> Result<Option<u64>, StoreError<I>> {
+        let gc_record = &GcRecord::decode(encoded)?;
         let state = self.upload_state(bucket, gc_record).await?;
         let collected = match gc_record.decide(state, self.items.now(), &self.grace) {
             GcAction::Collect if abort_stale_upload(self, bucket, gc_record).await? => Some(0),

@@ -19,6 +19,7 @@ use super::gc_record::{GcCause, GcRecord};
 use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, encode_extents};
 use super::names::{BucketName, ObjectName};
 use super::read::{ObjectInfo, manifest_address, references_upload};
+use super::record::FormatError;
 use super::store::{ObjectStore, StoreError, malformed, newest};
 use super::upload::{
     FIRST_NAME, FIRST_PART, ListedPart, OBJECTS_TABLE, PartRecord, Upload, UploadedPart, parse_part_key, part_address,
@@ -244,7 +245,8 @@ impl<I: ItemStore> ObjectStore<I> {
     pub async fn uploads(&self, bucket: &BucketName) -> Result<Vec<Upload>, StoreError<I>> {
         self.find_bucket(bucket).await?;
         let all = self.all_uploads(bucket).await?;
-        Ok(all.into_iter().map(|(.., upload)| upload).filter(|upload| upload.multipart.is_some()).collect())
+        let all = all.into_iter().map(|(.., upload)| upload).collect::<Result<Vec<_>, _>>()?;
+        Ok(all.into_iter().filter(|upload| upload.multipart.is_some()).collect())
     }
 
     /// Rewrites an upload record to mark the upload as active. Skips the write if the record is recent, because many
@@ -263,11 +265,12 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Returns every upload in progress in a bucket, with the address and context token of its record.
+    /// Returns every upload in progress in a bucket, with the address and context token of its record. Decoding
+    /// errors are returned per record, so that object GC can process the other uploads.
     pub(super) async fn all_uploads(
         &self,
         bucket: &BucketName,
-    ) -> Result<Vec<(Address, Bytes, Upload)>, StoreError<I>> {
+    ) -> Result<Vec<(Address, Bytes, Result<Upload, FormatError>)>, StoreError<I>> {
         let address = |sort: Bytes| {
             Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort).map_err(|_| malformed("upload record"))
         };
@@ -283,7 +286,7 @@ impl<I: ItemStore> ObjectStore<I> {
                 let Some(version) = newest(&found.versions) else { continue };
                 // Use the node's timestamp. If the writer's clock were days behind, the upload would seem abandoned.
                 let touched = version.hlc.wall_time().as_millis();
-                let upload = Upload { touched, ..Upload::decode(&version.value)? };
+                let upload = Upload::decode(&version.value).map(|upload| Upload { touched, ..upload });
                 all.push((address(sort)?, found.token, upload));
             }
             next = rest;

@@ -452,3 +452,22 @@ fn paging_continues_after_a_sort_key_of_maximum_length() {
     let options = ListOptions { limit: 10, ..ListOptions::default() };
     assert_eq!(poll_once(objects.list(bucket, &options)).unwrap().objects.len(), 2);
 }
+
+#[test]
+fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
+    let bucket = Fixture::new().bucket;
+    let gc_record = gc_record::gc_record_address(&bucket, quorate_protocol::types::WallTime::from_millis(1), 0);
+    let outcomes = [gc_record, upload::upload_address(&bucket, &object_name("a"), 0)].map(|address| {
+        let fixture = Fixture::new();
+        poll_once(fixture.objects.write(address.clone(), "garbage".into(), Bytes::new())).unwrap();
+        for seed in 0..2 {
+            fixture.put("a", &bytes(CHUNK_BYTES, seed)).unwrap();
+        }
+        fixture.memory.advance(READERS_MS);
+        assert!(matches!(poll_once(fixture.objects.collect_garbage(&bucket)), Err(ObjectError::Record(_))));
+        assert_eq!(poll_once(fixture.objects.read(address)).unwrap().versions.len(), 1);
+        assert!(fixture.get("a").unwrap() == bytes(CHUNK_BYTES, 1));
+        fixture.memory.count(CHUNKS)
+    });
+    assert_eq!(outcomes, [1, 1], "only the current object's chunk remains");
+}
