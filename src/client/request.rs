@@ -60,12 +60,17 @@ impl<'a> Get<'a> {
 
     /// Reads the item.
     pub async fn send(self) -> Result<Versions, ClientError> {
+        self.send_raw().await.map(to_versions_unchecked)
+    }
+
+    /// Reads the item and returns the node's reply, with its checksums verified.
+    pub(crate) async fn send_raw(self) -> Result<GetReply, ClientError> {
         let Self { shared, request, timeout } = self;
         let retrying = RetryingRequest::new(shared, &request.address, Kind::Get, None, timeout);
         let spec = RequestSpec {
             body: &request,
             reply_kind: Kind::GetReply,
-            decode: |body: Bytes| to_versions(GetReply::decode(body)?, &request.address),
+            decode: |body: Bytes| verify_checksums(GetReply::decode(body)?, &request.address),
         };
         retrying.run(spec).await
     }
@@ -83,11 +88,6 @@ pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
         bytes: version.value,
     };
     Versions { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }
-}
-
-/// Verifies the end-to-end checksums of a reply and converts it to `Versions`.
-pub(crate) fn to_versions(reply: GetReply, address: &Address) -> Result<Versions, RetryableFailure> {
-    verify_checksums(reply, address).map(to_versions_unchecked)
 }
 
 /// Returns the reply if every version in it has a valid end-to-end checksum.

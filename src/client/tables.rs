@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::TableChange;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -19,6 +20,7 @@ use crate::admin::AdminClient;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::range::RangeItem;
+use crate::versions::Context;
 
 /// Maximum number of keys that a table operation processes concurrently.
 const KEY_CONCURRENCY: usize = 16;
@@ -284,10 +286,11 @@ async fn for_each_item_of_key(
 
 /// Replaces all siblings of an item with its latest value, keeping that value's expiry regardless of the table's TTL.
 async fn keep_latest(client: &Client, address: Address) -> Result<(), ClientError> {
-    let read = client.get(address.clone()).send().await?;
-    let Some(latest) = read.values.iter().max_by_key(|value| (value.written_at, value.dot)) else { return Ok(()) };
-    let put = client.put(address, latest.bytes.clone()).context(&read.context);
-    let put = if let Some(end) = latest.expires_at { put.expires_at(end) } else { put.no_expiry() };
+    let read = client.get(address.clone()).send_raw().await?;
+    // A node that has not yet received the new policy returns all siblings. Rank them as last-writer-wins does.
+    let Some(latest) = read.versions.into_iter().max_by_key(Version::precedence) else { return Ok(()) };
+    let put = client.put(address, latest.value).context(&Context::from_token(read.token));
+    let put = if let Some(end) = latest.expires_at.time() { put.expires_at(end) } else { put.no_expiry() };
     put.send().await.map(drop)
 }
 

@@ -286,3 +286,15 @@ async fn batch_returns_independent_results_in_request_order() {
         assert_eq!(read.single().unwrap().bytes, format!("value {n}"));
     }
 }
+
+/// Last-writer-wins ranks versions by the coordinator's timestamp, and ignores the write time that an import preserves.
+#[tokio::test]
+async fn keep_latest_keeps_the_last_writer_wins_winner() {
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    let (cart, long_ago) = (address("cart"), quorate_protocol::types::Hlc::from_bits(1));
+    client.put(cart.clone(), "first").send().await.unwrap();
+    client.put(cart.clone(), "second").sibling().preserve_time(long_ago).send().await.unwrap();
+    client.tables().keep_latest(vec![cart.clone()]).await.unwrap();
+    assert_eq!(client.get(cart).send().await.unwrap().single().unwrap().bytes, "second");
+}
