@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, WallTime};
 use quorate_protocol::wire::{Frame, Header, Kind};
@@ -20,6 +21,9 @@ const CORRELATION: u64 = 3;
 
 /// Requests a member's wall-clock time.
 pub(crate) fn send_ping(shared: &NodeShared, node: NodeId, link: &Link) {
+    if is_former_member(shared, node) {
+        return;
+    }
     shared.peer_clocks.record_ping(node, shared.clock.instant());
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(Kind::Ping, CORRELATION, 5_000, layout), Bytes::new()).to_bytes();
@@ -33,6 +37,14 @@ pub(crate) fn handle_pong(shared: &NodeShared, node: NodeId, frame: &Frame) {
     let Ok(wall_time) = <[u8; 8]>::try_from(frame.body.as_ref()) else { return };
     let wall_time = WallTime::from_millis(u64::from_be_bytes(wall_time));
     let Some(bounds) = shared.peer_clocks.record_pong(node, wall_time, shared.clock.instant()) else { return };
+    publish_bounds(shared, bounds);
+}
+
+fn is_former_member(shared: &NodeShared, node: NodeId) -> bool {
+    shared.view().is_some_and(|view| view.roster.member(node).is_none() || view.registry.removal(node).is_some())
+}
+
+fn publish_bounds(shared: &NodeShared, bounds: ClockBounds) {
     for inbox in &shared.inboxes {
         inbox.push(ShardInput::ClockBounds(bounds));
     }
@@ -44,6 +56,9 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
     let mut ticker = tokio::time::interval(PING_INTERVAL);
     loop {
         ticker.tick().await;
+        if let Some(bounds) = shared.peer_clocks.retain(|node| !is_former_member(&shared, node)) {
+            publish_bounds(&shared, bounds);
+        }
         let links: Vec<_> = shared.links().iter().map(|(node, link)| (*node, link.clone())).collect();
         links.iter().filter(|(_, link)| link.is_up()).for_each(|(node, link)| send_ping(&shared, *node, link));
         let offset_ms = shared.peer_clocks.excessive_offset_ms(shared.clock.now());

@@ -50,9 +50,22 @@ impl PeerClocks {
     pub(crate) fn record_pong(&self, node: NodeId, wall_time: WallTime, now: Instant) -> Option<ClockBounds> {
         let mut state = self.lock();
         let sent_at = state.pings.remove(&node)?;
-        state.skew.record_sample(node, wall_time, sent_at, now);
-        state.bounds = state.skew.bounds();
+        let sample = ClockSample { wall_time, sent_at, received_at: now };
+        // A sample that `ClockSkew` ignores as too imprecise must not replace the previous one.
+        if bounds_of([(&node, &sample)]) != ClockBounds::NONE {
+            state.samples.insert(node, sample);
+            state.bounds = bounds_of(&state.samples);
+        }
         Some(state.bounds)
+    }
+
+    /// Drops the samples and outstanding pings of former members. Returns the clock bounds if they changed.
+    pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) -> Option<ClockBounds> {
+        let mut state = self.lock();
+        state.pings.retain(|node, _| is_member(*node));
+        state.samples.retain(|node, _| is_member(*node));
+        let bounds = bounds_of(&state.samples);
+        (std::mem::replace(&mut state.bounds, bounds) != bounds).then_some(bounds)
     }
 
     fn bounds(&self) -> ClockBounds {
@@ -67,21 +80,53 @@ impl PeerClocks {
 /// The clock samples from other members and the pings that await a reply.
 #[derive(Debug, Default)]
 struct PeerClockState {
-    skew: ClockSkew,
-    /// The bounds of `skew`, cached because computing them allocates.
+    samples: BTreeMap<NodeId, ClockSample>,
+    /// The bounds of `samples`, cached because computing them allocates.
     bounds: ClockBounds,
     /// The send time of each member's outstanding ping.
     pings: BTreeMap<NodeId, Instant>,
+}
+
+/// A member's wall-clock reading, with the local times of the ping and its reply.
+#[derive(Debug)]
+struct ClockSample {
+    wall_time: WallTime,
+    sent_at: Instant,
+    received_at: Instant,
+}
+
+fn bounds_of<'a>(samples: impl IntoIterator<Item = (&'a NodeId, &'a ClockSample)>) -> ClockBounds {
+    let mut skew = ClockSkew::default();
+    for (node, sample) in samples {
+        skew.record_sample(*node, sample.wall_time, sample.sent_at, sample.received_at);
+    }
+    skew.bounds()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn at_hour(hour: u64) -> Now {
+        Now { instant: Instant::default(), wall_time: WallTime::from_millis(hour * 3_600_000) }
+    }
+
+    #[test]
+    fn removed_members_no_longer_outvote_the_local_clock() {
+        let (clocks, right, wrong) = (PeerClocks::default(), at_hour(10), at_hour(12));
+        for (node, clock) in (1..).map(NodeId::new).zip([right, wrong, wrong, wrong]) {
+            clocks.record_ping(node, clock.instant);
+            clocks.record_pong(node, clock.wall_time, clock.instant);
+        }
+        assert!(!clocks.confirm(right));
+        clocks.record_ping(NodeId::new(2), wrong.instant);
+        assert!(clocks.retain(|node| node == NodeId::new(1)).is_some());
+        assert_eq!(clocks.record_pong(NodeId::new(2), wrong.wall_time, wrong.instant), None);
+        assert!(clocks.confirm(right) && !clocks.confirm(wrong));
+    }
+
     #[test]
     fn wrong_clock_is_never_confirmed_and_is_corrected_once_outvoted() {
-        let at_hour =
-            |hour: u64| Now { instant: Instant::default(), wall_time: WallTime::from_millis(hour * 3_600_000) };
         let (clocks, right, wrong) = (PeerClocks::default(), at_hour(10), at_hour(12));
         assert!(!clocks.confirm(right));
         for (node, corrected) in [(NodeId::new(1), wrong), (NodeId::new(2), right)] {
