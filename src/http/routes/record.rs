@@ -28,7 +28,7 @@ use serde_json::{Map, Value};
 
 use super::Route;
 use super::kv::{attempt_of, client_identity, get, write_id_or_new};
-use crate::error::ApiError;
+use crate::error::{ApiError, ErrorCode};
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::truncate;
 use crate::parameters::{QueryParams, RequestKind};
@@ -92,7 +92,15 @@ async fn write_with_id<D: Backend>(
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Update, state.request_timeout)?;
     let client = client_identity(parts)?;
     // Allow for base64, which makes a value a third longer.
-    let buffered = body::read(body, 2 * state.backend.value_bytes_max(), &state.body_budget, client).await?;
+    let limit = 2 * state.backend.value_bytes_max();
+    let buffered = body::read(body, limit, &state.body_budget, client).await.map_err(|error| match error.code {
+        ErrorCode::Failed(FailureCode::TooLarge) => {
+            let text =
+                format!("the record's JSON has more than {limit} bytes (twice value_bytes_max); split the record");
+            ApiError::failed(FailureCode::TooLarge, text)
+        }
+        _ => error,
+    })?;
     let changes = parse_changes(&buffered.value, parts.method == Method::PUT)?;
     let options = QuorumOptions { r: 0, w: parameters.quorum, strictness: parameters.strictness };
     let (ttl, timeout) = (parameters.ttl, parameters.timeout);
