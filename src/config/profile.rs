@@ -200,15 +200,15 @@ impl Profile {
 
 /// Rejects a profile at the default path if another user could have written it. Otherwise, a command run in `/tmp`
 /// could send data to an attacker's cluster. Explicitly specified profiles are not checked.
-fn check_trusted(path: &Path) -> Result<(), ProfileError> {
+fn check_trusted(profile: &Path) -> Result<(), ProfileError> {
     let uid = rustix::process::geteuid().as_raw();
-    for path in [path.parent().unwrap_or(path), path] {
+    for path in [profile.parent().unwrap_or(profile), profile] {
         // Check both a symlink and its target, since the owner of either controls the contents.
         for metadata in [fs::symlink_metadata(path), fs::metadata(path)].into_iter().flatten() {
             let mode = if metadata.is_symlink() { 0 } else { metadata.mode() };
             if let Some(reason) = untrusted_reason(metadata.uid(), mode, uid) {
                 let reason = format!("{} {reason}", path.display());
-                return Err(ProfileError::Untrusted { path: path.to_owned(), reason });
+                return Err(ProfileError::Untrusted { path: profile.to_owned(), reason });
             }
         }
     }
