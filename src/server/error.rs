@@ -87,6 +87,9 @@ pub enum NodeError {
     /// The control thread panicked, which indicates a bug.
     #[error("the control thread panicked")]
     Panicked,
+    /// A shard thread panicked, which indicates a bug. The data directory was not closed cleanly.
+    #[error("a shard thread panicked")]
+    ShardPanicked,
 }
 
 /// The recovery advice in the error for a data directory that is too old to rejoin the cluster.

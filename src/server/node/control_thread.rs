@@ -394,8 +394,12 @@ impl ControlPlane {
         self.cx.endpoint.close(0_u32.into(), b"node shutting down");
         let drained = tokio::time::timeout(Duration::from_millis(200), self.cx.endpoint.wait_idle()).await;
         tracing::trace!(complete = drained.is_ok(), "control endpoint closed");
-        if let Some(ShardExit::DiskFailed(reason)) = exits.into_iter().find(|exit| *exit != ShardExit::Stopped) {
-            return Err(NodeError::Disk(reason));
+        for exit in exits {
+            match exit {
+                ShardExit::Stopped => {}
+                ShardExit::DiskFailed(reason) => return Err(NodeError::Disk(reason)),
+                ShardExit::Panicked => return Err(NodeError::ShardPanicked),
+            }
         }
         if let Some(store) = self.store.take() {
             store.close()?;

@@ -48,6 +48,8 @@ pub(crate) enum ShardExit {
     Stopped,
     /// The disk failed, so the node must stop. See I6 (fsync errors are fatal).
     DiskFailed(String),
+    /// The shard's thread panicked, which indicates a bug.
+    Panicked,
 }
 
 /// The event loop that connects a shard state machine to its inbox, storage and peer links.

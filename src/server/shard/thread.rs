@@ -89,7 +89,7 @@ impl ShardThread {
     /// Waits for the shard thread to exit. A thread that was never activated exits immediately.
     pub(crate) fn join(mut self) -> ShardExit {
         drop(self.startup_tx.take());
-        self.thread.join().unwrap_or_else(|_| ShardExit::DiskFailed("the shard's thread panicked".to_owned()))
+        self.thread.join().unwrap_or(ShardExit::Panicked)
     }
 
     pub(crate) fn is_finished(&self) -> bool {
