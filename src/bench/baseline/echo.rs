@@ -61,11 +61,12 @@ pub(super) fn measure(round_trips: &[RoundTrip], frames: usize, time: Duration) 
     let (finish, finished) = oneshot::channel();
     let server_thread = thread::Builder::new()
         .name("echo".to_owned())
-        .spawn(move || runtime()?.block_on(serve(&accepting, cluster, responses, &address_tx, finished)))?;
+        .spawn(move || runtime()?.block_on(serve(&accepting, cluster, responses, &address_tx, finished)))
+        .map_err(BaselineError::Thread)?;
     let measured = match address_rx.recv_timeout(CONNECT_TIMEOUT) {
         Ok(address) => {
             let run = run(&connecting, cluster, (node, address), round_trips, frames, time);
-            runtime().map_err(BaselineError::from).and_then(|runtime| runtime.block_on(run))
+            runtime().and_then(|runtime| runtime.block_on(run))
         }
         Err(_) => Err(BaselineError::Echo("the echo server did not bind a port".to_owned())),
     };
@@ -82,8 +83,12 @@ fn new_peer(ca: &Authority, label: &str) -> Result<EchoPeer, BaselineError> {
     Ok(EchoPeer { node, credentials: Credentials::from_leaf(ca, &leaf, CertTime::now())? })
 }
 
-fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().event_interval(EVENT_INTERVAL).build()
+fn runtime() -> Result<tokio::runtime::Runtime, BaselineError> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .event_interval(EVENT_INTERVAL)
+        .build()
+        .map_err(BaselineError::Runtime)
 }
 
 fn hello(peer: &EchoPeer, cluster: ClusterId) -> Hello {
@@ -111,7 +116,9 @@ async fn serve(
     let config =
         server_config(quic_server_config(&peer.credentials)?, ConnectionPurpose::Data, SegmentationOffload::On);
     let endpoint = bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Some(config), None)?;
-    let address = endpoint.local_addr()?;
+    let address = endpoint
+        .local_addr()
+        .map_err(|error| BaselineError::Echo(format!("cannot get the server's address: {error}")))?;
     address_tx.send(address).map_err(|_| BaselineError::Echo("the echo client exited before connecting".to_owned()))?;
     let incoming = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.accept()).await;
     let incoming = incoming

@@ -51,9 +51,12 @@ pub enum BaselineError {
     /// An item that was just written could not be read.
     #[error("a read of the storage benchmark failed: {0}")]
     Read(String),
-    /// A thread or tokio runtime could not be started.
+    /// A tokio runtime could not be created.
+    #[error("cannot create an async runtime: {0}")]
+    Runtime(std::io::Error),
+    /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
-    Thread(#[from] std::io::Error),
+    Thread(std::io::Error),
 }
 
 impl From<LocalClusterError> for BaselineError {
