@@ -88,6 +88,9 @@ pub enum DevError {
     /// The base port is outside the supported range.
     #[error("invalid base port {0}: must be between 1024 and 65000")]
     Port(u16),
+    /// The ports that are derived from a node's number are out of range. The node was not started.
+    #[error("cannot start n{0}: its ports would exceed 65535; use a lower --base-port or a new directory")]
+    NodePorts(u16),
     /// The development cluster already has the maximum number of nodes.
     #[error("cannot add n{0}: a development cluster is limited to {NODES_MAX} nodes")]
     Full(u16),
@@ -285,8 +288,10 @@ impl DevRunner<'_> {
     fn write_profiles(&self, reused: bool) -> Result<DevCluster, DevError> {
         let certs = fs::canonicalize(&self.certs).map_err(|source| DevError::file(&self.certs, source))?;
         let numbers = || self.nodes.keys().copied();
-        let nodes: Vec<SocketAddr> = numbers().map(|number| control_address(self.options, number)).collect();
-        let http: Vec<SocketAddr> = numbers().map(|number| http_address(self.options, number)).collect();
+        let nodes: Vec<SocketAddr> =
+            numbers().map(|number| control_address(self.options, number)).collect::<Result<_, _>>()?;
+        let http: Vec<SocketAddr> =
+            numbers().map(|number| http_address(self.options, number)).collect::<Result<_, _>>()?;
         let write = |file: &str, identity: &str| {
             let path = self.options.dir.join(file);
             let profile = Profile {
@@ -350,18 +355,24 @@ fn node_name(number: u16) -> String {
     format!("n{number}")
 }
 
-fn control_address(options: &DevOptions, number: u16) -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, options.base_port + (number - 1) * PORT_STEP).into()
+fn control_address(options: &DevOptions, number: u16) -> Result<SocketAddr, DevError> {
+    node_address(options.base_port, PORT_STEP, number)
 }
 
-fn http_address(options: &DevOptions, number: u16) -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, options.base_port + HTTP_OFFSET + number - 1).into()
+fn http_address(options: &DevOptions, number: u16) -> Result<SocketAddr, DevError> {
+    node_address(options.base_port + HTTP_OFFSET, 1, number)
+}
+
+/// Returns the address of node `number`, where the ports of the nodes start at `first_port` and are `step` apart.
+fn node_address(first_port: u16, step: u16, number: u16) -> Result<SocketAddr, DevError> {
+    let port = (number - 1).checked_mul(step).and_then(|offset| first_port.checked_add(offset));
+    Ok((Ipv4Addr::LOCALHOST, port.ok_or(DevError::NodePorts(number))?).into())
 }
 
 /// Returns a node's S3 address, which is the TCP port with the same number as its UDP control port. Returns `None`
 /// after the eighth node, where those ports would collide with the HTTP ports.
 fn s3_address(options: &DevOptions, number: u16) -> Option<SocketAddr> {
-    (number <= HTTP_OFFSET / PORT_STEP).then(|| control_address(options, number))
+    control_address(options, number).ok().filter(|_| number <= HTTP_OFFSET / PORT_STEP)
 }
 
 /// Returns the numbers of the nodes that have a certificate.
@@ -384,7 +395,7 @@ fn numbered_files(certs: &Path, extension: &str) -> Result<BTreeSet<u16>, DevErr
 
 /// Returns a node number that was never used before, or an error if the cluster is full.
 fn next_number(certs: &Path) -> Result<u16, DevError> {
-    let after = |numbers: &BTreeSet<u16>| numbers.last().map_or(1, |last| last + 1);
+    let after = |numbers: &BTreeSet<u16>| numbers.last().map_or(1, |last| last.saturating_add(1));
     let recorded = fs::read_to_string(certs.join(NEXT_NODE_FILE)).ok().and_then(|text| text.trim().parse().ok());
     let number = after(&node_numbers(certs)?).max(recorded.unwrap_or(1));
     if node_numbers(certs)?.len() >= usize::from(NODES_MAX) || number >= u16::MAX / PORT_STEP {
@@ -433,14 +444,14 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
          [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\n{}\
          [storage]\nblock_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n",
         quoted(&dir.join(&name)),
-        control_address(options, number),
+        control_address(options, number)?,
         options.shards,
         options.durability,
         humantime::format_duration(options.purge_after),
         quoted(&files.certificate),
         quoted(&files.key),
         quoted(&files.ca),
-        http_address(options, number),
+        http_address(options, number)?,
         s3.unwrap_or_default(),
     );
     Ok(ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?)
@@ -452,14 +463,16 @@ fn quoted(path: &Path) -> String {
 }
 
 fn new_spec(options: &DevOptions, cluster: ClusterId, nodes: &BTreeMap<u16, Node>) -> Result<ClusterSpec, DevError> {
-    let member = |(number, node): (&u16, &Node)| Member {
-        id: node.id(),
-        name: node_name(*number),
-        zone: String::new(),
-        weight: DEFAULT_WEIGHT,
-        address: control_address(options, *number),
+    let member = |(number, node): (&u16, &Node)| {
+        Ok(Member {
+            id: node.id(),
+            name: node_name(*number),
+            zone: String::new(),
+            weight: DEFAULT_WEIGHT,
+            address: control_address(options, *number)?,
+        })
     };
-    let roster = Roster::new(nodes.iter().map(member).collect())?;
+    let roster = Roster::new(nodes.iter().map(member).collect::<Result<_, DevError>>()?)?;
     let parameters = RingParameters { partitions: 64, replicas: 3, hash_seed: crate::entropy::seed_u64() };
     Ok(ClusterSpec::initial(cluster, roster, parameters, crate::entropy::random())?)
 }
