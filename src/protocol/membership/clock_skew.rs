@@ -50,6 +50,11 @@ impl ClockSkew {
         self.origins.insert(member, clock_origin(middle, wall_time));
     }
 
+    /// Drops the samples of nodes that are no longer members.
+    pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.origins.retain(|node, _| is_member(*node));
+    }
+
     /// Returns the range within which this node's wall clock agrees with most members.
     #[must_use]
     pub fn bounds(&self) -> ClockBounds {

@@ -50,12 +50,8 @@ impl PeerClocks {
     pub(crate) fn record_pong(&self, node: NodeId, wall_time: WallTime, now: Instant) -> Option<ClockBounds> {
         let mut state = self.lock();
         let sent_at = state.pings.remove(&node)?;
-        let sample = ClockSample { wall_time, sent_at, received_at: now };
-        // A sample that `ClockSkew` ignores as too imprecise must not replace the previous one.
-        if bounds_of([(&node, &sample)]) != ClockBounds::NONE {
-            state.samples.insert(node, sample);
-            state.bounds = bounds_of(&state.samples);
-        }
+        state.skew.record_sample(node, wall_time, sent_at, now);
+        state.bounds = state.skew.bounds();
         Some(state.bounds)
     }
 
@@ -63,8 +59,8 @@ impl PeerClocks {
     pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) -> Option<ClockBounds> {
         let mut state = self.lock();
         state.pings.retain(|node, _| is_member(*node));
-        state.samples.retain(|node, _| is_member(*node));
-        let bounds = bounds_of(&state.samples);
+        state.skew.retain(is_member);
+        let bounds = state.skew.bounds();
         (std::mem::replace(&mut state.bounds, bounds) != bounds).then_some(bounds)
     }
 
@@ -80,27 +76,11 @@ impl PeerClocks {
 /// The clock samples from other members and the pings that await a reply.
 #[derive(Debug, Default)]
 struct PeerClockState {
-    samples: BTreeMap<NodeId, ClockSample>,
-    /// The bounds of `samples`, cached because computing them allocates.
+    skew: ClockSkew,
+    /// The bounds of `skew`, cached because computing them allocates.
     bounds: ClockBounds,
     /// The send time of each member's outstanding ping.
     pings: BTreeMap<NodeId, Instant>,
-}
-
-/// A member's wall-clock reading, with the local times of the ping and its reply.
-#[derive(Debug)]
-struct ClockSample {
-    wall_time: WallTime,
-    sent_at: Instant,
-    received_at: Instant,
-}
-
-fn bounds_of<'a>(samples: impl IntoIterator<Item = (&'a NodeId, &'a ClockSample)>) -> ClockBounds {
-    let mut skew = ClockSkew::default();
-    for (node, sample) in samples {
-        skew.record_sample(*node, sample.wall_time, sample.sent_at, sample.received_at);
-    }
-    skew.bounds()
 }
 
 #[cfg(test)]
