@@ -21,9 +21,7 @@ use name_value::{NameValue, last_value};
 use progress::ProgressArgs;
 use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{
-    ClusterMetadata, DEFAULT_WEIGHT, Layout, LayoutId, Member, RingParameters, Roster, partitions_for,
-};
+use quorate_protocol::ring::{ClusterMetadata, DEFAULT_WEIGHT, Member, RingParameters, Roster, partitions_for};
 use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, TableName};
 use quorate_protocol::version::ConflictPolicy;
@@ -75,6 +73,10 @@ const DEFAULT_PARTITIONS_MIN: u32 = 64;
 /// Create a cluster from running, uninitialized nodes.
 ///
 /// The command is safe to repeat: existing members are unchanged, and the remaining nodes join.
+///
+/// Repeat it after a disk replacement to make the empty node rejoin. All listed nodes must respond, and --replicas must
+/// match. At layout 1, list all members with the original --zone and --weight. At a later layout, the empty node and
+/// one intact member are enough. Never list only empty nodes, because that creates a new cluster.
 #[derive(Debug, Args)]
 struct CreateArgs {
     /// Name and control address of each member, such as n1=10.0.0.1:7400.
@@ -211,9 +213,9 @@ impl CreatePlan {
             // Token keys may differ during a rotation. The next rotation makes them equal again.
             ensure!(
                 *first == ClusterSpec { token_keys: first.token_keys, ..other.clone() },
-                "the nodes belong to two clusters: {holder} to cluster {} with layout {}, {name} to cluster {} \
-                 with layout {}; nothing was changed; omit the nodes that are in use, or empty their data \
-                 directories",
+                "the nodes disagree: {holder} belongs to cluster {} with layout {}, {name} to cluster {} \
+                 with layout {}; nothing was changed; check the addresses, and retry if a layout change is still \
+                 propagating",
                 first.cluster,
                 first.layout,
                 other.cluster,
@@ -222,12 +224,9 @@ impl CreatePlan {
         }
         let differences = self.differences(first, cluster, &roster);
         if !differences.is_empty() {
-            let wanted =
-                layout_id(&roster, RingParameters { hash_seed: first.parameters.hash_seed, ..self.parameters(0) })?;
             bail!(
-                "{holder} already belongs to cluster {} with layout {}; the requested cluster {cluster} with \
-                 layout {wanted} differs in {}; nothing was changed; repeat the command that created the cluster, \
-                 or empty the node's data directory if it is not in use",
+                "{holder} already belongs to cluster {} with layout {}; this command differs in {}; nothing was \
+                 changed; correct the arguments to match the existing cluster",
                 first.cluster,
                 first.layout,
                 differences.join(", ")
@@ -262,11 +261,12 @@ impl CreatePlan {
         };
         if !same {
             let members = existing.roster.members().iter();
-            let formatted = members.map(|member| format!("{}={}", member.name, member.address)).collect::<Vec<_>>();
+            let formatted = members.map(member_arguments).collect::<Vec<_>>();
             out.push(format!("members, zones or weights (currently {})", formatted.join(" ")));
         }
         if !self.tables.is_empty() && existing.tables != self.tables {
-            out.push("tables".to_owned());
+            let (given, original) = (table_arguments(&self.tables), table_arguments(&existing.tables));
+            out.push(format!("tables (given {given}, created with {original})"));
         }
         out
     }
@@ -281,8 +281,20 @@ impl CreatePlan {
     }
 }
 
-fn layout_id(roster: &Roster, parameters: RingParameters) -> anyhow::Result<LayoutId> {
-    Ok(Layout::initial(roster, parameters).context("cannot compute a layout for the given nodes")?.id())
+/// Formats a member as arguments of `cluster create`.
+fn member_arguments(Member { name, address, zone, weight, .. }: &Member) -> String {
+    let zone = if zone.is_empty() { String::new() } else { format!(" --zone {name}={zone}") };
+    let weight = if *weight == DEFAULT_WEIGHT { String::new() } else { format!(" --weight {name}={weight}") };
+    format!("{name}={address}{zone}{weight}")
+}
+
+/// Formats tables as arguments of `cluster create`.
+fn table_arguments(tables: &[TableRecord]) -> String {
+    let argument = |table: &TableRecord| match table.policy {
+        ConflictPolicy::LastWriterWins => format!("--table {}=lww", table.name),
+        ConflictPolicy::Siblings => format!("--table {}=siblings", table.name),
+    };
+    if tables.is_empty() { "no --table".to_owned() } else { tables.iter().map(argument).collect::<Vec<_>>().join(" ") }
 }
 
 /// Runs `quorate cluster`.
@@ -331,6 +343,7 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
         writeln!(report, "  {} ({}, node {}{label}): {result}", planned.name, planned.address, state.node)?;
     }
     report.push_str(&match outcome {
+        CommandOutcome::Success if metadata.is_some() => "next: check the nodes with `quorate status`\n".to_owned(),
         CommandOutcome::Success => next_steps(plan),
         _ => "run the same command again to add the remaining nodes; existing members are not affected\n".to_owned(),
     });
@@ -399,9 +412,9 @@ fn next_steps(plan: &CreatePlan) -> String {
         false => String::new(),
     };
     format!(
-        "{under_replicated_note}next: run `quorate cert client app`, save this as client.toml next to app.crt, and \
-         pass it with --profile or QUORATE_PROFILE:\n\x20 nodes = [{}]\n\x20 certificate = \"app.crt\"\n\x20 key = \
-         \"app.key\"\n\x20 ca = \"ca.crt\"\n",
+        "{under_replicated_note}next: run `quorate cert client app` if you have no client certificate, save this as \
+         client.toml next to the certs directory, and pass it with --profile or QUORATE_PROFILE:\n\x20 nodes = \
+         [{}]\n\x20 certificate = \"certs/app.crt\"\n\x20 key = \"certs/app.key\"\n\x20 ca = \"certs/ca.crt\"\n",
         nodes.join(", ")
     )
 }

@@ -72,7 +72,7 @@ impl MemberStatus {
             return match peer_view {
                 // Its peers still reach the member, which suggests a fault between it and this client.
                 Some(liveness @ (MemberLiveness::Alive | MemberLiveness::Suspect)) => {
-                    TableCell::styled(format!("{}, no response", liveness.as_str()), TextStyle::Bad)
+                    TableCell::styled(format!("no response ({} to peers)", liveness.as_str()), TextStyle::Bad)
                 }
                 Some(MemberLiveness::Unreachable) => TableCell::styled("unreachable", TextStyle::Bad),
                 None => TableCell::styled("no response", TextStyle::Bad),
@@ -214,7 +214,7 @@ pub(super) mod tests {
         assert_eq!(of(&["alive"], Ok(plain.clone())), ("alive".to_owned(), TextStyle::Good));
         assert_eq!(of(&["alive", "suspect"], Ok(plain.clone())), ("suspect".to_owned(), TextStyle::Warn));
         assert_eq!(of(&["unreachable"], unresponsive()), ("unreachable".to_owned(), TextStyle::Bad));
-        assert_eq!(of(&["alive"], unresponsive()), ("alive, no response".to_owned(), TextStyle::Bad));
+        assert_eq!(of(&["alive"], unresponsive()), ("no response (alive to peers)".to_owned(), TextStyle::Bad));
         assert_eq!(of(&[], unresponsive()), ("no response".to_owned(), TextStyle::Bad));
         let unhealthy = NodeStatus { unverified: true, disk_level: "emergency".to_owned(), ..plain.clone() };
         assert_eq!(of(&["alive"], Ok(unhealthy)), ("alive, unverified, disk full".to_owned(), TextStyle::Bad));

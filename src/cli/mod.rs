@@ -131,7 +131,7 @@ pub(crate) fn run() -> ExitCode {
         Ok(outcome) => outcome.into(),
         Err(error) if exit_code::is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            writeln!(io::stderr(), "error: {error:#}").unwrap_or_default();
+            writeln!(io::stderr(), "error: {}", output::error_text(&error)).unwrap_or_default();
             exit_code::exit_code_for(&error).into()
         }
     }

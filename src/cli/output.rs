@@ -164,3 +164,10 @@ pub(super) fn write_result_text(verb: &str, written: &WriteResult, roster: &Rost
     };
     format!("{verb} on {} ({} fsynced{fallbacks}){siblings_note}\n", nodes.join(", "), stored.fsynced())
 }
+
+/// Formats an error and its sources on one line, omitting any source that an outer message already includes.
+pub(super) fn error_text(error: &anyhow::Error) -> String {
+    let sources = error.chain().skip(1).map(ToString::to_string);
+    sources
+        .fold(error.to_string(), |text, source| if text.contains(&source) { text } else { format!("{text}: {source}") })
+}

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::builder::RangedU64ValueParser;
 use clap::{Args, Subcommand};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{
@@ -118,6 +119,7 @@ struct RowGetArgs {
     select: CellSelectionArgs,
     /// Maximum number of columns.
     #[arg(long, default_value = "1000", value_name = "N")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     limit: usize,
     /// Continue from the cursor of an earlier page of the same selection.
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]

@@ -44,7 +44,7 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
         NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, commit: crate::COMMIT };
     let ready = |node: &Node| {
         let state =
-            if node.is_member() { "member" } else { "waiting for `quorate cluster create` with an admin certificate" };
+            if node.is_member() { "member" } else { "waiting for `quorate cluster create` or `cluster change --add`" };
         print_line(&format!("{name} ({}) listening on {listen}/udp, http on {http}: {state}", node.id()));
     };
     quorate_server::node::run::run(options, reloads, ready)

@@ -1,5 +1,6 @@
 //! `quorate set`: reads and updates a sorted set of values under one key.
 
+use clap::builder::RangedU64ValueParser;
 use clap::{Args, Subcommand};
 use quorate_client::{Cursor, Put, ValueSet};
 use quorate_protocol::types::TableName;
@@ -65,6 +66,7 @@ struct SetListArgs {
     key: SetKeyArgs,
     /// Maximum number of values.
     #[arg(long, default_value = "1000", value_name = "N")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     limit: usize,
     /// Continue from the cursor of an earlier listing.
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]

@@ -217,8 +217,8 @@ fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let blockers: Vec<_> = purge.blocked_by.iter().map(|blocker| blocker.message.as_str()).collect();
     let cause = match &purge.slowest_clock {
         _ if !blockers.is_empty() => format!("; held back because {}", blockers.join(", ")),
-        _ if purge.epochs_to_go > 1 => {
-            format!("; advances after {} epochs without a restart, repair or layout change", purge.epochs_to_go)
+        _ if is_late && purge.epochs_to_go > 1 => {
+            format!("; delayed for {} more epochs by a restart, repair or layout change", purge.epochs_to_go)
         }
         Some(node) if is_late => format!("; catching up, unless the clock of {node} is behind"),
         _ => String::new(),
@@ -249,7 +249,7 @@ fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyl
 fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Vec<(TextStyle, String)>) {
     let name = &status.name;
     for peer in status.peers.iter().filter(|peer| !peer.connected) {
-        let reason = peer.error.as_deref().unwrap_or("reason unknown");
+        let reason = peer.error.as_deref().unwrap_or("not connected yet");
         messages.push((TextStyle::Bad, format!("{name} cannot reach {} ({}): {reason}", peer.name, peer.address)));
     }
     // The failure detector can consider a peer suspect or unreachable while its connection is still open.
@@ -293,7 +293,8 @@ fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Ve
             .push((TextStyle::Bad, format!("{name} disagrees with {} ({}): {difference}", peer.name, peer.address)));
     }
     if status.cluster.is_none() {
-        let text = format!("{name} is waiting to join a cluster: quorate cluster create {name}={address} ...");
+        let text =
+            format!("{name} ({address}) is waiting for `quorate cluster create` or `quorate cluster change --add`");
         messages.push((TextStyle::Good, text));
     }
 }
@@ -418,7 +419,7 @@ mod tests {
         assert_eq!(columns(lines[4]), row, "{text}");
         assert!(lines[5].contains("12 (4.7 KiB)") && lines[5].contains("3 unrepaired"), "{text}");
         assert_eq!(columns(lines[6])[2], "unreachable");
-        assert!(text.contains("\nn1 cannot reach n3 (127.0.0.1:1): reason unknown\n"), "{text}");
+        assert!(text.contains("\nn1 cannot reach n3 (127.0.0.1:1): not connected yet\n"), "{text}");
         assert!(text.ends_with("\nn3 (127.0.0.1:1) is not responding: timed out\n"), "{text}");
     }
 
@@ -460,7 +461,8 @@ mod tests {
             horizon_line(&[member(1, Ok(NodeStatus { purge, peers: vec![peer(3, "alive")], ..status() }))]).unwrap().1
         };
         assert!(!line(1, 1, Vec::new()).contains(';'));
-        assert!(line(2, 7, Vec::new()).contains("; advances after 7 epochs"));
+        assert!(!line(2, 7, Vec::new()).contains(';'));
+        assert!(line(5, 7, Vec::new()).contains("; delayed for 7 more epochs"));
         let stalled = line(5, 1, vec![(NodeId::new(3), PurgeBlocker::Unreachable)]);
         assert!(stalled.starts_with("purge horizon: 5h old") && stalled.ends_with("n3 is unreachable"), "{stalled}");
     }

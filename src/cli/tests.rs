@@ -110,6 +110,8 @@ fn invalid_arguments_are_rejected_with_a_remedy() {
         ("put k v --context %%", "base64url"),
         ("put k v --context AQE --sibling", "cannot be used with"),
         ("range k --limit 1001", "1..=1000"),
+        ("set list k --limit 0", "1.."),
+        ("row get k --limit 0", "1.."),
         ("range k --after %", "invalid cursor"),
         ("range k --prefix a --from b", "cannot be used with"),
         ("put k v --write-id 12", "32 hexadecimal digits"),
@@ -195,7 +197,7 @@ impl TestCluster {
     /// Runs a command line, converting an error to its exit code and message.
     fn try_quorate(&self, line: &str) -> Result<CommandOutcome, (u8, String)> {
         let line = format!("--profile {} {line}", self.path("client.toml").display());
-        dispatch(parse(&line).unwrap()).map_err(|error| (exit_code::exit_code_for(&error), format!("{error:#}")))
+        dispatch(parse(&line).unwrap()).map_err(|error| (exit_code::exit_code_for(&error), output::error_text(&error)))
     }
 
     fn quorate(&self, line: &str) -> CommandOutcome {
@@ -369,6 +371,7 @@ fn cluster_create_resumes_and_rejects_a_different_spec() {
     assert_eq!(record(2), Some(created.clone()));
     let (code, text) = cluster.try_quorate(&format!("{create} --table t=lww")).unwrap_err();
     assert_eq!(code, 1);
+    assert!(text.contains("given --table t=lww, created with no --table") && !text.contains("empty"), "{text}");
     assert!(text.contains("differs in tables") && text.contains(&created.layout.to_string()), "{text}");
     cluster.fake.nodes[1].stop();
     let (_, text) = cluster.try_quorate(&format!("{create} --timeout 300ms")).unwrap_err();
@@ -377,4 +380,16 @@ fn cluster_create_resumes_and_rejects_a_different_spec() {
     assert_eq!(code, 2, "{text}");
     let (_, text) = cluster.try_quorate("cluster create n1=127.0.0.1:1 --admin-dir /nonexistent").unwrap_err();
     assert!(text.contains("quorate cert admin"), "{text}");
+}
+
+#[test]
+fn explicit_admin_flags_override_an_admin_profile() {
+    let cluster = TestCluster::new();
+    let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
+    cluster.write("client.toml", &profile.replace("app.", "admin."));
+    for flags in ["--admin missing", "--admin-dir missing", "--certificate missing --key missing --ca missing"] {
+        let (_, text) = cluster.try_quorate(&format!("cluster pause --timeout 300ms {flags}")).unwrap_err();
+        assert!(text.contains("cannot load an administrator certificate") && text.contains("missing"), "{text}");
+        assert_eq!(text.matches("os error 2").count(), 1, "{text}");
+    }
 }

@@ -58,6 +58,10 @@ pub fn describe_close(error: &ConnectionError) -> String {
             Some(alert) if !has_pki_message(&close.reason) => {
                 format!("rejected by the peer: {}", describe_alert(alert))
             }
+            // QUIC omits the application's reason during the handshake (RFC 9000, 10.2.3).
+            _ if close.error_code == quinn::TransportErrorCode::APPLICATION_ERROR => {
+                "the peer closed the connection during the handshake; it may be stopping or not yet a member".to_owned()
+            }
             _ if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED => {
                 "connection refused: the peer is stopping or has too many connections".to_owned()
             }

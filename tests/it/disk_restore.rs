@@ -285,7 +285,8 @@ fn removing_a_dead_owner_while_another_is_unverified_needs_accept_loss() {
     });
     let accept = [&remove[..], &["--accept-loss"]].concat();
     let plan = cluster_command(&cluster, &accept).expect_code(0).text();
-    assert!(plan.contains("verified replicas: as few as 1 of 3") && !plan.contains("in every partition"), "{plan}");
+    assert!(plan.contains("n2 will be declared dead and permanently removed"), "{plan}");
+    assert!(plan.contains("partitions (minimum 1)") && !plan.contains("in every partition"), "{plan}");
     change(&cluster, &accept[1..]);
     cluster.wait_ready(&[0, 2]);
 }

@@ -39,15 +39,15 @@ fn paused_change_resumes_and_removal_waits_for_the_drain() {
     let mut cluster = three_of_five();
     cluster.start_node(3);
     change(&cluster, &["--add", &add_argument(&cluster, 3)]);
-    cluster_command(&cluster, &["pause"]).expect_code(0);
+    assert!(cluster_command(&cluster, &["pause"]).expect_code(0).text().contains("rebalancing paused"));
     cluster_command(&cluster, &["undo"]).expect_code(1).expect_stderr(&["nothing was changed"]);
     assert_eq!(progress(&cluster)["paused"], true);
-    cluster_command(&cluster, &["resume"]).expect_code(0);
+    assert!(cluster_command(&cluster, &["resume"]).expect_code(0).text().contains("rebalancing resumed"));
     wait_until_done(&cluster);
     change(&cluster, &["--remove", "n4"]);
     wait_until_done(&cluster);
     let output = cluster_command(&cluster, &["progress"]).expect_code(0).text();
-    assert!(output.contains("n4 has drained and left the cluster; it is safe to stop"), "{output}");
+    assert!(output.contains("n4 has drained and left the cluster; it exits automatically"), "{output}");
 }
 
 /// Regression test: after a mistaken `cluster create` on a new node, `--add` succeeded, but the node never joined and
@@ -79,7 +79,7 @@ fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
         cluster.http(0).put(&format!("{}?quorum=strict&w=3", key(at)), None, b"kept").expect(200);
     }
     // Pause, so that the second node fails before any partition moves, even on a fast machine.
-    cluster_command(&cluster, &["pause"]).expect_code(0);
+    assert!(cluster_command(&cluster, &["pause"]).expect_code(0).text().contains("rebalancing paused"));
     for (dead, new) in [(1, 3), (2, 4)] {
         cluster.nodes[dead].kill();
         cluster.start_node(new);
@@ -88,7 +88,7 @@ fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
         change(&cluster, &["--weight", "n1=2"]);
         change(&cluster, &["--weight", "n1=1"]);
     }
-    cluster_command(&cluster, &["resume"]).expect_code(0);
+    assert!(cluster_command(&cluster, &["resume"]).expect_code(0).text().contains("rebalancing resumed"));
     let remedy = ["--remove", "n2", "--remove", "n3", "--dead", "--accept-loss"];
     wait_for("`cluster progress` prints the remedy", || {
         let output = cluster_command(&cluster, &["progress"]).expect_code(1).text();
@@ -118,7 +118,8 @@ fn replaced_disk_receives_the_current_layout_after_an_undo() {
     cluster.nodes[2].kill();
     fs::remove_dir_all(cluster.path("n3")).expect("remove the data directory");
     cluster.start_node(2);
-    assert!(cluster.create_with_nodes(3, &[]).expect_code(0).text().contains("layout 3-"));
+    let output = cluster.create_with_nodes(3, &[]).expect_code(0).text();
+    assert!(output.contains("layout 3-") && !output.contains("cert client"), "{output}");
     wait_for_within(REBALANCE_TIMEOUT, "n3 has all partitions and n4 has none", || {
         let partitions = [2, 3].map(|node| cluster.http(node).metric("quorate_partitions"));
         let read = cluster.http(2).try_request("GET", &format!("{key}?quorum=strict&r=3"), &[], &[])?;
@@ -128,4 +129,19 @@ fn replaced_disk_receives_the_current_layout_after_an_undo() {
             Err(format!("{partitions:?} {read}"))
         }
     });
+}
+
+/// At layout 1, `cluster create` needs every member, so the runbook uses the command that `cluster progress` prints.
+#[test]
+fn emptied_node_rejoins_with_add_while_another_member_is_down() {
+    let mut cluster = three_of_five();
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    fs::remove_dir_all(cluster.path("n2")).expect("remove the data directory");
+    cluster.start_node(1);
+    cluster.create_with_nodes(2, &[]).expect_code(1).expect_stderr(&["differs in members"]);
+    let output = cluster_command(&cluster, &["progress", "--timeout", "2s"]).text();
+    let remedy = output.split('`').find(|part| part.contains("--add n2=")).unwrap_or_else(|| panic!("{output}"));
+    let arguments: Vec<&str> = remedy.split(' ').skip(2).chain(["--timeout", "2s"]).collect();
+    assert!(cluster_command(&cluster, &arguments).expect_code(0).text().contains("n2 joined the cluster"));
 }

@@ -54,7 +54,8 @@ pub(crate) fn change(cluster: &TestCluster, change_args: &[&str]) {
     assert!(plan.contains("replicas to move: ") && plan.contains("nothing was changed"), "{plan}");
     let done =
         cluster_command(cluster, &[&["change"], change_args, &["--commit", &name]].concat()).expect_code(0).text();
-    assert!(done.contains("committed on"), "{done}");
+    assert!(done.contains("committed on") && done.contains("--admin-dir certs --admin ops`"), "{done}");
+    assert_eq!(done.contains("was declared dead"), plan.contains("will be declared dead"), "{plan}{done}");
 }
 
 pub(crate) fn progress(cluster: &TestCluster) -> Json {

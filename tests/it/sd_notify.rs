@@ -85,12 +85,12 @@ fn node_sends_startup_membership_watchdog_and_shutdown_notifications() {
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
     (0..3).for_each(|node| cluster.start_node(node));
     let ready = systemd.recv_until("READY=1");
-    assert_eq!(ready, "READY=1\nSTATUS=waiting for `quorate cluster create` with an admin certificate");
+    assert_eq!(ready, "READY=1\nSTATUS=waiting for `quorate cluster create` or `cluster change --add`");
     let order = [
         "STATUS=reading the certificates",
         "STATUS=recovering the storage",
         "STATUS=opening the ports",
-        "STATUS=waiting for `quorate cluster create` with an admin certificate",
+        "STATUS=waiting for `quorate cluster create` or `cluster change --add`",
         "READY=1",
     ];
     let positions: Vec<_> = order.iter().map(|line| systemd.position(line)).collect();
@@ -183,7 +183,7 @@ fn hung_disk_suspends_watchdog_pings_until_it_recovers() {
 
     let reader = fs::OpenOptions::new().read(true).open(&health_file).expect("the node waits for a reader");
     let ping = systemd.recv_until("WATCHDOG=1");
-    assert_eq!(ping, "WATCHDOG=1\nSTATUS=waiting for `quorate cluster create` with an admin certificate");
+    assert_eq!(ping, "WATCHDOG=1\nSTATUS=waiting for `quorate cluster create` or `cluster change --add`");
     // A FIFO cannot be fsynced. The error counts as a response from the disk and is logged.
     cluster.nodes[0].wait_for_log("the disk health probe failed");
     drop(reader);

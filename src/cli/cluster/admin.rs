@@ -24,19 +24,31 @@ pub(super) struct AdminArgs {
     /// CA certificate of the cluster.
     #[arg(long, value_name = "FILE", requires = "certificate")]
     ca: Option<PathBuf>,
-    /// Directory with NAME.crt, NAME.key and ca.crt.
-    #[arg(long, default_value = "./certs", value_name = "DIR", conflicts_with = "certificate")]
-    admin_dir: PathBuf,
-    /// Name of the administrator's certificate in --admin-dir.
-    #[arg(long, default_value = "admin", value_name = "NAME", conflicts_with = "certificate")]
-    admin: String,
+    /// Directory with NAME.crt, NAME.key and ca.crt. Default: ./certs.
+    #[arg(long, value_name = "DIR", conflicts_with = "certificate")]
+    admin_dir: Option<PathBuf>,
+    /// Name of the administrator's certificate in --admin-dir. Default: admin.
+    #[arg(long, value_name = "NAME", conflicts_with = "certificate")]
+    admin: Option<String>,
 }
 
 impl AdminArgs {
+    /// Returns the flags that were given, each preceded by a space.
+    fn flags(&self) -> String {
+        let paths =
+            [("certificate", &self.certificate), ("key", &self.key), ("ca", &self.ca), ("admin-dir", &self.admin_dir)];
+        let paths =
+            paths.into_iter().filter_map(|(flag, path)| Some(format!(" --{flag} {}", path.as_ref()?.display())));
+        paths.chain(self.admin.iter().map(|name| format!(" --admin {name}"))).collect()
+    }
+
+    /// Loads the administrator's certificate, key and CA.
     pub(super) fn credentials(self) -> anyhow::Result<Credentials> {
-        let file = |name: &str, extension: &str| self.admin_dir.join(format!("{name}.{extension}"));
-        let certificate = self.certificate.unwrap_or_else(|| file(&self.admin, "crt"));
-        let key = self.key.unwrap_or_else(|| file(&self.admin, "key"));
+        let dir = self.admin_dir.unwrap_or_else(|| "./certs".into());
+        let admin = self.admin.as_deref().unwrap_or("admin");
+        let file = |name: &str, extension: &str| dir.join(format!("{name}.{extension}"));
+        let certificate = self.certificate.unwrap_or_else(|| file(admin, "crt"));
+        let key = self.key.unwrap_or_else(|| file(admin, "key"));
         let ca = self.ca.unwrap_or_else(|| file("ca", "crt"));
         Credentials::load(&certificate, &key, &ca).context(
             "cannot load an administrator certificate; pass --admin-dir DIR --admin NAME, or --certificate, --key \
@@ -59,14 +71,23 @@ pub(in crate::cli) struct MemberArgs {
 }
 
 impl MemberArgs {
-    /// Returns the addresses, credentials and timeout to use. An administrator certificate in the profile takes
-    /// precedence over the certificate flags.
+    /// Returns the `cluster progress` command line with the same profile, member and credentials.
+    pub(super) fn progress_command(&self, connector: &Connector) -> String {
+        let mut words = vec!["quorate cluster progress".to_owned()];
+        words.extend(connector.arguments().iter().map(|word| word.to_string_lossy().into_owned()));
+        words.extend(self.member.map(|member| format!("--member {member}")));
+        words.join(" ") + &self.admin.flags()
+    }
+
+    /// Returns the addresses, credentials and timeout to use. An administrator certificate in the profile is used
+    /// only if no certificate flag was given.
     pub(in crate::cli) fn resolve(
         self,
         connector: &Connector,
     ) -> anyhow::Result<(Vec<SocketAddr>, Credentials, Duration)> {
         let profile = connector.options(None);
         if let Ok(options) = &profile
+            && self.admin.flags().is_empty()
             && matches!(options.credentials.identity().role, Role::Admin(_))
         {
             let nodes = self.member.map_or_else(|| options.nodes.clone(), |member| vec![member]);

@@ -27,7 +27,7 @@ use super::desired::DesiredChange;
 use super::diff::describe_latest_change;
 use super::members::{broadcast_metadata, propagation_summary, query_all};
 use super::name_value::NameValue;
-use super::plan::render_plan;
+use super::plan::{newly_dead, render_plan};
 use super::progress::settled_partitions;
 use super::{data_loss, desired};
 
@@ -66,7 +66,7 @@ pub(super) struct ResumeArgs {
 /// Revert the last layout change.
 ///
 /// Partitions return to their previous owners. Nodes that the change added remain members without partitions. A change
-/// cannot be undone after a pause, because only one previous layout is kept.
+/// cannot be undone after a pause, resume or address change, or once a previous owner has been removed.
 #[derive(Debug, Args)]
 pub(super) struct UndoArgs {
     #[command(flatten)]
@@ -101,19 +101,25 @@ impl LayoutIdArg {
 
 impl PauseArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-        apply_change(self.member, connector, |current, author| desired::set_paused(current, true, author))
+        apply_change(self.member, connector, "rebalancing paused", |current, author| {
+            desired::set_paused(current, true, author)
+        })
     }
 }
 
 impl ResumeArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-        apply_change(self.member, connector, |current, author| desired::set_paused(current, false, author))
+        apply_change(self.member, connector, "rebalancing resumed", |current, author| {
+            desired::set_paused(current, false, author)
+        })
     }
 }
 
 impl UndoArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-        apply_change(self.member, connector, |current, author| desired::undo(current, author).map(Some))
+        apply_change(self.member, connector, "last change reverted", |current, author| {
+            desired::undo(current, author).map(Some)
+        })
     }
 }
 
@@ -121,8 +127,10 @@ impl UndoArgs {
 fn apply_change(
     member: MemberArgs,
     connector: &Connector,
+    summary: &str,
     next: impl FnOnce(&ClusterMetadata, &str) -> anyhow::Result<Option<ClusterMetadata>>,
 ) -> anyhow::Result<CommandOutcome> {
+    let progress = member.progress_command(connector);
     let (nodes, credentials, timeout) = member.resolve(connector)?;
     block_on(async {
         let control = dial_any(&nodes, &credentials, timeout).await?;
@@ -135,10 +143,7 @@ fn apply_change(
                     &committed,
                     &broadcast_metadata(current.layout().id(), &committed, &credentials, timeout).await,
                 )?;
-                format!(
-                    "layout {} is {propagation}; follow it with `quorate cluster progress`\n",
-                    committed.layout().id()
-                )
+                format!("{summary}: layout {} is {propagation}; follow it with `{progress}`\n", committed.layout().id())
             }
         };
         control.close().await;
@@ -158,16 +163,17 @@ fn admin_name(credentials: &Credentials) -> anyhow::Result<&str> {
 
 /// Runs `quorate cluster change`.
 pub(super) fn run(args: ChangeArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let progress = args.member.progress_command(connector);
     let (nodes, credentials, timeout) = args.member.resolve(connector)?;
     let confirmation = args.commit.map_or(Confirmation::None, Confirmation::Layout);
-    block_on(change(&args.desired, &confirmation, (nodes, credentials, timeout)))
+    block_on(change(&args.desired, &confirmation, &progress, (nodes, credentials, timeout)))
 }
 
 /// Applies a membership change without requiring `--commit`, and prints its plan.
 pub(in crate::cli) fn change_unconfirmed(desired: &DesiredChange, connector: &Connector) -> anyhow::Result<()> {
     let options = connector.options(None)?;
     let member = (options.nodes, options.credentials, options.timeouts.request);
-    block_on(change(desired, &Confirmation::Any, member)).map(drop)
+    block_on(change(desired, &Confirmation::Any, "quorate cluster progress", member)).map(drop)
 }
 
 /// Fails unless at least one node in the profile responds.
@@ -193,6 +199,7 @@ enum Confirmation {
 async fn change(
     desired: &DesiredChange,
     confirmation: &Confirmation,
+    progress: &str,
     (nodes, credentials, timeout): (Vec<SocketAddr>, Credentials, Duration),
 ) -> anyhow::Result<CommandOutcome> {
     let control = dial_any(&nodes, &credentials, timeout).await?;
@@ -224,6 +231,9 @@ async fn change(
         Some(next) => control.change_metadata(current.layout().id(), next).await?,
         None => current.clone(),
     };
+    for name in newly_dead(&current, &committed) {
+        writeln!(text, "{name} was declared dead and permanently removed")?;
+    }
     let spec = control.state().await?.spec.context("the contacted node no longer belongs to a cluster")?;
     for new_node in joining {
         let joined = new_node.control.join(&spec, &committed).await;
@@ -234,7 +244,7 @@ async fn change(
         &committed,
         &broadcast_metadata(current.layout().id(), &committed, &credentials, timeout).await,
     )?;
-    writeln!(text, "layout {} is {propagation}; follow it with `quorate cluster progress`", committed.layout().id())?;
+    writeln!(text, "layout {} is {propagation}; follow it with `{progress}`", committed.layout().id())?;
     for new_node in new_nodes {
         new_node.control.close().await;
     }

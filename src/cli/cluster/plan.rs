@@ -82,8 +82,7 @@ pub(super) fn render_plan(
         };
         let outgoing = impact.before + impact.incoming - impact.after;
         let number = |count: usize| if count == 0 { TableCell::none() } else { TableCell::new(count.to_string()) };
-        let free =
-            status.map(|status| format!(" of {} available", units::bytes(status.disk_free + status.stored_bytes)));
+        let free = status.map(|status| format!(" used of {}", units::bytes(status.disk_free + status.stored_bytes)));
         rows.push(vec![
             TableCell::new(label),
             TableCell::new(member.weight.to_string()),
@@ -125,9 +124,16 @@ fn verified_copies(layout: &Layout, next: &ClusterMetadata, reports: &BTreeMap<N
     match short.iter().min() {
         None => format!("verified replicas: {replicas} of {replicas} in every partition"),
         Some(fewest) => {
-            format!("verified replicas: as few as {fewest} of {replicas} in {}", plural(short.len(), "partition"))
+            let partitions = plural(short.len(), "partition");
+            format!("verified replicas: fewer than {replicas} in {partitions} (minimum {fewest})")
         }
     }
+}
+
+/// Returns the current names of the members that a change declares dead.
+pub(super) fn newly_dead(current: &ClusterMetadata, next: &ClusterMetadata) -> Vec<String> {
+    let dead = data_loss::dead_members(next.registry()).filter(|(node, _)| current.registry().removal(*node).is_none());
+    dead.map(|(node, _)| label_of(current.registry(), node)).collect()
 }
 
 /// Returns the warnings that an administrator should read before committing a plan.
@@ -158,6 +164,9 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
     }
     if layout.is_paused() {
         add("warning: rebalancing is paused; nothing moves until you run `quorate cluster resume`".to_owned());
+    }
+    for name in newly_dead(current, next) {
+        add(format!("warning: {name} will be declared dead and permanently removed; this cannot be undone"));
     }
     let was_member = |node: &NodeId| current.registry().removal(*node).is_none();
     for (node, _) in data_loss::dead_members(next.registry()).filter(|(node, _)| was_member(node)) {

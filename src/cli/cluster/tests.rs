@@ -1,6 +1,7 @@
 //! Tests of the validation and retry behavior of `cluster create`.
 
 use clap::Parser as _;
+use quorate_protocol::ring::Layout;
 
 use super::*;
 

@@ -110,7 +110,7 @@ async fn connect_all(
         };
         match request.await {
             Ok(entry) => members.push(entry),
-            Err(error) => failures.push(format!("{}: {error:#}", member.name)),
+            Err(error) => failures.push(format!("{}: {}", member.name, output::error_text(&error))),
         }
     }
     ensure!(failures.is_empty(), "cannot reach all members; nothing was changed:\n  {}", failures.join("\n  "));

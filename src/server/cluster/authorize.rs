@@ -100,9 +100,9 @@ impl AuthPolicy for RosterAuthorizer {
         let state = self.lock();
         match (&identity.role, &state.roster) {
             (Role::Admin(_), _) | (Role::Client(_), Some(_)) => Ok(()),
-            (role, None) => Err(format!(
-                "this node accepts only administrators until `quorate cluster create` has run; the certificate \
-                 belongs to {role}"
+            (_, None) => Err(String::from(
+                "this node has not joined a cluster and accepts only administrators; run `quorate cluster create` or \
+                 `quorate cluster change --add`",
             )),
             (Role::Node(node), Some(_)) if *node == self.me => {
                 Err("another process is using this node's certificate; give each node its own certificate".to_owned())

@@ -54,7 +54,7 @@ impl fmt::Display for NodePhase {
             Self::OpeningPorts => f.write_str("opening the ports"),
             Self::CreatingPartitions => f.write_str("creating the partitions"),
             Self::StartingShards => f.write_str("starting the shards"),
-            Self::Waiting => f.write_str("waiting for `quorate cluster create` with an admin certificate"),
+            Self::Waiting => f.write_str("waiting for `quorate cluster create` or `cluster change --add`"),
             Self::Member { partitions } => write!(f, "member, serving {}", plural(partitions, "partition")),
             Self::Stopping => f.write_str("stopping: finishing requests and flushing"),
         }

@@ -205,7 +205,7 @@ fn change_is_incomplete_until_the_leaving_member_has_left() {
     reports.remove(&removed);
     assert!(ChangeProgress::new(&metadata, &reports).is_done());
     let output = text(&metadata, &reports);
-    assert!(output.ends_with("n4 has drained and left the cluster; it is safe to stop\n"), "{output}");
+    assert!(output.ends_with("n4 has drained and left the cluster; it exits automatically\n"), "{output}");
 }
 
 #[test]

@@ -133,10 +133,9 @@ impl ChangeProgress {
             };
             format!("{} is leaving: {remaining}", label_of(registry, leaving.node))
         });
-        let left = self
-            .left
-            .iter()
-            .map(|node| format!("{} has drained and left the cluster; it is safe to stop", label_of(registry, *node)));
+        let left = self.left.iter().map(|node| {
+            format!("{} has drained and left the cluster; it exits automatically", label_of(registry, *node))
+        });
         leaving.chain(left).collect()
     }
 
