@@ -117,7 +117,7 @@ fn rolled_back_disk_is_detected_and_repaired_before_it_counts() {
     // First case: the snapshot was taken during the node's most recent process.
     let mut keys = 20..;
     advance_disk_epoch_of_n3(&cluster, || {
-        write_one(&cluster.http(0), keys.next().expect("the range is unbounded"), 3, &mut acked)
+        write_one(&cluster.http(0), keys.next().expect("the range is unbounded"), 3, &mut acked);
     });
     assert_detected_and_repaired(&mut cluster, &acked);
 
