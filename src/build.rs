@@ -18,7 +18,7 @@
 use std::path::Path;
 use std::process::Command;
 
-/// The paths that determine the binaries, relative to the workspace root.
+/// The source paths whose changes affect the built binaries, relative to the workspace root.
 const SOURCES: [&str; 3] = ["src", "Cargo.toml", "Cargo.lock"];
 
 /// The files in the git directory that change when the checked-out commit does.

@@ -45,10 +45,11 @@ mod error;
 mod frames;
 mod plan;
 
-/// Measures the CPU cost of transport and storage for each step of `plan`, calling `on_step` after each step.
+/// Measures the CPU cost of QUIC and RocksDB alone. Each combination of operation, value size and concurrency in `plan`
+/// is one step, after which `on_step` is called.
 ///
-/// A step has an echo and a storage measurement, which take 1.5 times `plan.time` each. The process must be otherwise
-/// idle, because all of its CPU time is attributed to the step. Setting `stop` cancels between measurements.
+/// A step measures QUIC round trips and storage accesses, which take 1.5 times `plan.time` each. The process must be
+/// otherwise idle, because all of its CPU time is attributed to the step. Setting `stop` cancels between measurements.
 pub fn measure(
     plan: &BaselinePlan,
     stop: &AtomicBool,
@@ -102,7 +103,8 @@ impl Baseline {
         self.steps.iter().find(fits)
     }
 
-    /// Estimates the minimum CPU time per operation of `run`, in microseconds, from the closest baseline measurements.
+    /// Estimates the minimum CPU time per operation of a benchmark run, in microseconds, from the most similar
+    /// measurements of QUIC and RocksDB alone.
     ///
     /// Returns `None` if no measured value size is close enough, or if the run includes scans or range reads.
     #[must_use]
@@ -125,7 +127,8 @@ impl Baseline {
         (needed > 0.0).then_some(needed)
     }
 
-    /// Returns the baseline step with the closest value size and then the closest concurrency, both compared by ratio.
+    /// Returns the baseline CPU measurement with the closest value size and then the closest concurrency, both compared
+    /// by ratio.
     fn nearest(&self, operation: BaselineOp, bytes: f64, in_flight: f64) -> Option<&BaselineStep> {
         let log_ratio = |measured: usize, wanted: f64| ((measured as f64).max(1.0) / wanted.max(1.0)).ln().abs();
         let distance = |step: &BaselineStep| (log_ratio(step.value_bytes, bytes), log_ratio(step.in_flight, in_flight));
@@ -138,7 +141,8 @@ impl Baseline {
     }
 }
 
-/// Largest factor by which a run's value size may differ from that of the baseline step used for it.
+/// Largest factor by which the value sizes of a benchmark run and a baseline CPU measurement may differ for the two to
+/// be comparable.
 const BYTES_FACTOR_MAX: f64 = 2.0;
 
 #[cfg(test)]

@@ -208,7 +208,7 @@ impl LocalCluster {
         Ok(Self { servers, dir, addresses, client, admin, _ports: ports })
     }
 
-    /// Bootstraps the cluster by sending the same cluster spec to every node.
+    /// Creates the cluster by sending the same initial cluster definition to every node.
     async fn create(&mut self, options: &LocalClusterOptions) -> Result<(), LocalClusterError> {
         let started_at = Instant::now();
         let mut controls = Vec::new();

@@ -24,11 +24,13 @@ use crate::statistics::{Estimate, holm, mean};
 
 /// Accepted probability that a comparison of two equivalent benchmark reports finds any difference.
 pub const SIGNIFICANCE_LEVEL: f64 = 0.001;
-/// Smallest relative difference that a comparison reports when both sides have repeated runs.
+/// Smallest relative change in a metric that counts as better or worse when both benchmark reports have repeated runs.
 pub const MIN_EFFECT_REPEATED: f64 = 0.03;
-/// Smallest relative difference that a comparison reports when either side has only one run.
+/// Smallest relative change in a metric that counts as better or worse when either benchmark report has only one run of
+/// the workload.
 pub const MIN_EFFECT_SINGLE_RUN: f64 = 0.10;
-/// Smallest absolute difference in error rates that a comparison reports. The rate search also tolerates 0.1%.
+/// Smallest absolute change in the error rate between two benchmark reports that counts as better or worse. The search
+/// for the highest sustainable request rate also tolerates 0.1% errors.
 pub const MIN_EFFECT_ERRORS: f64 = 0.001;
 /// Fraction of the machine's CPU that other processes may use before a comparison becomes inconclusive.
 pub const BACKGROUND_LOAD_MAX: f64 = 0.10;
@@ -61,7 +63,8 @@ pub enum Verdict {
     Worse,
     /// The difference between the reports is within the noise or too small to matter.
     Same,
-    /// The significance of the difference cannot be tested, for the given reason.
+    /// The difference between two benchmark reports cannot be tested for statistical significance, for the given
+    /// reason.
     Inconclusive(&'static str),
 }
 
@@ -94,7 +97,7 @@ pub struct MetricComparison {
 /// A comparison of all metrics of a benchmark run that appears in two reports.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RunComparison {
-    /// The name of the run in both reports.
+    /// The name that the benchmark run has in both compared reports.
     pub name: String,
     /// Number of repetitions of the run in the first and in the second report.
     pub repetitions: (usize, usize),
@@ -132,7 +135,8 @@ impl Comparison {
         Self { cases, warnings }
     }
 
-    /// Compares pairs of back-to-back runs by their ratios, which cancels out changes in the machine's speed.
+    /// Compares benchmark runs that were executed back to back in pairs. Using the ratio within each pair cancels out
+    /// changes in the machine's speed.
     #[must_use]
     pub fn from_pairs(pairs: &[[RunReport; 2]]) -> Self {
         let (mut named, mut warnings) = (Vec::<(&str, Vec<&[RunReport; 2]>)>::new(), Vec::new());

@@ -18,8 +18,8 @@ use crate::run::{Preparation, prepare, run};
 use crate::settings::RunSettings;
 use crate::versus::{ComparisonConfig, StoreRequest};
 
-/// The request types on which two builds are compared. Puts without a context are excluded because early builds stored
-/// them as siblings.
+/// The request types on which two server builds are benchmarked against each other. Puts without a causal context are
+/// excluded because early builds stored them as siblings.
 const REQUESTS: [StoreRequest; 2] = [StoreRequest::Put, StoreRequest::Get];
 
 /// Loads two clusters, runs the same workloads on them alternately, and returns pairs of runs in cluster order.

@@ -13,7 +13,8 @@ const TOKEN_BYTES_MAX: usize = 512 << 20;
 /// Key number that marks a cache slot as vacant.
 const EMPTY_KEY: u64 = u64::MAX;
 
-/// A direct-mapped cache of causal context tokens, indexed by key number.
+/// A cache of causal context tokens that lets the load generator overwrite a key without reading it first. It is
+/// direct-mapped by key number.
 #[derive(Debug)]
 pub(crate) struct ContextCache {
     slots: Vec<ContextSlot>,
@@ -29,7 +30,7 @@ struct ContextSlot {
 }
 
 impl ContextCache {
-    /// Creates an empty cache. Slots are allocated on demand.
+    /// Creates an empty cache of causal contexts, which allocates its entries on demand.
     pub(crate) const fn new() -> Self {
         Self { slots: Vec::new(), bytes: 0 }
     }
@@ -57,7 +58,8 @@ impl ContextCache {
         (slot.key == key).then_some(&slot.token)
     }
 
-    /// Caches the context token of `key`, evicting any other key in its slot, unless that exceeds the memory limit.
+    /// Caches the causal context token of `key`, evicting any colliding key. The token is not cached if it would exceed
+    /// the memory limit.
     pub(crate) fn insert(&mut self, key: u64, token: &[u8]) {
         let slot = self.slot_mut(key);
         // The new token almost always has the length of the old one, so reuse the allocation.
@@ -74,15 +76,16 @@ impl ContextCache {
         self.bytes = self.bytes - replaced + token.len();
     }
 
-    /// Caches a context token only if its slot is vacant, so that reads do not evict the contexts of writes.
+    /// Caches a causal context token only if its cache entry is vacant, so that contexts returned by reads do not evict
+    /// those returned by writes.
     pub(crate) fn insert_if_vacant(&mut self, key: u64, token: &[u8]) {
         if self.slots.get(Self::slot_index(key)).is_none_or(|slot| slot.key == EMPTY_KEY) {
             self.insert(key, token);
         }
     }
 
-    /// Evicts the context of `key`, so that its next write reads first. Used after a write that failed or left
-    /// siblings.
+    /// Evicts the cached causal context of `key`, so that the key is read before its next write. Used after a write
+    /// that failed or left siblings.
     pub(crate) fn remove(&mut self, key: u64) {
         if let Some(slot) = self.slots.get_mut(Self::slot_index(key)).filter(|slot| slot.key == key) {
             slot.key = EMPTY_KEY;
@@ -90,7 +93,7 @@ impl ContextCache {
     }
 }
 
-/// A bitmap of the keys that have a write in flight.
+/// A bitmap of the benchmark keys that have a write in flight, used to avoid concurrent writes to the same key.
 #[derive(Debug, Default)]
 pub(crate) struct KeyBitmap(Vec<u64>);
 
@@ -111,7 +114,7 @@ impl KeyBitmap {
         (usize::try_from(key / 64).unwrap_or(usize::MAX), 1 << (key % 64))
     }
 
-    /// Sets the bit of `key`. Returns `false` if it was already set.
+    /// Marks `key` as having a write in flight. Returns `false` if it was already marked.
     pub(crate) fn set(&mut self, key: u64) -> bool {
         let (index, bit) = Self::position(key);
         if self.0.len() <= index {

@@ -17,7 +17,8 @@ use quorate_protocol::ring::Roster;
 use crate::observer::MonitoredProcess;
 use crate::report::{ClusterInfo, MachineInfo, REPORT_FORMAT, Report, RunReport};
 
-/// The server processes of a cluster that run on this machine.
+/// The server processes of a cluster that run on this machine, whose CPU and memory usage a benchmark can therefore
+/// measure.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LocalServers {
     /// The server processes that were found, sorted by node name.
@@ -85,7 +86,8 @@ fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// The local address and inode of each UDP socket on this machine.
+/// A table of this machine's UDP sockets by address and inode, used to find the process that listens on a node's
+/// address.
 #[derive(Debug, Default)]
 struct UdpSockets(Vec<(SocketAddr, u64)>);
 
@@ -174,8 +176,8 @@ impl ClusterInfo {
 }
 
 impl Report {
-    /// Creates a report, without a baseline, of runs that have just finished on this machine. `commit` identifies the
-    /// build.
+    /// Creates a report of benchmark runs that have just finished on this machine, without reference measurements of
+    /// QUIC and RocksDB. `commit` identifies the build.
     #[must_use]
     pub fn new(cluster: ClusterInfo, runs: Vec<RunReport>, commit: &str) -> Self {
         Self {

@@ -14,7 +14,7 @@ pub enum LoadError {
     #[error("key {key} could not be {verb} while preparing the benchmark: {source}")]
     Prepare {
         key: u64,
-        /// The access that failed, as the message words it: `written` or `read`.
+        /// The verb that describes the failed key access in the error message: `written` or `read`.
         verb: &'static str,
         source: Box<ClientError>,
     },
@@ -22,10 +22,10 @@ pub enum LoadError {
     #[error("cannot verify key {key}: its value was not written with --verify; omit --keep to reload the keys")]
     ForeignValue { key: u64 },
     /// A local resource of the load generator failed, such as a pipe, timer or task.
-    #[error("{description}: {source}")]
+    #[error("I/O error in the load generator: {description}: {source}")]
     Io { description: String, source: std::io::Error },
     /// A worker process of the load generator failed, so the run is incomplete.
-    #[error("client process {index} {description}{}", format_stderr(.stderr))]
+    #[error("the benchmark was aborted because client process {index} {description}{}", format_stderr(.stderr))]
     Process {
         /// Index of the worker process, starting at 1. The parent process has index 0.
         index: u16,
@@ -39,7 +39,7 @@ pub enum LoadError {
 #[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum SettingsError {
     /// The table name is invalid.
-    #[error("table: {0}")]
+    #[error("invalid table: {0}")]
     Table(#[from] AddressError),
     /// A setting is out of range or conflicts with another setting.
     #[error("{field}: {reason}")]

@@ -19,7 +19,7 @@ use crate::cluster::{LocalCluster, LocalClusterError, NodeAction};
 use crate::observer::MonitoredProcess;
 use crate::report::FaultEvent;
 
-/// The target node and time of a scheduled fault, written as `n2@20s`.
+/// The node at which a benchmark injects a fault and the time at which it does so, written as `n2@20s`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FaultTrigger {
     /// Name of the node that the fault affects.
@@ -76,7 +76,8 @@ impl fmt::Display for ScriptedFault {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FaultScript(Vec<ScriptedFault>);
 
-/// The state in which the preceding scheduled faults leave a node: running, paused or killed.
+/// The expected state of a node at one point in a fault schedule, used to validate the next fault: running, paused or
+/// killed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NodeState {
     Running,
@@ -132,7 +133,8 @@ pub struct FaultInjector {
     log: Arc<Mutex<FaultLog>>,
 }
 
-/// The faults injected so far, and the server processes that restarts have created.
+/// A log of the faults that a benchmark has injected so far, and of the server processes that its node restarts have
+/// created.
 #[derive(Debug, Default)]
 struct FaultLog {
     events: Vec<FaultEvent>,

@@ -10,7 +10,7 @@ use crate::report::{
 };
 use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
 
-/// Returns the settings of a closed-loop run of puts.
+/// Returns sample settings for tests: a closed-loop benchmark of puts.
 pub(crate) fn settings() -> RunSettings {
     RunSettings {
         mix: OpMix { put: 1, ..OpMix::default() },
@@ -32,7 +32,7 @@ pub(crate) fn settings() -> RunSettings {
     }
 }
 
-/// Returns a run with the given throughput and p99 latency in each second.
+/// Builds sample benchmark results with the given throughput and p99 latency in each second.
 pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
     let timeline: Vec<SecondStats> = (0..)
         .zip(rates.iter().zip(p99s_us))
@@ -78,7 +78,7 @@ pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
     }
 }
 
-/// Returns a ten-second open-loop run in which no request was late.
+/// Builds sample results of a ten-second open-loop benchmark in which no request was sent late.
 pub(crate) fn open_run(rate: f64, p99_us: f64) -> RunReport {
     let mut run = run("open", &[rate; 10], &[p99_us; 10]);
     run.settings.pace = Pacing::Poisson(rate);
@@ -86,7 +86,7 @@ pub(crate) fn open_run(rate: f64, p99_us: f64) -> RunReport {
     run
 }
 
-/// Returns a run in which a node is killed and restarted, with errors in between.
+/// Builds sample results of a benchmark in which a node is killed and restarted, with errors in between.
 pub(crate) fn run_with_faults() -> RunReport {
     let mut run = open_run(1000.0, 3000.0);
     run.name = "timeline".to_owned();
@@ -104,7 +104,7 @@ pub(crate) fn run_with_faults() -> RunReport {
     run
 }
 
-/// Returns a report that contains `runs`.
+/// Wraps `runs` in a sample benchmark report for tests.
 pub(crate) fn report(runs: Vec<RunReport>) -> Report {
     Report {
         format: REPORT_FORMAT,

@@ -32,8 +32,9 @@ use crate::values::{Arena, ValueGenerator};
 use crate::verify::{AckedSequence, ObservedVersion, Verifier, WriteKind};
 use crate::worker_share::WorkerShare;
 
-/// Maximum number of attempts to sample a free key owned by this process, before falling back to the next such key in
-/// numeric order. With a Zipf distribution and four processes, one in 100 million samples needs the fallback.
+/// Maximum number of random draws to find a key that is assigned to this load generator process and has no write in
+/// flight. After that, the next such key in numeric order is used. With a Zipf distribution and four processes, one in
+/// 100 million samples needs this fallback.
 const DRAWS_MAX: u32 = 64;
 
 /// A handle to the load generator's per-item state, such as cached causal contexts.
@@ -42,7 +43,8 @@ const DRAWS_MAX: u32 = 64;
 #[derive(Debug)]
 pub struct SharedItemState(pub(crate) Rc<RefCell<ItemState>>);
 
-/// The load generator's state for the items of one client process: cached contexts, busy keys and write history.
+/// The state that one load generator process keeps to write and verify its items: cached causal contexts, keys with a
+/// write in flight, and write history.
 #[derive(Debug)]
 pub(crate) struct ItemState {
     table: TableName,
@@ -51,9 +53,11 @@ pub(crate) struct ItemState {
     loaded: u64,
     /// Number of items (sort keys) per key.
     per_key: u64,
-    /// Number of inserts started by this process, including those found from earlier runs.
+    /// Number of inserts that this load generator process has started, plus the items that it found inserted by earlier
+    /// benchmark runs.
     inserts_started: u64,
-    /// Length of the contiguous prefix of completed inserts. Reads may sample the keys in this prefix.
+    /// Number of inserts that have completed without a gap, counting from the first. Benchmark reads may pick the keys
+    /// of those inserts.
     inserted: u64,
     /// Inserts that completed while an earlier insert was still in flight.
     inserted_out_of_order: BTreeSet<u64>,
@@ -89,7 +93,8 @@ impl ItemState {
         })
     }
 
-    /// Checks that `settings` match the settings with which the keys were prepared.
+    /// Checks that `settings` are compatible with the benchmark settings under which the keys were loaded or first
+    /// read.
     pub(crate) fn check(&self, settings: &RunSettings) -> Result<(), SettingsError> {
         let invalid = |field, reason: String| Err(SettingsError::field(field, reason));
         if settings.table != self.table.as_str() {
@@ -124,12 +129,13 @@ impl ItemState {
         self.first_insert() + number * self.share.count()
     }
 
-    /// Returns the number of keys from which reads sample.
+    /// Returns the number of keys among which the benchmark picks when it reads.
     pub(crate) const fn readable_count(&self) -> u64 {
         self.loaded + self.inserted
     }
 
-    /// Returns the keys that this process writes: first the loaded keys, then the inserted keys.
+    /// Returns the keys that this load generator process writes: first those loaded before the benchmark, then those
+    /// that it inserted.
     pub(crate) fn owned_keys(&self) -> impl Iterator<Item = u64> + Clone + use<> {
         let (first, step) = (self.first_insert(), self.share.count());
         self.share.keys(self.loaded).chain((0..self.inserts_started).map(move |number| first + number * step))
@@ -150,7 +156,8 @@ impl ItemState {
         draws.find(|key| self.share.owns(*key)).unwrap_or_else(|| self.nearest_owned(key))
     }
 
-    /// Returns the key owned by this process that is adjacent to `key`, wrapping around at the end of the key space.
+    /// Maps `key` to a neighboring key that is assigned to this load generator process, wrapping around at the end of
+    /// the key space.
     fn nearest_owned(&self, key: u64) -> u64 {
         let key = self.share.key(self.share.local_index(key));
         let offset_from = |first: u64| self.share.local_index(key) - self.share.local_index(first);
@@ -158,8 +165,8 @@ impl ItemState {
         if key < self.loaded || is_inserted(self.first_insert()) { key } else { self.share.key(0) }
     }
 
-    /// Samples a free key to write and marks it busy until it is [released](Self::release). Blind writes may get any
-    /// key.
+    /// Picks a random key that has no write in flight, and reserves it for a write until it is
+    /// [released](Self::release). Blind writes, which only add siblings, may get any key.
     pub(crate) fn sample_free(&mut self, sampler: &KeySampler, rng: &mut WorkloadRng, is_blind: bool) -> SampledKey {
         if is_blind {
             return SampledKey { key: self.key_at(sampler.sample(rng)), is_resampled: false };
@@ -229,8 +236,8 @@ impl ItemState {
             .expect("the table name was validated and the keys are short")
     }
 
-    /// Returns the last acknowledged write of each owned item that a range read from `first` may cover. The result is
-    /// empty without `--verify`.
+    /// Returns the last acknowledged write of each of this process's items that a range read from `first` may cover, so
+    /// that the read can be checked for stale values. The result is empty without `--verify`.
     pub(crate) fn begin_range(&self, first: u64) -> Vec<(u64, Option<AckedSequence>)> {
         let end = (first / self.per_key + 1) * self.per_key;
         // Loaded and inserted keys have different prefixes, so no range spans both.
@@ -243,7 +250,8 @@ impl ItemState {
         }
     }
 
-    /// Verifies every item in the span that a range read covered, including items missing from the page.
+    /// Checks the result of a range read against the write history of every item in the covered range, including items
+    /// that the read did not return.
     pub(crate) fn end_range(
         &mut self,
         min_acked_by_key: Vec<(u64, Option<AckedSequence>)>,
@@ -271,14 +279,14 @@ impl ItemState {
         }
     }
 
-    /// Returns the cached context for the next write of `key`, or `None` if the item must be read first.
+    /// Returns the cached causal context for the next write of `key`, or `None` if the item must be read first.
     pub(crate) fn context(&mut self, key: u64) -> Option<Context> {
         let token = self.contexts.token(self.share.local_index(key))?;
         Some(Context::from_token(self.arena.alloc(token.len(), |out| out.put_slice(token))))
     }
 
-    /// Caches the context returned by a write. If the item has siblings, which that context does not cover, evicts the
-    /// entry instead so that the next write reads and replaces them.
+    /// Caches the causal context returned by a write. If the item has siblings, which that context does not cover,
+    /// evicts the cache entry instead so that the next write reads and replaces them.
     pub(crate) fn store_context(&mut self, key: u64, context: &Context, versions: usize) {
         let index = self.share.local_index(key);
         match versions {
@@ -287,7 +295,7 @@ impl ItemState {
         }
     }
 
-    /// Caches the context returned by a read, unless a write in flight will return a newer one.
+    /// Caches the causal context returned by a read, unless a write in flight will return a newer one.
     pub(crate) fn offer_context(&mut self, key: u64, read: &Versions) {
         if !self.share.owns(key) || self.is_busy(key) {
             return;
@@ -299,7 +307,7 @@ impl ItemState {
         }
     }
 
-    /// Evicts the cached context of `key`, so that its next write reads the item first.
+    /// Evicts the cached causal context of `key`, so that the item is read before its next write.
     pub(crate) fn forget_context(&mut self, key: u64) {
         self.contexts.remove(self.share.local_index(key));
     }
@@ -342,28 +350,28 @@ impl ItemState {
         }
     }
 
-    /// Verifies the final read of `key`, which follows the run.
+    /// Checks the read of `key` at the end of a benchmark for lost writes and wrong values.
     pub(crate) fn end_final_read(&mut self, key: u64, read: &Versions, values: &ValueGenerator) {
         if let Some(verifier) = &mut self.verifier {
             verifier.end_final_read(key, &observed_versions(key, read, values));
         }
     }
 
-    /// Uses a key's existing contents as its initial state. Returns `false` if verification is on and a value was not
-    /// written by a verified run.
+    /// Initializes the load generator's state for a key from the values that the cluster already stores. Returns
+    /// `false` if `--verify` is on and one of the values was written without it.
     pub(crate) fn adopt(&mut self, key: u64, read: &Versions, values: &ValueGenerator) -> bool {
         // This context lets the first write replace all existing siblings.
         self.contexts.insert(self.share.local_index(key), read.context.as_token());
         self.verifier.as_mut().is_none_or(|verifier| verifier.adopt(key, &observed_versions(key, read, values)))
     }
 
-    /// Counts an item that an earlier run inserted.
+    /// Counts an item left by an earlier benchmark run as a completed insert, so that its key is not inserted again.
     pub(crate) const fn adopt_insert(&mut self) {
         self.inserts_started += 1;
         self.inserted += 1;
     }
 
-    /// Returns the verifier, or `None` without `--verify`.
+    /// Returns the checker that compares reads with acknowledged writes, or `None` without `--verify`.
     pub(crate) const fn verifier_mut(&mut self) -> Option<&mut Verifier> {
         self.verifier.as_mut()
     }

@@ -15,13 +15,15 @@ use crate::rng::WorkloadRng;
 use crate::values::{ValueGenerator, ValueTag};
 use crate::verify::WriteKind;
 
-/// Number of keys processed concurrently: enough to fill batches without causing timeouts on a slow machine.
+/// Number of benchmark keys that are loaded or read concurrently: enough to benefit from batching without causing
+/// timeouts on a slow machine.
 const IN_FLIGHT: usize = 64;
 /// Maximum number of attempts per key. Each attempt has its own timeout and includes the client's retries.
 const ATTEMPTS_MAX: u32 = 5;
 /// Delay between attempts to read or write a key.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of keys read per batch when searching for the inserts of earlier runs. An empty batch ends the search.
+/// Number of keys probed at a time when searching for items that earlier benchmark runs inserted. The search ends when
+/// none of the probed keys exists.
 const PROBE_BATCH: u64 = 64;
 /// Interval between progress reports.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -133,7 +135,7 @@ impl KeyScan {
         Ok(written)
     }
 
-    /// Reads `key` to initialize its state, and returns whether the item has any write history.
+    /// Reads `key` to initialize the load generator's state for it, and returns whether the item has any write history.
     async fn adopt_key(&self, key: u64) -> Result<bool, LoadError> {
         let read = self.read(key).await.map_err(|source| LoadError::prepare(key, "read", source))?;
         match self.items.borrow_mut().adopt(key, &read, &self.values) {

@@ -84,7 +84,8 @@ fn scramble(rank: u64, step: u64, count: u64) -> u64 {
     u64::try_from(product).expect("a remainder is below its divisor")
 }
 
-/// Returns a step coprime to `count` and close to its golden section, which spreads the top ranks most evenly.
+/// Returns a multiplier that scatters popular keys over `count` keys. It is coprime to `count` and close to its golden
+/// section, which spreads the most popular keys most evenly.
 fn coprime(count: u64) -> u64 {
     let first = truncate_to_u64(count as f64 * 0.618_033_988_749_895).max(1);
     let mut steps = first..=first + count;
@@ -103,11 +104,12 @@ fn gcd(mut a: u64, mut b: u64) -> u64 {
 struct Zipf {
     count: f64,
     exponent: f64,
-    /// Lower bound of the sampled area under the hat function: its integral at 1.5, minus the weight of the first rank.
-    /// The upper bound, `last`, is the integral at `count + 0.5`.
+    /// Lower bound of the interval from which the rejection-inversion Zipf sampler draws: the integral of its envelope
+    /// function at 1.5, minus the weight of the first rank. The upper bound, `last`, is the integral at `count + 0.5`.
     first: f64,
     last: f64,
-    /// Distance below a rank within which a sample is accepted without the full rejection test.
+    /// Threshold of the Zipf sampler's fast path: a sample at most this far below an integer rank is accepted without
+    /// the full rejection test.
     squeeze: f64,
 }
 
@@ -137,7 +139,8 @@ impl Zipf {
         (-self.exponent * x.ln()).exp()
     }
 
-    /// Returns the integral of the hat function: `(x^(1 - exponent) - 1) / (1 - exponent)`, or `ln(x)` for exponent 1.
+    /// Returns the integral of the envelope function used for rejection sampling of Zipf ranks:
+    /// `(x^(1 - exponent) - 1) / (1 - exponent)`, or `ln(x)` for exponent 1.
     fn integral(&self, x: f64) -> f64 {
         let log = x.ln();
         expm1_by((1.0 - self.exponent) * log) * log

@@ -98,7 +98,7 @@ pub struct RateSearch {
     plan: SearchPlan,
     best: Option<f64>,
     lowest_failed: Option<f64>,
-    /// A rate that has failed once and will be retried.
+    /// A request rate that has missed the service level objective once and will be tried again.
     retry_rate: Option<f64>,
     steps: u32,
 }
@@ -107,12 +107,12 @@ pub struct RateSearch {
 const RATE_MIN: f64 = 1.0;
 /// Highest rate that the search tries, in requests per second. One load generator cannot reach it.
 const RATE_MAX: f64 = 10_000_000.0;
-/// Maximum number of runs per search: about twice the doublings from `RATE_MIN` to `RATE_MAX` plus the bisections at
-/// the finest precision.
+/// Maximum number of benchmark runs in a search for the highest sustainable request rate. It is about twice the number
+/// needed to double from `RATE_MIN` to `RATE_MAX` and then bisect at the finest precision.
 const STEPS_MAX: u32 = 64;
 
 impl RateSearch {
-    /// Creates a search that starts at the plan's initial rate.
+    /// Creates a search for the highest sustainable request rate, beginning at the configured initial rate.
     #[must_use]
     pub const fn new(plan: SearchPlan) -> Self {
         Self { plan, best: None, lowest_failed: None, retry_rate: None, steps: 0 }

@@ -109,7 +109,10 @@ pub async fn run_worker(client: &Client) -> Result<(), LoadError> {
     send_message(&WorkerMessage::Ready)?;
     let line = next_line().await?;
     if line.trim_end() != GO {
-        return Err(ipc_error("the start signal", io::Error::other(format!("expected {GO:?}, got {line:?}"))));
+        return Err(ipc_error(
+            "the start signal",
+            io::Error::other(format!("expected the start signal {GO:?} from the parent process, got {line:?}")),
+        ));
     }
     // Exit with the parent, which keeps the pipe open as long as it runs.
     std::thread::spawn(|| {
@@ -143,7 +146,7 @@ fn ipc_error(description: &str, source: io::Error) -> LoadError {
     LoadError::Io { description: format!("failed to pass {description} between load generator processes"), source }
 }
 
-/// An observer that forwards a worker process's progress to its parent.
+/// A benchmark observer that forwards the progress updates of a load generator child process to its parent.
 struct ProgressSender;
 
 impl RunObserver for ProgressSender {
@@ -326,7 +329,8 @@ impl WorkerProcess {
     }
 }
 
-/// An observer that sums the progress of all client processes and forwards it to another observer.
+/// A benchmark observer that combines the progress updates of all load generator processes and forwards the totals to
+/// another observer.
 struct AggregatingObserver<'a> {
     observer: &'a mut dyn RunObserver,
     workers: &'a mut WorkerProcesses,
@@ -337,8 +341,8 @@ impl RunObserver for AggregatingObserver<'_> {
         self.observer.on_start(at);
     }
 
-    /// Sums the key and operation counts of all processes. Live percentiles cover only the parent; the final report
-    /// covers all processes.
+    /// Adds up the key and operation counts of all load generator processes. Live latency percentiles cover only the
+    /// parent process; the final report covers all processes.
     fn on_progress(&mut self, progress: &RunProgress) {
         self.workers.drain();
         let mut sum = progress.clone();

@@ -21,7 +21,7 @@ pub enum OpKind {
     Scan,
     /// Reads up to 100 consecutive items of one key, in sort-key order.
     Range,
-    /// Reads an item and then writes it with the context of that read.
+    /// Reads an item and then writes it with the causal context returned by that read.
     ReadModifyWrite,
     /// Writes a new item.
     Insert,

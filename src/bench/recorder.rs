@@ -9,7 +9,7 @@ use crate::operations::OpKind;
 use crate::report::{LATENCY_MAX_US, LatencyDistribution, OpStats, SecondStats, VersionStats};
 use crate::schedule::SendSlot;
 
-/// The load model: a closed loop sends after each reply, and an open loop sends on a schedule.
+/// The way a benchmark paces its requests: a closed loop sends after each reply, and an open loop sends on a schedule.
 ///
 /// Only an open loop records service time separately, because its actual and intended send times can differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +18,8 @@ pub(crate) enum LoopKind {
     Open,
 }
 
-/// The latency data kept per second: only percentiles, or full histograms that can be merged across processes.
+/// The level of detail at which a benchmark records each second's latencies: only percentiles, or full histograms that
+/// can be merged across processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LatencyDetail {
     Percentiles,
@@ -130,10 +131,10 @@ impl Recorder {
     }
 }
 
-/// A collector of per-second throughput and latency statistics.
+/// A collector of throughput and latency statistics for each second of a benchmark.
 ///
-/// Replies that arrive after the end count toward the last second. Their requests belong to the measurement, and an
-/// extra row for a few milliseconds would appear as a drop in throughput.
+/// Replies that arrive after the benchmark ends count toward its last second. Their requests belong to the measurement,
+/// and an extra entry for a few milliseconds would appear as a drop in throughput.
 #[derive(Debug)]
 struct TimelineRecorder {
     started_at: Instant,

@@ -8,7 +8,8 @@ use crate::report::{RunReport, SecondStats};
 
 /// Fraction of the pre-fault throughput that a recovered cluster must reach.
 const RATE_RATIO_MIN: f64 = 0.8;
-/// Factor by which a recovered cluster may exceed the pre-fault p99. A one-second p99 rests on few samples.
+/// Factor by which p99 latency may exceed its pre-fault value while the cluster still counts as recovered. It allows
+/// for noise, because the p99 of one second is based on few samples.
 const P99_RATIO_MAX: f64 = 3.0;
 /// Number of consecutive healthy seconds after which a cluster counts as recovered.
 const CONSECUTIVE_SECONDS: usize = 2;

@@ -72,7 +72,7 @@ pub struct ClusterInfo {
 /// The settings and results of one benchmark run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RunReport {
-    /// The name by which comparisons match runs, such as `put 1024 B, 256 in flight`.
+    /// The name that identifies this benchmark run when two reports are compared, such as `put 1024 B, 256 in flight`.
     pub name: String,
     /// The workload settings of the run.
     pub settings: RunSettings,
@@ -162,7 +162,7 @@ pub struct FaultEvent {
 /// Statistics on the number of versions (siblings) per item in the replies of a benchmark run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionStats {
-    /// Number of items in replies that had at least one version.
+    /// Number of times that a reply contained an item with at least one version.
     pub samples: u64,
     /// Total number of versions over all observed items.
     pub sum: u64,
@@ -173,7 +173,7 @@ pub struct VersionStats {
 /// The results of verifying a benchmark's reads against its acknowledged writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerificationStats {
-    /// Number of reads that were verified.
+    /// Number of reads whose results were checked against the acknowledged writes.
     pub checked: u64,
     /// Number of reads that returned a corrupt value or one that was never written to the key.
     pub wrong: u64,
@@ -212,13 +212,14 @@ pub struct BaselineStep {
     pub value_bytes: usize,
     /// Number of requests in flight across the cluster.
     pub in_flight: usize,
-    /// Number of frames in flight per stream if all nodes coordinate equal shares of the requests.
+    /// Number of messages in flight per QUIC stream if all nodes coordinate equal shares of the requests.
     pub stream_frames: usize,
     /// CPU time of one QUIC round trip, summed over both ends, in microseconds.
     pub echo_us: f64,
     /// QUIC round trips per second.
     pub echo_rate: f64,
-    /// CPU time of one RocksDB access with a node's options and this batch size, in microseconds.
+    /// CPU time of one RocksDB access in microseconds, measured with a node's RocksDB options and `batch` operations
+    /// per write batch.
     pub storage_us: f64,
     /// Number of operations per RocksDB batch.
     pub batch: usize,

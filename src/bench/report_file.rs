@@ -12,7 +12,7 @@ use crate::report::{REPORT_FORMAT, Report};
 #[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum ReportFileError {
     /// An I/O operation on the report file failed.
-    #[error("{}: {source}", path.display())]
+    #[error("cannot access report {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     /// The file does not contain a valid benchmark report.
     #[error(

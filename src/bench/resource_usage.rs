@@ -24,7 +24,7 @@ pub(crate) struct UsageTracker {
     pub(crate) warnings: Vec<String>,
 }
 
-/// A monitored process with its first and latest CPU and memory samples.
+/// A process whose resource usage a benchmark measures, with its first and latest CPU and memory samples.
 #[derive(Debug)]
 struct TrackedProcess {
     process: MonitoredProcess,
@@ -117,7 +117,7 @@ impl UsageTracker {
 }
 
 impl UsageSample {
-    /// Samples a process, including the CPU time of each thread.
+    /// Reads the CPU and memory usage of a process, including the CPU time of each thread.
     fn read_full(pid: u32) -> ProcResult<Self> {
         let mut sample = Self::read_summary(pid)?;
         // A thread may exit between listing and reading. The ticks still include its time.
@@ -129,7 +129,7 @@ impl UsageSample {
         Ok(sample)
     }
 
-    /// Samples a process without per-thread times, which takes only two small reads.
+    /// Reads the CPU and memory usage of a process without per-thread times, which takes only two small file reads.
     fn read_summary(pid: u32) -> ProcResult<Self> {
         let process = process(pid)?;
         let (stat, status) = (process.stat()?, process.status()?);

@@ -11,8 +11,8 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 pub(crate) struct WorkloadRng(Xoshiro256PlusPlus);
 
 impl WorkloadRng {
-    /// Creates the generator for one stream of `seed`. Each process and purpose has its own stream, so that consuming
-    /// numbers from one does not affect another.
+    /// Creates one of several independent random number generators derived from `seed`. Each process and purpose has
+    /// its own, so that consuming numbers from one does not affect another.
     pub(crate) fn new(seed: u64, stream: u64) -> Self {
         // The odd multiplier separates adjacent seeds and streams. `seed_from_u64` does the remaining mixing.
         Self(Xoshiro256PlusPlus::seed_from_u64(seed ^ stream.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15)))

@@ -47,7 +47,8 @@ pub enum Preparation {
     Keep,
 }
 
-/// The purpose of an independent stream of random numbers derived from the benchmark's seed.
+/// A selector that gives each part of a benchmark its own random number sequence from the same seed: operations, send
+/// times, initial loading or values.
 #[derive(Debug, Clone, Copy)]
 enum RngStream {
     Operations,
@@ -83,7 +84,8 @@ pub async fn run(
     Ok(totals.into_run(settings, MachineInfo::detect().cores))
 }
 
-/// Loads or reads the keys owned by one client process.
+/// Prepares the benchmark keys assigned to one load generator process, by writing them or by reading their causal
+/// contexts.
 pub(crate) async fn prepare_share(
     client: &Client,
     settings: &RunSettings,
@@ -262,7 +264,7 @@ async fn run_timer(cx: &WorkerContext, timer: &PreciseTimer, until: Instant) -> 
     }
 }
 
-/// Reports progress and samples resource usage every second until the phase ends.
+/// Reports progress and samples resource usage every second until the benchmark's warmup or measurement phase ends.
 async fn observe_phase(
     cx: &Rc<WorkerContext>,
     phase: RunPhase,

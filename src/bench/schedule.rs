@@ -38,7 +38,7 @@ pub(crate) struct Arrivals {
 /// The spacing of open-loop requests: constant or random intervals.
 #[derive(Debug, Clone)]
 enum ArrivalProcess {
-    /// Evenly spaced requests: request n is due at `(n + phase) * mean`.
+    /// Evenly spaced requests: request n is due after `n + phase` intervals.
     Constant { phase: f64 },
     /// Exponentially distributed intervals between requests.
     Poisson(WorkloadRng),
@@ -92,14 +92,16 @@ struct SchedulerState {
     /// The end of the warmup. Requests due from this instant on are measured.
     measured_from: Instant,
     until: Instant,
-    /// Stack of idle workers. A worker that got a slot after a spurious poll stays on the stack without a waker.
+    /// Stack of the worker tasks that are waiting for a request to become due. A worker that claimed a request after a
+    /// spurious poll stays on the stack without a waker.
     idle: Vec<usize>,
     /// The waker of each idle worker, indexed by worker number.
     wakers: Vec<Option<Waker>>,
     stats: ScheduleStats,
 }
 
-/// Permission to send one benchmark request, with its intended and actual send times.
+/// A benchmark request that is due and that a worker task has claimed for sending, with its intended and actual send
+/// times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SendSlot {
     /// The time at which the request was scheduled to be sent.
@@ -124,8 +126,8 @@ impl Scheduler {
         Self(RefCell::new(SchedulerState { arrivals, started_at, measured_from, until, idle, wakers, stats }))
     }
 
-    /// Returns the next send slot (permission to send one request) for `worker`, or `None` once the run has ended. In
-    /// an open loop, waits until a request is due. Workers must be numbered consecutively from 0.
+    /// Lets `worker` claim the next benchmark request to send, or returns `None` once the benchmark has ended. In an
+    /// open loop, waits until a request is due. Workers must be numbered consecutively from 0.
     pub(crate) async fn next(&self, worker: usize) -> Option<SendSlot> {
         std::future::poll_fn(|cx| {
             let now = Instant::now();
@@ -166,7 +168,8 @@ impl Scheduler {
         is_finished
     }
 
-    /// Returns the schedule statistics, counting all remaining requests as unsent. Returns `None` for a closed loop.
+    /// Returns the statistics on late and unsent benchmark requests, counting all requests that are still scheduled as
+    /// unsent. Returns `None` for a closed loop.
     pub(crate) fn finish(self) -> Option<ScheduleStats> {
         let mut state = self.0.into_inner();
         while state.next()? < state.until {
@@ -189,7 +192,7 @@ impl SchedulerState {
         self.next().is_some_and(|next| next <= now)
     }
 
-    /// Takes the next send slot (permission to send one request) if it is due.
+    /// Claims the next scheduled benchmark request if it is due.
     fn take(&mut self, now: Instant) -> Option<SendSlot> {
         let Some(arrivals) = &mut self.arrivals else {
             return Some(SendSlot { intended: now, taken: now, is_measured: now >= self.measured_from });
@@ -236,7 +239,7 @@ impl SchedulerState {
 }
 
 impl ScheduleStats {
-    /// Adds the schedule statistics of another client process.
+    /// Adds the statistics on late and unsent requests from another load generator process.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.offered += other.offered;
         self.late += other.late;

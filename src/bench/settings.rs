@@ -19,7 +19,7 @@ pub const IN_FLIGHT_MAX: usize = 16_384;
 pub const RATE_MAX: f64 = 10_000_000.0;
 /// Maximum duration of a benchmark's measurement or warmup.
 pub const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Maximum number of benchmark items per key, which is the largest page of a range read.
+/// Maximum number of benchmark items that share a key. It equals the most items that one range read can return.
 pub const ITEMS_PER_KEY_MAX: u16 = RANGE_ITEMS_MAX;
 /// Maximum number of load generator processes.
 pub const PROCESSES_MAX: u16 = 64;
@@ -27,7 +27,8 @@ pub const PROCESSES_MAX: u16 = 64;
 /// Maximum number of keys with `--verify`, which needs 12 bytes of memory per key.
 pub const VERIFIED_KEYS_MAX: u64 = 50_000_000;
 
-/// Size of the header that identifies a value for `--verify`, and thus the minimum size of a verified value.
+/// Size of the header that `--verify` embeds in each benchmark value to identify its write, and thus the minimum value
+/// size with that flag.
 pub const VALUE_TAG_BYTES: usize = 32;
 
 /// The workload settings of one benchmark run. They are stored in the report so that the run can be reproduced.
@@ -54,7 +55,7 @@ pub struct RunSettings {
     pub warmup: Duration,
     /// Whether each put adds a sibling instead of replacing the existing versions.
     pub blind: bool,
-    /// Whether puts omit the context, so that the coordinator first reads the versions to replace.
+    /// Whether puts omit the causal context, so that the coordinator first reads the versions to replace.
     pub replace: bool,
     /// Whether values embed their key and a sequence number, and reads are verified against acknowledged writes.
     pub verify: bool,
@@ -115,7 +116,8 @@ pub enum Pacing {
 }
 
 impl RunSettings {
-    /// Returns the name by which comparisons match runs, such as `put 1024 B, 256 in flight`.
+    /// Returns the name that identifies this workload when two benchmark reports are compared, such as
+    /// `put 1024 B, 256 in flight`.
     #[must_use]
     pub fn name(&self) -> String {
         let size = match self.value {

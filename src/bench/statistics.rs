@@ -32,7 +32,7 @@ pub(crate) const RELATIVE_STD_DEV_MIN: f64 = 0.02;
 /// Minimum number of per-second samples needed to estimate their autocorrelation.
 pub(crate) const SERIES_MIN: usize = 5;
 
-/// An estimated mean with its standard error and degrees of freedom.
+/// An estimate of a benchmark metric's mean, with the standard error and degrees of freedom that a t-test needs.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Estimate {
     pub(crate) mean: f64,
@@ -142,7 +142,8 @@ fn two_sided_p_value(t: f64, degrees: f64) -> f64 {
 const EFFECTIVE_FRACTION_MAX: f64 = 0.5;
 /// Cap on the estimated lag-1 autocorrelation. A series above it is a trend without a meaningful mean.
 const AUTOCORRELATION_MAX: f64 = 0.95;
-/// Exponent that gives the largest lag of the long-run variance as `n^BANDWIDTH`, as in `latte`.
+/// Exponent that limits the lags used to estimate the variance of an autocorrelated series: for `n` samples, the
+/// largest lag is `n^BANDWIDTH`, as in the `latte` benchmark tool.
 const BANDWIDTH: f64 = 0.66;
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ impl Suite {
         open.collect()
     }
 
-    /// Returns the name and settings of the put run for the cluster with durability `sync`.
+    /// Returns the name and settings of the benchmark that measures puts when nodes fsync before acknowledging them.
     #[must_use]
     pub fn sync_run(&self, size: usize) -> (String, RunSettings) {
         let in_flight = self.in_flight.first().copied().unwrap_or(1);

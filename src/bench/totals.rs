@@ -13,7 +13,8 @@ use crate::report::{
 use crate::settings::{KeyDistribution, RunSettings};
 use crate::worker::WriteCounters;
 
-/// Mean number of versions per item above which a non-blind run is invalid, because it measured sibling merging.
+/// Mean number of versions per item above which a benchmark run is invalid because it measured sibling merging. It does
+/// not apply with `--blind`, which creates siblings on purpose.
 pub(crate) const VERSIONS_MEAN_MAX: f64 = 1.1;
 /// Fraction of late requests above which the report warns that the load generator fell behind.
 const LATE_FRACTION_MAX: f64 = 0.01;
@@ -21,7 +22,8 @@ const LATE_FRACTION_MAX: f64 = 0.01;
 const CLIENT_CPU_FRACTION_MAX: f64 = 0.3;
 /// Fraction of one core above which the report warns that a single-threaded load generator is the bottleneck.
 const CORE_FRACTION_MAX: f64 = 0.9;
-/// Fraction of writes that may resample their key or need an extra read before the report warns about it.
+/// Fraction of benchmark writes that may switch keys to avoid a concurrent write, or need an extra read for their
+/// causal context, before the report shows a warning.
 const WRITES_FRACTION_MAX: f64 = 0.01;
 
 /// The raw benchmark results of one client process, which can be merged with those of other processes.
@@ -83,7 +85,8 @@ impl RunTotals {
         }
     }
 
-    /// Builds the run report. `cores` is the number of CPUs available on the machine.
+    /// Converts the raw results into the report of one benchmark run. `cores` is the number of CPUs available on the
+    /// machine.
     pub(crate) fn into_run(mut self, settings: &RunSettings, cores: usize) -> RunReport {
         let mut all = OpStats::default();
         self.operations.values().for_each(|operations| all.merge(operations));

@@ -19,11 +19,12 @@ use crate::settings::ValueSize;
 
 pub use crate::settings::VALUE_TAG_BYTES;
 
-/// The magic number at the start of a tagged value: "QBV1" in ASCII.
+/// The magic number at the start of every benchmark value written with `--verify`: "QBV1" in ASCII.
 const MAGIC: u32 = 0x5142_5631;
 /// The fixed seed of the random bytes from which all benchmark values are taken.
 const POOL_SEED: u64 = 0x0051_756F_7261_7465;
-/// Number of pool offsets at which a value can start. Two values have the same bytes with probability 1/65,536.
+/// Number of offsets at which a benchmark value can start in the shared buffer of random bytes. Two values have the
+/// same bytes with probability 1/65,536.
 const POOL_OFFSETS: usize = 65_536;
 /// Size of an arena block, which holds hundreds of keys, tokens and short values in one allocation.
 const ARENA_BYTES: usize = 64 * 1024;
@@ -35,7 +36,8 @@ pub(crate) struct ValueTag {
     pub(crate) sequence: u64,
 }
 
-/// A generator of benchmark values that can also validate the values it has tagged.
+/// A generator of the values that a benchmark writes. It can embed a key number and write sequence number in a value,
+/// and validate such a value when it is read back.
 #[derive(Debug)]
 pub(crate) struct ValueGenerator {
     pool: Bytes,
@@ -58,13 +60,14 @@ impl ValueGenerator {
         }
     }
 
-    /// Returns an untagged value of `size` random bytes.
+    /// Returns a benchmark value of `size` random bytes, without a header for verification.
     pub(crate) fn plain(&self, size: usize, rng: &mut WorkloadRng) -> Bytes {
         let offset = rng.range_inclusive(0, POOL_OFFSETS - 1);
         self.pool.slice(offset..offset + size.min(self.pool.len() - POOL_OFFSETS))
     }
 
-    /// Returns a value that embeds `tag`, with a size of at least [`VALUE_TAG_BYTES`].
+    /// Returns a benchmark value that embeds the key number and write sequence number in `tag`, so that reads can be
+    /// verified. Its size is at least [`VALUE_TAG_BYTES`].
     pub(crate) fn tagged(&self, tag: ValueTag, size: usize, arena: &mut Arena) -> Bytes {
         let size = size.max(VALUE_TAG_BYTES);
         arena.alloc(size, |out| {
@@ -81,7 +84,8 @@ impl ValueGenerator {
         })
     }
 
-    /// Returns the tag of a value, or `None` if the value is untagged or any of its bytes is corrupt.
+    /// Returns the key number and write sequence number embedded in a benchmark value, or `None` if they are missing or
+    /// any byte of the value is corrupt.
     pub(crate) fn decode_tag(&self, value: &[u8]) -> Option<ValueTag> {
         let (tag, fill) = value.split_at_checked(VALUE_TAG_BYTES)?;
         let (header, checksum) = tag.split_at_checked(VALUE_TAG_BYTES - 8)?;

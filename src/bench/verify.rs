@@ -49,7 +49,8 @@ pub(crate) struct Verifier {
     violations: Vec<String>,
 }
 
-/// The sequence numbers of a key's last acknowledged write, last started write and last delete.
+/// The write history against which a benchmark checks reads of one key: the sequence numbers of its last acknowledged
+/// write, last started write and last delete.
 #[derive(Debug, Clone, Copy, Default)]
 struct KeyHistory {
     acked: u32,
@@ -64,14 +65,16 @@ pub(crate) enum WriteKind {
     Delete,
 }
 
-/// The sequence number of a key's last acknowledged write at the time a read started.
+/// The oldest write that a benchmark read may return without being stale. It is the sequence number of the key's last
+/// acknowledged write when the read started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AckedSequence(u32);
 
-/// The write sequence number in a value that a read returned, or `None` if the value has no valid tag for its key.
+/// The write sequence number embedded in a value that a benchmark read returned, or `None` if the value is not
+/// recognizable as an intact write to that key.
 pub(crate) type ObservedVersion = Option<u64>;
 
-/// The result of verifying one read: valid, wrong or stale.
+/// The result of checking one benchmark read against the key's write history: valid, wrong or stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReadVerdict {
     Valid,
@@ -145,8 +148,8 @@ impl Verifier {
         }
     }
 
-    /// Continues a key's sequence numbers from the values left by an earlier run. Returns `false` if a value was not
-    /// written by a verified run.
+    /// Continues a key's write sequence numbers from the values left by an earlier benchmark run. Returns `false` if a
+    /// value was not written with `--verify`.
     pub(crate) fn adopt(&mut self, key: u64, observed: &[ObservedVersion]) -> bool {
         let mut newest = 0;
         for version in observed {

@@ -53,7 +53,7 @@ pub enum StoreRequest {
     RedisPut,
     /// A Quorate put that carries the causal context of the value it replaces.
     Put,
-    /// A Quorate put without a context, for which the coordinator performs a quorum read first.
+    /// A Quorate put without a causal context, for which the coordinator performs a quorum read first.
     PutWithoutContext,
     /// A Redis `GET` from the primary.
     RedisGet,
@@ -76,7 +76,7 @@ impl StoreRequest {
     }
 }
 
-/// The CPU cost, throughput and latency of one short run (a slice) in the benchmark against Redis.
+/// The CPU cost, throughput and latency from one short measurement of one request type in the benchmark against Redis.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct SliceStats {
     /// CPU time of all three servers per request, in microseconds.
@@ -98,7 +98,7 @@ pub struct VersusResults(pub BTreeMap<StoreRequest, Vec<SliceStats>>);
 /// Partial results are discarded, because an incomplete round cannot be compared.
 #[derive(Debug, thiserror::Error)]
 pub enum VersusError {
-    /// The load on the Quorate cluster failed.
+    /// Running the benchmark workload against the Quorate cluster failed.
     #[error(transparent)]
     Load(#[from] LoadError),
     /// Starting or benchmarking Redis failed.
@@ -119,7 +119,8 @@ const WARMUP: Duration = Duration::from_millis(250);
 
 /// Benchmarks a Quorate cluster against Redis in interleaved rounds. The loaded data stays in both stores.
 ///
-/// Must be awaited on the client's `current_thread` runtime. `on_progress` receives the number of completed slices.
+/// Must be awaited on the client's `current_thread` runtime. `on_progress` receives the number of completed
+/// measurements.
 ///
 /// # Errors
 /// See [`VersusError`].
@@ -192,13 +193,14 @@ impl ComparisonConfig {
 }
 
 impl SliceStats {
-    /// Summarizes a Quorate run, or returns the reason why it cannot be compared.
+    /// Extracts the CPU cost, throughput and latency from a Quorate benchmark run, or returns the reason why the run
+    /// cannot be compared with Redis.
     fn from_run(run: &RunReport) -> Result<Self, String> {
         let all = run.all()?;
         // Failed requests have a different cost than successful ones and would distort the result.
         let errors: Vec<&String> = all.errors.keys().chain(&run.invalid).collect();
         if !errors.is_empty() || all.count == 0 {
-            return Err(format!("completed requests: {}, errors: {errors:?}", all.count));
+            return Err(format!("requests failed or none completed (completed: {}, errors: {errors:?})", all.count));
         }
         let (p50_us, p99_us) = (all.latency.quantile(0.5), all.latency.quantile(0.99));
         Ok(Self { cpu_us: run.cpu_us(true), rate: run.rate(), p50_us, p99_us })
@@ -239,7 +241,7 @@ struct RedisTarget<'a> {
     idle: RefCell<Vec<RedisConnection>>,
 }
 
-/// The latency histogram and time window shared by the workers of one Redis measurement.
+/// A collector of request latencies during the time window of one Redis measurement, shared by all worker tasks.
 struct SliceRecorder {
     latency: RefCell<Histogram<u64>>,
     measured_from: Instant,

@@ -58,14 +58,15 @@ pub(crate) struct OpGenerator {
     pub(crate) partitions: u64,
 }
 
-/// Counters of deviations from the requested benchmark workload, such as resampled keys and extra reads.
+/// Counters of how often a benchmark had to deviate from the requested workload, for example by picking another key to
+/// avoid a concurrent write or by reading before a write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct WriteCounters {
     /// Number of writes during the measurement.
     pub(crate) writes: u64,
-    /// Number of measured writes that resampled their key because it had a write in flight.
+    /// Number of measured writes that picked another key because their first choice already had a write in flight.
     pub(crate) resampled: u64,
-    /// Number of measured writes that first had to read the item's context.
+    /// Number of measured writes that first had to read the item to obtain its causal context.
     pub(crate) read_first: u64,
     /// Number of keys that could not be read for the final verification.
     pub(crate) unreadable: u64,
@@ -203,7 +204,7 @@ impl WorkerContext {
         (slot.taken, listing.await)
     }
 
-    /// Samples a key to write and marks it busy.
+    /// Picks a random key to write and marks it as having a write in flight.
     fn claim_key(&self, slot: SendSlot) -> (u64, Address) {
         let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
         let SampledKey { key, is_resampled } = items.sample_free(&generator.sampler, &mut generator.rng, self.is_blind);
@@ -220,7 +221,7 @@ impl WorkerContext {
         }
     }
 
-    /// Puts or deletes a key that the caller has claimed, and updates its cached context.
+    /// Puts or deletes a key that the caller has reserved for this write, and updates the key's cached causal context.
     async fn write(
         &self,
         slot: SendSlot,

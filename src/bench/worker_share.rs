@@ -10,7 +10,7 @@ pub(crate) struct WorkerShare {
 }
 
 impl WorkerShare {
-    /// The share of a process that generates the entire load.
+    /// All keys and requests of a benchmark, for a process that generates the entire load alone.
     pub(crate) const ALL: Self = Self { index: 0, count: 1 };
 
     /// Returns this process's part of `total` concurrent requests.

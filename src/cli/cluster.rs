@@ -189,7 +189,8 @@ impl CreateArgs {
 }
 
 impl CreatePlan {
-    /// Builds the roster with the node IDs in `states`, which must be in the same order as the planned members.
+    /// Builds the new cluster's member list with the node IDs in `states`, which must be in the same order as the
+    /// planned members.
     fn roster(&self, states: &[NodeState]) -> anyhow::Result<Roster> {
         let member = |(planned, state): (&PlannedMember, &NodeState)| Member {
             id: state.node,
@@ -201,7 +202,8 @@ impl CreatePlan {
         Ok(Roster::new(self.members.iter().zip(states).map(member).collect())?)
     }
 
-    /// Returns the cluster spec to send to all nodes: the existing one if any node has one, otherwise a new one.
+    /// Returns the initial cluster definition to send to all nodes: the existing one if any node has one, otherwise a
+    /// new one.
     fn cluster_spec(&self, cluster: ClusterId, states: &[NodeState]) -> anyhow::Result<ClusterSpec> {
         let roster = self.roster(states)?;
         let mut existing = states
@@ -365,7 +367,8 @@ async fn bootstrap_node(
     }
 }
 
-/// Connects to every planned member and reads its state. The results are in the order of the plan.
+/// Connects to every node listed in `cluster create` and reads its state. The results are in the order of the planned
+/// members.
 async fn connect_all(
     plan: &CreatePlan,
     credentials: &Credentials,

@@ -13,7 +13,8 @@ use tracing_subscriber::EnvFilter;
 /// The environment variable that sets the log filter of client commands, as in `QUORATE_LOG=debug`.
 const LOG_VARIABLE: &str = "QUORATE_LOG";
 
-/// Connects to the cluster using the `--profile` argument or the default client profile.
+/// The helper through which CLI commands connect to a cluster. It takes node addresses and credentials from the
+/// `--profile` file or the default client profile.
 #[derive(Debug)]
 pub(crate) struct Connector {
     profile: Option<PathBuf>,
@@ -24,13 +25,15 @@ impl Connector {
         Self { profile }
     }
 
-    /// Returns the arguments that make a child `quorate` process use the same profile.
+    /// Returns the arguments that make a child `quorate` process use the same client configuration file as this
+    /// process.
     pub(super) fn arguments(&self) -> Vec<OsString> {
         let named = self.profile.iter().flat_map(|profile| ["--profile".into(), profile.clone().into_os_string()]);
         named.collect()
     }
 
-    /// Loads the profile and its certificate, and returns the client options. `timeout` overrides the profile's.
+    /// Loads the client configuration file and its certificate, and returns the connection options. `timeout` overrides
+    /// the timeout in the file.
     pub(super) fn options(&self, timeout: Option<Duration>) -> anyhow::Result<ClientOptions> {
         let profile = Profile::discover(self.profile.as_deref())?;
         let credentials = Credentials::load_at(&profile.tls, CertTime::now())

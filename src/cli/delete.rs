@@ -76,11 +76,12 @@ async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> a
     Ok(CommandOutcome::Success)
 }
 
-/// The contents of a key before one of its items is deleted.
+/// A summary of the items under a key before `quorate delete` runs, used to choose the exit code and to warn about
+/// items that were not deleted.
 struct KeyState {
-    /// The item has a value.
+    /// Whether the item to be deleted has a value.
     has_item: bool,
-    /// No sort key was given, but the key has items with one.
+    /// Whether the delete names no sort key although the key has items with sort keys.
     has_sort_keys: bool,
 }
 

@@ -111,7 +111,8 @@ fn admin_connector(dir: &Path) -> anyhow::Result<Connector> {
     Ok(Connector::new(Some(profile)))
 }
 
-/// Makes the running `quorate dev` process start another node, and then adds that node to the layout.
+/// Makes the running `quorate dev` process start another node, and then adds that node to the cluster so that it
+/// receives partitions.
 fn add(dir: &Path) -> anyhow::Result<()> {
     let connector = admin_connector(dir)?;
     // Only a running `quorate dev` process can start the node.

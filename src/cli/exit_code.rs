@@ -13,7 +13,8 @@ pub(super) const EXIT_USAGE: u8 = 2;
 /// The exit code of a request that did not reach its quorum.
 const EXIT_QUORUM_NOT_MET: u8 = 5;
 
-/// The exit code of a node whose data directory is stale. The systemd units do not restart the node after it.
+/// The exit code of a node whose data directory is so old that rejoining the cluster could bring deleted values back.
+/// The systemd units do not restart a node that exits with this code.
 const EXIT_STALE_DIRECTORY: u8 = 6;
 
 /// The outcome of a command that has printed all of its output. It determines the exit code.

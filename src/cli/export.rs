@@ -127,14 +127,15 @@ fn partial_path(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// The number of exported items, in total and with siblings.
+/// Counts of the items that an export wrote, and of those among them that had siblings.
 #[derive(Debug, Default)]
 struct ExportStats {
     items: u64,
     with_siblings: u64,
 }
 
-/// The maximum number of items per range read. It bounds the memory used by pages that are read ahead.
+/// The maximum number of items that an export fetches per range read. It bounds the memory used by results that are
+/// read ahead.
 const RANGE_READ_ITEMS_MAX: u16 = 250;
 
 /// A read request that fetches one or more items for an export.
@@ -168,13 +169,13 @@ impl ExportRead {
         Ok((items, page.next.map(|next| Self::Range { first, until, limit, after: Some(next) })))
     }
 
-    /// Starts the read in a new task.
+    /// Starts a task that fetches the requested items for the export.
     fn spawn(self, client: &Client) -> ReadTask {
         tokio::spawn(self.read(client.clone()))
     }
 }
 
-/// Groups consecutive scanned addresses of the same key into range reads.
+/// A planner that reduces an export's requests by combining consecutive items of the same key into one range read.
 #[derive(Debug, Default)]
 struct ReadBatcher {
     first: Option<Address>,
@@ -182,8 +183,8 @@ struct ReadBatcher {
 }
 
 impl ReadBatcher {
-    /// Adds the next scanned address, or `None` at the end. Returns the read for the previous group once it is
-    /// complete.
+    /// Adds the address of the next item to export, or `None` at the end of the scan. If that closes a group of items
+    /// with the same key, returns the read request for the group.
     fn push(&mut self, next: Option<Address>) -> Option<ExportRead> {
         let same_key = |first: &Address, next: &Address| first.key() == next.key() && first.table() == next.table();
         let until = match (&self.first, &next) {
@@ -205,10 +206,12 @@ impl ReadBatcher {
     }
 }
 
-/// The maximum number of queued reads. It covers two scan pages, so the next page arrives before the queue is empty.
+/// The maximum number of read requests that an export queues. It covers two pages of the key scan, so the next page
+/// arrives before the queue is empty.
 const READ_QUEUE_CAPACITY: usize = 2_048;
 
-/// Sends each planned read, with the number of partitions left, until the scan ends or the channel closes.
+/// Scans for the items to export and queues read requests for them, each with the number of partitions left. Stops when
+/// the scan ends or the channel closes.
 async fn scan_addresses(mut scan: Scan, tx: mpsc::Sender<(ExportRead, usize)>) -> anyhow::Result<()> {
     let mut batcher = ReadBatcher::default();
     loop {

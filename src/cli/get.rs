@@ -66,7 +66,8 @@ pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<Comma
     })
 }
 
-/// Returns the lines for standard error. A single value has none unless `--print-context` was given.
+/// Returns the lines that `quorate get` prints to standard error: a notice about a missing item or siblings, and the
+/// causal context. An item with one value produces no lines unless `--print-context` was given.
 fn diagnostics(args: &GetArgs, read: &Versions, address: &str) -> Vec<String> {
     let notice = match (read.values.len(), read.context.has_seen_nothing()) {
         (0, true) => Some(format!("{address} not found")),

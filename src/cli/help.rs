@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use clap::Command;
 
-/// The heading and command names of each group, in display order.
+/// The groups into which `quorate --help` sorts the commands, in display order. Each has a heading and command names.
 const GROUPS: [(&str, &[&str]); 3] = [
     ("Data commands", &["get", "put", "delete", "range", "keys", "set", "record", "row", "object", "import", "export"]),
     ("Cluster commands", &["dev", "server", "status", "top", "key", "cluster", "table", "s3", "cert", "config"]),

@@ -91,7 +91,7 @@ pub(crate) struct ImportArgs {
     timeout: Duration,
 }
 
-/// The number of imported lines by outcome.
+/// Counts of how many input lines an import has stored, skipped or failed to process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct ImportStats {
     stored: WriteCounts,
@@ -146,7 +146,7 @@ pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<Co
     })
 }
 
-/// Loads the checkpoint of an interrupted run with the same input, or saves that of a new run.
+/// Loads the checkpoint of an interrupted import of the same input, or saves the initial checkpoint of a new import.
 fn resume_or_start(path: &Path, digest: u128) -> anyhow::Result<(ImportCheckpoint, Attempt)> {
     match ImportCheckpoint::load(path)? {
         Some(checkpoint) if checkpoint.digest == digest => return Ok((checkpoint, Attempt::Repeat)),

@@ -62,15 +62,16 @@ struct RawLine<'a> {
     expires_at: RawExpiry,
 }
 
-/// The unparsed `expires_at` field of a line, which distinguishes a missing field from null.
+/// The unparsed `expires_at` JSON field of an imported or exported value. It distinguishes a missing field, which
+/// selects the table's TTL, from null, which means no expiry.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 enum RawExpiry {
-    /// The field is missing.
+    /// The JSON line has no `expires_at` field.
     #[default]
     #[serde(skip)]
     Unspecified,
-    /// The field is null: the value never expires.
+    /// The `expires_at` field is null, so the value never expires.
     Never,
     At(String),
 }
@@ -85,7 +86,7 @@ fn deserialize_expiry<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RawE
     Ok(Option::deserialize(deserializer)?.map_or(RawExpiry::Never, RawExpiry::At))
 }
 
-/// The expiry to give an imported value.
+/// The choice of when an imported value expires: after the table's default TTL, never, or at a given time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImportExpiry {
     /// The default TTL of the table applies.
@@ -102,14 +103,16 @@ type TextField<'a> = Option<Cow<'a, str>>;
 pub(super) struct ItemLine {
     pub(super) address: Address,
     pub(super) value: Bytes,
-    /// The context token that marks consecutive lines as siblings.
+    /// The exported causal context token. Consecutive lines of the same item with the same token are imported as
+    /// siblings.
     pub(super) context: Option<String>,
     pub(super) expiry: ImportExpiry,
     pub(super) write_time: Option<Hlc>,
 }
 
 impl ItemLine {
-    /// Parses a line, using `table` if the line has no table. The error is a human-readable reason.
+    /// Parses one JSON line of an import file, using `table` if the line names no table. The error is a human-readable
+    /// reason.
     pub(super) fn parse(text: &[u8], table: &TableName) -> Result<Self, String> {
         let raw: RawLine = serde_json::from_slice(text).map_err(|error| {
             // Each line is parsed separately, so the parser's line number is always 1.
@@ -137,7 +140,7 @@ impl ItemLine {
         Ok(Self { address, value, context: raw.context.map(Cow::into_owned), expiry, write_time })
     }
 
-    /// Returns whether both lines are siblings of the same item.
+    /// Returns whether two lines of an import file hold concurrent versions (siblings) of the same item.
     pub(super) fn is_sibling_of(&self, other: &Self) -> bool {
         self.context.is_some() && self.context == other.context && self.address == other.address
     }
@@ -200,7 +203,8 @@ pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String,
     Ok(out)
 }
 
-/// Returns a text field and its `_base64` variant. The first is set for valid UTF-8, otherwise the second.
+/// Encodes bytes for an export as a pair of alternative JSON fields: plain text if the bytes are valid UTF-8, otherwise
+/// the `_base64` variant.
 fn encode_field(bytes: &[u8]) -> (TextField<'_>, TextField<'_>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),

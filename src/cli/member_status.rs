@@ -10,9 +10,10 @@ use super::output::TextStyle;
 use super::text_table::TableCell;
 use super::units;
 
-/// The repair age that is shown as a warning. Owners normally run an exchange about every ten seconds.
+/// The time without a completed anti-entropy repair after which a node's status shows a warning. Replicas normally run
+/// anti-entropy about every ten seconds.
 const REPAIR_AGE_WARNING: Duration = Duration::from_secs(2 * 60);
-/// The repair age at which an alert fires (`grafana/alerts.yml`).
+/// The time without a completed anti-entropy repair after which an alert in `grafana/alerts.yml` fires.
 const REPAIR_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
 
 /// The identity and reported status of a cluster member, or of a node that has not joined yet.
@@ -26,7 +27,8 @@ pub(super) struct MemberStatus {
     pub(super) status: Result<NodeStatus, String>,
 }
 
-/// A failure detector's verdict on a member, ordered from worst to best.
+/// The gossip failure detector's verdict on a cluster member, ordered from worst to best: unreachable, suspect or
+/// alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MemberLiveness {
     Unreachable,
@@ -65,7 +67,7 @@ impl MemberStatus {
         peers.filter(|peer| peer.node == node).filter_map(|peer| MemberLiveness::parse(&peer.liveness)).min()
     }
 
-    /// Returns the member's cell in the STATE column, such as `alive, disk full`.
+    /// Formats a member's condition for the STATE column of the status table, such as `alive, disk full`.
     pub(super) fn state<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> TableCell {
         let peer_view = self.liveness(all);
         let Ok(status) = &self.status else {
@@ -107,7 +109,8 @@ impl MemberStatus {
     }
 }
 
-/// Returns the REPAIR AGE cell: the time since all of a node's partitions last matched the other owners' copies.
+/// Formats the status table's REPAIR AGE cell: the time since anti-entropy last brought all of a node's partitions in
+/// sync with the other replicas.
 pub(super) fn repair_age_cell(status: &NodeStatus) -> TableCell {
     let Some(age) = status.repair_age_ms.map(Duration::from_millis) else {
         return match status.unrepaired_partitions {
@@ -123,7 +126,7 @@ pub(super) fn repair_age_cell(status: &NodeStatus) -> TableCell {
     TableCell::styled(units::age(age), style)
 }
 
-/// Returns the HINTS cell: the number and size of the hints that a node stores.
+/// Formats the status table's HINTS cell: the number and size of the writes that a node stores for hinted handoff.
 pub(super) fn hints_cell(status: &NodeStatus) -> TableCell {
     match status.hints {
         0 => TableCell::new("0"),
@@ -134,7 +137,7 @@ pub(super) fn hints_cell(status: &NodeStatus) -> TableCell {
     }
 }
 
-/// Returns the PEERS cell: the number of connected peers and of all peers.
+/// Formats the status table's PEERS cell: how many of its peers a node is connected to, and how many it has.
 pub(super) fn peers_cell(status: &NodeStatus) -> TableCell {
     let connected = status.peers.iter().filter(|peer| peer.connected).count();
     let text = format!("{connected}/{}", status.peers.len());

@@ -107,7 +107,7 @@ pub(super) fn print_stderr(text: &str) {
     writeln!(io::stderr(), "{text}").unwrap_or_default();
 }
 
-/// Formats the line that `--print-context` writes to standard error.
+/// Formats a causal context as the line that `--print-context` writes to standard error.
 pub(super) fn context_line(context: &Context) -> String {
     format!("context: {context}")
 }

@@ -18,7 +18,7 @@ pub(super) struct ProgressReporter {
     verb: &'static str,
     unit: &'static str,
     total: u64,
-    /// The units completed by an earlier run, which are excluded from the rate.
+    /// The amount of work that was already done when the command resumed. It is excluded from the displayed rate.
     initial: u64,
     started: Instant,
     last_logged: Instant,
@@ -50,7 +50,8 @@ impl ProgressReporter {
         Self { verb, unit, total, initial, started: now, last_logged: now, bar }
     }
 
-    /// Sets the number of completed units. `message` supplies additional text, such as error counts.
+    /// Updates the progress display with the amount of work completed. `message` supplies additional text, such as
+    /// error counts.
     pub(super) fn update(&mut self, done: u64, message: impl FnOnce() -> String) {
         if let Some(bar) = &self.bar {
             bar.set_position(done);

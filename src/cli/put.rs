@@ -60,7 +60,8 @@ pub(super) struct WriteArgs {
 }
 
 impl WriteArgs {
-    /// Applies the context, write quorum, write ID and strictness to a write request.
+    /// Applies the command-line options to a write request: causal context, write quorum, write ID, and strict or
+    /// sloppy quorum.
     pub(super) fn apply<'a>(&self, mut put: Put<'a>, strict: bool) -> Put<'a> {
         if let Some(context) = &self.context {
             put = put.context(context);
@@ -74,7 +75,7 @@ impl WriteArgs {
         if strict { put.strict() } else { put }
     }
 
-    /// Prints the context of a completed write to standard error if `--print-context` was given.
+    /// Prints the causal context returned by a write to standard error if `--print-context` was given.
     pub(super) fn report_context(&self, context: &Context) {
         if self.print_context {
             output::print_stderr(&output::context_line(context));

@@ -154,8 +154,8 @@ async fn revoke(client: &Client, args: &S3KeyRevokeArgs) -> anyhow::Result<Comma
     Ok(CommandOutcome::Success)
 }
 
-/// Sends access key updates to every member and returns the union of the members' keys. An unreachable member receives
-/// the updates from its peers later.
+/// Sends S3 access key updates to every cluster member and returns the union of the members' keys. An unreachable
+/// member receives the updates from its peers later.
 async fn sync_keys(client: &Client, updates: &AccessKeys) -> anyhow::Result<AccessKeys> {
     let (mut keys, mut last_error, mut responses) = (AccessKeys::default(), None, 0);
     for member in client.view().roster.members() {

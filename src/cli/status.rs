@@ -22,8 +22,9 @@ use super::{member_status, output, units};
 
 /// The default timeout of the status request to each node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The purge horizon is shown as late when its age exceeds this multiple of `purge_after`. One restart ages it to about
-/// 2.3 times that setting.
+/// The multiple of `purge_after` at which `quorate status` reports tombstone garbage collection as late. It is compared
+/// with the age of the timestamp below which tombstones are removed, which one restart raises to about 2.3 times that
+/// setting.
 const HORIZON_LATE_FACTOR: u64 = 3;
 
 /// Show the health of every node.
@@ -60,7 +61,8 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
     Ok(if responding { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
-/// Queries the nodes in the profile, and then the remaining members of the roster that one of them returned.
+/// Fetches the status of the nodes in the client profile, and then of the other nodes in the member list that one of
+/// them returned.
 async fn query_cluster(options: &ClientOptions, timeout: Duration) -> (Option<ViewReply>, Vec<MemberStatus>) {
     let mut rows = Vec::new();
     let mut view = None;
@@ -181,7 +183,8 @@ fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>
     lines
 }
 
-/// Returns whether a node is expected at the address. The profile may still list a member that was removed.
+/// Returns whether a queried address should count as a cluster member. The client profile may still list a member that
+/// was removed.
 fn is_member(member: &MemberStatus, view: Option<&ViewReply>) -> bool {
     // For an unresponsive address, `node` is set only if the roster lists it.
     member.status.is_ok() || member.node.is_some() || view.is_none()
@@ -206,8 +209,8 @@ fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
     ]
 }
 
-/// Describes the purge horizon (the timestamp below which tombstones are removed) and what holds it back, as seen by
-/// the member with the highest purge epoch.
+/// Describes how far tombstone garbage collection has advanced and what holds it back, as seen by the member that has
+/// reached the latest collection round.
 fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let conditions = members.iter().filter_map(|member| PurgeCondition::of(member.status.as_ref().ok()?));
     let purge = conditions.max_by_key(|purge| (purge.admitted, purge.epoch))?;

@@ -153,7 +153,7 @@ impl TableSettingsArgs {
     }
 }
 
-/// A `quorate table` subcommand without its connection arguments.
+/// The operation that `quorate table` was asked to perform: create, configure, list or drop.
 #[derive(Debug)]
 enum TableAction {
     Create(TableName, TableSettingsArgs),

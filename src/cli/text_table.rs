@@ -15,7 +15,7 @@ const COLUMN_GAP: usize = 2;
 /// The minimum width to which a column is truncated.
 const COLUMN_WIDTH_MIN: usize = 4;
 
-/// The header, alignment and drop priority of a column in a text table.
+/// The definition of a column in a text table: its header, its alignment and how early a narrow terminal hides it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TableColumn {
     pub(super) header: &'static str,

@@ -28,7 +28,8 @@ mod watch;
 /// The minimum refresh interval. Shards publish new stats four times per second.
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// The maximum time that a refresh waits for a slow node. A live view also waits at most 80% of its interval.
+/// The maximum time that a refresh of `quorate top` waits for a slow node. The live display also waits at most 80% of
+/// its refresh interval.
 const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// Show live request rates and latencies of every node.

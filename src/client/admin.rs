@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use crate::dialer::Dialer;
 use crate::error::ClientError;
 
-/// A client for administrative requests to one node's control port. Dropping it closes the session.
+/// A client that sends administrative requests to one node. Dropping it closes the connection.
 pub struct AdminClient {
     rpc: RpcClient,
     address: SocketAddr,
@@ -55,7 +55,7 @@ impl AdminClient {
         Ok(Self { rpc, address, timeout, dialer })
     }
 
-    /// Returns the node's control address.
+    /// Returns the address at which the node accepts administrative requests.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
@@ -78,12 +78,13 @@ impl AdminClient {
         self.call(Kind::Ping, Bytes::new(), Kind::Pong).await.map(drop)
     }
 
-    /// Returns the node's view of the cluster: the roster, the quorum settings and the layout ID.
+    /// Fetches the cluster's member list, quorum settings and partition layout ID, as known to the node.
     pub async fn view(&self) -> Result<ViewReply, ClientError> {
         self.view_and_record().await.map(|(view, _)| view)
     }
 
-    /// Returns the node's view of the cluster and the partition layout that the view refers to.
+    /// Fetches the node's snapshot of the cluster's members and settings, with the matching assignment of partitions to
+    /// nodes.
     pub async fn ring(&self) -> Result<(ViewReply, Layout), ClientError> {
         let (view, record) = self.view_and_record().await?;
         let layout = Layout::resolve(view.layout, &record, &view.roster, view.parameters);
@@ -113,13 +114,13 @@ impl AdminClient {
         self.call_decoded(Kind::State, Bytes::new(), Kind::StateReply, "state").await
     }
 
-    /// Bootstraps the node as a member of a new cluster. Requires an admin certificate.
+    /// Initializes the node as a member of the new cluster that `spec` defines. Requires an admin certificate.
     ///
-    /// Repeating the request with the same spec succeeds. A different spec is rejected.
+    /// Repeating the request with the same `spec` succeeds. A different one is rejected.
     ///
     /// # Errors
-    /// Returns [`ClientError::Layout`] if the layout ID in `spec` does not match its roster and parameters, and other
-    /// errors if the request fails.
+    /// Returns [`ClientError::Layout`] if the partition layout ID in `spec` does not match its member list and
+    /// parameters, and other errors if the request fails.
     pub async fn create(&self, spec: &ClusterSpec) -> Result<NodeState, ClientError> {
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address, source })?;
@@ -179,7 +180,8 @@ impl AdminClient {
         Tables::from_record(&body).map_err(|_| self.malformed(WireError::Control("tables")))
     }
 
-    /// Replaces the keys with which the node authenticates context tokens. Requires an admin certificate.
+    /// Replaces the secret keys with which the node authenticates the causal contexts that clients send. Requires an
+    /// admin certificate.
     pub async fn rekey(&self, rekey: &RekeyRequest) -> Result<NodeState, ClientError> {
         self.call_decoded(Kind::Rekey, encode_control(rekey), Kind::StateReply, "state").await
     }
@@ -193,7 +195,8 @@ impl AdminClient {
 
     /// Closes the UDP socket and briefly waits for the node to be notified.
     ///
-    /// Do not call this on a session from [`Client::admin`](crate::Client::admin), which shares that client's socket.
+    /// Do not call this on an `AdminClient` from [`Client::admin`](crate::Client::admin), because it shares the socket
+    /// of that `Client`.
     pub async fn close(self) {
         self.dialer.close().await;
     }

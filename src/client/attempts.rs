@@ -25,11 +25,13 @@ use crate::connection::{LivenessStatus, PendingRequest};
 /// Well above a round trip plus QUIC's 25 ms acknowledgment delay, and well below the request timeout.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 
-/// The attempts of one request that are waiting for a reply.
+/// Tracks the in-flight attempts of one client request. There can be several, because the request is also sent to
+/// another node if the first becomes unresponsive.
 #[derive(Default)]
 pub(crate) struct Attempts(Vec<Attempt>);
 
-/// One in-flight attempt of a request, with the state of its liveness check.
+/// One attempt of a client request that awaits a node's reply, with the state needed to notice that the node has become
+/// unresponsive.
 struct Attempt {
     candidate: Candidate,
     pending: PendingRequest,
@@ -105,7 +107,8 @@ impl Attempts {
         Some(FinishedAttempt { candidate, result: Err(CallError::TimedOut(pending.budget)) })
     }
 
-    /// Runs the liveness checks that are due. Returns whether any node became unresponsive.
+    /// Checks that packets still arrive from the nodes that the request is waiting for, where such a check is due.
+    /// Returns whether any node became unresponsive.
     fn check_liveness(&mut self) -> bool {
         let now = Instant::now();
         let mut any_unresponsive = false;

@@ -23,16 +23,16 @@ const CONCURRENCY_MAX: usize = 100;
 #[derive(Default)]
 pub struct Batch<'a>(Vec<BatchRequest<'a>>);
 
-/// One request in a [`Batch`].
+/// A read, write or delete that a [`Batch`] sends concurrently with other client requests.
 #[must_use = "a request does nothing until it is sent"]
 pub enum BatchRequest<'a> {
-    /// A read.
+    /// A request to read one item.
     Get(Get<'a>),
-    /// A write or a delete.
+    /// A request to write or delete one item.
     Put(Put<'a>),
 }
 
-/// The response to one successful request in a [`Batch`].
+/// The result of one successful read, write or delete in a [`Batch`] of concurrent client requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BatchResponse {
     /// The result of a read.

@@ -26,7 +26,7 @@ use crate::shared::ClientInner;
 pub struct Client(pub(crate) Arc<ClientInner>);
 
 impl Client {
-    /// Connects to the cluster and fetches its view from the first of the given nodes that responds.
+    /// Connects to the cluster and fetches its member list and partition layout from the first seed node that responds.
     ///
     /// Must be called on a tokio runtime with the time and I/O drivers enabled. That runtime drives the connections and
     /// must keep running while the client is in use. Requests can be sent from other runtimes.
@@ -107,7 +107,7 @@ impl Client {
         self.0.next_write_id()
     }
 
-    /// Returns the client's cached view of the cluster: the roster, the layout ID and the quorum settings.
+    /// Returns the client's cached copy of the cluster's member list, partition layout ID and quorum settings.
     #[must_use]
     pub fn view(&self) -> ViewReply {
         self.0.map().view.clone()
@@ -127,12 +127,13 @@ impl Client {
         self.admin(member.address).await?.status().await
     }
 
-    /// Opens an admin session to the control port at `address`, sharing this client's UDP socket.
+    /// Opens a connection for administrative requests to the node at `address`, sharing this client's UDP socket.
     pub async fn admin(&self, address: SocketAddr) -> Result<AdminClient, ClientError> {
         AdminClient::connect_with(self.0.dialer.clone(), address, self.0.timeouts.connect).await
     }
 
-    /// Fetches the cluster view again. This happens automatically when a node reports that the client's view is stale.
+    /// Fetches the cluster's member list and partition layout again. This happens automatically when a node reports
+    /// that the client's copy is stale.
     pub async fn refresh(&self) -> Result<(), ClientError> {
         self.0.refresh().await
     }

@@ -22,7 +22,7 @@ use crate::node::{Reachability, RemoteNode};
 pub(crate) struct ClusterMap {
     pub(crate) view: ViewReply,
     layout: Layout,
-    /// All members in roster order (ascending ID).
+    /// All cluster members, in ascending order of node ID.
     nodes: Vec<Arc<RemoteNode>>,
     /// The members that can own partitions, in the order of [`Layout::nodes`].
     layout_nodes: Vec<Arc<RemoteNode>>,
@@ -32,10 +32,12 @@ pub(crate) struct ClusterMap {
     created_at: Instant,
 }
 
-/// Time for which an owner is tried last after it forwarded a request. By then it may have taken over the partition.
+/// Time for which the client tries a partition's replica last after it forwarded a request instead of coordinating it.
+/// By then the replica may have taken over the partition.
 const FORWARDING_PENALTY: Duration = Duration::from_secs(10);
 
-/// A bit set of a partition's owners, indexed by their position in the layout.
+/// A subset of a partition's replicas, such as those that a request has tried. Each bit stands for one position in the
+/// partition's replica list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct OwnerSet(u8);
 
@@ -114,7 +116,8 @@ pub(crate) struct Candidate {
 const CONNECTING_MAX: usize = 2;
 
 impl ClusterMap {
-    /// Builds the map for a view and its layout, reusing the nodes of `old` whose name and address are unchanged.
+    /// Builds the client's routing table from the cluster's member list and partition layout, reusing the nodes of
+    /// `old` whose name and address are unchanged.
     pub(crate) fn new(
         view: ViewReply,
         layout: Layout,
@@ -175,7 +178,7 @@ impl ClusterMap {
         partition_of(KeyHash::of(address, self.view.parameters.hash_seed), self.layout.partition_bits())
     }
 
-    /// Returns a partition's owners in layout order, with their slots (positions in that order).
+    /// Returns the nodes that own a partition, in preference list order and each with its position in that list.
     pub(crate) fn owners(&self, partition: PartitionId) -> impl Iterator<Item = (usize, &Arc<RemoteNode>)> {
         let indices = self.layout.owner_indices(partition).iter().enumerate();
         indices.filter_map(|(slot, index)| Some((slot, self.layout_nodes.get(usize::from(*index))?)))
@@ -252,7 +255,8 @@ impl ClusterMap {
         all.saturating_sub(tried.len())
     }
 
-    /// Returns whether a reply header refers to an unknown layout that is at least as new as this map's.
+    /// Returns whether the routing table needs a refresh, because a reply header names a different partition layout
+    /// that is at least as new.
     pub(crate) const fn is_stale(&self, header: &Header) -> bool {
         let known = self.layout.id();
         header.layout_number != 0 && header.layout_number >= known.number() && !header.has_layout(known)

@@ -34,7 +34,8 @@ const SUSPECT_DURATION: Duration = Duration::from_secs(2);
 /// QUIC's acknowledgment delay of up to 25 ms.
 const LIVENESS_RTT_FACTOR: u32 = 3;
 
-/// Maximum time that the client waits beyond the time budget that it sends to the node.
+/// The maximum margin by which the timeout sent to a node is shorter than the client's own, so that the node's reply
+/// can still arrive in time.
 const GRACE: Duration = Duration::from_millis(50);
 
 /// A callback that receives the node's `Hello` whenever a connection is established.
@@ -62,11 +63,11 @@ pub(crate) enum LivenessStatus {
 /// The correlation ID of liveness probes, which matches no pending call.
 const PROBE_CORRELATION: u64 = u64::MAX;
 
-/// The frame kind and header flags of a request.
+/// The type of a client request and the flags to set in its message header, such as whether it is a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestKind {
     pub(crate) kind: Kind,
-    /// Whether the write comes from a data model and may modify that model's reserved tables.
+    /// Whether the write may modify the tables reserved for higher-level data models, such as object storage.
     pub(crate) by_model: bool,
     pub(crate) attempt: Attempt,
 }
@@ -82,7 +83,8 @@ pub(crate) struct NodeConnection {
     link: Link,
     calls: Arc<PendingCalls>,
     opened_at: Instant,
-    /// Milliseconds after `opened_at` until which the node is suspect; 0 for never.
+    /// The time until which the node is tried last because a request to it timed out, in milliseconds after
+    /// `opened_at`; 0 for never.
     suspect_until: AtomicU64,
     liveness: Liveness,
 }
@@ -175,7 +177,7 @@ impl NodeConnection {
         }
     }
 
-    /// Marks the node as suspect for `SUSPECT_DURATION` after a call timed out.
+    /// Makes the client try this node last for `SUSPECT_DURATION`, because a request to it timed out.
     pub(crate) fn mark_suspect(&self) {
         let until = self.elapsed_ms() + u64::try_from(SUSPECT_DURATION.as_millis()).unwrap_or(u64::MAX);
         self.suspect_until.store(until, Ordering::Relaxed);
@@ -278,7 +280,8 @@ impl LinkOwner for LinkHandler {
 }
 
 impl Drop for LinkHandler {
-    /// Fails all pending calls, so that callers do not hang if the runtime drops the link's task.
+    /// Fails all pending requests, so that callers do not hang if the runtime drops the task that drives the
+    /// connection.
     fn drop(&mut self) {
         self.calls.fail_all("the client's runtime has stopped");
     }

@@ -27,7 +27,8 @@ pub(crate) struct Dialer {
     pub(crate) stats: Arc<TransportStats>,
 }
 
-/// One QUIC endpoint per IP address family, each bound on first use.
+/// The local QUIC endpoints from which a client connects to nodes: one for IPv4 and one for IPv6, each bound on first
+/// use.
 #[derive(Default)]
 struct Endpoints {
     v4: Option<quinn::Endpoint>,
@@ -35,7 +36,7 @@ struct Endpoints {
 }
 
 impl Dialer {
-    /// Creates a dialer. Must be called on a tokio runtime.
+    /// Creates the dialer through which a client opens its QUIC connections. Must be called on a tokio runtime.
     pub(crate) fn new(credentials: Credentials) -> Self {
         let (endpoints, stats) = (Mutex::default(), Arc::default());
         Self { credentials, runtime: Handle::current(), endpoints, stats }
@@ -83,7 +84,8 @@ impl Dialer {
         }
     }
 
-    /// Opens a session to the control port at `address`, accepting any node of the cluster.
+    /// Opens an authenticated QUIC connection to the administrative port at `address`, accepting any node of the
+    /// cluster.
     pub(crate) async fn dial(&self, address: SocketAddr, deadline: Duration) -> Result<Session, ClientError> {
         let endpoint = self.endpoint(address)?;
         let config = self.config(ExpectedNode::AnyNode, ConnectionPurpose::Control)?;

@@ -26,13 +26,15 @@ pub enum ClientError {
     /// [`ClientOptions::nodes`](crate::ClientOptions::nodes) is empty. Nothing was sent.
     #[error("no nodes to connect to; specify the control address of at least one node")]
     NoNodes,
-    /// None of the given nodes returned a cluster view. Nothing changed; retry when one of the nodes is running.
+    /// None of the seed nodes returned the cluster's member list. Nothing changed; retry when one of the nodes is
+    /// running.
     #[error("cannot connect to any node: {}", format_attempts(.tried))]
     Unreachable { tried: Vec<(SocketAddr, String)> },
     /// A node could not be reached or authenticated. Nothing was sent.
     #[error("cannot reach {address}: {source}")]
     Session { address: SocketAddr, source: SessionError },
-    /// A node's layout does not match its cluster view. The node may be running a newer version.
+    /// A node's partition layout does not match the cluster description that it sent. The node may be running a newer
+    /// version.
     #[error("the node at {address} has an invalid or unsupported partition layout: {source}")]
     Layout { address: SocketAddr, source: LayoutError },
     /// A node's cluster metadata cannot be decoded. The node may be running a newer version.
@@ -68,10 +70,10 @@ pub enum ClientError {
     /// The pagination cursor belongs to a different range or table. Nothing was sent.
     #[error(transparent)]
     Cursor(#[from] CursorError),
-    /// An attribute record cannot be decoded or updated.
+    /// An item cannot be decoded or updated as a map of named attributes.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// An argument of a cell operation is invalid. Nothing was sent.
+    /// An argument of an operation on a wide-column row is invalid. Nothing was sent.
     #[error(transparent)]
     Cell(#[from] CellError),
     /// The TTL or expiry time is out of range. Nothing was sent.

@@ -24,7 +24,7 @@ use crate::node::RemoteNode;
 /// that receive hints.
 pub const FALLBACKS_QUERIED: usize = 8;
 
-/// The copies of one item on the nodes of its preference list.
+/// A diagnostic report of what the nodes in an item's preference list store for that item.
 #[derive(Debug)]
 pub struct Inspection {
     /// The hash of the item's key.
@@ -37,7 +37,7 @@ pub struct Inspection {
     pub not_queried: Vec<String>,
 }
 
-/// One node's result in an inspection of an item.
+/// The outcome of asking one node for its local copy of an item, for comparison with the other replicas.
 #[derive(Debug)]
 pub struct InspectedReplica {
     /// The node's ID.
@@ -46,7 +46,7 @@ pub struct InspectedReplica {
     pub name: String,
     /// Whether the node owns the partition. Other nodes can only hold hints.
     pub primary: bool,
-    /// The node's report, or the reason that the query failed.
+    /// The node's description of its copy of the item, or the reason that the query failed.
     pub report: Result<ReplicaReport, String>,
 }
 
@@ -57,7 +57,7 @@ pub struct ReplicaReport {
     pub contents: ReplicaContents,
     /// Whether the node may have lost acknowledged writes, so that its copy does not count toward R.
     pub unverified: bool,
-    /// Whether the contents are the merged hints that the node stores for owners.
+    /// Whether the reported copy was merged from writes that the node holds for hinted handoff to the item's owners.
     pub hinted: bool,
 }
 
@@ -160,10 +160,12 @@ impl Client {
     }
 }
 
-/// The nodes to inspect, each with a flag for owners, and the names of the fallbacks that are skipped.
+/// The nodes to ask for their copy of an item, each with whether it owns the item, and the names of the fallback nodes
+/// that are skipped.
 type Candidates = (Vec<(Arc<RemoteNode>, bool)>, Vec<String>);
 
-/// Returns the nodes to query, each with a flag for owners, and the names of the remaining fallbacks.
+/// Selects the nodes to ask for their copy of an item. Returns each with whether it owns the item, and also the names
+/// of the skipped fallback nodes.
 fn candidates(map: &ClusterMap, partition: PartitionId, only: Option<&str>) -> Result<Candidates, ClientError> {
     let PreferenceList { primaries, fallbacks } = PreferenceList::of(map.ring(), partition);
     let all = primaries.iter().map(|id| (*id, true)).chain(fallbacks.iter().map(|id| (*id, false)));

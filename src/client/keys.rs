@@ -17,7 +17,7 @@ use crate::error::ClientError;
 /// Maximum number of keys that are checked for live values concurrently.
 const CONCURRENCY_MAX: usize = 32;
 
-/// One page of a table's keys.
+/// One page of results from listing the keys of a table, with the cursor at which to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysPage {
     /// The keys in the page, without duplicates.

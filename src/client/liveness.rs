@@ -6,7 +6,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Maximum age of the cached packet count. A packet that arrives after the sample delays detection by one check.
+/// Maximum age of a connection's cached count of received packets. A packet that arrives after the count was cached
+/// delays the detection of an unresponsive node by one check.
 const SAMPLE_INTERVAL_MS: u64 = 5;
 
 /// The received-packet counts of one connection, used to detect an unresponsive node.

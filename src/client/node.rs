@@ -44,7 +44,8 @@ pub(crate) enum Reachability {
     Down,
 }
 
-/// The client's control connection and shard connections to one node.
+/// The client's connections to one node: one to its administrative port, and one to each shard that the client has
+/// used.
 #[derive(Default)]
 struct NodeConnections {
     control: Option<NodeConnection>,
@@ -72,7 +73,7 @@ impl RemoteNode {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens the control connection if it is not already open.
+    /// Opens the connection to the node's administrative port if it is not already open.
     pub(crate) fn open(self: &Arc<Self>) {
         if self.opened_at.set(Instant::now()).is_err() {
             return;

@@ -38,7 +38,8 @@ pub struct Timeouts {
     /// Timeout for one request, including retries. Defaults to [`REQUEST_TIMEOUT`]. Nodes cap each attempt at one
     /// minute.
     pub request: Duration,
-    /// Timeout for the initial connection and for each admin session. Defaults to [`CONNECT_TIMEOUT`].
+    /// Timeout for the initial connection to the cluster and for each administrative connection. Defaults to
+    /// [`CONNECT_TIMEOUT`].
     pub connect: Duration,
 }
 

@@ -92,7 +92,7 @@ impl<'a> Range<'a> {
         self
     }
 
-    /// Uses strict reads for items on which the replicas differ.
+    /// Uses strict quorums, which do not count fallback nodes, to reread items on which the replicas differ.
     pub const fn strict(mut self) -> Self {
         self.request.strictness = Strictness::Strict;
         self

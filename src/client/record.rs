@@ -13,7 +13,7 @@ use crate::item_store::ClientItemStore;
 use crate::shared::ClientInner;
 use crate::versions::WriteResult;
 
-/// A builder that reads or updates the attributes of a record.
+/// A builder that reads or updates a record, which is an item whose named attributes can be changed independently.
 ///
 /// ```no_run
 /// # async fn example(client: &quorate_client::Client, cart: quorate_protocol::types::Address)
@@ -44,7 +44,7 @@ impl<'a> Record<'a> {
         Self { shared, address, changes: RecordUpdate::default(), options, ttl: None, timeout }
     }
 
-    /// Sets an attribute.
+    /// Makes this update set a named attribute of the item to the given value.
     pub fn set(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.changes.set(name, value);
         self

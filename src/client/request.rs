@@ -58,7 +58,7 @@ impl<'a> Get<'a> {
         self
     }
 
-    /// Reads the item.
+    /// Sends the read and returns the item's live values and causal context.
     pub async fn send(self) -> Result<Versions, ClientError> {
         self.send_raw().await.map(to_versions_unchecked)
     }
@@ -76,7 +76,8 @@ impl<'a> Get<'a> {
     }
 }
 
-/// Converts a reply to `Versions` without verifying checksums. The reply must already be verified or omit its values.
+/// Converts a read reply to `Versions` without checking its checksums. The caller must have checked them already,
+/// unless the reply omits its values.
 pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
     let value = |version: Version| Value {
         dot: version.dot,
@@ -199,18 +200,19 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Sets the write ID, so that this request and earlier ones with the same ID are one write.
+    /// Sets the ID by which retries are deduplicated, so that this request and earlier ones with the same ID are one
+    /// write.
     ///
-    /// The request counts as a repeat (a possible retry): it reads a quorum first and leaves a deduplication receipt in
-    /// the item.
+    /// The request is treated as a possible retry: it reads from a quorum first, and stores the ID in the item so that
+    /// other attempts take no effect.
     pub const fn write_id(mut self, write_id: WriteId) -> Self {
         self.write_id = Some(write_id);
         self.attempt = Attempt::Repeat;
         self
     }
 
-    /// Sets a write ID that has never been sent, without the quorum read and receipt that deduplicate a possible retry.
-    /// Retries must use [`Put::write_id`].
+    /// Sets a write ID that has never been sent, skipping the quorum read and the stored marker that deduplicate a
+    /// possible retry. Retries must use [`Put::write_id`].
     ///
     /// Only for Quorate's bulk loaders. If the ID was sent before, a delayed attempt can overwrite a later write.
     #[doc(hidden)]
@@ -262,7 +264,7 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Writes the item.
+    /// Sends the write or delete and waits until a quorum has acknowledged it.
     pub async fn send(self) -> Result<WriteResult, ClientError> {
         let Self { shared, timeout, by_model, attempt, .. } = self;
         write(shared, &self.into_request()?, by_model, attempt, timeout).await.map(WriteResult::from_reply)

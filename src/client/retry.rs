@@ -58,7 +58,8 @@ impl From<WireError> for RetryableFailure {
     }
 }
 
-/// A request body, with the expected kind of its reply and a decoder for the reply.
+/// Describes a client request to the retry loop: the body to send, the reply type to expect and how to decode the
+/// reply.
 pub(crate) struct RequestSpec<'a, B, R> {
     pub(crate) body: &'a B,
     pub(crate) reply_kind: Kind,
@@ -66,7 +67,7 @@ pub(crate) struct RequestSpec<'a, B, R> {
     pub(crate) decode: R,
 }
 
-/// The retry state of one client request.
+/// Drives one client request through retries on different nodes until it succeeds, fails permanently or times out.
 pub(crate) struct RetryingRequest<'a> {
     shared: &'a Arc<ClientInner>,
     partition: PartitionId,
@@ -74,7 +75,7 @@ pub(crate) struct RetryingRequest<'a> {
     write_id: Option<WriteId>,
     timeout: Duration,
     deadline: Instant,
-    /// Nodes that were tried in this round.
+    /// The nodes to which the request has been sent in the current round of retries.
     tried: TriedNodes,
     in_flight: Attempts,
     attempts: u32,
@@ -85,7 +86,7 @@ pub(crate) struct RetryingRequest<'a> {
     best_error: Option<ClientError>,
     /// Whether an owner has returned an error that becomes final once all owners have been tried.
     owner_replied: bool,
-    /// The shortest retry-after delay that an overloaded node returned in this round.
+    /// The shortest retry-after delay that an overloaded node returned in the current round of retries.
     retry_after: Option<Duration>,
 }
 
@@ -276,7 +277,7 @@ impl<'a> RetryingRequest<'a> {
         Ok(())
     }
 
-    /// Refreshes the cluster view and returns whether the layout changed.
+    /// Fetches the cluster's routing information again and returns whether the partition layout changed.
     async fn refresh_layout(&mut self) -> bool {
         let before = self.shared.map().layout_id();
         match timeout_at(self.deadline, self.shared.refresh()).await {

@@ -134,7 +134,7 @@ impl CellPut<'_> {
     }
 }
 
-/// A builder for a read of a row's cells.
+/// A builder for a read of selected cells from a wide-column row.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Cells<'a> {
     row: &'a Row,
@@ -146,7 +146,7 @@ pub struct Cells<'a> {
     timeout: Duration,
 }
 
-/// One page of a row's cells.
+/// One page of results from reading a wide-column row, with the cursor at which to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CellsPage {
     /// The cells, sorted by family and column, with the newest version first.
@@ -180,7 +180,7 @@ impl Cells<'_> {
         self
     }
 
-    /// Uses strict reads for cells on which the replicas differ.
+    /// Uses strict quorums, which do not count fallback nodes, to reread cells on which the replicas differ.
     pub const fn strict(mut self) -> Self {
         self.options.strictness = Strictness::Strict;
         self

@@ -37,19 +37,19 @@ pub struct ValueSet {
     first: Address,
 }
 
-/// One value of a set, with the position from which iteration continues.
+/// A value found while iterating over a stored sorted set, with the position from which iteration continues.
 #[derive(Debug, Clone)]
 pub struct SetEntry {
     value: Bytes,
     cursor: Cursor,
-    /// The remaining values of the same page.
+    /// The following values of the set that have already been fetched.
     rest: VecDeque<(Bytes, Cursor)>,
     /// The cursor for the next page.
     next: Option<Cursor>,
 }
 
 impl SetEntry {
-    /// Returns the entry's value.
+    /// Returns the set element at this position of the iteration.
     #[must_use]
     pub const fn value(&self) -> &Bytes {
         &self.value

@@ -20,13 +20,13 @@ use crate::dialer::Dialer;
 use crate::error::ClientError;
 use crate::options::{ClientOptions, Quorums, Timeouts};
 
-/// Time to wait for a node's cluster view before also trying the next node.
+/// Time to wait for one node to return the cluster's member list before also asking the next node.
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 
-/// Minimum interval between the background view refreshes that replies trigger.
+/// Minimum interval between the background refreshes of the client's routing table that node replies trigger.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The state shared by all clones of a `Client`.
+/// The routing table, sockets and request defaults that all clones of a `Client` share.
 pub(crate) struct ClientInner {
     pub(crate) dialer: Arc<Dialer>,
     seeds: Vec<SocketAddr>,
@@ -35,16 +35,16 @@ pub(crate) struct ClientInner {
     map: RwLock<Arc<ClusterMap>>,
     /// Notified when a connection comes up or a node's shard ports change.
     pub(crate) changed: Arc<Notify>,
-    /// Serializes view refreshes.
+    /// Ensures that only one refresh of the client's routing table runs at a time.
     refresh_lock: tokio::sync::Mutex<()>,
-    /// Whether a background refresh is running or finished less than `REFRESH_INTERVAL_MIN` ago.
+    /// Whether a background refresh of the routing table is running or finished less than `REFRESH_INTERVAL_MIN` ago.
     refresh_pending: AtomicBool,
     /// The unique part of the next write ID. Starts at a random number.
     write_counter: AtomicU64,
 }
 
 impl ClientInner {
-    /// Fetches the cluster view from the first seed node that responds.
+    /// Initializes a client with the member list and partition layout from the first seed node that responds.
     pub(crate) async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
         let dialer = Arc::new(Dialer::new(options.credentials));
         let changed = Arc::new(Notify::new());
@@ -81,7 +81,8 @@ impl ClientInner {
         WriteId::generate(wall_clock_now(), self.write_counter.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Fetches the cluster view again. If a refresh is already running, waits for its result instead.
+    /// Fetches the cluster's member list and partition layout again. If a refresh is already running, waits for its
+    /// result instead.
     pub(crate) async fn refresh(&self) -> Result<(), ClientError> {
         let before = self.map();
         let _guard = self.refresh_lock.lock().await;
@@ -105,7 +106,7 @@ impl ClientInner {
         Ok(())
     }
 
-    /// Starts a view refresh in the background, unless one ran recently.
+    /// Starts refreshing the client's routing table in the background, unless a refresh ran recently.
     pub(crate) fn spawn_refresh(self: &Arc<Self>) {
         if self.refresh_pending.swap(true, Ordering::Relaxed) {
             return;
@@ -132,8 +133,8 @@ struct FetchedView {
     layout: Layout,
 }
 
-/// Returns the first cluster view that any of the nodes provides. Tries the next node after `CONNECT_STAGGER`, or
-/// immediately when one fails.
+/// Fetches the cluster's member list and partition layout from the first node that provides them. Tries the next node
+/// after `CONNECT_STAGGER`, or immediately when one fails.
 async fn fetch_first_view(
     dialer: &Arc<Dialer>,
     addresses: &[SocketAddr],

@@ -41,7 +41,8 @@ pub struct TableAdmin(Client);
 pub struct TableChangeResult {
     /// The settings of all tables after the change.
     pub tables: Tables,
-    /// The names of members that have not confirmed the change. They receive it when they become reachable.
+    /// The names of the members that do not report the new table settings yet. They receive them when they become
+    /// reachable.
     pub lagging: Vec<String>,
 }
 
@@ -64,7 +65,7 @@ impl TableSize {
     }
 }
 
-/// The operation to apply to each item of a table.
+/// Selects whether a scan of an entire table counts its items or deletes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ItemAction {
     Count,
@@ -159,7 +160,7 @@ impl TableAdmin {
         result
     }
 
-    /// Opens an admin session to the first member that responds, trying connected members first.
+    /// Opens an administrative connection to the first cluster member that responds, trying connected members first.
     async fn any_member(&self) -> Result<AdminClient, ClientError> {
         let map = self.0.0.map();
         let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());

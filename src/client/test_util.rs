@@ -73,7 +73,7 @@ pub enum Behavior {
     Unresponsive,
     /// Returns values with invalid checksums.
     CorruptsValues,
-    /// Flags its replies as forwarded.
+    /// The fake node marks its replies as if it had forwarded the request to another coordinator.
     Forwards,
 }
 
@@ -406,8 +406,10 @@ impl FakeCluster {
         let behavior = node.behavior.lock().unwrap().clone();
         let layout = self.layout().id();
         let reject = |code| {
-            sender
-                .try_send(failure_frame(frame.header.correlation, &Failure::new(code, format!("{code:?} for a test"))))
+            sender.try_send(failure_frame(
+                frame.header.correlation,
+                &Failure::new(code, format!("injected {code:?} failure")),
+            ))
         };
         match behavior {
             Behavior::Unresponsive => return,
@@ -436,7 +438,7 @@ impl FakeCluster {
                 let reply = self.apply(node, &put);
                 if behavior == Behavior::DropsNextReply {
                     node.set_behavior(Behavior::Healthy);
-                    return peer.close(CloseCode::Done, "lost for a test");
+                    return peer.close(CloseCode::Done, "injected connection loss");
                 }
                 reply_frame(Kind::PutReply, reply.to_body())
             }
@@ -559,7 +561,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
     }
 }
 
-/// Returns the header of the node's copy of an item.
+/// Returns the causal metadata of the fake node's copy of an item, without the values.
 fn inspect(node: &FakeNode, request: &InspectRequest) -> InspectReply {
     let record = node.items.lock().unwrap().get(&item_key(&request.address)).map(Siblings::to_record);
     let found =
@@ -567,7 +569,7 @@ fn inspect(node: &FakeNode, request: &InspectRequest) -> InspectReply {
     InspectReply { result: found, unverified: false, hinted: false }
 }
 
-/// Lists the rest of a key in one page, and leaves it to the client to read each item.
+/// Answers a range read with all remaining sort keys in one page, and leaves it to the client to read each item.
 fn range(node: &FakeNode, request: &RangeRequest) -> EncodedPage {
     assert!(request.until.is_empty() && !request.reverse && !request.after_first, "not supported: {request:?}");
     let mut page = EncodedPage { end: true, last_sort_key: Bytes::new(), items: EncodedItems::default() };

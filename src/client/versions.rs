@@ -24,13 +24,13 @@ impl Context {
         Self(Bytes::new())
     }
 
-    /// Creates a context from a token in wire format.
+    /// Creates a causal context from the opaque bytes that represent it on the wire.
     #[must_use]
     pub const fn from_token(token: Bytes) -> Self {
         Self(token)
     }
 
-    /// Returns the token in wire format.
+    /// Returns the opaque bytes that represent this causal context on the wire.
     #[must_use]
     pub const fn as_token(&self) -> &Bytes {
         &self.0
@@ -72,7 +72,8 @@ impl FromStr for Context {
     }
 }
 
-/// One of an item's concurrent versions.
+/// A value returned by a read, with the identity, time and expiry of its write. An item has several after concurrent
+/// writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
     /// The value's bytes. This is a slice of the receive buffer, so copy small values that you keep for a long time.
@@ -139,14 +140,14 @@ pub struct WriteResult {
     pub write_id: WriteId,
     /// The number of live versions in the coordinator's copy of the item after the write.
     pub versions: u16,
-    /// The context for a subsequent write. It covers the supplied context and this write.
+    /// The causal context for the next write of the item. It covers this write and the context that was sent with it.
     pub context: Context,
     /// The nodes that had acknowledged the write when the coordinator replied.
     pub stored: StoredCopies,
 }
 
 impl WriteResult {
-    /// Converts a coordinator's reply.
+    /// Builds the result of an acknowledged write from the coordinator's reply.
     pub(crate) fn from_reply(reply: PutReply) -> Self {
         let PutReply { dot, write_id, versions, token, stored } = reply;
         Self { dot, write_id, versions, context: Context::from_token(token), stored }

@@ -58,7 +58,7 @@ impl ConfigDocument {
         Ok(Self::new(path, text))
     }
 
-    /// Creates a document from `text`. `path` is used in errors and to resolve relative paths.
+    /// Wraps the `text` of a configuration file for parsing. `path` is used in errors and to resolve relative paths.
     pub(crate) fn new(path: &Path, text: String) -> Self {
         Self { path: path.to_owned(), text, env_text: String::new(), variables: Vec::new() }
     }

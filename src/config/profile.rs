@@ -35,7 +35,7 @@ pub const PROFILE_PATH: &str = ".quorate/client.toml";
 /// Maximum number of seed addresses in a profile. A few suffice, because the client fetches the full member list.
 pub const NODES_MAX: usize = 64;
 
-/// A validated client profile: the addresses, credentials and request defaults for one cluster.
+/// The validated configuration file of a client: the addresses, credentials and request defaults for one cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Profile {
     /// `nodes`: the control addresses of 1 to 64 seed nodes. Required. At least one must be reachable when the client
@@ -53,7 +53,7 @@ pub struct Profile {
     pub http: Vec<String>,
 }
 
-/// An error in finding or loading the client profile. No node was contacted.
+/// An error in finding or loading the client's configuration file. No node was contacted.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages document the fields")]
 pub enum ProfileError {
@@ -82,7 +82,7 @@ pub enum ProfileError {
     Config(#[from] ConfigError),
 }
 
-/// A client profile as parsed from TOML, before validation.
+/// A client's configuration file as parsed from TOML, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawProfile {
@@ -226,7 +226,7 @@ fn untrusted_reason(owner: u32, mode: u32, uid: u32) -> Option<String> {
     (mode & 0o022 != 0).then(|| format!("is writable by other users (mode {mode:04o}; fix with `chmod go-w`)"))
 }
 
-/// A client profile in the form in which it is written to a TOML file.
+/// A client's connection settings in the form in which they are written to a TOML file.
 #[derive(Serialize)]
 struct SerializedProfile<'a> {
     nodes: Vec<String>,

@@ -35,27 +35,27 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// A time after all others.
+/// A sentinel time for an event that has not happened. It is later than every real time.
 const NEVER: u64 = u64::MAX;
 
-/// The conflict policy of an item's table.
+/// The rule for resolving concurrent writes that the consistency checker assumes for an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
     /// Concurrent values are all kept.
     Siblings,
     /// Every write replaces the current value, whatever its context. The nodes' clocks must agree.
     LastWriterWins,
-    /// The policy changes during the history. A write must replace what it would under `Siblings`, and may hide any
-    /// other value.
+    /// The table's conflict policy changes during the test. A write must replace what it would under `Siblings`, and
+    /// may hide any other value.
     Changing,
 }
 
-/// The kind of quorum that a request asked for.
+/// Tells the consistency checker whether a request used a strict or a sloppy quorum, and thus which guarantees apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quorum {
     /// Only owners count, and read and write quorums intersect.
     Strict,
-    /// Any other quorum.
+    /// Fallback nodes may count toward the quorum, or read and write quorums need not intersect.
     Sloppy,
 }
 
@@ -64,16 +64,16 @@ pub enum Quorum {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Context {
     writes: Vec<usize>,
-    /// The time at which the read began, or `NEVER` for the reply to a write.
+    /// The start time of the read that returned this causal context, or `NEVER` if a write returned it.
     read_at: u64,
 }
 
-/// A put or a delete, as its client sent it.
+/// A client's put or delete, recorded so that the consistency checker can validate later reads against it.
 #[derive(Debug, Clone)]
 pub struct Write {
-    /// The time before the first attempt was sent.
+    /// A timestamp taken before the client first sent the write.
     pub began: u64,
-    /// The requested quorum.
+    /// Whether the write asked for a strict or a sloppy quorum.
     pub quorum: Quorum,
     /// A number that identifies the value among those of its item, or `None` for a delete.
     pub value: Option<u64>,
@@ -83,27 +83,28 @@ pub struct Write {
     pub context: Option<Context>,
 }
 
-/// A successful read.
+/// A client's successful read, which the consistency checker validates against the item's recorded writes.
 #[derive(Debug, Clone)]
 pub struct Read {
-    /// The time before the request was sent.
+    /// A timestamp taken before the client sent the read.
     pub began: u64,
-    /// The requested quorum.
+    /// Whether the read asked for a strict or a sloppy quorum.
     pub quorum: Quorum,
-    /// The values in the reply.
+    /// The numbers that identify the values that the read returned.
     pub values: Vec<u64>,
-    /// Bounds on the wall clocks of all nodes during the read. The upper one also bounds all earlier readings.
+    /// Bounds on the wall clocks of all nodes during the read, used to check expiry. No clock may have exceeded the
+    /// upper bound earlier either.
     pub wall_clocks: RangeInclusive<u64>,
 }
 
-/// A reference to a write in the [`ItemHistory`] that returned it.
+/// Identifies a write in the consistency checker's [`ItemHistory`], so that its acknowledgment can be recorded later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteHandle(usize);
 
-/// An acknowledged write, as an [`Anomaly`] reports it.
+/// The value and timing of an acknowledged write, used to explain the consistency violation in an [`Anomaly`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AckedWrite {
-    /// The value, or `None` for a delete.
+    /// The number that identifies the written value, or `None` for a delete.
     pub value: Option<u64>,
     /// The time at which the write began.
     pub began: u64,
@@ -116,28 +117,28 @@ pub struct AckedWrite {
 pub enum Anomaly {
     /// The read shows a value that had already been replaced.
     Resurrected {
-        /// The put that the read shows.
+        /// The put whose value the read returned although it had been replaced.
         write: AckedWrite,
-        /// The first write that had to replace it.
+        /// The first write that must have replaced the resurrected value.
         replaced_by: AckedWrite,
     },
     /// The read lacks an acknowledged value that no write can have replaced.
     Lost(AckedWrite),
     /// The read shows a value that no client wrote to the item.
     Phantom(u64),
-    /// The read shows a value that had expired by every clock.
+    /// The read returned a value that had expired according to the clocks of all nodes.
     Expired(u64),
     /// The read shows a value twice.
     Duplicate(u64),
 }
 
-/// A write in an item's history, with its known outcome.
+/// The consistency checker's record of one write: the request, when it was acknowledged and which write replaced it.
 #[derive(Debug)]
 struct Entry {
     write: Write,
     /// The time of the acknowledgment of a strict write, or else `NEVER`.
     acked: u64,
-    /// Whether the acknowledgment was that of a repeated attempt.
+    /// Whether the write was acknowledged on a retry.
     retried: bool,
     /// The first acknowledged write that had to replace this one.
     replaced_by: Option<AckedWrite>,
@@ -148,7 +149,8 @@ impl Entry {
         AckedWrite { value: self.write.value, began: self.write.began, acked: self.acked }
     }
 
-    /// Returns the indexes of the writes in this write's context, which are all lower than its own.
+    /// Returns the positions in the item's history of the writes in this write's causal context. All of them precede
+    /// this write.
     fn context(&self) -> &[usize] {
         self.write.context.as_ref().map_or(&[], |context| &context.writes)
     }
@@ -158,7 +160,7 @@ impl Entry {
     }
 }
 
-/// The writes that clients sent for one item, against which its reads are checked.
+/// A consistency checker for one item, which records the writes that clients sent and validates reads against them.
 #[derive(Debug)]
 pub struct ItemHistory {
     policy: Policy,
@@ -197,12 +199,12 @@ impl ItemHistory {
         Context { writes: vec![index], read_at: NEVER }
     }
 
-    /// Records that the acknowledgment of a write belongs to a repeated attempt.
+    /// Records that a write was acknowledged on a retry, so earlier reads may have seen a different attempt of it.
     pub fn mark_retried(&mut self, WriteHandle(index): WriteHandle) {
         self.entries[index].retried = true;
     }
 
-    /// Checks the reply to a read, and returns its context.
+    /// Checks a read's result for consistency with the item's recorded writes, and returns the read's causal context.
     pub fn check_read(&self, read: &Read) -> Result<Context, Anomaly> {
         let mut shown = Vec::new();
         for &value in &read.values {
@@ -260,10 +262,12 @@ impl ItemHistory {
         }
     }
 
-    /// Returns an acknowledged put that the read neither shows nor accounts for.
+    /// Finds a lost write: an acknowledged put whose value is missing from `read` although it cannot have expired or
+    /// been replaced.
     ///
-    /// A missing put needs a chain of possible replacements that ends in a write that is shown or leaves nothing to
-    /// show. Each write in the chain took effect before its own acknowledgment and before those of its successors.
+    /// A put may be missing only if a chain of possible replacements leads from it to a write that the read returned or
+    /// that leaves no visible value. Each write in the chain took effect before its own acknowledgment and before those
+    /// of its successors.
     fn find_lost(&self, read: &Read, shown: &[usize]) -> Option<&Entry> {
         // For each write in a chain, the latest time at which it can have taken effect.
         let mut deadlines = vec![None; self.entries.len()];

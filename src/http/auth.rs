@@ -28,7 +28,7 @@ use crate::token::BearerToken;
 /// The header in which browsers report whether a page of another site caused the request.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
-/// The access policy for the data routes of one listener.
+/// Determines which clients may read and write items through one HTTP listener.
 #[derive(Debug, Clone)]
 pub(crate) enum AccessMode {
     /// The listener does not serve data. Holds the error message, which explains where or how to access data instead.
@@ -39,7 +39,7 @@ pub(crate) enum AccessMode {
     Token(BearerToken),
 }
 
-/// The access checks of one listener: allowed host names, same-origin policy and data access.
+/// Decides whether an HTTP listener accepts a request, based on its host name, its origin and its right to access data.
 #[derive(Debug, Clone)]
 pub(crate) struct Authorizer {
     hosts: Vec<String>,

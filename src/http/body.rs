@@ -14,7 +14,8 @@ use crate::listener::body_budget::{BodyBudget, Reservation};
 /// The most memory that is preallocated from a declared `Content-Length`. The buffer grows as more data arrives.
 const RESERVED_BYTES_MAX: usize = 64 * 1024;
 
-/// A complete request body, with its reservation in the memory budget.
+/// An HTTP request body that has been read completely. It counts toward the node's memory limit for bodies until it is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct BufferedBody {
     pub(crate) value: Bytes,

@@ -127,11 +127,12 @@ const RETRY_AFTER_SECONDS_MIN: u32 = 1;
 pub(crate) struct ApiError {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
-    /// Boxed to keep `Result` small, since most errors have no details.
+    /// The optional parts of the error, boxed to keep `Result` small, since most errors have none.
     details: Box<ApiErrorDetails>,
 }
 
-/// The optional parts of an `ApiError`: stored copies, write ID, context token and retry delay.
+/// Optional information that an HTTP error gives the client for its next step: the nodes that stored a failed write,
+/// the write's ID, a causal context and a retry delay.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ApiErrorDetails {
     stored: Vec<StoredCopy>,

@@ -19,7 +19,7 @@ use crate::state::AppState;
 use crate::system::{random, wall_clock};
 use crate::{Backend, ClientIdentity, body};
 
-/// An `ItemStore` that sends requests to the node's `Backend` on behalf of one HTTP client.
+/// Lets HTTP handlers read and write items by sending requests to the local node on behalf of one client.
 #[derive(Debug)]
 pub(crate) struct HttpItemStore<D> {
     state: Arc<AppState<D>>,
@@ -28,10 +28,10 @@ pub(crate) struct HttpItemStore<D> {
     request_timeout: Duration,
     /// The deadline for all backend requests together.
     deadline: Option<Instant>,
-    /// The memory charges for replies that accumulate into one response. `None` disables accounting, as for a
-    /// read-modify-write, which holds its replies only briefly.
+    /// The memory reserved for the node's replies that accumulate into one HTTP response. `None` disables accounting,
+    /// as for a read-modify-write, which holds its replies only briefly.
     charges: Option<Arc<Mutex<Vec<MemoryCharge>>>>,
-    /// The write ID that the client supplied. A write with this ID is a repeat: it is deduplicated as a possible retry.
+    /// The write ID that the HTTP client supplied. A write with this ID may be a retry, so it is deduplicated.
     supplied_id: Option<WriteId>,
 }
 
@@ -72,8 +72,8 @@ impl<D> HttpItemStore<D> {
         Self { deadline: Some(Instant::now() + timeout), ..Self::new(state, client, timeout) }
     }
 
-    /// Creates a store for a response that is built from several pages. Each page is charged to the client's memory
-    /// quota as it arrives.
+    /// Creates an item store for an HTTP response that is built from several paginated reads. Each reply counts toward
+    /// the client's memory quota as it arrives.
     pub(crate) fn with_memory_accounting(
         state: &Arc<AppState<D>>,
         client: &ClientIdentity,
@@ -82,7 +82,8 @@ impl<D> HttpItemStore<D> {
         Self { charges: Some(Arc::default()), ..Self::new(state, client, request_timeout) }
     }
 
-    /// Takes the combined memory charge of all replies so far, to be attached to the response that contains them.
+    /// Takes the memory reservation for all of the node's replies so far, to be held by the HTTP response that contains
+    /// them.
     pub(crate) fn take_charge(&self) -> Result<MemoryCharge, ApiError> {
         let mut total = self.state.reply_memory.charge(&self.client, 0)?;
         if let Some(charges) = &self.charges {

@@ -22,7 +22,7 @@ use crate::error::ApiError;
 use crate::path::find_invalid_escape;
 use crate::response::{CONTEXT, WRITE_ID};
 
-/// The maximum number of keys per page of a key listing. Each key costs one short range read.
+/// The maximum number of keys per page when listing a table over HTTP. Each key costs one short range read.
 pub(crate) const KEYS_MAX: u16 = 1_000;
 
 /// The name, description and type of a query parameter or header.
@@ -231,7 +231,8 @@ pub(crate) const FAMILY: QuerySpec = QuerySpec {
         TIMEOUT,
     ],
 };
-/// The query parameters for reading a row: those of `FAMILY` except `columns`, which requires a family.
+/// The query parameters for reading an entire wide-column row. They are those for reading one column family, except
+/// `columns`.
 pub(crate) const ROW: QuerySpec = QuerySpec {
     request_kind: "a row read",
     params: match FAMILY.params {
@@ -268,7 +269,8 @@ const WRITE_ID_PARAM: ParamSpec = ParamSpec {
     value_type: ParamType::WriteId,
 };
 
-/// The custom headers of a set, record or cell write. Such writes determine their own context.
+/// The custom HTTP headers of a write to a sorted set, attribute map or wide-column cell. Such writes take no causal
+/// context from the client.
 pub(crate) const MODEL_HEADERS: &[ParamSpec] = &[WRITE_ID_PARAM];
 
 /// The custom headers of an item write.

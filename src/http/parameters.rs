@@ -26,7 +26,7 @@ pub(crate) enum RequestKind {
     Write,
     /// A delete, with the quorum parameter `w`.
     Delete,
-    /// A record update, with the quorum parameter `w`.
+    /// An update of an item's named attributes, with the quorum parameter `w`.
     Update,
 }
 
@@ -142,7 +142,8 @@ pub(crate) fn parse_ttl(value: &str) -> Result<Duration, ApiError> {
     value.parse().map(Duration::from_millis).map_err(|_| invalid())
 }
 
-/// Rejects a request for data with a header that restricts its effect and that its route does not evaluate.
+/// Rejects a data request with a precondition, causal context or write ID header that its route does not evaluate,
+/// because the client relies on that header to restrict the request's effect.
 pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
     let route = || Route::from_path(parts.uri.path()).filter(|route| route.is_data());
     let is_write = !parts.method.is_safe();

@@ -14,13 +14,13 @@ use quorate_protocol::wire::FailureCode;
 
 use crate::error::ApiError;
 
-/// The path prefix of items.
+/// The URL path prefix for reading and writing single items.
 pub(crate) const ITEMS: &str = "/v1/kv";
-/// The path prefix of key listings.
+/// The URL path prefix for listing the keys of a table.
 const TABLES: &str = "/v1/keys";
-/// The path prefix of cells.
+/// The URL path prefix for single cells of wide-column rows.
 const CELLS: &str = "/v1/cell";
-/// The path prefix of records.
+/// The URL path prefix for items that hold a map of named attributes.
 pub(crate) const RECORDS: &str = "/v1/record";
 
 /// Parses an item address from a path under `/v1/kv`.
@@ -89,7 +89,7 @@ pub(crate) fn parse_row(path: &str) -> Result<(Address, Option<String>, Option<B
     Ok((row, family, column.map(|column| decode(column, "column")).transpose()?))
 }
 
-/// Builds and validates an address from its decoded parts.
+/// Builds and validates an item address from the decoded table name, key and sort key.
 pub(crate) fn address(table: Bytes, key: Bytes, sort: Bytes) -> Result<Address, ApiError> {
     Address::new(table, key, sort).map_err(address_error)
 }

@@ -29,7 +29,7 @@ pub(crate) const VERSIONS: &str = "quorate-versions";
 /// The response header that holds the expiry time of an item's only version. It is absent if the value has no TTL.
 pub(crate) const EXPIRES: &str = "quorate-expires";
 
-/// The result of a successful write.
+/// The JSON response to a successful put or delete.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "WriteResult")]
 pub(crate) struct WriteResultJson {
@@ -138,7 +138,7 @@ fn encode_versions(token: &[u8], versions: &[Version]) -> Bytes {
     encode_json(&VersionsJson::new(token, versions))
 }
 
-/// Builds a JSON response that holds `charge` until the body has been written to the socket.
+/// Builds a JSON response that keeps the memory in `charge` reserved until the body has been written to the socket.
 pub(crate) fn page_response(body: &impl Serialize, charge: MemoryCharge) -> Response {
     with_content_type(StatusCode::OK, JSON, charge.attach(encode_json(body)))
 }

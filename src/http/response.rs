@@ -30,7 +30,8 @@ pub(crate) struct StoredJson {
 }
 
 impl StoredJson {
-    /// Summarizes stored copies, using node names from the roster. A node that has since left appears by its ID.
+    /// Summarizes which nodes stored a write, using their names from the member list. A node that has since left
+    /// appears by its ID.
     pub(crate) fn new(copies: &[StoredCopy], view: Option<&View>) -> Self {
         let name = |copy: &StoredCopy| view.map_or_else(|| copy.node.to_string(), |v| v.roster.name_of(copy.node));
         let primaries = copies.iter().filter(|copy| copy.primary).count();

@@ -32,7 +32,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Returns the node's current status.
     fn status(&self) -> NodeStatus;
 
-    /// Returns the node's view of the cluster, or `None` if it does not belong to a cluster yet.
+    /// Returns the node's snapshot of the cluster's members, partition layout and settings, or `None` if it does not
+    /// belong to a cluster yet.
     fn view(&self) -> Option<Arc<View>>;
 
     /// Checks whether the node is ready to serve requests.
@@ -52,7 +53,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn value_bytes_max(&self) -> usize;
 }
 
-/// The state shared by all request handlers of one listener.
+/// The node interface, access checks and limits that all request handlers of one HTTP listener share.
 #[derive(Debug)]
 pub(crate) struct AppState<D> {
     pub(crate) backend: D,

@@ -16,12 +16,12 @@ use quorate_protocol::wire::{
 pub enum Attempt {
     /// The write ID has never been sent. Reads always use this value.
     First,
-    /// The write ID may have been sent before, so the write has to leave a deduplication receipt in the item.
+    /// The write may be a retry, so its ID has to be stored in the item to keep its other attempts from taking effect.
     Repeat,
 }
 
 impl Attempt {
-    /// Adds the repeat flag to `header` if the write may be a retry.
+    /// Flags the request `header` if the write may be a retry, so that the coordinator deduplicates it.
     #[must_use]
     pub const fn mark(self, header: Header) -> Header {
         match self {
@@ -41,7 +41,7 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     /// The error of a failed request.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// Reads an item.
+    /// Reads the current versions and causal context of one item from the cluster.
     fn get(&self, request: GetRequest) -> impl Future<Output = Result<GetReply, Self::Error>> + Send;
 
     /// Writes or deletes an item. Each implementation decides whether it may write the tables reserved for data models.
@@ -77,7 +77,7 @@ pub trait TimedItemStore: ItemStore {
     #[must_use]
     fn with_timeout(&self, timeout: Duration) -> Self;
 
-    /// Writes an item like [`ItemStore::put`], but starts with the given attempt.
+    /// Writes an item like [`ItemStore::put`], but lets the caller state whether the write may already have been sent.
     fn put_attempt(
         &self,
         request: PutRequest,
@@ -91,7 +91,7 @@ pub trait TimedItemStore: ItemStore {
     fn is_unavailable(error: &Self::Error) -> bool;
 }
 
-/// The quorum sizes and strictness of a data model operation.
+/// The quorum settings for reading and writing items: R, W and whether fallback nodes count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuorumOptions {
     /// The number of replicas that must reply to a read, or 0 for the cluster's default.
@@ -139,7 +139,7 @@ pub fn drop_corrupt_items(request: &RangeRequest, reply: &mut RangeReply) {
     }
 }
 
-/// One page of the items under a key, with the position at which to continue.
+/// One page of results from a range read over the sort keys of one key, with the position at which to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemsPage {
     /// The sort key and versions of each item, in the order of the range.

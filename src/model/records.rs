@@ -52,7 +52,8 @@ use crate::timestamp::{StampedValue, WriteStamp};
 
 /// The number of attributes beyond which an update cannot grow a record. Concurrent updates together may exceed it.
 pub const ATTRIBUTES_MAX: usize = 1_024;
-/// The number of earlier removal markers that an update keeps: about 5 KiB with short names, and at most 35 KiB.
+/// The number of tombstones of previously removed attributes that an update of an attribute map keeps: about 5 KiB with
+/// short names, and at most 35 KiB.
 pub const REMOVAL_MARKERS_MAX: usize = 128;
 /// The maximum length of an attribute name in bytes.
 pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
@@ -66,7 +67,8 @@ const REPLACED_EARLIER: u8 = 2;
 const REMOVED: u8 = 1;
 const STAMPED: u8 = 2;
 
-/// An error in reading or updating a record. Nothing was written, unless the variant says otherwise.
+/// An error in reading or updating an item that holds a map of named attributes. Nothing was written, unless the
+/// variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// An attribute name is empty or too long. Holds its length in bytes.
@@ -82,7 +84,7 @@ pub enum RecordError {
     /// applied, and it is safe to send it again.
     #[error("timed out after {0} ms behind other updates of the record; try again, or use a longer timeout")]
     Contended(u128),
-    /// The item has a version that was written as a plain value instead of a record.
+    /// The item has a version that was written as a plain value instead of a map of named attributes.
     #[error(
         "the item is not a record: version {0} was written as a plain value; read it with an ordinary get, and \
          store records under other keys"
@@ -90,27 +92,30 @@ pub enum RecordError {
     NotARecord(Dot),
 }
 
-/// The attributes of a record, merged from all of its sibling versions.
+/// A map of named, independently updatable attributes, read from one item by merging all of its sibling versions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Attributes {
-    /// The stamp of the latest write that replaced the entire record.
+    /// The timestamp and unique ID of the latest write that replaced all attributes at once.
     replaced_at: Option<WriteStamp>,
     by_name: BTreeMap<String, AttributeState>,
-    /// The writes whose attributes were read. An entry's timestamp is that of the last update that found one of them.
+    /// A version vector of the writes whose attributes have been read, used to tell a removed attribute from one that
+    /// was never seen. An entry's timestamp is that of the last update that found one of those writes.
     history: VersionVector,
     /// The latest expiry time among the merged versions.
     expiry: WallTime,
 }
 
-/// The latest change to a record attribute. In a merge, the greater state wins.
+/// The latest value or removal of one named attribute of an item, with the write time that resolves conflicts. When
+/// siblings are merged, the greater state wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct AttributeState {
     stamp: WriteStamp,
-    /// The attribute's value, or `None` for a removal marker.
+    /// The attribute's value, or `None` if the attribute was removed.
     value: Option<Bytes>,
 }
 
-/// A set of changes to a record's attributes. If an attribute is changed twice, the last change applies.
+/// The changes to apply to an item's named attributes in one write. If an attribute is changed twice, the last change
+/// applies.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordUpdate {
     /// Whether to replace the entire record, removing every attribute that this update does not set.
@@ -124,7 +129,7 @@ impl RecordUpdate {
         self.by_name.insert(name.into(), Some(value.into()));
     }
 
-    /// Removes an attribute.
+    /// Makes this update remove the attribute `name` from the item.
     pub fn remove(&mut self, name: impl Into<String>) {
         self.by_name.insert(name.into(), None);
     }
@@ -140,7 +145,8 @@ impl RecordUpdate {
         self.encode(changed.collect(), current)
     }
 
-    /// Encodes this update for a record that could not be read. The result must be written as a sibling.
+    /// Encodes only the attributes that this update changes, for use when the item's current attributes could not be
+    /// read. The result must be written as a sibling.
     ///
     /// # Errors
     /// Returns [`RecordError::InvalidName`] or [`RecordError::TooManyAttributes`] if the update exceeds a limit.
@@ -200,7 +206,7 @@ impl RecordUpdate {
     }
 }
 
-/// Keeps only the newest [`REMOVAL_MARKERS_MAX`] removal markers.
+/// Discards all but the newest [`REMOVAL_MARKERS_MAX`] tombstones of removed attributes, to bound the item's size.
 fn drop_oldest_markers(attributes: &mut BTreeMap<&String, &AttributeState>) {
     let markers = attributes.iter().filter(|(_, state)| state.value.is_none());
     let mut markers: Vec<_> = markers.map(|(name, state)| (Reverse(state.stamp), *name)).collect();
@@ -238,18 +244,20 @@ impl Attributes {
         Ok(all)
     }
 
-    /// Returns whether the writer of this version knew `state` and left the attribute out.
+    /// Returns whether this sibling removed the attribute `name`: its writer had seen the change `state` but stored no
+    /// value for the attribute.
     fn has_removed(&self, name: &str, state: &AttributeState) -> bool {
         self.history.covers(state.stamp.dot) && self.by_name.get(name).is_none_or(|own| own.value.is_none())
     }
 
-    /// Drops the removal markers and history entries below `horizon`, which must come from the same read.
+    /// Drops the attribute tombstones and version vector entries older than `horizon`, the cutoff for tombstone garbage
+    /// collection. The cutoff must come from the read that returned the attributes.
     fn purge(&mut self, horizon: Hlc) {
         self.by_name.retain(|_, state| state.value.is_some() || state.stamp.hlc >= horizon);
         self.history.prune(horizon);
     }
 
-    /// Merges two versions of a record. The operation is commutative, associative and idempotent.
+    /// Merges the attribute maps of two siblings. The operation is commutative, associative and idempotent.
     fn merge(mut self, other: &Self) -> Self {
         self.history.join(&other.history);
         self.replaced_at = self.replaced_at.max(other.replaced_at);
@@ -298,13 +306,13 @@ impl Attributes {
         self.iter().map(|(name, value)| (name.to_owned(), json::to_json(value))).collect()
     }
 
-    /// Returns the timestamp of the record's latest change.
+    /// Returns the hybrid logical clock timestamp of the latest change to the attribute map.
     fn latest_hlc(&self) -> Hlc {
         let stamps = self.by_name.values().map(|state| state.stamp).chain(self.replaced_at);
         stamps.map(|stamp| stamp.hlc).max().unwrap_or(Hlc::ZERO)
     }
 
-    /// Decodes the value of one version, or returns `None` if it is not a valid record.
+    /// Decodes the attribute map in one version of an item, or returns `None` if the value is not a valid one.
     fn decode(version_stamp: WriteStamp, mut value: Bytes) -> Option<Self> {
         let buf = &mut value;
         if buf.try_get_u8().ok()? != FORMAT {

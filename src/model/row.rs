@@ -43,7 +43,8 @@ pub const FAMILY_BYTES_MAX: usize = 64;
 /// The maximum number of versions per column. It is limited because a column is always read completely.
 pub const VERSIONS_MAX: u16 = RANGE_ITEMS_MAX;
 
-/// The size in bytes at which a page of cells accepts no further columns. The first column always fits.
+/// The size in bytes at which a paginated read of a wide-column row stops adding columns to a page. The first column
+/// always fits.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// An invalid argument to a row or cell operation. Nothing was written.
@@ -287,7 +288,8 @@ impl Cell {
     }
 }
 
-/// A builder that collects cells from range reads into one page of a row.
+/// Assembles one page of results for a read of a wide-column row, limiting the number of columns and of versions per
+/// column.
 #[derive(Debug)]
 pub struct RowBuilder {
     versions: usize,

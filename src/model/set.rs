@@ -38,7 +38,8 @@ pub fn encode_value(value: Bytes) -> (Bytes, Bytes) {
     ([&[HASHED_TAG], xxh3_128(&value).to_be_bytes().as_slice()].concat().into(), value)
 }
 
-/// Returns the set value that an item represents, or `None` for an unrelated item under the same key.
+/// Decodes a member of a sorted set from the item that stores it. Returns `None` if the item is not in the set
+/// encoding.
 #[must_use]
 pub fn decode_value(sort: &Bytes, content: &Bytes) -> Option<Bytes> {
     match sort.first() {

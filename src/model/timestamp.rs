@@ -4,10 +4,11 @@ use bytes::Bytes;
 use quorate_protocol::types::{Hlc, WallTime};
 use quorate_protocol::version::{Dot, Version};
 
-/// The value of one version with its write stamp and expiry, as input to the data models.
+/// One sibling's value with its write time, unique ID and expiry, from which attribute maps and wide-column cells are
+/// decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StampedValue<'a> {
-    /// The stamp of the write that stored the value.
+    /// The timestamp and unique ID of the write that stored the value.
     pub stamp: WriteStamp,
     /// The time at which the value expires, if it has a TTL.
     pub expires_at: Option<WallTime>,
@@ -28,14 +29,15 @@ impl<'a> From<&'a Version> for StampedValue<'a> {
     }
 }
 
-/// Creates a stamped value that never expires.
+/// Combines a value with the timestamp and ID of its write. The value never expires.
 impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
     fn from((stamp, value): (WriteStamp, &'a Bytes)) -> Self {
         Self { stamp, expires_at: None, value, is_imported: false }
     }
 }
 
-/// The write time and the dot (unique version ID) of a write. No two writes of an item have the same stamp.
+/// Orders the writes of an item for conflict resolution: by timestamp, and then by unique version ID, so that no two
+/// writes tie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteStamp {
     /// The coordinator's timestamp, or the original one if the write was imported.
@@ -45,13 +47,13 @@ pub struct WriteStamp {
 }
 
 impl WriteStamp {
-    /// Returns the stamp of the write that created `version`.
+    /// Returns the timestamp and unique ID of the write that created `version`.
     #[must_use]
     pub fn from_version(version: &Version) -> Self {
         Self { hlc: version.write_time(), dot: version.dot }
     }
 
-    /// Returns this stamp with its timestamp raised above `seen`, the latest one that the writer had read. This
+    /// Returns a copy whose write timestamp is later than `seen`, the latest timestamp that the writer had read. This
     /// preserves causal order even if a clock was wrong.
     #[must_use]
     pub(crate) fn advance_past(self, seen: Hlc) -> Self {

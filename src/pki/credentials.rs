@@ -97,7 +97,8 @@ impl Credentials {
         validate(vec![leaf.certificate().clone()], leaf.key(), trusted, &paths, now)
     }
 
-    /// Verifies the certificate chain of an incoming connection. Used to recheck existing sessions after a reload.
+    /// Verifies the certificate chain of an incoming connection. Used to recheck open connections after the TLS
+    /// credentials are reloaded.
     ///
     /// # Errors
     /// Fails if these credentials do not trust the chain.
@@ -216,7 +217,7 @@ fn validate(
     Ok(Credentials { key: Arc::new(key), verifier: Arc::new(verifier), identity, validity, authority_not_after })
 }
 
-/// The trusted CAs in loaded form: a chain verifier, their cluster ID and their earliest expiry time.
+/// The loaded CA certificates against which peers are authenticated, with their cluster ID and earliest expiry time.
 struct TrustAnchors {
     verifier: ChainVerifier,
     cluster: ClusterId,

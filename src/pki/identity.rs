@@ -28,12 +28,12 @@ pub enum Role {
     Node(NodeId),
     /// An application that may read and write items.
     Client(String),
-    /// An administrator, who may change the roster and the layout and has all client permissions.
+    /// An administrator, who may change the cluster's members and partition placement and has all client permissions.
     Admin(String),
 }
 
 impl Role {
-    /// Creates a client role.
+    /// Creates the certificate role of an application that may read and write items.
     ///
     /// # Errors
     /// Returns [`IdentityError::Name`] if the name is invalid.
@@ -41,7 +41,7 @@ impl Role {
         check_name(name).map(|()| Self::Client(name.to_owned()))
     }
 
-    /// Creates an admin role.
+    /// Creates the certificate role of a cluster administrator.
     ///
     /// # Errors
     /// Returns [`IdentityError::Name`] if the name is invalid.
@@ -216,9 +216,10 @@ pub(crate) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, Identit
 pub(crate) fn parse_certificate<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, IdentityError> {
     match x509_parser::parse_x509_certificate(certificate.as_ref()) {
         Ok(([], parsed)) => Ok(parsed),
-        Ok((rest, _)) => {
-            Err(IdentityError::Certificate(format!("{} after the end of the certificate", plural(rest.len(), "byte"))))
-        }
+        Ok((rest, _)) => Err(IdentityError::Certificate(format!(
+            "unexpected data: {} after the end of the certificate",
+            plural(rest.len(), "byte")
+        ))),
         Err(e) => Err(IdentityError::Certificate(e.to_string())),
     }
 }

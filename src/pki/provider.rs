@@ -6,7 +6,8 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Returns the ring provider with AES-128-GCM preferred. Passing it explicitly avoids a process-wide default.
+/// Returns the rustls crypto provider backed by the `ring` crate, with AES-128-GCM preferred. Passing it explicitly
+/// avoids a process-wide default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];

@@ -120,7 +120,7 @@ fn newer<'a>(
         Ordering::Equal if one.as_raw() == other.as_raw() => Ok(one),
         // Two copies of the CA directory have diverged, so choosing either CRL would lose revocations.
         Ordering::Equal => Err(format!(
-            "it contains two different lists from {} that are both number {}; keep one, and revoke again the \
+            "the file contains two different lists from {} that are both number {}; keep one, and revoke again the \
              certificates that only the other contains",
             one.issuer(),
             crl_number(&one)
@@ -148,7 +148,7 @@ pub(crate) fn crl_number(crl: &CertificateRevocationList<'_>) -> u64 {
 pub(crate) fn parse<'a>(crl: &'a CertificateRevocationListDer<'_>) -> Result<CertificateRevocationList<'a>, String> {
     match CertificateRevocationList::from_der(crl.as_ref()) {
         Ok(([], crl)) => Ok(crl),
-        Ok((rest, _)) => Err(format!("{} after the end of the list", plural(rest.len(), "byte"))),
+        Ok((rest, _)) => Err(format!("unexpected data: {} after the end of the list", plural(rest.len(), "byte"))),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -29,7 +29,7 @@ use crate::time::CertTime;
 pub enum ExpectedNode {
     /// Only the node with this ID.
     Node(NodeId),
-    /// Any node of the cluster. Used for the initial connection, before the roster is known.
+    /// Any node of the cluster. Used for the initial connection, before the member list is known.
     AnyNode,
 }
 
@@ -70,7 +70,7 @@ pub enum PeerError {
     #[error("the peer is {0}, but only a node may accept connections; check the certificate that it was started with")]
     NotNode(Role),
     /// A different node responded, because of swapped addresses or an impersonation attempt.
-    #[error("the peer is node {found} but {expected} was expected at this address; check the roster and the addresses")]
+    #[error("the peer is node {found} but {expected} was expected at this address; check the members' addresses")]
     UnexpectedNode { found: NodeId, expected: NodeId },
     /// Chain verification failed for another reason, as reported by rustls.
     #[error("the peer's certificate for {identity} is invalid: {reason}")]
@@ -209,7 +209,7 @@ impl ServerCertVerifier for NodeVerifier {
     }
 }
 
-/// A client certificate verifier that accepts any role of the cluster.
+/// A TLS client certificate verifier that accepts any node, client or admin certificate issued for this cluster.
 #[derive(Debug)]
 pub(crate) struct RoleVerifier {
     trust: TrustStore,

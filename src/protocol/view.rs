@@ -35,7 +35,8 @@ impl PeerIndex {
     }
 }
 
-/// One node's immutable snapshot of the cluster's members, layout and settings.
+/// An immutable snapshot of what one node knows about the cluster: its members, the assignment of partitions to them,
+/// and its settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
     /// The ID of this node.
@@ -48,7 +49,7 @@ pub struct View {
     pub registry: MemberRegistry,
     /// The assignment of partitions to nodes.
     pub layout: Layout,
-    /// The keys that authenticate context tokens.
+    /// The secret keys that authenticate the causal context tokens given to clients.
     pub token_keys: TokenKeys,
     /// The default R: replies needed by a read that does not specify a quorum.
     pub read_quorum: u8,
@@ -64,7 +65,8 @@ pub struct View {
 }
 
 impl View {
-    /// Creates the initial view of a cluster, computing the layout from the cluster spec.
+    /// Creates a node's first snapshot of the cluster state, computing the partition layout from the cluster's initial
+    /// definition.
     ///
     /// # Errors
     /// Fails if the computed layout does not have the ID given in `spec`.
@@ -73,7 +75,8 @@ impl View {
         Ok(Self::from_layout(me, spec, layout, (read_quorum, write_quorum)))
     }
 
-    /// Creates a view from a cluster spec and an existing layout. `quorums` holds the default R and W.
+    /// Creates a node's snapshot of the cluster state from the cluster's initial definition and an existing partition
+    /// layout. `quorums` holds the default R and W.
     #[must_use]
     pub fn from_layout(me: NodeId, spec: &ClusterSpec, layout: Layout, quorums: (u8, u8)) -> Self {
         let n = spec.parameters.replicas;
@@ -95,7 +98,8 @@ impl View {
         view.with_new_layout(layout)
     }
 
-    /// Replaces the view's layout. Known nodes keep their peer indexes, and new nodes get the next free ones.
+    /// Replaces the partition layout in this snapshot of the cluster state. Known nodes keep their peer indexes, and
+    /// new nodes get the next free ones.
     #[must_use]
     pub fn with_new_layout(mut self, layout: Layout) -> Self {
         // Members that own no partition need an index because they may store hints. Removed members need one because
@@ -112,7 +116,8 @@ impl View {
         self
     }
 
-    /// Returns a copy of the view, updated with new cluster metadata.
+    /// Returns a copy of this snapshot of the cluster state, updated with new members, partition layout and table
+    /// settings.
     #[must_use]
     pub fn with_metadata(&self, metadata: &ClusterMetadata) -> Self {
         let (roster, registry) = (metadata.roster(), metadata.registry().clone());
@@ -132,7 +137,8 @@ impl View {
         self.nodes.iter().filter(is_active_peer).filter_map(|node| self.peer_of(*node))
     }
 
-    /// Returns a copy of the view with different context token keys.
+    /// Returns a copy of this snapshot of the cluster state with different keys for authenticating causal context
+    /// tokens.
     #[must_use]
     pub fn with_token_keys(&self, token_keys: TokenKeys) -> Self {
         Self { token_keys, ..self.clone() }
@@ -214,7 +220,8 @@ impl View {
         self.peer_of(self.me).expect("a view contains its own node")
     }
 
-    /// Returns the part of the view that is sent to clients.
+    /// Returns the cluster information that clients need to route requests: the members, the partition layout and the
+    /// default quorums.
     #[must_use]
     pub fn to_reply(&self) -> ViewReply {
         ViewReply {

@@ -37,8 +37,8 @@ pub enum NodeError {
     /// The node cannot start serving with the cluster definition that it received.
     #[error("this node cannot join the cluster: {0}")]
     JoinFailed(String),
-    /// The data directory has missed too many purge epochs (tombstone GC rounds). Its items are unchanged, and a
-    /// restart fails again.
+    /// The data directory has missed too many tombstone GC rounds and could bring deleted values back. Its items are
+    /// unchanged, and a restart fails again.
     #[error(
         "the data directory {} is too old to rejoin the cluster: it is in purge epoch (tombstone GC round) {epoch} \
          and the cluster in {cluster_epoch}, so it could bring deleted values back; {remedy}", path.display()
@@ -95,19 +95,21 @@ pub enum NodeError {
 /// The recovery advice in the error for a data directory that is too old to rejoin the cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StaleRemedy {
-    /// All other members are verified, so the directory can be replaced by an empty one.
+    /// All other members are known to have complete data, so the outdated data directory can be replaced by an empty
+    /// one.
     #[error(
         "the other members have complete copies: empty the directory, start the node and repeat `quorate cluster \
          create` to refill it"
     )]
     Refill,
-    /// The members with these names are not known to have complete data.
+    /// The outdated data directory must be kept, because the named members are not known to have complete data.
     #[error(
         "keep the directory, which may hold the last copy of some items (unreachable or unverified: {0}); start the \
          node again when those members have recovered, or once with --accept-loss, which can undo deletes"
     )]
     UnverifiedMembers(String),
-    /// The replication factor is 1.
+    /// The outdated data directory must be kept, because with a replication factor of 1 it holds the only copy of its
+    /// items.
     #[error(
         "keep the directory, which holds the only copy of its items; start the node once with --accept-loss, which \
          can undo deletes"

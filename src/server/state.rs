@@ -45,11 +45,11 @@ pub(crate) struct NodeShared {
     pub(crate) cluster: ClusterId,
     pub(crate) generation: BootGeneration,
     pub(crate) disk: DiskId,
-    /// The random ID of this process's use of the data directory (its disk epoch), which alone distinguishes it from a
-    /// process on a cloned disk.
+    /// The random ID of this process's use of the data directory. Nothing else distinguishes the process from one that
+    /// runs on a cloned disk.
     pub(crate) disk_epoch: u64,
-    /// The number of times that this process has advanced the counter of its disk epoch (write progress marker for
-    /// rollback detection).
+    /// The number of times that this process has advanced the write progress counter with which peers detect a rollback
+    /// of its disk.
     pub(crate) disk_epoch_updates: AtomicU32,
     pub(crate) clock: Clock,
     pub(crate) inboxes: Vec<Arc<Inbox>>,
@@ -80,8 +80,8 @@ pub(crate) struct NodeShared {
     purge: Mutex<Option<PurgeSummary>>,
     /// The access keys of the S3 API.
     access_keys: RwLock<Arc<AccessKeys>>,
-    /// The control links to other members. The map is copy-on-write, so that readers such as a metrics scrape do not
-    /// block senders.
+    /// The outgoing gossip connections to other members. The map is copy-on-write, so that readers such as a metrics
+    /// scrape do not block senders.
     links: Mutex<Arc<BTreeMap<NodeId, Link>>>,
     gossip: OnceLock<Gossip>,
 }
@@ -159,7 +159,8 @@ impl NodeShared {
         *self.access_keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
     }
 
-    /// Applies `change` to the current cluster view, if there is one, and sends the result to all shards.
+    /// Applies `change` to this node's snapshot of the cluster's members, layout and settings, if it has one, and sends
+    /// the result to all shards.
     pub(crate) fn update_view(&self, change: impl FnOnce(&View) -> View) {
         let Some(view) = self.view() else { return };
         let next = Arc::new(change(&view));
@@ -173,7 +174,8 @@ impl NodeShared {
         *self.verification.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records whether this node's data is verified, and thus counts toward read quorums, and notifies all shards.
+    /// Records whether this node is known to hold every write that it acknowledged, and thus counts toward read
+    /// quorums, and notifies all shards.
     pub(crate) fn set_verification(&self, verification: Verification) {
         *self.verification.lock().unwrap_or_else(PoisonError::into_inner) = verification;
         for inbox in &self.inboxes {
@@ -185,7 +187,7 @@ impl NodeShared {
         *self.purge.lock().unwrap_or_else(PoisonError::into_inner) = Some(summary);
     }
 
-    /// Returns whether the node has learned the purge epoch (tombstone GC round). Until then, its shards reject
+    /// Returns whether the node has learned the cluster's current tombstone GC round. Until then, its shards reject
     /// requests.
     pub(crate) fn is_admitted(&self) -> bool {
         self.purge.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|summary| summary.admitted)
@@ -211,22 +213,22 @@ impl NodeShared {
         }
     }
 
-    /// Returns a snapshot of the control links to other members.
+    /// Returns a snapshot of the outgoing gossip connections to other members.
     pub(crate) fn links(&self) -> Arc<BTreeMap<NodeId, Link>> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Removes and returns all control links.
+    /// Removes and returns all outgoing gossip connections to other members.
     pub(crate) fn take_links(&self) -> Arc<BTreeMap<NodeId, Link>> {
         std::mem::take(&mut *self.links.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Registers the control link to a member.
+    /// Registers the outgoing gossip connection to a member.
     pub(crate) fn add_link(&self, node: NodeId, link: Link) {
         Arc::make_mut(&mut self.links.lock().unwrap_or_else(PoisonError::into_inner)).insert(node, link);
     }
 
-    /// Stops and removes the control links to nodes that are no longer members.
+    /// Closes and removes the gossip connections to nodes that are no longer members.
     pub(crate) fn retain_links(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::make_mut(&mut links).retain(|node, link| {
@@ -238,8 +240,8 @@ impl NodeShared {
         });
     }
 
-    /// Notifies the outgoing link to a member that the member has connected to this node. The link can then skip its
-    /// reconnect backoff, or drop a session with the member's previous process.
+    /// Reports a member's incoming connection to the task that maintains the outgoing one. The task can then skip its
+    /// reconnect backoff, or drop a connection to the member's previous process.
     pub(crate) fn on_peer_connected(&self, peer: &Peer) {
         let link = peer.node().and_then(|node| self.links().get(&node).cloned());
         if let Some(link) = link {
@@ -293,7 +295,8 @@ impl NodeShared {
         self.call_with(permit, request, timeout, |header| attempt.mark(header)).await
     }
 
-    /// Passes an already admitted request to a local shard, with permission to write to the reserved data model tables.
+    /// Passes a request that has already cleared admission control to a local shard, with permission to write to the
+    /// internal tables of data models such as the object store.
     pub(crate) async fn call_as_model(
         &self,
         permit: AdmissionPermit,

@@ -29,23 +29,24 @@ use crate::local::{LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, S
 /// Delay before a differing Merkle leaf is compared again. It is long enough for in-flight writes to reach both
 /// replicas.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
-/// Time without progress after which an exchange fails.
+/// Time without progress after which an anti-entropy exchange with another replica fails.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum interval between two polls of the exchange schedule.
+/// Maximum interval between two checks for anti-entropy exchanges that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Base pause between exchange steps that read or transfer items. It applies only while background work is throttled,
-/// and grows with the throttling.
+/// Base pause between anti-entropy steps that read or transfer items. It applies only while background work is
+/// throttled, and grows with the throttling.
 const STEP_INTERVAL: Duration = Duration::from_millis(1);
 /// Time for which an unreadable item is attributed to a transient disk error.
 ///
 /// After that, the item is considered corrupt and counts as compared, so that two nodes with corruption do not wait for
 /// each other forever.
 const UNREADABLE_GRACE: Duration = Duration::from_secs(15);
-/// Delay before repeating an exchange with an unverified owner that a move is waiting for. Polling is necessary because
-/// an owner does not announce that it has become verified.
+/// Delay before repeating anti-entropy with an owner that may lack acknowledged writes, when a partition move is
+/// waiting for it. Polling is necessary because an owner does not announce that it has caught up.
 const UNVERIFIED_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// The state of an anti-entropy exchange in progress.
+/// The state of one anti-entropy round in progress, in which this node and one peer compare and repair their copies of
+/// a partition.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct RunningExchange {
@@ -53,18 +54,19 @@ struct RunningExchange {
     exchange: Exchange,
     deadline: Instant,
     pause_until: Option<Instant>,
-    /// The time until which the next step is delayed to give priority to client requests.
+    /// The time until which the next anti-entropy step is delayed to give priority to client requests.
     throttled_until: Option<Instant>,
-    /// Whether `drive` is running for this exchange. Prevents unbounded recursion when steps complete immediately.
+    /// Whether `drive` is already executing the steps of this anti-entropy exchange. Prevents unbounded recursion when
+    /// steps complete immediately.
     is_driving: bool,
-    /// The incarnations (numbers that change on possible data loss) of both replicas when the anti-entropy exchange
-    /// began. It fails if either changes.
+    /// The numbers that identified both replicas' copies when the anti-entropy exchange began. A number changes when
+    /// its copy may have lost data, which fails the exchange.
     incarnation: u64,
     peer_incarnation: Option<u64>,
-    /// The other replica had not entered this purge epoch (tombstone GC round) or was still purging, so the
-    /// anti-entropy exchange has to be repeated.
+    /// Whether the other replica had not entered the current tombstone GC round or was still purging tombstones, so
+    /// that the anti-entropy exchange has to be repeated.
     peer_lags: bool,
-    /// Whether the peer is unverified and so may lack acknowledged writes.
+    /// Whether the other replica may lack acknowledged writes.
     peer_unverified: bool,
     /// Whether the peer rejected an item because its disk is full. This replica then receives all of the peer's items,
     /// but not the reverse.
@@ -81,7 +83,7 @@ enum ExchangeRpc {
 }
 
 impl ExchangeRpc {
-    /// Returns the ID of the exchange that sent the request.
+    /// Returns the ID of the anti-entropy exchange that sent the request.
     const fn exchange(&self) -> u64 {
         match self {
             Self::Compare { exchange }
@@ -100,14 +102,15 @@ struct PendingMerge {
     theirs: Option<StoredItem>,
 }
 
-/// The state machine that schedules and runs a shard's anti-entropy exchanges.
+/// The state machine that keeps a shard's partitions in sync with their other replicas, by scheduling Merkle tree
+/// comparisons and repairing the items that differ.
 #[derive(Debug, Default)]
 pub(crate) struct AntiEntropy {
     pub(crate) schedule: ExchangeSchedule,
     running: BTreeMap<u64, RunningExchange>,
     rpcs: BTreeMap<u64, ExchangeRpc>,
     pending_merges: TicketTable<PendingMerge>,
-    /// The ID of the exchange that is waiting for each outstanding item listing.
+    /// The ID of the anti-entropy exchange that is waiting for each outstanding listing of items from disk.
     pages: BTreeMap<ReadId, u64>,
     /// The outstanding item listing for the Merkle tree that is being built or scrubbed.
     tree_page: Option<ReadId>,
@@ -152,7 +155,8 @@ impl AntiEntropy {
         self.wake_by(cx.now().instant);
     }
 
-    /// Creates the state machine and schedules an exchange of every local partition with each of its other owners.
+    /// Creates a shard's anti-entropy state machine and schedules a comparison of every local partition with each of
+    /// its other owners.
     pub(crate) fn new(env: &ShardEnv, local: &mut LocalState) -> Self {
         let now = Instant::from_nanos(0);
         let mut anti_entropy = Self { wake_at: Some(now), ..Self::default() };
@@ -168,18 +172,20 @@ impl AntiEntropy {
         anti_entropy
     }
 
-    /// Returns the time at which `handle_tick` is next due.
+    /// Returns the time at which anti-entropy next needs a call to `handle_tick`.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.wake_at
     }
 
-    /// Schedules an early anti-entropy exchange for `pair`, for example because the peer may have missed a write.
+    /// Schedules an early anti-entropy exchange for the given partition and peer, for example because the peer may have
+    /// missed a write.
     pub(crate) fn schedule_soon(&mut self, now: Now, pair: ExchangePair) {
         self.schedule.mark_dirty(pair, now.instant);
         self.wake_by(now.instant);
     }
 
-    /// Cancels and reschedules the exchanges of `partition` after its owners changed or this node dropped its copy.
+    /// Cancels and reschedules the anti-entropy exchanges of `partition` after its owners changed or this node dropped
+    /// its copy.
     pub(crate) fn handle_ownership_change(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let in_partition = |(exchange_id, running): (&u64, &RunningExchange)| {
             (running.pair.partition == partition).then_some(*exchange_id)
@@ -199,8 +205,8 @@ impl AntiEntropy {
         self.wake_by(cx.now().instant);
     }
 
-    /// Restarts all anti-entropy exchanges, because only those that begin in the new purge epoch count toward its
-    /// report.
+    /// Restarts all anti-entropy exchanges when a new tombstone GC round begins, because only those that start within a
+    /// round count toward completing it.
     pub(crate) fn handle_new_epoch(&mut self, cx: &mut ShardContext<'_>) {
         for exchange_id in self.running.keys().copied().collect::<Vec<_>>() {
             self.fail_exchange(cx, exchange_id);
@@ -211,7 +217,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Schedules early exchanges with a peer that came up, or fails the running exchanges with a peer that went down.
+    /// Schedules early anti-entropy exchanges with a peer that came up, or fails the running ones with a peer that went
+    /// down.
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, up: bool) {
         let peer_index = u16::try_from(peer.as_index()).unwrap_or(u16::MAX);
         if up {
@@ -231,12 +238,12 @@ impl AntiEntropy {
         self.wake_at = Some(self.wake_at.map_or(at, |wake_at| wake_at.min(at)));
     }
 
-    /// Returns whether `handle_tick` is due.
+    /// Returns whether anti-entropy needs a call to `handle_tick` now.
     pub(crate) fn is_due(&self, now: Now) -> bool {
         self.wake_at.is_some_and(|at| at <= now.instant)
     }
 
-    /// Resumes paused exchanges, fails those that timed out, and starts those that are due.
+    /// Resumes paused anti-entropy exchanges, fails those that timed out, and starts those that are due.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         let now = cx.now().instant;
         cx.env_mut().throttle.advance(now);
@@ -297,7 +304,7 @@ impl AntiEntropy {
         self.drive(cx, exchange_id);
     }
 
-    /// Executes the steps of an exchange until it finishes or has to wait.
+    /// Executes the steps of an anti-entropy exchange until it finishes or has to wait.
     fn drive(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
         match self.running.get_mut(&exchange_id) {
             Some(running) if !running.is_driving => running.is_driving = true,
@@ -447,7 +454,8 @@ impl AntiEntropy {
         self.rpcs.insert(rpc_id, rpc);
     }
 
-    /// Returns the result for an item that the peer rejected because its disk is full.
+    /// Decides whether an anti-entropy exchange continues after the peer rejected an item because its disk is full.
+    /// Returns `on_success` if it does.
     ///
     /// A replica that is catching up continues, because it only needs to receive and may have been added to relieve
     /// that disk. A leaving node fails the exchange, because it must hand over its data.
@@ -460,7 +468,7 @@ impl AntiEntropy {
         if counts && !is_leaving(cx, pair.partition) { on_success } else { SyncResult::Failed }
     }
 
-    /// Handles a peer's response to an exchange request. `frame` is `None` if the request failed.
+    /// Handles a peer's response to an anti-entropy request. `frame` is `None` if the request failed.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         let Some(rpc) = self.rpcs.remove(&rpc_id) else { return };
         let kind = frame.and_then(Frame::kind);
@@ -524,7 +532,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles a page of items that was listed for an exchange or for a Merkle tree build.
+    /// Handles a batch of items that was listed from disk for an anti-entropy exchange or for a Merkle tree build.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
         if self.tree_page == Some(id) {
             return self.handle_tree_page(cx, page);
@@ -577,7 +585,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Counts a completed exchange toward a pending verification or move, once the received items are durable.
+    /// Counts a completed anti-entropy exchange toward catching up after possible data loss or during a partition move,
+    /// once the received items are durable.
     fn handle_completed(&mut self, cx: &mut ShardContext<'_>, running: &RunningExchange, outcome: ExchangeOutcome) {
         let RunningExchange { pair, peer_unverified, peer_incarnation, .. } = *running;
         if peer_unverified && cx.local().readiness().move_awaits(pair) {
@@ -589,10 +598,11 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns whether an exchange must be repeated because its unreadable items may become readable again.
+    /// Returns whether an anti-entropy exchange must be repeated because the items that it could not read may become
+    /// readable again.
     ///
-    /// A replica that lost data must not be verified within `UNREADABLE_GRACE`, because those items may hold the only
-    /// copy of an acknowledged write.
+    /// A replica that lost data must not be declared caught up within `UNREADABLE_GRACE`, because those items may hold
+    /// the only copy of an acknowledged write.
     fn waits_for_disk(&mut self, now: Now, pair: ExchangePair, outcome: ExchangeOutcome) -> bool {
         if !matches!(outcome, ExchangeOutcome::Completed { unreadable: 1.., .. }) {
             self.unreadable_since.remove(&pair);
@@ -638,7 +648,8 @@ impl AntiEntropy {
     }
 }
 
-/// Returns whether the other owner is up and this node's copy is ready to be compared.
+/// Returns whether anti-entropy with a peer can start: the peer is up, and this node's copy of the partition is ready
+/// to be compared.
 fn can_start(cx: &ShardContext<'_>, ExchangePair { partition, peer }: ExchangePair) -> bool {
     !cx.env().stopping
         && cx.env().peers.is_up(PeerIndex::new(peer))

@@ -28,7 +28,8 @@ use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
 use crate::transfer::PartitionTransfer;
 
-/// The owner of a shard's state machines, which routes inputs and events to them.
+/// The router that owns a shard's state machines, such as request coordination and anti-entropy, and passes each input
+/// or event to the right one.
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     pub(crate) requests: RequestCoordinator,
@@ -105,7 +106,7 @@ impl Dispatcher {
         }
     }
 
-    /// Adopts the node's purge state, which admits the shard.
+    /// Adopts the node's current tombstone GC state, which allows the shard to take part in replication.
     pub(crate) fn handle_purge_state(&mut self, cx: &mut ShardContext<'_>, state: PurgeState) {
         let now = cx.now().instant;
         let previous = std::mem::replace(&mut cx.env_mut().purge, state);
@@ -249,8 +250,8 @@ impl Dispatcher {
         requests.chain(hints).chain(background).chain(moves).min()
     }
 
-    /// Runs the due timers of every state machine. Background work runs only while the shard is admitted to
-    /// replication.
+    /// Runs the due timers of every state machine in the shard. Background work runs only while the shard knows the
+    /// current tombstone GC round and may therefore replicate.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         let now = cx.now();
         self.requests.handle_tick(cx);
@@ -332,7 +333,7 @@ impl Dispatcher {
         }
     }
 
-    /// Routes a page of hints to the state machine that requested it.
+    /// Routes a batch of hinted handoff items that was read from disk to the state machine that requested it.
     pub(crate) fn handle_hints(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<HintPage, ReadError>) {
         match self.orphan_hints.awaits_page(id) {
             true => self.orphan_hints.handle_page(cx, page),
@@ -340,7 +341,7 @@ impl Dispatcher {
         }
     }
 
-    /// Routes a page of items to the state machine that requested it.
+    /// Routes a batch of items that was listed from disk to the state machine that requested it.
     pub(crate) fn handle_items(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
         if self.purger.awaits_page(id) {
             self.purger.handle_page(cx, page);

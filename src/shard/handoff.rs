@@ -67,7 +67,8 @@ impl Handoff {
         }
     }
 
-    /// Sends as many queued hints to `peer` as the window allows, and requests the next page when the queue is empty.
+    /// Sends as many queued hints to `peer` as may be in flight, and reads more hints from disk when the queue is
+    /// empty.
     fn deliver(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
         loop {
             if cx.local().hints().target(peer).is_none_or(|target| target.is_window_full(&cx.env().throttle)) {
@@ -171,7 +172,7 @@ impl Handoff {
         self.deliver(cx, peer);
     }
 
-    /// Aborts the handoff to `peer` after a link failure or timeout, and schedules a retry.
+    /// Aborts the hinted handoff to `peer` after a connection failure or timeout, and schedules a retry.
     pub(crate) fn handle_failure(cx: &mut ShardContext<'_>, peer: PeerIndex) {
         let retry_at = cx.now().instant.after(Self::retry_delay(cx, peer));
         let Some(target) = cx.hint_target_mut(peer) else { return };

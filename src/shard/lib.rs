@@ -133,15 +133,16 @@ impl Shard {
         result
     }
 
-    /// Returns the shard's current view of the cluster.
+    /// Returns the shard's current snapshot of the cluster's members, partition layout and settings.
     #[must_use]
     pub fn view(&self) -> &Arc<View> {
         &self.env.view
     }
 
-    /// Switches to a new view of the cluster and starts moving the partitions that its layout reassigns.
+    /// Switches to a new snapshot of the cluster's members and partition layout, and starts moving the partitions that
+    /// the layout reassigns.
     ///
-    /// `view` must be derived from the current view, so that every member keeps its `PeerIndex`.
+    /// `view` must be derived from the current snapshot, so that every member keeps its `PeerIndex`.
     pub fn set_view(&mut self, now: Now, view: Arc<View>, storage: &mut dyn Storage) {
         self.env.set_view(view);
         self.local.forget_removed_peers(&self.env);
@@ -217,7 +218,7 @@ impl Shard {
         }
     }
 
-    /// Returns whether any local partition is unverified, so that its replies do not count toward R yet.
+    /// Returns whether any local partition may lack acknowledged writes, so that its replies do not count toward R yet.
     #[must_use]
     pub fn is_unverified(&self) -> bool {
         self.local.has_unverified(&self.env)
@@ -228,7 +229,8 @@ impl Shard {
         self.local.readiness().unverified_partitions()
     }
 
-    /// Applies a `PurgeOutput::Apply` of the node's purge tracker. With `None`, the shard takes no part in replication.
+    /// Sets the shard's tombstone GC round and cutoff, as instructed by a `PurgeOutput::Apply`. With `None`, the shard
+    /// takes no part in replication.
     pub fn set_purge_state(&mut self, now: Now, state: Option<PurgeState>, storage: &mut dyn Storage) {
         match state {
             Some(state) => self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_purge_state(cx, state)),
@@ -236,7 +238,8 @@ impl Shard {
         }
     }
 
-    /// Returns this shard's input to the node's purge tracker.
+    /// Returns this shard's progress in the current tombstone GC round, from which the node decides when to report the
+    /// round as complete.
     #[must_use]
     pub fn purge_progress(&self) -> ShardProgress {
         let (blocker, disturbances) = (self.dispatcher.confirmation.blocker, self.env.counters.purge_disturbances);
@@ -293,7 +296,8 @@ impl Shard {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_send_failed(cx, peer, correlation));
     }
 
-    /// Handles the link to `peer` going up or down. If it went down, the outstanding requests have an unknown outcome.
+    /// Handles the connection to `peer` going up or down. If it went down, the outstanding requests have an unknown
+    /// outcome.
     pub fn handle_peer(&mut self, now: Now, peer: PeerIndex, up: bool, storage: &mut dyn Storage) {
         let was_up = self.env.peers.is_up(peer);
         self.env.peers.set_up(peer, up);

@@ -72,7 +72,8 @@ impl OrphanScan {
 pub(crate) struct OrphanHintRecovery {
     /// The redirects in progress, by the key of the orphaned hint.
     redirects: BTreeMap<ItemKey, HintRedirect>,
-    /// The key of the orphaned hint for each outstanding read of a destination.
+    /// The key of the hint being redirected, for each outstanding disk read of an item or hint into which it will be
+    /// merged.
     reads: TicketTable<ItemKey>,
     scan: OrphanScan,
 }

@@ -36,7 +36,8 @@ const RESENDS_MAX: u8 = 10;
 /// Time after which a partition move stops waiting for an unreachable owner, provided that the other owners suffice.
 pub const ABSENT_AFTER: Duration = Duration::from_secs(60);
 
-/// A peer that uses an outdated replica configuration (list of a partition's owners) and has been sent the current one.
+/// Tracks a peer that has an outdated list of a partition's owners, so that the current list can be resent if the peer
+/// does not adopt it.
 #[derive(Debug)]
 struct StalePeer {
     /// The ID of the configuration that was sent to the peer.
@@ -67,7 +68,7 @@ struct MoveState {
     responded: BTreeSet<PeerIndex>,
 }
 
-/// A replica configuration (a partition's current and pending owners) that is being fsynced.
+/// A new list of a partition's current and pending owners, which this node adopts once it is fsynced.
 #[derive(Debug)]
 struct PendingConfig {
     partition: PartitionId,
@@ -121,7 +122,8 @@ impl Rebalancer {
         self.moves.keys().next().copied().or((!self.started).then_some(PartitionId::new(0)))
     }
 
-    /// Returns the members that have not reported their configuration, if the move needs a report from every member.
+    /// Returns the members that have not reported which owners they know for a partition, if its move needs a report
+    /// from every member.
     fn awaited_members(&self, view: &View, state: &MoveState) -> Vec<PeerIndex> {
         let others = PeerView { registry: &view.registry, absent: &self.absent, all_reported: false };
         if !state.ownership.needs_all_members(others) {
@@ -130,7 +132,7 @@ impl Rebalancer {
         view.others().filter(|peer| !state.responded.contains(peer)).collect()
     }
 
-    /// Returns the time of the next resend. The first tick is due immediately.
+    /// Returns the time at which rebalancing messages are next resent. The first tick is due immediately.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         if self.started { self.wake_at } else { Some(Instant::from_nanos(0)) }
     }
@@ -491,7 +493,7 @@ impl Rebalancer {
         self.step(cx, partition);
     }
 
-    /// Requests an exchange of `partition` with `node` and records that the move is waiting for it.
+    /// Requests anti-entropy for `partition` with `node` and records that the partition's move is waiting for it.
     fn request_exchange(cx: &mut ShardContext<'_>, partition: PartitionId, node: NodeId) {
         let Some(peer) = cx.env().view.peer_of(node) else { return };
         let pair = ExchangePair { partition, peer: peer.as_u16() };
@@ -500,7 +502,8 @@ impl Rebalancer {
         }
     }
 
-    /// Counts an exchange toward a move. The exchange completed under `config_id`, and its results are fsynced.
+    /// Counts an anti-entropy exchange toward a partition move. The exchange completed under the replica configuration
+    /// `config_id`, and its results are fsynced.
     pub(crate) fn handle_compared(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair, config_id: LayoutId) {
         let Some(node) = cx.env().view.node_of(PeerIndex::new(pair.peer)) else { return };
         if config_id != cx.env().config_id(pair.partition) || !cx.local_mut().readiness_mut().finish_awaited(pair) {
@@ -567,7 +570,8 @@ impl Rebalancer {
         }
     }
 
-    /// Discards the completed exchanges of all moves, because this node may have lost the data that they covered.
+    /// Discards the completed anti-entropy exchanges of all partition moves, because this node may have lost the data
+    /// that they covered.
     pub(crate) fn handle_data_loss(&mut self, me: NodeId) {
         self.moves.values_mut().for_each(|state| state.ownership.handle_loss(me));
     }
@@ -578,7 +582,7 @@ fn matches_layout(config: &ReplicaConfig, desired: &ReplicaSet) -> bool {
     config.pending().is_empty() && config.current().owners() == desired.owners()
 }
 
-/// Marks owners as compared without an exchange, if an injected bug calls for that.
+/// Pretends that anti-entropy with a partition's owners has completed, if a bug injected by a test calls for that.
 fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
     let Some(bug) = cx.env().injected_bug() else { return };
     let (role, config) = (state.ownership.role(), state.ownership.config());

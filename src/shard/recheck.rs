@@ -26,33 +26,36 @@ use quorate_protocol::wire::{CompareReply, CompareRequest, Frame, Kind};
 use crate::env::InjectedBug;
 use crate::local::{CompletedExchange, ShardContext, ShardEvent};
 
-/// Time after which a partner that has not replied counts as unreachable.
+/// Time after which a replica counts as unreachable if it has not answered a check for data loss since its last
+/// anti-entropy exchange with this node.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The anti-entropy exchanges that one partition has completed to catch up during a move or after possible data loss.
+/// Remembers the replicas from which this node has caught up on one partition by anti-entropy, so that it can check
+/// that none of them has lost data since.
 #[derive(Debug, Default)]
 struct Partners {
     /// Each peer replica's incarnation (a number that changes on possible data loss) during its latest anti-entropy
     /// exchange.
     incarnations: BTreeMap<u16, u64>,
-    /// The exchanges that do not count yet, with the replica configuration under which they will.
+    /// The completed anti-entropy exchanges that await a check for data loss on the peers, with the replica
+    /// configuration under which each will count.
     pending: BTreeMap<u16, LayoutId>,
 }
 
-/// The state machine that delays counting a completed anti-entropy exchange until the replicas that the partition
-/// synced with earlier confirm that they have not lost data.
+/// The state machine that keeps a node that is catching up on a partition from relying on replicas that have since lost
+/// data. A completed anti-entropy exchange counts only after the replicas synced with earlier report no loss.
 #[derive(Debug, Default)]
 pub(crate) struct Recheck {
     partitions: BTreeMap<PartitionId, Partners>,
-    /// The outstanding requests, with their deadlines.
+    /// The outstanding requests that check whether a peer has lost data, with their deadlines.
     rpcs: BTreeMap<u64, (ExchangePair, Instant)>,
 }
 
 impl Recheck {
-    /// Handles an anti-entropy exchange whose results are fsynced, by checking that no partner (a replica synced with
-    /// so far) has lost data since.
+    /// Handles an anti-entropy exchange whose results are fsynced, by checking that none of the replicas synced with so
+    /// far has lost data since.
     ///
-    /// That includes the partner of this exchange, whose last reply may be older than the other exchanges.
+    /// That includes the peer of this exchange, whose last reply may be older than the other exchanges.
     pub(crate) fn handle_exchange(&mut self, cx: &mut ShardContext<'_>, exchange: CompletedExchange) {
         let CompletedExchange { pair, config_id, incarnation } = exchange;
         let partition = pair.partition;
@@ -78,7 +81,8 @@ impl Recheck {
         self.rpcs.contains_key(&rpc_id)
     }
 
-    /// Handles a partner's reply. `frame` is `None` if there will be none.
+    /// Handles a replica's reply to the check of whether it has lost data since this node synced with it. `frame` is
+    /// `None` if there will be no reply.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         let Some((pair, _)) = self.rpcs.remove(&rpc_id) else { return };
         let Some(partners) = self.partitions.get_mut(&pair.partition) else { return };
@@ -99,7 +103,7 @@ impl Recheck {
         self.release_if_rechecked(cx, pair.partition);
     }
 
-    /// Forgets the exchanges of a partition whose owners have changed.
+    /// Forgets the completed anti-entropy exchanges of a partition whose owners have changed.
     pub(crate) fn handle_ownership_change(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
         self.rpcs.retain(|_, (queried, _)| queried.partition != partition);

@@ -29,21 +29,21 @@ use crate::local::{
 
 /// Maximum number of concurrent partition transfers per shard.
 const TRANSFERS_MAX: usize = 2;
-/// Base pause between two pages of a transfer while background work is throttled.
+/// Base pause between two pages of items when a partition is copied to this node while background work is throttled.
 const PAGE_INTERVAL: Duration = Duration::from_millis(2);
-/// Time after which an unanswered page request is sent to the next owner.
+/// Time that a partition transfer waits for a page of items before requesting it from the next owner.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of failed requests for one page after which the transfer leaves the rest to anti-entropy.
+/// Number of failed requests for one page of items after which a partition transfer leaves the rest to anti-entropy.
 const ATTEMPTS_MAX: usize = 4;
-/// Delay before retrying after a page request failed or no owner was reachable.
+/// Delay before a partition transfer retries after a request for items failed or no owner was reachable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The progress of the bulk copy of one partition to this node.
 #[derive(Debug)]
 struct TransferState {
-    /// The last key received.
+    /// The last item key received, after which the partition transfer continues.
     after: Bytes,
-    /// Whether the final page has been received.
+    /// Whether the last page of the partition's items has been received.
     finished: bool,
     /// The index, among the other owners, of the node from which pages are requested.
     source_index: usize,
@@ -88,7 +88,7 @@ impl PartitionTransfer {
         self.wake_at = Some(now);
     }
 
-    /// Returns whether `rpc_id` identifies an outstanding page request.
+    /// Returns whether `rpc_id` identifies a partition transfer's outstanding request for a page of items.
     pub(crate) fn has_rpc(&self, rpc_id: u64) -> bool {
         self.rpcs.contains_key(&rpc_id)
     }
@@ -187,7 +187,8 @@ impl PartitionTransfer {
         (transfer.pending_peer, transfer.wake_at) = (Some(PeerIndex::new(*peer)), cx.now().instant.after(PAGE_TIMEOUT));
     }
 
-    /// Handles an owner's response to a page request. `frame` is `None` if the request failed.
+    /// Handles an owner's response to a partition transfer's request for a page of items. `frame` is `None` if the
+    /// request failed.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         let Some(partition) = self.rpcs.remove(&rpc_id) else { return };
         let Some(transfer) = self.transfers.get_mut(&partition).filter(|transfer| transfer.pending_peer.is_some())
@@ -275,7 +276,8 @@ impl PartitionTransfer {
         self.finish_page(cx, partition);
     }
 
-    /// Persists the cursor once all items of a page are merged, then requests or schedules the next page.
+    /// Persists a partition transfer's position once all items of a page are merged, then requests or schedules the
+    /// next page.
     fn finish_page(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(transfer) = self.transfers.get(&partition).filter(|transfer| transfer.pending_reads == 0) else {
             return;
@@ -291,7 +293,7 @@ impl PartitionTransfer {
         }
     }
 
-    /// Ends the transfer of `partition` and schedules exchanges to copy anything that it missed.
+    /// Ends the bulk copy of `partition` to this node, and schedules anti-entropy to fetch anything that it missed.
     fn finish(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         self.transfers.remove(&partition);
         let marker = cx.local_mut().readiness_mut().finish_transfer(partition);

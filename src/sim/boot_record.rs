@@ -9,7 +9,7 @@ use quorate_protocol::types::Durability;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BootRecord {
     pub(crate) records: EpochRecords,
-    /// The latest `PurgeOutput::Persist`.
+    /// The node's encoded tombstone GC state, as last stored through `PurgeOutput::Persist`.
     pub(crate) purge_record: Option<Bytes>,
     /// Recovery will find that the write-ahead log has lost fsynced batches.
     pub(crate) wal_corrupt: bool,
@@ -21,7 +21,8 @@ pub(crate) struct BootRecord {
     pub(crate) clean: bool,
     /// Whether an fsync failed in the last process.
     pub(crate) fsync_failed: bool,
-    /// A change log is corrupt. The next process rebuilds the partition without it, and starts unverified.
+    /// Whether a partition's log of recent writes is corrupt. The next process rebuilds the partition without that log,
+    /// and does not count toward read quorums until anti-entropy has repaired it.
     pub(crate) change_log_lost: bool,
     /// The file system identity of the data directory. A copy of the directory has a different one.
     pub(crate) dir_identity: u32,
@@ -37,7 +38,9 @@ pub(crate) struct BootState {
 }
 
 impl BootRecord {
-    /// Returns this record as it would be after being copied over `before`, with a new directory identity.
+    /// Returns the boot metadata that a simulated disk has after its data directory, described by `before`, is
+    /// overwritten with a copy described by `self`. The directory gets a new file system identity, which reveals the
+    /// copy.
     pub(crate) fn copied_over(self, before: &Self) -> Self {
         Self { dir_identity: self.dir_identity.max(before.dir_identity) + 1, ..self }
     }

@@ -15,7 +15,7 @@ use quorate_shard::InjectedBug;
 pub enum SimBug {
     /// A bug in the shard code.
     Shard(InjectedBug),
-    /// A bug in the purge tracker.
+    /// A bug in `PurgeTracker`, which decides when tombstones may be garbage-collected.
     Purge(PurgeBug),
     /// A node counts toward R although recovery dropped fsynced batches of a corrupt log. Violates I4 (unknown is not
     /// absent).
@@ -28,8 +28,8 @@ pub enum SimBug {
     ErrorAsAbsent,
     /// A node that lost its disk counts toward R immediately. Violates I4 (unknown is not absent).
     TrustLostDisk,
-    /// An epoch check (disk rollback check) passes although the disk lacks an epoch that the peer remembers. Violates
-    /// I4 (unknown is not absent).
+    /// A disk passes the rollback check although a peer remembers a state of it that the disk no longer has. Violates
+    /// Deliberately violates I4 (unknown is not absent).
     AcceptUnknownEpochs,
     /// After a power loss, a node assumes that its previous process ran with `sync` durability. Violates I4 (unknown is
     /// not absent).

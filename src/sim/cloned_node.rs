@@ -63,17 +63,19 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
     sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::ClonedNode { keep_clone }));
 }
 
-/// Returns whether a read at this process can be served solely by a disk that the purge horizon does not wait for.
+/// Returns whether a read at a simulated node may return deleted data, because it can be served solely by a disk that
+/// tombstone GC does not wait for.
 ///
-/// That is a cloned or removed node with R = 1, a limit that `src/docs/deletes.md` states. Such a node cannot tell its
-/// situation from one in which all other members are down, and there it has to serve the read.
+/// This applies to a cloned or removed node with R = 1, a limitation stated in `src/docs/deletes.md`. Such a node
+/// cannot tell its situation from one in which all other members are down, where it has to serve the read.
 pub(crate) fn may_read_purged(sim: &SimCluster, node_idx: u16) -> bool {
     // A clone that has stopped is no longer in `nodes`.
     let is_cloned = sim.nodes.get(usize::from(node_idx)).is_none_or(|node| node.cloned);
     sim.options.r == 1 && (is_cloned || sim.declared_dead == Some(node_idx))
 }
 
-/// Stops the clone permanently. With `keep_clone`, the node restarts on the clone's disk and its own is discarded.
+/// Permanently stops the second process that runs on a copy of a node's disk. With `keep_clone`, the node restarts on
+/// that copy and its original disk is discarded.
 pub(crate) fn stop(sim: &mut SimCluster, keep_clone: bool) {
     let Some(original_idx) = sim.cloned_node else { return };
     let clone_idx = sim.clone_index();

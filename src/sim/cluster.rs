@@ -87,11 +87,12 @@ pub(crate) struct SimCluster {
     pub(crate) gossip_rng: SimRng,
     /// The node whose clone is currently running.
     pub(crate) cloned_node: Option<u16>,
-    /// The first incarnation of the next clone, so that events for earlier clones are discarded.
+    /// The initial value of the process start and stop counter for the next clone of a node, chosen so that events for
+    /// earlier clones are discarded.
     pub(crate) clone_incarnation: u32,
-    /// The highest purge epoch (tombstone GC round) and purge horizon of any node.
+    /// The highest tombstone GC round and cutoff timestamp that any node has reached.
     pub(crate) purge: PurgeState,
-    /// Everything below this timestamp must be purged after the faults have ended.
+    /// The timestamp below which tombstone GC must have cleaned up everything after the injected faults have ended.
     pub(crate) required_horizon: Hlc,
     /// The smallest replica set of any layout so far. R and W are capped at this size.
     pub(crate) replicas_min: usize,
@@ -189,7 +190,7 @@ impl SimCluster {
         }
     }
 
-    /// If `frame` is a put, informs the oracle that `node` may mint a dot for that write.
+    /// If `frame` is a put, records for the checkers that `node` may coordinate that write and assign it a dot.
     pub(crate) fn record_coordinator(&mut self, node: u16, frame: &Frame) {
         if frame.kind() == Some(Kind::Put)
             && let Ok(put) = PutRequest::decode(frame.body.clone())
@@ -311,7 +312,7 @@ impl SimCluster {
         }
     }
 
-    /// Returns the layout of the first member that has not been removed.
+    /// Returns the assignment of partitions to nodes, as known to the first member that has not been removed.
     pub(crate) fn layout(&self) -> &Layout {
         &self.nodes.iter().find(|node| !node.removed).expect("a member remains").view.layout
     }

@@ -11,7 +11,8 @@ use crate::checkers::history::ItemHistory;
 use crate::cluster::SimCluster;
 use crate::node::{SimNode, owners_of};
 
-/// Returns whether a node can lose its data without exceeding the tolerance of any partition.
+/// Returns whether a node can lose its data without any partition losing more replicas than the durability guarantee
+/// allows.
 fn is_tolerable(sim: &SimCluster, node_idx: u16) -> bool {
     let node = &sim.nodes[usize::from(node_idx)];
     let limit = usize::from(sim.options.data_loss_owners_max());
@@ -29,7 +30,8 @@ fn is_tolerable(sim: &SimCluster, node_idx: u16) -> bool {
     })
 }
 
-/// Marks a node as degraded if the cluster tolerates losing its data. Returns whether the node was marked.
+/// Marks a node as possibly having lost data, if the durability guarantee tolerates that loss. Returns whether the node
+/// was marked.
 pub(crate) fn try_degrade(sim: &mut SimCluster, node_idx: u16) -> bool {
     let is_tolerable = is_tolerable(sim, node_idx);
     if is_tolerable {
@@ -38,10 +40,10 @@ pub(crate) fn try_degrade(sim: &mut SimCluster, node_idx: u16) -> bool {
     is_tolerable
 }
 
-/// Removes one record from a disk without any error, as a bug in the storage engine would.
+/// Removes one item from a simulated disk without any error, as a bug in the storage engine would.
 ///
 /// A replica that does not know of its loss still counts toward R, so a quorum is only guaranteed to see the item if W
-/// other owners have it. Only such a record is removed.
+/// other owners have it. Only such an item is removed.
 pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
     let Some((partition, key)) = sim.nodes[at].disk.random_item(&mut sim.disk_rng) else { return };
@@ -57,7 +59,7 @@ pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     }
 }
 
-/// Clears the degraded mark of the nodes whose losses have been repaired, so that others can fail next.
+/// Marks the nodes whose data loss has been repaired as intact again, so that the simulator can destroy data on others.
 pub(crate) fn clear_repaired(sim: &mut SimCluster) {
     let oldest_request = sim.workload.operations.values().map(|it| it.started_at).min().unwrap_or(sim.now);
     for at in 0..sim.nodes.len() {

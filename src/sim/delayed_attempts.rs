@@ -6,10 +6,11 @@
 use crate::options::{Fault, SimOptions};
 use crate::rng::SimRng;
 
-/// The share of seeds that get the delayed-attempt options, in parts per million.
+/// The share of simulation seeds that are tuned to deliver write attempts very late, in parts per million.
 const SHARE: u32 = 200_000;
 
-/// Adjusts the options of some seeds. The nodes, the quorums and the network stay as they were drawn.
+/// Tunes the simulation options of some seeds so that an attempt of a write often arrives after replicas have dropped
+/// that write from their deduplication log. The nodes, quorums and network are unchanged.
 pub(crate) fn adjust_options(options: &mut SimOptions) {
     let mut rng = SimRng::new(options.seed, "delayed attempts");
     if options.bug.is_some() || !rng.chance(SHARE) {

@@ -51,7 +51,8 @@ pub(crate) struct DiskImage {
     pub(crate) boot_record: BootRecord,
 }
 
-/// The disk of one node, shared by its shards.
+/// The in-memory model of one node's storage, on which the simulator exercises commits, fsyncs and disk faults. The
+/// node's shards share it.
 #[derive(Debug, Default)]
 pub(crate) struct SimDisk {
     committed: PartitionData,
@@ -62,9 +63,10 @@ pub(crate) struct SimDisk {
     boot_generation: u64,
     pub(crate) boot_record: BootRecord,
     pending: VecDeque<(u64, Vec<Mutation>)>,
-    /// For each recent batch, the purge record of its time and the mutations that revert it.
+    /// The data needed to roll back each recent write batch: the tombstone GC state at that time, and the mutations
+    /// that revert the batch.
     undo_log: VecDeque<(Option<Bytes>, Vec<Mutation>)>,
-    /// Cached records of the running process that may differ from those on the disk.
+    /// The encoded items in the running process's cache, which may differ from those on the disk.
     cached: BTreeMap<Bytes, Bytes>,
     /// The sequence number of the newest committed batch.
     pub(crate) sequence: u64,
@@ -108,15 +110,15 @@ pub(crate) struct PendingRead {
 /// A read request from a shard to the simulated disk.
 #[derive(Debug)]
 enum DiskRead {
-    /// A lookup of one record.
+    /// A point lookup of one stored item.
     Read(ReadId, PartitionId, ItemKey),
-    /// A page of keys.
+    /// A request for one page of a partition's item keys.
     Scan(ReadId, PartitionId, ScanRange),
-    /// A page of hints.
+    /// A request for one page of the writes stored for hinted handoff.
     Hints(ReadId, HintRange),
-    /// A page of items with their hashes.
+    /// A request for one page of a partition's items with their hashes.
     Items(ReadId, ItemRange),
-    /// A page of the items of one key.
+    /// A request for one page of the items that share a key, ordered by sort key.
     Range(ReadId, KeyRange),
 }
 
@@ -181,7 +183,8 @@ impl SimDisk {
         Some(self.sequence)
     }
 
-    /// Keeps a record in the cache regardless of the disk's contents, unless the key is already cached.
+    /// Puts an encoded item into the simulated cache regardless of the disk's contents, unless its key is already
+    /// cached.
     pub(crate) fn cache_record(&mut self, key: Bytes, record: Bytes) {
         self.cached.entry(key).or_insert(record);
     }
@@ -337,7 +340,7 @@ impl SimDisk {
         Ok(self.stored(partition, key.as_bytes()).cloned())
     }
 
-    /// Lists keys for a shard.
+    /// Reads one page of a partition's item keys from the simulated disk.
     pub(crate) fn scan(&self, partition: PartitionId, range: &ScanRange) -> ScanPage {
         let Some(map) = self.committed.get(&partition) else { return ScanPage::default() };
         let from = range.after.as_ref().map_or_else(
@@ -397,7 +400,7 @@ impl SimDisk {
         page
     }
 
-    /// Reads items of one key for a shard.
+    /// Reads one page of the items that share a key from the simulated disk.
     pub(crate) fn range(&self, range: &KeyRange) -> RangePage {
         let Some(map) = self.committed.get(&range.partition).filter(|_| range.from < range.until) else {
             return RangePage::default();
@@ -470,7 +473,7 @@ impl SimDisk {
         true
     }
 
-    /// Removes a record without leaving a trace.
+    /// Removes a stored item without leaving a trace, to simulate silent data loss.
     pub(crate) fn lose_record(&mut self, partition: PartitionId, key: &Bytes) {
         self.cached.remove(key);
         self.retain(partition, |other| other != key);
@@ -499,7 +502,7 @@ impl SimDisk {
             .filter(|key| key.ends_with(item.as_bytes()))
     }
 
-    /// Returns whether the purge index lists a record that is due below `horizon`.
+    /// Returns whether the tombstone GC index lists an item that is due for cleanup before the timestamp `horizon`.
     pub(crate) fn has_purge_rows_below(&self, horizon: Hlc) -> bool {
         let end = DueIndex::Purge.row_key(horizon.to_bits(), &[]);
         self.committed
@@ -569,7 +572,7 @@ fn apply(image: &mut PartitionData, mutations: &[Mutation]) {
     }
 }
 
-/// A node's disk as one of its shards sees it during an event-loop turn.
+/// The storage interface through which a shard reads its node's simulated disk during one event-loop iteration.
 pub(crate) struct ShardDisk<'a> {
     pub(crate) disk: &'a mut SimDisk,
     pub(crate) rng: &'a mut SimRng,

@@ -36,11 +36,12 @@ use crate::node::{SimNode, node_id};
 pub(crate) enum EpochInput {
     /// The connection to a peer came up or went down.
     Link { peer: u16, up: bool },
-    /// An epoch check (disk rollback check) from a member, or the reply to one.
+    /// A member's request to check whether its disk was rolled back, or the reply to such a request.
     Frame(ControlMessage, Frame),
 }
 
-/// Creates the tracker of a process that is starting, and returns what the process knows about its disk.
+/// Creates the disk rollback detector of a simulated process that is starting, and returns what the process knows about
+/// its disk.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
     let now = Instant::from_nanos(sim.now);
     let (me, bug, durability) = (sim.identity(node_idx), sim.options.bug, sim.options.durability);
@@ -83,7 +84,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
     }
 }
 
-/// Passes inputs and a tick to a node's `EpochTracker`, and executes its outputs.
+/// Runs a node's disk rollback detector, `EpochTracker`: handles its inputs and timers, then executes its outputs.
 pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochInput>) {
     let now = Instant::from_nanos(sim.now);
     let mut responses = Vec::new();
@@ -129,8 +130,8 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochIn
     }
 }
 
-/// Marks a node as verified once all its shards have completed anti-entropy exchanges with all other owners. Called
-/// after each event-loop turn of a shard.
+/// Lets a node that may have lost data count toward read quorums again, once all its shards have completed anti-entropy
+/// with all other owners. Called after each event-loop iteration of a shard.
 pub(crate) fn poll_verification(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[usize::from(node_idx)];
     let Some(epoch_tracker) =

@@ -36,7 +36,7 @@ pub(crate) enum SimEvent {
     Control(ControlMessage),
     /// A node's failure detector processes its inbox and timers.
     Gossip { node: u16, incarnation: u32 },
-    /// The purge trackers of all nodes poll their shards.
+    /// All nodes poll their shards for progress in the current tombstone GC round.
     PurgeTick,
     /// A client session starts its next operation.
     SessionStep { session: usize },
@@ -68,14 +68,16 @@ pub(crate) enum FaultRevert {
     ReadErrors(u16),
     DiskFull(u16),
     SlowDisk(u16),
-    /// Stops a clone. With `keep_clone`, the node continues on the clone's disk.
+    /// Stops the second process that runs on a copy of a node's disk. With `keep_clone`, the node continues on that
+    /// copy.
     ClonedNode {
         keep_clone: bool,
     },
 }
 
 impl SimEvent {
-    /// Returns the run's hash updated with this event and its time, `now`.
+    /// Returns the simulation's running event hash, updated with this event and its time, `now`. The hash is used to
+    /// check determinism.
     pub(crate) fn mix_into_hash(&self, now: u64, hash: u64) -> u64 {
         let (kind, a, b, bytes): (u8, u64, u64, &[u8]) = match self {
             Self::Turn { shard_id, incarnation } => {

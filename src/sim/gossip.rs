@@ -59,7 +59,7 @@ const DATAGRAMS_MAX: u64 = 20;
 /// The maximum time to fetch the cluster metadata from another member, in milliseconds.
 const FETCH_MS_MAX: u64 = 100;
 
-/// Applies a node's new cluster metadata to its failure detector, epoch tracker and purge tracker.
+/// Applies a node's new cluster metadata to its failure detector, disk rollback detector and tombstone GC tracker.
 pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
     let now = Instant::from_nanos(sim.now);
     let node = &mut sim.nodes[usize::from(node_idx)];
@@ -273,7 +273,7 @@ pub(crate) fn detector_divergence(sim: &SimCluster) -> Option<String> {
 }
 
 /// Reports a violation if the failure detectors have not converged in time. `quiet_ns` is the time since all faults
-/// were healed and the links could reconnect.
+/// were healed and the nodes could reconnect.
 pub(crate) fn check_detectors(sim: &mut SimCluster, quiet_ns: u64) {
     let limit = DETECTOR_CONVERGENCE_NS_MAX / u64::from(sim.options.gossip.speed);
     // A member that leaves stops replying, so nodes consider it unreachable until they learn of its removal.

@@ -69,6 +69,6 @@ pub(crate) enum ShardInput {
     Purge(Option<PurgeState>),
     /// Storage for a partition has been created.
     Created(PartitionId),
-    /// The node has a new view of the cluster, such as a new layout.
+    /// The node's snapshot of the member list, partition assignment and cluster settings has changed.
     View(Arc<View>),
 }

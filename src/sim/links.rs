@@ -29,7 +29,7 @@ fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: 
     sim.events.push(sim.now + latency, SimEvent::Response { operation, attempt, bytes });
 }
 
-/// Returns whether neither end of a link considers the other removed. Removed nodes are neither dialed nor accepted.
+/// Returns whether two nodes may connect, which requires that neither considers the other removed from the cluster.
 fn are_members(sim: &SimCluster, route: LinkId) -> bool {
     let knows = |node_idx: u16, of: u16| {
         let node = &sim.nodes[usize::from(node_idx)];
@@ -83,7 +83,8 @@ pub(crate) fn send(
     true
 }
 
-/// Delivers some of the records that were sent to a node again, however old they are. The replies are discarded.
+/// Redelivers some of the replication requests that were sent to a node, however old they are. The replies are
+/// discarded.
 pub(crate) fn replay(sim: &mut SimCluster, to: u16) {
     let frames: Vec<_> = sim.network.recorded.iter().filter(|it| it.to == to).cloned().collect();
     for _ in 0..frames.len().min(REPLAYED_FRAMES_MAX) {

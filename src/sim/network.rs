@@ -26,7 +26,7 @@ pub(crate) struct InFlightFrame {
     pub(crate) to: u16,
     pub(crate) from_shard: u16,
     pub(crate) to_shard: u16,
-    /// Whether the frame is a reply, which travels on the link that its receiver opened.
+    /// Whether the frame is a reply, which travels on the connection that its receiver opened.
     pub(crate) is_response: bool,
     pub(crate) epoch: u32,
     pub(crate) bytes: Bytes,
@@ -34,12 +34,12 @@ pub(crate) struct InFlightFrame {
     pub(crate) garbage: bool,
 }
 
-/// A datagram or frame in transit on a control connection.
+/// A gossip datagram or control frame in transit between two simulated nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct ControlMessage {
     pub(crate) from: u16,
     pub(crate) to: u16,
-    /// Whether the message is a reply, which travels on the link that its receiver opened.
+    /// Whether the message is a reply, which travels on the connection that its receiver opened.
     pub(crate) is_response: bool,
     pub(crate) is_datagram: bool,
     pub(crate) epoch: u32,
@@ -106,9 +106,9 @@ pub(crate) struct SimNetwork {
     links: Vec<SimLink>,
     /// The arrival time of the latest frame on each stream, used to preserve order.
     stream_arrivals: Vec<u64>,
-    /// Requests to resend once their link has reconnected.
+    /// Requests that were lost with their connection, to be resent once it is reestablished.
     resend_queue: Vec<InFlightFrame>,
-    /// Earlier requests that carry a record, for `Fault::Replay`.
+    /// Earlier requests that carry a copy of an item, kept so that `Fault::Replay` can deliver them again.
     pub(crate) recorded: Vec<InFlightFrame>,
     rng: SimRng,
     /// A separate random stream for datagrams, so that their large number does not shift the draws for frames.
@@ -130,7 +130,7 @@ pub(crate) enum Delivery {
 pub(crate) const CLIENT_LATENCY_NS_MAX: u64 = 300_000;
 /// The maximum time until a node notices that the process at the other end of its connection has stopped.
 pub(crate) const NOTICE_NS_MAX: u64 = 1_500_000_000;
-/// The maximum extra delay of a straggler frame.
+/// The maximum extra delay of a frame that the simulated network holds back until long after later frames.
 const STRAGGLER_DELAY_NS_MAX: u64 = 4_000_000_000;
 const SHARDS_MAX: usize = 4;
 const STREAMS_PER_PAIR: usize = SHARDS_MAX * SHARDS_MAX * 4;
@@ -168,7 +168,7 @@ impl SimNetwork {
         &mut self.links[at]
     }
 
-    /// Adds a cut to the path from one node to another, or removes one. Cuts can overlap.
+    /// Blocks traffic from one node to another, or removes one such block. Several blocks can apply at the same time.
     pub(crate) fn cut(&mut self, from: u16, to: u16, add: bool) {
         let at = self.path_index(from, to);
         let cuts = &mut self.paths[at].cuts;
@@ -212,7 +212,7 @@ impl SimNetwork {
         }
     }
 
-    /// Removes and returns the requests that are queued for resending on a link.
+    /// Removes and returns the lost requests that are waiting to be resent on a reestablished connection.
     pub(crate) fn take_resends(&mut self, route: LinkId) -> Vec<InFlightFrame> {
         self.resend_queue.extract_if(.., |in_flight| LinkId::data(in_flight.from, in_flight.to) == route).collect()
     }

@@ -42,7 +42,7 @@ pub(crate) struct GossipState {
     pub(crate) immediate_turns: u32,
 }
 
-/// An entry in a failure detector's inbox: a link change, a datagram or a control frame.
+/// An input queued for a simulated failure detector: a connection going up or down, a datagram or a control frame.
 #[derive(Debug)]
 pub(crate) enum GossipInput {
     Link { peer: u16, up: bool },
@@ -68,17 +68,18 @@ pub(crate) struct SimNode {
     pub(crate) slowdown: u64,
     pub(crate) wall_offset_ms: i64,
     pub(crate) drift_ppm: i64,
-    /// The tracker that decides whether the node counts toward R, while a process is running.
+    /// The disk rollback detector, which decides whether the node counts toward read quorums. `None` while the node is
+    /// stopped.
     pub(crate) epoch_tracker: Option<EpochTracker>,
     /// The number of power losses so far, which serves as the kernel's boot ID.
     pub(crate) kernel_boot: u32,
     /// The time of the node's latest possible loss of data, until that loss is repaired (see `degraded`).
     pub(crate) degraded_at: Option<u64>,
     pub(crate) purge_tracker: Option<PurgeTracker>,
-    /// The purge epoch (tombstone GC round) in which the running process has been admitted to replication, or
-    /// `PurgeEpoch::NONE`.
+    /// The tombstone GC round in which the running process is allowed to replicate, or `PurgeEpoch::NONE` if it is not
+    /// allowed to yet.
     pub(crate) purge_epoch: PurgeEpoch,
-    /// The time until which purge gossip to this node is lost.
+    /// The time until which gossip about tombstone GC is dropped on its way to this node.
     pub(crate) purge_gossip_lost_until: u64,
     pub(crate) restore_loop: Option<RestoreLoop>,
     /// Whether corruption was injected into the node's disk, or into the disk that it was copied from.
@@ -147,7 +148,8 @@ impl SimNode {
         self.purge_tracker.as_ref().is_some_and(PurgeTracker::is_admitted)
     }
 
-    /// Returns whether the node does not count toward R, because it is unverified or stopped.
+    /// Returns whether the node is excluded from read quorums, because it may have lost acknowledged writes or is
+    /// stopped.
     pub(crate) fn is_unverified(&self) -> bool {
         self.epoch_tracker.as_ref().is_none_or(|epoch_tracker| epoch_tracker.verification() != Verification::Verified)
     }

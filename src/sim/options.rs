@@ -59,8 +59,8 @@ pub struct SimOptions {
     pub hint_bytes_max: u64,
     /// The maximum size of a partition's change log, in bytes.
     pub log_bytes_max: usize,
-    /// The interval at which nodes try to report their purge epoch (tombstone GC round), in milliseconds. It is the
-    /// shortest epoch.
+    /// The interval at which nodes try to report that they have completed a tombstone GC round, in milliseconds. No
+    /// round can be shorter.
     pub purge_tick_ms: u64,
     /// The time that a partition move waits for an unreachable owner, in milliseconds. It is varied because no
     /// simulated fault lasts as long as the server's setting of one minute.
@@ -84,30 +84,31 @@ pub struct SimOptions {
 pub struct LoadOptions {
     /// The total number of operations across all client sessions.
     pub operations: u64,
-    /// The number of sessions that only read.
+    /// The number of simulated clients that only read.
     pub readers: u16,
-    /// The number of sessions that write without reading first.
+    /// The number of simulated clients that write without reading first.
     pub blind_writers: u16,
     /// The probability that a blind write replaces the versions that a quorum read finds, in parts per million.
     /// Otherwise it adds a sibling.
     pub overwrite: u32,
-    /// The number of sessions that write with the context of their own previous write.
+    /// The number of simulated clients that write with the causal context returned by their own previous write.
     pub chain_writers: u16,
-    /// The number of read-modify-write sessions, which write with the context of a preceding read.
+    /// The number of simulated read-modify-write clients, which write with the causal context of a preceding read.
     pub rmw_writers: u16,
-    /// The number of sessions that delete items.
+    /// The number of simulated clients that delete items.
     pub deleters: u16,
-    /// The number of sessions that list keys.
+    /// The number of simulated clients that list keys.
     pub scanners: u16,
-    /// The number of sessions that read ranges. If there are any, many items share a key and differ in their sort keys.
+    /// The number of simulated clients that read ranges. If there are any, many items share a key and differ in their
+    /// sort keys.
     pub range_readers: u16,
-    /// The number of sessions that put, get and delete objects while object GC runs.
+    /// The number of simulated clients that put, get and delete S3-style objects while object GC runs.
     pub object_clients: u16,
     /// The number of keys per table.
     pub keys: u64,
     /// The probability that an operation targets the hot key, in parts per million.
     pub hot: u32,
-    /// The maximum pause between two operations of a session, in microseconds.
+    /// The maximum pause between two operations of a simulated client, in microseconds.
     pub think_us_max: u64,
     /// The minimum time budget of a client request, in milliseconds.
     pub budget_ms_min: u64,
@@ -127,8 +128,8 @@ pub struct LoadOptions {
     pub sloppy: u32,
     /// The probability that a write has a caller-chosen ID and is retried long after its reply, in parts per million.
     pub late_retries: u32,
-    /// Whether the first attempt of a write with a late retry leaves no deduplication receipt, so that only the change
-    /// logs record it.
+    /// Whether a late retry can be deduplicated only through the replicas' logs of recent writes, because the first
+    /// attempt leaves no deduplication entry in the item.
     pub retries_need_log: bool,
     /// The probability that a session incorrectly reuses a write ID for a different value, in parts per million.
     pub reused_ids: u32,
@@ -149,7 +150,7 @@ pub struct NetworkOptions {
     pub latency_us_max: u64,
     /// The probability that a retransmission delays a frame by many times the usual latency.
     pub tail: u32,
-    /// The probability that a frame is lost although its link stays up. Real QUIC either delivers or resets.
+    /// The probability that a frame is lost although its connection stays open. Real QUIC either delivers or resets.
     pub loss: u32,
     /// The probability that a frame is delivered twice, which real QUIC never does.
     pub duplicate: u32,
@@ -228,9 +229,9 @@ pub struct NemesisOptions {
     pub interval_ms: u64,
     /// The maximum duration of a fault, in milliseconds.
     pub duration_ms_max: u64,
-    /// The length of the lull that follows one fault in five, in milliseconds.
+    /// The extra delay before the next injected fault, added after one fault in five, in milliseconds.
     pub lull_ms: u64,
-    /// Whether the faults follow `recheck_script` instead of being drawn.
+    /// Whether faults are injected in the fixed order defined in `recheck_script` instead of at random.
     pub scripted: bool,
     /// The enabled kinds of faults.
     pub kinds: Vec<Fault>,
@@ -284,7 +285,7 @@ pub enum Fault {
     ClockJump,
     /// A node's disk is cloned, and a process runs on each copy concurrently.
     CloneNode,
-    /// A bit flips in the causal header of a stored record.
+    /// A bit flips in the causality metadata of a stored item, such as its version vector.
     CorruptHeader,
     /// A change log, a stored Merkle tree or a hint is corrupted.
     CorruptState,
@@ -292,7 +293,7 @@ pub enum Fault {
     ChangeLayout,
     /// An administrator changes a table's conflict policy.
     ChangeTable,
-    /// A record vanishes without any error.
+    /// A stored item vanishes from one node's disk without any error.
     LoseRecord,
     /// A process is killed, and its write-ahead log is corrupted before its last fsynced batch.
     CorruptWal,
@@ -305,7 +306,7 @@ pub enum Fault {
     /// Gossip about tombstone GC is lost on its way to a node, so the node falls behind or waits to be admitted to
     /// replication.
     LosePurgeGossip,
-    /// A node is restored from a backup in every purge epoch, each time with the same old data.
+    /// A node is restored from a backup in every tombstone GC round, each time with the same old data.
     RestoreLoop,
 }
 
@@ -393,7 +394,7 @@ const CLOCK_SKEW_MS_MAX_WITH_TTL: u64 = 5_000;
 
 /// The maximum cluster size in runs with an injected bug.
 const BUG_NODES_MAX: u16 = 6;
-/// The maximum cluster size in runs with objects, which take long.
+/// The maximum cluster size in simulation runs that exercise the object store, because those runs are slow.
 const OBJECT_NODES_MAX: u16 = 7;
 
 /// The minimum probe timeout of a failure detector, as a multiple of the highest one-way latency.
@@ -481,8 +482,8 @@ impl SimOptions {
         options
     }
 
-    /// Spreads requests and faults out, so that the horizon advances between them. Otherwise it needs longer than the
-    /// load lasts, and no request or fault would meet a purged record.
+    /// Spreads simulated requests and faults out in time, so that tombstone GC advances between them. Otherwise the
+    /// workload would end first, and no request or fault would encounter a garbage-collected item.
     pub(crate) fn purge_under_load(&mut self) {
         (self.partitions, self.purge_tick_ms, self.nemesis.lull_ms) = (8, 80, 4_000);
         (self.network.latency_us_min, self.network.latency_us_max) = (100, 2_000);

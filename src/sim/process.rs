@@ -278,7 +278,8 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
     shard.handle_tick(now, &mut shard_disk);
 }
 
-/// Commits a batch and reports it to the oracle. Returns its sequence number, or `None` if the disk is full.
+/// Commits a write batch to a simulated disk and reports it to the checkers. Returns its sequence number, or `None` if
+/// the disk is full.
 fn commit(sim: &mut SimCluster, node_idx: u16, mut batch: Batch) -> Option<u64> {
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
     if batch.mutations.is_empty() {

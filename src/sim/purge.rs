@@ -21,23 +21,24 @@ use crate::input::ShardInput;
 use crate::node::SimNode;
 use crate::{degraded, process};
 
-/// The interval between ticks after the load.
+/// The interval at which simulated nodes poll their tombstone GC progress after the client workload has ended.
 const HEAL_TICK_NS: u64 = 100 * MS;
 
-/// The state of `Fault::RestoreLoop`, which restores a node from a backup again and again to test that tombstone GC
-/// waits for enough undisturbed rounds (purge epochs).
+/// The state of `Fault::RestoreLoop`, which repeatedly restores a node from a backup to test that tombstone GC waits
+/// for enough rounds without data loss.
 ///
-/// In every epoch, the node is restored from a backup, and the next backup is taken as soon as it has been admitted and
-/// before it is repaired. Old data thus stays within the disk fence for any number of epochs.
+/// The node is restored in every GC round, and the next backup is taken as soon as it may replicate again, before it is
+/// repaired. Old data thus survives any number of rounds without the disk being rejected as too old.
 #[derive(Debug)]
 pub(crate) struct RestoreLoop {
     backup: DiskImage,
-    /// The cluster's purge epoch at the latest restore.
+    /// The cluster's tombstone GC round when the node was last restored from a backup.
     restored_in: PurgeEpoch,
     restores_left: u32,
 }
 
-/// Starts a [`RestoreLoop`] on a node, unless it is in one or cannot afford to lose data.
+/// Starts restoring a node from a backup in every tombstone GC round, unless it is already in a [`RestoreLoop`] or the
+/// cluster cannot tolerate losing its data.
 pub(crate) fn start_restore_loop(sim: &mut SimCluster, node_idx: u16) {
     if sim.nodes[usize::from(node_idx)].restore_loop.is_none() && degraded::try_degrade(sim, node_idx) {
         let node = &mut sim.nodes[usize::from(node_idx)];
@@ -60,7 +61,7 @@ fn continue_restore_loop(sim: &mut SimCluster, node_idx: u16) {
     sim.nodes[at].restore_loop = Some(state);
 }
 
-/// Creates the tracker of a process that is starting.
+/// Creates the tombstone GC tracker of a simulated process that is starting.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, origin: DiskOrigin) {
     let (now, node) = (Instant::from_nanos(sim.now), &mut sim.nodes[usize::from(node_idx)]);
     // The ticks set the pace, so the tracker's own minimum only has to be shorter than a tick.
@@ -80,7 +81,8 @@ pub(crate) fn peers_of(node: &SimNode) -> Vec<NodeId> {
     node.metadata.registry().members().map(|member| member.id).filter(|id| *id != node.view.me).collect()
 }
 
-/// Lets every node that is not paused report its purge epoch (tombstone GC round), and schedules the next tick.
+/// Lets every node that is not paused report its progress in the current tombstone GC round, and schedules the next
+/// such poll.
 pub(crate) fn tick(sim: &mut SimCluster) {
     let has_work =
         |node: &SimNode| !node.removed && (!node.is_admitted() || node.disk.has_purge_rows_below(sim.required_horizon));
@@ -102,7 +104,7 @@ pub(crate) fn tick(sim: &mut SimCluster) {
     }
 }
 
-/// Executes the effects of a node's tracker.
+/// Executes the actions that a simulated node's tombstone GC tracker has requested.
 pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
     let Some(tracker) = &mut sim.nodes[at].purge_tracker else { return };
@@ -122,7 +124,8 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
     }
 }
 
-/// Empties the data directory of a fenced node and restarts the node, as the operator is instructed to do.
+/// Empties a data directory that was rejected as too far behind in tombstone GC and restarts its node, as the operator
+/// is instructed to do.
 fn empty_stale_disk(sim: &mut SimCluster, node_idx: u16, stale: &StaleDisk) {
     if !sim.nodes[usize::from(node_idx)].is_degraded() {
         sim.report_violation(

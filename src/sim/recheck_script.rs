@@ -16,10 +16,10 @@ const B: u16 = 1;
 const C: u16 = 2;
 const M: u16 = 3;
 
-/// The duration of a step, which is enough for all exchanges to complete.
+/// The duration of one step of the scripted fault scenario, which is long enough for anti-entropy to complete.
 pub(crate) const STEP_NS: u64 = 10_000 * MS;
 
-/// Executes the step that is due.
+/// Executes the current step of the scripted scenario in which an owner loses its disk while its partition is moving.
 pub(crate) fn step(sim: &mut SimCluster, admins: &mut AdminWorkload) {
     let both_ways = |pairs: &[(u16, u16)]| pairs.iter().flat_map(|&(x, y)| [(x, y), (y, x)]).collect();
     match sim.now / STEP_NS {
@@ -36,7 +36,8 @@ pub(crate) fn step(sim: &mut SimCluster, admins: &mut AdminWorkload) {
     }
 }
 
-/// Returns whether the script discards a frame.
+/// Returns whether the scripted fault scenario drops `frame`, to keep two owners from learning that their partition is
+/// moving.
 pub(crate) fn drops(sim: &SimCluster, frame: &InFlightFrame) -> bool {
     sim.now < STEP_NS
         && [B, C].contains(&frame.to)

@@ -30,9 +30,10 @@ pub struct SimStats {
     pub gets: u64,
     /// The number of acknowledged writes.
     pub puts: u64,
-    /// Runs that stayed within the fault tolerance, so that the black-box checker ran to their end.
+    /// The number of simulation runs that stayed within the fault tolerance, so that their client-visible history was
+    /// checked to the end.
     pub black_box_runs: u64,
-    /// Strict reads of an item that the black-box checker checked.
+    /// The number of strict-quorum item reads that were checked against the client-visible history.
     pub black_box_reads: u64,
     /// The number of successful scans.
     pub scans: u64,
@@ -56,9 +57,9 @@ pub struct SimStats {
     pub clones_admitted: u64,
     /// The number of connections from node clones that a peer rejected.
     pub clones_rejected: u64,
-    /// The number of records that were purged entirely.
+    /// The number of stored items that tombstone GC removed entirely.
     pub purged: u64,
-    /// The number of records that were purged while requests and faults were still in progress.
+    /// The number of stored items that tombstone GC removed while requests and faults were still in progress.
     pub purged_under_load: u64,
     /// The number of data directories that were rejected as too old.
     pub fenced_disks: u64,
@@ -124,7 +125,7 @@ pub struct RunReport {
     pub options: SimOptions,
     /// The counters collected during the run.
     pub stats: SimStats,
-    /// The hash of all events, in order.
+    /// The hash of all simulation events in order, used to check that a seed replays identically.
     pub hash: u64,
     /// The first violation that a checker reported, or `None` if the run passed.
     pub violation: Option<Violation>,

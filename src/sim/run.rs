@@ -24,20 +24,21 @@ use crate::{gossip, links, nemesis, process, purge};
 const LOAD_NS_MAX: u64 = 300_000 * MS;
 /// The time for in-flight requests to finish. It covers the longest time budget, forwarding and the slowest frame.
 const DRAIN_NS: u64 = 10_000 * MS;
-/// The time after convergence for exchanges and handoffs in progress to finish (seed 5800000233).
+/// The time allowed after replicas converge for anti-entropy and hinted handoff in progress to finish (seed
+/// 5800000233).
 const COOLDOWN_NS: u64 = 2_000 * MS;
 /// The time for which a converged cluster must stay idle.
 const QUIET_NS: u64 = 1_000 * MS;
 /// The number of nodes through which the final check reads each item.
 const AUDITS_PER_ITEM: usize = 2;
 
-/// One simulation run: the simulated cluster, and the workloads that keep their own state.
+/// The top-level driver of one simulation run, which feeds scheduled events to the simulated cluster and its workloads.
 #[derive(Debug)]
 pub(crate) struct Simulation {
     pub(crate) sim: SimCluster,
     pub(crate) admins: AdminWorkload,
     object_workload: ObjectWorkload,
-    /// The hash of all events so far, in order.
+    /// The hash of all simulation events so far in order, used to check that a seed replays identically.
     pub(crate) hash: u64,
     /// The stats at the start of the quiet phase, after the replicas have converged.
     stats_at_convergence: SimStats,

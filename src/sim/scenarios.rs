@@ -52,7 +52,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions) {
     }
 }
 
-/// Adjusts the options for a bug in the shard code.
+/// Adjusts the simulation options so that a bug injected into the shard code is likely to be detected.
 fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         InjectedBug::VerifyBeforeFsync => {
@@ -122,7 +122,8 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     }
 }
 
-/// Adjusts the options for a bug in the rules of the purge horizon.
+/// Adjusts the simulation options so that a bug injected into the rules for the tombstone GC cutoff is likely to be
+/// detected.
 fn purge_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         InjectedBug::StampBelowCut => {
@@ -141,7 +142,7 @@ fn purge_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     }
 }
 
-/// Adjusts the options for a bug in rebalancing.
+/// Adjusts the simulation options so that a bug injected into rebalancing is likely to be detected.
 fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         // Partitions move constantly while a few items are written and deleted.
@@ -223,7 +224,7 @@ fn with_single_replica_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
 }
 
-/// Configures three nodes whose purge horizon advances under light writes and deletes, with only the given faults.
+/// Configures three nodes on which tombstone GC advances under light writes and deletes, with only the given faults.
 fn with_purging(options: &mut SimOptions, kinds: &[Fault]) {
     options.disable_faults();
     (options.nodes, options.initial_nodes, options.shards) = (3, 3, vec![1; 3]);

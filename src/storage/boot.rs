@@ -29,7 +29,7 @@ use crate::meta::{DiskIdentity, MetaError, MetaStore};
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BootInfo {
-    /// This process's boot generation, which is already persisted.
+    /// The number of times that a server has opened the data directory, including this time. It is already persisted.
     pub generation: BootGeneration,
     /// The ID of the data directory.
     pub disk: DiskId,
@@ -41,7 +41,8 @@ pub struct BootInfo {
     pub same_kernel_boot: bool,
     /// Whether an fsync failed in the previous process.
     pub unsynced: bool,
-    /// Whether the directory may have been rolled back: it is a copy, or recovery did not reach the sync watermark.
+    /// Whether the data directory may have been rolled back: it is a copy, or recovery of the write-ahead log stopped
+    /// before the last position known to be fsynced.
     pub moved: bool,
     /// The durability setting of the previous process.
     pub previous_durability: Durability,
@@ -88,7 +89,7 @@ pub(crate) struct BootParams {
     pub(crate) dir_identity: Vec<u8>,
 }
 
-/// Checks that the directory belongs to this node and cluster, and persists the next boot generation.
+/// Checks that the data directory belongs to this node and cluster, and durably increments its boot counter.
 pub(crate) fn start(
     database: &Database,
     path: &std::path::Path,
@@ -144,10 +145,11 @@ pub(crate) fn start(
     Ok((boot, boot_state))
 }
 
-/// The records from which the next process detects a power loss or a copied directory.
+/// The metadata that a process stores at startup so that the next one can detect a power loss or a copied data
+/// directory.
 ///
-/// They overwrite the evidence about the previous process, so write them only after the conclusions from it are
-/// durable.
+/// It overwrites the previous process's metadata, so write it only after any possible data loss that the old metadata
+/// reveals is durably recorded.
 #[derive(Debug)]
 pub(crate) struct BootState([meta::MetaChange; 3]);
 

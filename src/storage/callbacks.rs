@@ -38,21 +38,21 @@ pub enum ReadCompletion {
         /// The item record, or `None` if the item does not exist. An error never means that the item is absent.
         result: Result<Option<Bytes>, ReadError>,
     },
-    /// A page of items with their hashes.
+    /// The result of listing one page of a partition's items with their hashes.
     Items {
         /// The ID that the shard assigned to the read.
         id: ReadId,
         /// The page of items, or the read error.
         result: Result<ItemPage, ReadError>,
     },
-    /// A page of the items of one key.
+    /// The result of a range read: one page of the items that share a key.
     Range {
         /// The ID that the shard assigned to the read.
         id: ReadId,
-        /// The page of the range, or the read error.
+        /// One page of the items in the requested sort-key range, or the read error.
         result: Result<RangePage, ReadError>,
     },
-    /// A page of hints.
+    /// The result of listing one page of the writes stored for hinted handoff.
     Hints {
         /// The ID that the shard assigned to the read.
         id: ReadId,

@@ -46,7 +46,8 @@ impl fmt::Display for CfName {
 pub(crate) struct ColumnFamily {
     name: CfName,
     text: String,
-    /// The flusher tick of the first write since the last flush, or 0 if there was none.
+    /// The time of the first write since the last memtable flush, in ticks of the flusher thread, or 0 if there was
+    /// none.
     first_unflushed: AtomicU32,
     /// The number of memtable entries that scans have sorted since the last flush was requested.
     sorted_entries: AtomicU64,

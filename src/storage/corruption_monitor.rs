@@ -19,7 +19,7 @@ use crate::rebuild::encode_names;
 #[derive(Debug, Default)]
 pub(crate) struct CorruptionMonitor {
     recorded: BTreeSet<CfName>,
-    /// The number of RocksDB background errors that have already triggered a search.
+    /// The number of RocksDB background errors that have already triggered a scan for corrupt column families.
     errors: u64,
     /// The column families that remain to be scanned, each with the key at which to resume.
     scan_queue: VecDeque<(CfName, Vec<u8>)>,

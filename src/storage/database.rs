@@ -43,13 +43,14 @@ pub(crate) struct Database {
     family_options: CfOptions,
     sync: SyncFn,
     watermark: SyncWatermark,
-    /// Held for the duration of each commit.
+    /// Serializes commits, so that none is appended to the write-ahead log after a failed write, where recovery would
+    /// miss it.
     commit_lock: Mutex<()>,
     /// The sequence number of the latest commit, or 0 before the first.
     committed: AtomicU64,
     failure: OnceLock<String>,
     sync_queue: SyncQueue,
-    /// The flusher's clock, which starts at 1.
+    /// A coarse clock for the age of unflushed writes. It starts at 1 and is advanced by the memtable flusher thread.
     tick: AtomicU32,
     /// The column families in which a read has found a corrupt block.
     corrupt_families: Mutex<BTreeSet<CfName>>,
@@ -185,7 +186,8 @@ impl Database {
         self.db.drop_cf(&name.to_string()).map_err(|error| DiskFailure(error.into_string()))
     }
 
-    /// Commits `batch` and returns its sequence number. The module documentation explains the ordering.
+    /// Commits `batch` to RocksDB and returns its sequence number. The number is assigned after the write, so that an
+    /// fsync never covers a number whose data is not in the write-ahead log yet.
     pub(crate) fn write(&self, batch: WriteBatch, options: &WriteOptions) -> Result<u64, DiskFailure> {
         self.commit(|| self.db.write_opt(batch, options).map_err(rocksdb::Error::into_string))
     }
@@ -224,7 +226,8 @@ impl Database {
         Ok(covered)
     }
 
-    /// Fsyncs the sync watermark file, so that its value survives a power loss.
+    /// Fsyncs the file that records how far the write-ahead log is durable, so that this position survives a power
+    /// loss.
     pub(crate) fn sync_watermark(&self) -> Result<(), DiskFailure> {
         self.watermark.sync().map_err(|error| self.fail(format!("failed to fsync the sync watermark: {error}")))
     }
@@ -250,7 +253,7 @@ impl Database {
         self.cf_handle(name).and_then(read_property).unwrap_or_default()
     }
 
-    /// Returns the current tick of the flusher's clock.
+    /// Returns the current tick of the coarse clock that measures the age of unflushed memtable writes.
     pub(crate) fn tick(&self) -> u32 {
         self.tick.load(Ordering::Relaxed)
     }
@@ -291,7 +294,8 @@ impl Database {
         self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Advances the flusher's clock. At four ticks per second, it wraps after 34 years.
+    /// Advances the coarse clock that measures the age of unflushed memtable writes. At four ticks per second, it wraps
+    /// after 34 years.
     pub(crate) fn advance_tick(&self) {
         self.tick.fetch_add(1, Ordering::Relaxed);
     }

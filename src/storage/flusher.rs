@@ -118,7 +118,8 @@ impl Drop for Flusher {
     }
 }
 
-/// Starts the flushes of one tick: one old column family, or several of any age if there are too many log files.
+/// Starts the memtable flushes for one tick of the flusher thread. It flushes one column family with old writes, or
+/// several of any age if there are too many write-ahead log files.
 fn flush_round(database: &Database, round: u32) {
     // Check before flushing, because a flush that has just started would look stalled.
     if round.is_multiple_of(ROUNDS_PER_STALL_CHECK) {
@@ -143,8 +144,8 @@ pub(crate) fn oldest_unflushed(database: &Database, now: u32, age: u32) -> Vec<A
     dirty.into_iter().map(|(_, family)| family).collect()
 }
 
-/// Marks column families with immutable memtables as dirty. RocksDB does not retry a failed flush, so they would
-/// otherwise pin the log until their next memtable fills up.
+/// Marks column families with immutable memtables as needing another flush. RocksDB does not retry a failed flush, so
+/// they would otherwise pin the write-ahead log until their next memtable fills up.
 fn mark_stalled_flushes(database: &Database) {
     for family in database.families() {
         if database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) > 0 {
@@ -204,14 +205,15 @@ pub(crate) fn flush_all(database: &Database) {
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which `flush_all` checks whether the flushes have finished.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Period of the flusher's clock. Commits read that clock instead of the system time.
+/// Period of the coarse clock that schedules memtable flushes. Commits read that clock instead of the system time.
 const TICK: Duration = Duration::from_millis(250);
 /// Age at which unflushed writes are flushed (one minute). It is short enough that an idle column family pins little of
 /// the log, and long enough to avoid tiny table files.
 const FLUSH_AGE_TICKS: u32 = 240;
 /// Ticks between two counts of the write-ahead log files (one second).
 const ROUNDS_PER_WAL_COUNT: u32 = 4;
-/// The sync watermark is fsynced once per second, which is negligible next to the fsyncs of the log.
+/// Ticks between two fsyncs of the file that records how much of the write-ahead log is durable (one second). Their
+/// cost is negligible next to the fsyncs of the log itself.
 const ROUNDS_PER_WATERMARK_SYNC: u32 = 4;
 /// Ticks between two checks for failed flushes (two seconds). Such a flush is retried a minute later.
 const ROUNDS_PER_STALL_CHECK: u32 = 8;

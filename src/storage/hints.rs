@@ -22,8 +22,8 @@ pub(crate) fn visit_hints(
     iter.status().map_err(|error| database.read_error(CfName::Hints, error))
 }
 
-/// Reads a page of hints, and may block on the disk. A corrupt block ends the page early, and is an error only if no
-/// hint precedes it.
+/// Reads a limited number of stored hints for hinted handoff, and may block on the disk. A corrupt block ends the read
+/// early, and is an error only if no hint precedes it.
 pub(crate) fn read_hint_page(database: &Database, range: &HintRange) -> Result<HintPage, ReadError> {
     let missing_cf = || ReadError("the hints column family is missing".to_owned());
     let handle = database.cf_handle(CfName::Hints).ok_or_else(missing_cf)?;

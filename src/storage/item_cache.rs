@@ -40,33 +40,39 @@ const TYPICAL_ENTRY_BYTES: usize = 1024;
 /// Maximum size in bytes of a cached record. For larger records the lookup is a small part of the cost, and a stream of
 /// object chunks would evict everything else.
 const RECORD_BYTES_MAX: usize = 64 * 1024;
-/// Number of equal shares into which the cache's memory is divided.
+/// Number of equal shares into which the item cache divides its memory, to apportion it between small and large
+/// entries.
 const SHARES: u64 = 32;
-/// Maximum number of memory shares for the table of headers and small records.
+/// Maximum part of the item cache's memory, out of `SHARES`, that item headers and small items may use.
 const FRONT_SHARES_MAX: u64 = 24;
-/// Minimum number of memory shares that the table of headers and small records keeps when large values miss.
+/// Minimum part of the item cache's memory, out of `SHARES`, that stays available to item headers and small items,
+/// however often reads of large values miss the cache.
 const FRONT_SHARES_MIN: u64 = 4;
-/// Bytes that the front table gives up for each cache miss of a large value.
+/// Bytes of item cache capacity that move from small entries to large values for each cache miss of a large value.
 const RESIZE_STEP_BYTES: u64 = 2048;
-/// Weight of a miss in the front table, relative to a miss of a large value.
+/// Weight of a cache miss of a small item or item header, relative to a miss of a large value, when the item cache
+/// divides its memory between the two kinds.
 ///
-/// The split settles where about one miss in this many is in the front table. That bounds the cost of adapting when the
-/// values can never fit.
+/// The split settles where about one miss in this many is of the small kind. That bounds the cost of adapting when the
+/// large values can never fit.
 const FRONT_MISS_WEIGHT: u64 = 16;
 
-/// A size-bounded in-memory cache of one shard's item records and headers, in front of RocksDB.
+/// A shard's size-bounded cache of recently used items, in front of RocksDB. For a large item it may hold only the
+/// header, which has the version metadata but no values.
 pub(crate) struct ItemCache {
     front: CacheTable,
     large: CacheTable,
     /// The size in bytes of one of the `SHARES` of the cache's memory.
     share_bytes: u64,
-    /// The target size of the front table, derived from misses. Its capacity follows in steps of one share.
+    /// The desired size of the cache table for item headers and small items, derived from cache misses. The table's
+    /// actual capacity follows in steps of `share_bytes`.
     front_target_bytes: u64,
     hits: u64,
     misses: u64,
 }
 
-/// One table of the item cache, indexed by key hash. Entries with colliding hashes replace each other.
+/// A size-bounded hash table that holds either the small or the large entries of the item cache. It is indexed by key
+/// hash, so entries with colliding hashes replace each other.
 struct CacheTable(Cache<u64, CacheEntry, EntryWeighter>);
 
 /// The partition and storage key that identify a cached item, with their precomputed hash.
@@ -77,14 +83,14 @@ struct CacheKey<'a> {
     hash: u64,
 }
 
-/// An item record or item header in the item cache, stored together with its key.
+/// A cached copy of one stored item, or of only its version metadata, together with its key.
 struct CacheEntry {
     partition: PartitionId,
     key_bytes: usize,
     /// The key, followed by the record or its header. A single allocation minimizes CPU cache misses. Readers get a
     /// copy, because a reference count would need a second allocation.
     buffer: Vec<u8>,
-    /// The digest of the full record. It is present only if `buffer` holds a header.
+    /// The digest of the complete encoded item. It is present only if `buffer` holds just the item's header.
     digest: Option<RecordDigest>,
 }
 
@@ -192,8 +198,8 @@ impl ItemCache {
         self.large.0.clear();
     }
 
-    /// Shifts memory to the table that just missed: the large table if the item's header was cached, and otherwise the
-    /// front table.
+    /// Redistributes the item cache's memory after a miss: toward large values if the item's header was cached, and
+    /// otherwise toward headers and small items.
     fn adjust_split(&mut self, had_header: bool) {
         if !had_header {
             self.front_target_bytes = (self.front_target_bytes + FRONT_MISS_WEIGHT * RESIZE_STEP_BYTES)
@@ -207,7 +213,7 @@ impl ItemCache {
         }
     }
 
-    /// Inserts an entry into the front table, and resizes the large table to the remaining memory.
+    /// Caches a small item or an item header, and resizes the cache table for large values to the remaining memory.
     fn put_front(&mut self, cache_key: CacheKey<'_>, front: &[u8], digest: Option<RecordDigest>) {
         self.front.put(cache_key, front, digest);
         let taken = self.front.0.weight().div_ceil(self.share_bytes.max(1));
@@ -262,7 +268,7 @@ impl<'a> CacheKey<'a> {
     }
 }
 
-/// Returns the header of `record` if its values are large enough to be cached separately.
+/// Returns the version metadata of the encoded item `record` if its values are large enough to be cached separately.
 fn header_if_large(record: &Bytes) -> Option<Bytes> {
     if record.len() <= HEADER_THRESHOLD_BYTES {
         return None;

@@ -34,10 +34,10 @@ pub enum MetaError {
     /// The write may or may not have reached the disk. The node commits nothing more until it is restarted.
     #[error("failed to write metadata record `{record}`: {message}; check the disk and restart this node")]
     Failed { record: &'static str, message: String },
-    /// RocksDB failed to read the record. No state has changed.
+    /// RocksDB failed to read the node metadata record. No state has changed.
     #[error("cannot read metadata record `{record}`: {message}")]
     Unreadable { record: &'static str, message: String },
-    /// The record cannot be decoded by this version. No state has changed.
+    /// This build cannot decode the node metadata record. No state has changed.
     #[error("invalid metadata record `{record}` of length {found}; it is corrupt or a newer quorate wrote it")]
     Malformed { record: &'static str, found: usize },
 }
@@ -78,7 +78,7 @@ impl MetaWriter {
     }
 }
 
-/// Returns the change that sets the opaque record `name` to `value`.
+/// Returns a write to the `meta` column family that sets `name` to `value`, which the storage layer does not interpret.
 fn opaque_change(name: &'static str, value: &[u8]) -> MetaChange {
     assert!(name.starts_with(|first: char| first.is_ascii_lowercase()), "record name must start with a-z");
     (name, Some(value.to_vec()))
@@ -103,7 +103,7 @@ impl<'store> MetaStore<'store> {
         }
     }
 
-    /// Returns the latest boot generation, or `None` before the first boot.
+    /// Returns the number of times that a server has booted from this data directory, or `None` before the first boot.
     pub fn generation(&self) -> Result<Option<BootGeneration>, MetaError> {
         let Some(record) = self.record(GENERATION)? else {
             return Ok(None);
@@ -114,12 +114,12 @@ impl<'store> MetaStore<'store> {
         }
     }
 
-    /// Returns the encoded cluster spec, or `None` if none was stored.
+    /// Returns the encoded definition from which the cluster was created, or `None` if none was stored.
     pub fn cluster_spec(&self) -> Result<Option<Bytes>, MetaError> {
         self.record(CLUSTER_SPEC)
     }
 
-    /// Durably stores the encoded cluster spec.
+    /// Durably stores the encoded definition from which the cluster is created.
     pub fn put_cluster_spec(&self, spec: &[u8]) -> Result<(), MetaError> {
         self.put_record(CLUSTER_SPEC, spec)
     }
@@ -167,7 +167,7 @@ impl<'store> MetaStore<'store> {
     }
 }
 
-/// Encodes the `identity` record.
+/// Encodes a data directory's disk, node and cluster IDs for storage in the `meta` column family.
 pub(crate) fn encode_identity(identity: DiskIdentity) -> Vec<u8> {
     let mut out = vec![IDENTITY_FORMAT];
     for id in [identity.disk.as_u128(), identity.node.as_u128(), identity.cluster.as_u128()] {

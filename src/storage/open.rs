@@ -61,13 +61,14 @@ pub enum OpenError {
         "{} has an unknown column family {family:?}; another program or a newer quorate created it", path.display()
     )]
     FamilyUnknown { path: PathBuf, family: String },
-    /// The sync watermark could not be read.
+    /// The file that records how much of the write-ahead log was fsynced could not be read.
     #[error("failed to open {}: {source}; check the disk and start this node again", path.display())]
     Watermark { path: PathBuf, source: std::io::Error },
-    /// A booted store lost fsynced writes while it was reopened. The next boot reports the loss.
+    /// Fsynced writes were lost when an already booted node reopened its database. The next boot reports the loss.
     #[error("the write-ahead log in {} is corrupt; check the disk and restart this node", path.display())]
     RolledBack { path: PathBuf },
-    /// The records of how the last process ended could not be read or written.
+    /// The node metadata that shows how the previous process ended, such as the clean-shutdown marker, could not be
+    /// read or written.
     #[error("cannot access the startup records in {}: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
     /// A corrupt column family could not be rebuilt. No readable data is lost, and the next open resumes the rebuild.
@@ -135,8 +136,9 @@ pub(crate) fn open_database(
     Ok(database)
 }
 
-/// Marks the directory as rolled back unless recovery reached the sync watermark `synced`. This must precede all other
-/// writes and fsyncs, which would destroy the evidence.
+/// Detects lost writes: marks the data directory as rolled back unless RocksDB recovered up to `synced`, the last
+/// sequence number known to be fsynced. This must precede all other writes and fsyncs, which would destroy the
+/// evidence.
 fn check_watermark(database: &Database, synced: Option<u64>) -> Result<(), OpenError> {
     let (path, recovered) = (database.db().path(), database.db().latest_sequence_number());
     if synced.is_some_and(|synced| synced <= recovered) {
@@ -233,7 +235,7 @@ fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
     }
 }
 
-/// Returns a column family's format record, and whether the column family is completely empty.
+/// Returns a column family's stored format version record, and whether the column family is completely empty.
 fn format_record(database: &Database, name: CfName) -> Result<(Option<Vec<u8>>, bool), String> {
     let handle = database.cf_handle(name).ok_or("the column family is missing")?;
     let record = database.db().get_cf(&handle, FORMAT_KEY).map_err(rocksdb::Error::into_string)?;

@@ -92,7 +92,8 @@ struct PageSize {
 }
 
 impl PageSize {
-    /// Returns the size of one row. Rows of a hash-only read do not count.
+    /// Returns how much one row counts toward the item and byte limits of a range read's page. Rows count as zero if
+    /// the read returns only hashes.
     fn of(range: &KeyRange, record: &[u8]) -> Self {
         match range.only_hashes {
             true => Self::default(),
@@ -117,7 +118,7 @@ impl<'a> PageBuilder<'a> {
         self.page.push(key, record, self.range.only_hashes);
     }
 
-    /// Drops rows from the front for as long as the remaining rows still fill the page.
+    /// Drops surplus rows from the start of a range read's page, for as long as the remaining rows still fill the page.
     fn trim_front(&mut self) {
         loop {
             let first = self.page.rows().next().map(|first| PageSize::of(self.range, first.record));

@@ -119,7 +119,8 @@ impl ReadQueue {
         Ok(())
     }
 
-    /// Appends the continuation of a running job. This can exceed `JOBS_MAX` by at most the number of threads.
+    /// Queues the next step of a disk read that is already running. This can exceed the queue limit `JOBS_MAX` by at
+    /// most the number of threads.
     fn requeue(&self, job: ReadJob) {
         let mut state = self.lock();
         if state.stopping {
@@ -132,7 +133,7 @@ impl ReadQueue {
         self.not_empty.notify_one();
     }
 
-    /// Waits for the next job. Returns `None` when the pool stops.
+    /// Waits for the next queued disk read. Returns `None` when the thread pool stops.
     fn pop(&self) -> Option<ReadJob> {
         let mut state = self.lock();
         loop {
@@ -179,7 +180,7 @@ impl ReadJob {
         }
     }
 
-    /// Completes the job with `error` without running it.
+    /// Fails the disk read with `error` without running it.
     pub(crate) fn reject(self, error: &ReadError) {
         let (id, error) = (self.id, error.clone());
         let completion = match self.task {

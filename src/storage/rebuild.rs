@@ -72,7 +72,8 @@ pub struct RebuildReport {
 
 /// An error from rebuilding a corrupt column family.
 ///
-/// Either the column family is unchanged or its staged copy is complete, so the next open resumes the rebuild.
+/// Either the column family is unchanged or its readable data has been copied completely, so the rebuild resumes when
+/// the database is next opened.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum RebuildError {
@@ -160,7 +161,8 @@ impl<'a> Rebuilder<'a> {
         Ok(())
     }
 
-    /// Returns the column families that have a complete staged copy, and removes partial copies left by a crash.
+    /// Returns the column families for which an interrupted rebuild left a complete copy of the readable data. Removes
+    /// partial copies left by a crash.
     fn staged_families(&self) -> Result<Vec<CfName>, RebuildError> {
         let dir = self.data_dir.join(REBUILD_DIR);
         let entries = match fs::read_dir(&dir) {
@@ -182,15 +184,17 @@ impl<'a> Rebuilder<'a> {
         Ok(names)
     }
 
-    /// Finds the readable data of a column family, stages a copy and quarantines the corrupt files (steps 1 to 3).
+    /// Prepares the rebuild of a corrupt column family: finds its readable data, copies that to a staging directory and
+    /// quarantines the corrupt files.
     pub(crate) fn stage(&self, name: CfName) -> Result<RebuildReport, RebuildError> {
         self.stage_probed(name, self.find_readable(name)?)
     }
 
-    /// Stages a copy of the ranges in `probed` and quarantines the corrupt files (steps 2 and 3).
+    /// Copies the readable key ranges in `probed` from a corrupt column family to a staging directory, and quarantines
+    /// the corrupt files.
     ///
-    /// If a range fails while it is copied, the column family is probed again. Otherwise the rest of that range would
-    /// be lost.
+    /// If a range fails while it is copied, the column family is searched for readable ranges again. Otherwise the rest
+    /// of that range would be lost.
     pub(crate) fn stage_probed(&self, name: CfName, mut probed: ProbeResult) -> Result<RebuildReport, RebuildError> {
         let partial_dir = self.partial_dir(name);
         let io_error = |path: &Path| {
@@ -235,13 +239,14 @@ impl<'a> Rebuilder<'a> {
         let text = fs::read_to_string(&path).map_err(|source| RebuildError::Io { path: path.clone(), source })?;
         let mut fields = text.split(' ').map(str::parse::<u64>);
         let (Some(Ok(kept)), Some(Ok(gaps))) = (fields.next(), fields.next()) else {
-            let source = io::Error::new(io::ErrorKind::InvalidData, "malformed rebuild report");
+            let source =
+                io::Error::new(io::ErrorKind::InvalidData, "the stored report of a column family rebuild is malformed");
             return Err(RebuildError::Io { path, source });
         };
         Ok(RebuildReport { partition: partition_of(name), kept, gaps })
     }
 
-    /// Finds the readable key ranges of a column family (step 1).
+    /// Finds the key ranges of a corrupt column family that can still be read.
     pub(crate) fn find_readable(&self, name: CfName) -> Result<ProbeResult, RebuildError> {
         let mut result = ProbeResult::default();
         // Skip the format record, which is rewritten.
@@ -269,7 +274,8 @@ impl<'a> Rebuilder<'a> {
         Ok(result)
     }
 
-    /// Reads into `gap` from both ends, adding readable ranges to `probed`. Returns the unreadable remainder, if any.
+    /// Searches the key range `gap` of a corrupt column family from both ends, adding its readable parts to `probed`.
+    /// Returns the unreadable remainder, if any.
     fn probe(&self, name: CfName, gap: Gap, probed: &mut ProbeResult) -> Result<Option<Gap>, RebuildError> {
         let Gap { mut from, mut to } = gap;
         let mut iter = self.iter_range(name, &from, &to)?;
@@ -306,8 +312,8 @@ impl<'a> Rebuilder<'a> {
         Ok(self.database.iter_total_order(&handle, options))
     }
 
-    /// Copies the readable ranges to table files in `partial_dir` (step 2). Returns the number of items or hints
-    /// copied.
+    /// Copies the readable key ranges of a corrupt column family to SST files in `partial_dir`. Returns the number of
+    /// items or hints copied.
     fn write_sst_files(&self, name: CfName, partial_dir: &Path, probed: &mut ProbeResult) -> Result<u64, RebuildError> {
         let mut kept = 0;
         let mut files = 0_u32;
@@ -349,8 +355,8 @@ impl<'a> Rebuilder<'a> {
         Ok(kept)
     }
 
-    /// Hard-links the table files named in `errors` into the quarantine directory (step 3). If the errors name no file,
-    /// links all files of the column family.
+    /// Preserves the corrupt SST files named in `errors` for inspection, by hard-linking them into the quarantine
+    /// directory. If the errors name no file, links all files of the column family.
     fn quarantine(&self, name: CfName, errors: &BTreeSet<String>) -> Result<(), RebuildError> {
         if errors.is_empty() {
             return Ok(());
@@ -387,7 +393,7 @@ impl<'a> Rebuilder<'a> {
         fs::write(&reasons, lines).map_err(io_error(&reasons))
     }
 
-    /// Replaces a column family with its staged copy (step 4). Idempotent.
+    /// Replaces a corrupt column family with the copy of its readable data in the staging directory. Idempotent.
     pub(crate) fn swap(&self, name: CfName) -> Result<(), RebuildError> {
         let (db, text) = (self.database.db(), name.to_string());
         let dir = self.data_dir.join(REBUILD_DIR).join(&text);
@@ -409,7 +415,8 @@ impl<'a> Rebuilder<'a> {
         self.index_items(name)
     }
 
-    /// Writes the expiry and purge index rows of all items of a family. Step 5 fsyncs them.
+    /// Recreates the index rows that schedule TTL expiry and tombstone removal for all items of a rebuilt column
+    /// family. The rows are fsynced later, by `record_report`.
     fn index_items(&self, name: CfName) -> Result<(), RebuildError> {
         let missing_cf = || RebuildError::RocksDb(format!("column family {name} is missing"));
         let (handle, family) = self.database.cf_handle(name).zip(self.database.family(name)).ok_or_else(missing_cf)?;
@@ -432,14 +439,15 @@ impl<'a> Rebuilder<'a> {
         Ok(iter.status()?)
     }
 
-    /// Records a completed rebuild and removes its staged copy (steps 5 and 6).
+    /// Records that a corrupt column family has been rebuilt, and removes the temporary copy of its data.
     fn finish(&self, name: CfName, report: RebuildReport) -> Result<(), RebuildError> {
         self.record_report(name, report)?;
         let partial_dir = self.retire_staged(name)?;
         fs::remove_dir_all(&partial_dir).map_err(|source| RebuildError::Io { path: partial_dir, source })
     }
 
-    /// Durably stores the rebuild report and clears the column family's corruption mark (step 5). Idempotent.
+    /// Durably stores the outcome of a column family's rebuild, and removes the column family from the list of corrupt
+    /// ones. Idempotent.
     pub(crate) fn record_report(&self, name: CfName, report: RebuildReport) -> Result<(), RebuildError> {
         let meta = MetaStore::new(self.database);
         let mut corrupt = parse_names(meta.record(meta::CORRUPT_FAMILIES)?.as_deref().unwrap_or_default());
@@ -453,8 +461,9 @@ impl<'a> Rebuilder<'a> {
         Ok(())
     }
 
-    /// Atomically and durably renames a staged copy to `.part`, so that it cannot replace later writes after a power
-    /// loss. Returns the directory to remove.
+    /// Invalidates the temporary copy from which a column family was rebuilt, so that it cannot replace later writes
+    /// after a power loss. Atomically and durably adds the suffix `.part` to the copy's directory, and returns that
+    /// path for removal.
     pub(crate) fn retire_staged(&self, name: CfName) -> Result<PathBuf, RebuildError> {
         let (dir, partial_dir) = (self.data_dir.join(REBUILD_DIR), self.partial_dir(name));
         let renamed = fs::rename(dir.join(name.to_string()), &partial_dir).and_then(|()| sync(&dir));
@@ -462,7 +471,8 @@ impl<'a> Rebuilder<'a> {
         Ok(partial_dir)
     }
 
-    /// Returns the directory for a staged copy that is incomplete or no longer needed.
+    /// Returns the directory that holds the data salvaged from a corrupt column family while that copy is incomplete or
+    /// no longer needed.
     fn partial_dir(&self, name: CfName) -> PathBuf {
         self.data_dir.join(REBUILD_DIR).join(format!("{name}.part"))
     }
@@ -484,8 +494,8 @@ fn walk(iter: &mut DBRawIterator<'_>, direction: ScanDirection) -> Option<(Vec<u
 }
 
 impl Gap {
-    /// Splits the gap at its midpoint, treating the 16 bytes after the common prefix as an integer. Returns `None` if
-    /// no such key lies strictly between the ends.
+    /// Splits this unread key range at its midpoint, treating the 16 bytes after the common prefix of its ends as an
+    /// integer. Returns `None` if no such key lies strictly between the ends.
     fn bisect(&self) -> Option<[Self; 2]> {
         let common = self.from.iter().zip(&self.to).take_while(|(a, b)| a == b).count();
         let number = |key: &[u8]| {
@@ -504,7 +514,8 @@ impl Gap {
     }
 }
 
-/// Returns the exclusive upper bound of the keys that a rebuild copies.
+/// Returns the exclusive upper bound of the keys to salvage from a corrupt column family. A partition with unreadable
+/// key ranges keeps only its items.
 fn copy_limit(name: CfName, gaps: &[Gap]) -> Vec<u8> {
     match name {
         // Keep only the items; see the module documentation.
@@ -536,7 +547,7 @@ pub(crate) fn encode_names(names: &BTreeSet<CfName>) -> Vec<u8> {
     names.iter().flat_map(|name| [name.to_string(), "\n".to_owned()]).collect::<String>().into_bytes()
 }
 
-/// Parses the rebuild reports in the `rebuilt` record, skipping malformed lines.
+/// Parses the stored outcomes of column family rebuilds, one per line, skipping malformed lines.
 pub(crate) fn parse_reports(record: &[u8]) -> Vec<RebuildReport> {
     let report = |line: &str| {
         let mut fields = line.split(' ');
@@ -553,22 +564,25 @@ fn sync(path: &Path) -> io::Result<()> {
 
 /// An upper bound for all storage keys.
 const KEY_MAX: [u8; 17] = [0xff; 17];
-/// The subdirectory of the data directory for staged copies.
+/// The subdirectory of the data directory that temporarily holds the data salvaged from corrupt column families.
 const REBUILD_DIR: &str = "rebuild";
 /// The subdirectory of the data directory for corrupt files, which the operator may inspect or remove.
 const QUARANTINE_DIR: &str = "quarantine";
-/// The file in a staged copy that holds the numbers of items and gaps.
+/// The file, stored with the data salvaged from a corrupt column family, that holds the numbers of items kept and key
+/// ranges lost.
 const REPORT_FILE: &str = "report";
 /// The file in a quarantine directory that holds RocksDB's error messages.
 const REASONS_FILE: &str = "reasons.txt";
-/// Maximum number of probes per rebuilt column family. A corrupt 8 KiB block takes about 30. The range of a completely
-/// lost file is searched to a resolution of about 1/4,000.
+/// Maximum number of key ranges to try in the search for a corrupt column family's readable data. Isolating a corrupt 8
+/// KiB block takes about 30. The range of a completely lost file is searched to a resolution of about 1/4,000.
 const PROBES_MAX: u32 = 4096;
 /// Maximum number of attempts to copy a column family whose blocks keep becoming unreadable.
 const ATTEMPTS_MAX: u32 = 3;
-/// Number of index rows per write batch, which is a few megabytes with the longest keys.
+/// Number of index rows per RocksDB write batch when a rebuilt column family is indexed. This is a few megabytes with
+/// the longest keys.
 const INDEX_BATCH_ROWS: usize = 1024;
-/// Size in bytes above which a rebuild starts a new table file. This is an ordinary file size for RocksDB.
+/// Size in bytes above which the rebuild of a corrupt column family starts a new SST file. This is an ordinary file
+/// size for RocksDB.
 const STAGED_FILE_BYTES: u64 = 256 << 20;
 
 #[cfg(test)]

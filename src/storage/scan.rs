@@ -33,7 +33,8 @@ pub(crate) struct KeyScan {
     cursor: Vec<u8>,
 }
 
-/// The result of one bounded step of a key scan: a page, or a scan to resume.
+/// The result of one bounded step of a scan over a partition's keys: a page of matching keys, or the state from which
+/// to continue.
 #[derive(Debug)]
 pub(crate) enum ScanStep {
     /// A page of keys to return to the shard.

@@ -77,7 +77,8 @@ pub struct ShardStorage<'db> {
     queue: &'db ReadQueue,
     tasks: &'db Sender<FlusherTask>,
     callbacks: &'db Arc<ShardCallbacks>,
-    /// The column family writers, indexed by partition. An entry is `None` until the partition is resolved.
+    /// The column family writers, indexed by partition. An entry is `None` until the partition's column family handle
+    /// has been looked up.
     writers: Vec<Option<CfWriter<'db>>>,
     /// The partitions whose column family was dropped or is being created. A lookup could still return the old handle,
     /// and a write to it would stop the node.
@@ -212,7 +213,7 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
-    /// Returns the writer for a partition, resolving it on first use if the partition is new.
+    /// Returns the writer for a partition's column family, looking up its handle on first use if the partition is new.
     fn writer(&mut self, partition: PartitionId) -> Option<&mut CfWriter<'db>> {
         let index = partition.as_index();
         if self.writers.get(index).is_none_or(Option::is_none) && !self.unavailable.contains(&partition) {

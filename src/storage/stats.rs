@@ -20,7 +20,8 @@ pub struct SharedStats {
 }
 
 impl SharedStats {
-    /// Returns the latest sample, with the current fsync histogram and count of corrupt column families.
+    /// Returns the most recently sampled storage stats, with the current fsync histogram and count of corrupt column
+    /// families.
     #[must_use]
     pub fn snapshot(&self) -> StorageStats {
         let sample = self.sample().clone();
@@ -43,7 +44,7 @@ impl SharedStats {
         self.corrupt_families.store(families as u64, Ordering::Relaxed);
     }
 
-    /// Replaces the stored sample with `stats`.
+    /// Publishes `stats` as the latest sample of RocksDB and disk stats.
     pub(crate) fn set_sample(&self, mut stats: StorageStats) {
         let mut sample = self.sample();
         // Counters must not decrease, although RocksDB resets them when it is reopened.

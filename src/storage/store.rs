@@ -58,7 +58,8 @@ pub struct Store {
     found_clean: bool,
     /// Whether `start_boot` has succeeded in this process.
     booted: bool,
-    /// The boot state that `finish_boot` has yet to persist.
+    /// The information that lets the next process detect a moved data directory or a power loss, held until
+    /// `finish_boot` persists it.
     boot_state: Option<BootState>,
     /// Cloned into every `ShardHandle`, so that the reference count gives their number.
     handle_token: Arc<()>,
@@ -146,7 +147,8 @@ impl Store {
         Ok(Self { found_clean, booted, boot_state, ..reopened })
     }
 
-    /// Durably stores the replica configurations of a new member, before any shard uses them.
+    /// Durably stores each partition's current and pending replica sets on a new cluster member, before any shard uses
+    /// them.
     pub fn put_replica_configs(
         &self,
         configs: impl IntoIterator<Item = (PartitionId, Vec<u8>)>,
@@ -169,13 +171,14 @@ impl Store {
     /// Returns the reports of all rebuilds of corrupt column families since the last [`Store::clear_rebuild_reports`],
     /// including those of earlier processes.
     ///
-    /// A partition with gaps lacks acknowledged writes. It must not count toward R until anti-entropy has restored
-    /// them: I4 (unknown is not absent).
+    /// A partition that lost key ranges lacks acknowledged writes. It must not count toward the read quorum until
+    /// anti-entropy has restored them, or lost items would be reported as absent (invariant I4).
     pub fn rebuild_reports(&self) -> Result<Vec<RebuildReport>, MetaError> {
         Ok(self.meta().record(meta::REBUILT)?.map(|record| parse_reports(&record)).unwrap_or_default())
     }
 
-    /// Deletes the rebuild reports. Call this only after the data loss that they describe has been durably recorded.
+    /// Deletes the stored reports about rebuilt corrupt column families. Call this only after the data loss that they
+    /// describe has been durably recorded.
     pub fn clear_rebuild_reports(&self) -> Result<(), MetaError> {
         self.meta().apply(&[(meta::REBUILT, None)])
     }
@@ -225,7 +228,8 @@ impl Store {
         Ok(boot)
     }
 
-    /// Replaces the records about the previous process with those of this process.
+    /// Completes startup by storing the information that lets the next process detect a moved data directory or a power
+    /// loss. This overwrites what the previous process left.
     ///
     /// Call this after any possible data loss reported by [`Store::start_boot`] has been durably recorded, and before
     /// any write is acknowledged. If the process crashes earlier, the next one finds the same evidence.

@@ -20,21 +20,23 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// The file's name. It is in RocksDB's directory so that every copy of the database includes it.
+/// The name of the file that records how much of the write-ahead log is fsynced. It is in RocksDB's directory so that
+/// every copy of the database includes it.
 pub(crate) const WATERMARK_FILE: &str = "SYNCED";
 
-/// The file that holds the sync watermark (the RocksDB sequence number up to which the write-ahead log is fsynced), as
-/// a `u64` followed by its complement.
+/// A file that records how much of the write-ahead log is fsynced, so that a restart can detect lost writes. It holds a
+/// RocksDB sequence number as a `u64`, followed by its complement.
 #[derive(Debug)]
 pub(crate) struct SyncWatermark {
     file: File,
-    /// The value that this process wrote last.
+    /// The fsynced RocksDB sequence number that this process last wrote to the watermark file.
     written: Mutex<Option<u64>>,
     needs_fsync: AtomicBool,
 }
 
 impl SyncWatermark {
-    /// Opens or creates the file, and returns it with its value. The value is `None` if it is missing or corrupt.
+    /// Opens or creates the file that records how much of the write-ahead log is fsynced, and returns it with the
+    /// stored sequence number. The number is `None` if it is missing or corrupt.
     pub(crate) fn open(directory: &Path) -> io::Result<(Self, Option<u64>)> {
         let path = directory.join(WATERMARK_FILE);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
@@ -60,7 +62,7 @@ impl SyncWatermark {
         Ok(())
     }
 
-    /// Fsyncs the file if it has changed.
+    /// Fsyncs the file that records the write-ahead log's durable position, if that position has changed.
     pub(crate) fn sync(&self) -> io::Result<()> {
         if self.needs_fsync.swap(false, Ordering::AcqRel) { self.file.sync_data() } else { Ok(()) }
     }

@@ -11,7 +11,7 @@ pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Maximum reconnect delay, which bounds the time until a recovered node is tried again.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// The exponential reconnect backoff of one outgoing connection (link).
+/// The exponential backoff that spaces out the attempts to reconnect to one node.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     rng: Xoshiro256PlusPlus,

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 #[derive(Debug, Clone, Default)]
 pub struct ReadGate(Arc<GateState>);
 
-/// The shared flag of a `ReadGate`, and the notification that wakes paused readers.
+/// The shared flag that pauses QUIC stream readers for backpressure, and the notification that wakes them again.
 #[derive(Debug, Default)]
 struct GateState {
     closed: AtomicBool,
@@ -23,13 +23,13 @@ struct GateState {
 }
 
 impl ReadGate {
-    /// Creates an open gate.
+    /// Creates a backpressure gate that initially allows streams to be read.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Pauses the stream readers before their next batch.
+    /// Pauses the QUIC stream readers that share this gate before their next read.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::Release);
     }
@@ -41,13 +41,13 @@ impl ReadGate {
         }
     }
 
-    /// Returns whether the gate is open, so that streams may be read.
+    /// Returns whether QUIC streams may be read, as opposed to being paused for backpressure.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.0.closed.load(Ordering::Acquire)
     }
 
-    /// Waits until the gate is open.
+    /// Waits until backpressure ends and QUIC streams may be read.
     pub async fn wait_open(&self) {
         while !self.is_open() {
             let opened = self.0.opened.notified();

@@ -20,8 +20,8 @@ use crate::session_lifetime::{SessionLifetime, SessionSide};
 use crate::settings::ConnectionPurpose;
 use crate::stats::{TransportEvent, TransportStats};
 
-/// The senders for a QUIC session's two streams: the normal one and the bulk stream for large frames. Dropping the last
-/// clone closes the session.
+/// A handle for queuing frames on an outgoing QUIC connection, either on its normal stream or on its bulk stream for
+/// large frames. Dropping the last clone closes the connection.
 #[derive(Debug, Clone)]
 pub struct SessionSenders {
     normal: FrameSender,
@@ -59,7 +59,7 @@ pub struct ClientSession {
 pub(crate) trait ReplyHandler {
     /// Handles a reply. An unsupported reply is delivered as an `Error` frame.
     fn on_frame(&self, frame: Frame);
-    /// Handles a datagram. Only control connections carry datagrams.
+    /// Handles a QUIC datagram. Only connections for gossip and administration carry datagrams.
     fn on_datagram(&self, datagram: Bytes);
 }
 
@@ -71,15 +71,16 @@ enum ClientTask {
     Lifetime(SessionLifetime),
 }
 
-/// The kind of stream task that finished without an error in an outgoing QUIC session.
+/// The successful result of a task of an outgoing QUIC connection, which shows whether a stream's reader or its writer
+/// finished.
 enum ClientTaskOutcome {
     ReaderDone,
     WriterDone,
 }
 
 impl Session {
-    /// Opens the bulk stream and splits the session into senders and a driver. Queued frames are sent once the driver
-    /// runs.
+    /// Prepares an outgoing QUIC connection for requests: opens its stream for large frames, and returns the frame
+    /// senders and the I/O driver. Queued frames are sent once the driver runs.
     pub async fn into_client(self) -> Result<(SessionSenders, ClientSession), SessionError> {
         let frame_bytes_max = self.frame_bytes_max();
         let connection = self.peer.connection();
@@ -99,18 +100,20 @@ impl Session {
 }
 
 impl ClientSession {
-    /// Returns the session's peer.
+    /// Returns the authenticated remote side of the QUIC connection.
     #[must_use]
     pub const fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Returns the time at which to open a replacement session. `jitter` is a random number.
+    /// Returns the time at which to replace this QUIC connection, whose lifetime is limited. `jitter` is a random
+    /// number.
     pub(crate) fn renew_at(&self, jitter: u64) -> Instant {
         self.lifetime.renew_at(jitter)
     }
 
-    /// Drives both streams until the session ends, and returns the reason.
+    /// Writes queued requests and reads replies on both streams until the QUIC connection ends, and returns why it
+    /// ended.
     pub(crate) async fn run(
         self,
         gate: Option<ReadGate>,
@@ -166,8 +169,8 @@ impl ClientSession {
     }
 }
 
-/// Delivers a reply. An unsupported one becomes an `Error` frame with the same correlation ID, so that the call fails
-/// immediately.
+/// Passes a reply frame to the reply handler. A reply that this build does not support becomes an `Error` frame with
+/// the same correlation ID, so that the remote call fails immediately.
 fn dispatch_reply(frame: Frame, stats: &TransportStats, handler: &impl ReplyHandler) -> Result<(), SessionError> {
     if let Some(failure) = check_supported(&frame.header) {
         stats.record(TransportEvent::Unsupported);

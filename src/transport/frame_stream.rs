@@ -193,7 +193,7 @@ struct SendQueue {
 #[derive(Debug, Default)]
 struct Backlog {
     frames: Vec<Bytes>,
-    /// The unwritten bytes of `frames` and of the writer's current batch.
+    /// The number of unwritten bytes in `frames` and in the frames that the stream's writer has already dequeued.
     bytes: usize,
     phase: QueuePhase,
 }

@@ -30,8 +30,8 @@ use crate::session_error::SessionError;
 use crate::settings::enlarge_windows;
 use crate::stats::{TransportEvent, TransportStats};
 
-/// Maximum size of a `Hello` frame in bytes. Enough for 1,000 shard ports and 1,000 layouts, yet small because the peer
-/// is not fully authorized when the frame is read.
+/// Maximum size in bytes of the `Hello` handshake frame. Enough for 1,000 shard ports and 1,000 versions of the
+/// partition layout, yet small because the peer is not fully authorized when the frame is read.
 const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// Size of a frame's length prefix in bytes.
 const LENGTH_BYTES: usize = 4;

@@ -43,8 +43,8 @@ use crate::session::{Peer, SessionOptions};
 use crate::session_error::SessionError;
 use crate::stats::{TransportEvent, TransportStats};
 
-/// The parameters of one connection attempt of a link. Requested for each attempt, to pick up new certificates and
-/// layouts.
+/// The endpoint, TLS configuration and handshake frame for one attempt to open a QUIC connection to a node. They are
+/// requested again for each attempt, to pick up new certificates and partition layouts.
 #[derive(Debug, Clone)]
 pub struct ConnectOptions {
     /// The local QUIC endpoint to connect from.
@@ -55,28 +55,28 @@ pub struct ConnectOptions {
     pub hello: Hello,
 }
 
-/// The callbacks through which a [`Link`] reports connection events and replies. They run on the link's task and must
-/// not block.
+/// The callbacks through which a reconnecting QUIC connection reports state changes and replies to its user. They run
+/// on the background task of the [`Link`] and must not block.
 pub trait LinkOwner {
     /// Returns the parameters for the next connection attempt.
     fn connect_options(&self) -> ConnectOptions;
-    /// Called when the link has connected and accepts frames.
+    /// Called each time the connection to the node is established and ready to send frames.
     fn on_up(&self, hello: &Hello);
     /// Called for each reply frame.
     fn on_frame(&self, frame: Frame);
-    /// Called when the link goes down. Requests in flight will never receive a reply.
+    /// Called when the connection to the node goes down. Requests in flight will never receive a reply.
     fn on_down(&self, reason: &str);
-    /// Called for each datagram. Only control connections carry datagrams.
+    /// Called for each QUIC datagram received. Only connections for gossip and administration carry datagrams.
     fn on_datagram(&self, datagram: Bytes) {
         drop(datagram);
     }
-    /// Returns a watch for credential reloads, or `None` if the credentials never change.
+    /// Returns a watch that signals reloads of the local TLS credentials, or `None` if they never change.
     fn reloads(&self) -> Option<CredentialsWatch> {
         None
     }
 }
 
-/// The target node and settings of a reconnecting [`Link`].
+/// The target node and settings for creating a [`Link`], a QUIC connection that reconnects automatically.
 #[derive(Debug, Clone)]
 pub struct LinkOptions {
     /// The peer's network address.
@@ -89,18 +89,18 @@ pub struct LinkOptions {
     pub seed: u64,
     /// An optional gate that pauses the reading of replies.
     pub gate: Option<ReadGate>,
-    /// The transport counters that the link updates.
+    /// The counters in which the connection's events and traffic are recorded.
     pub stats: Arc<TransportStats>,
 }
 
-/// A snapshot of a reconnecting peer link's connection state, for status reports.
+/// A snapshot of the state of a reconnecting QUIC connection to one node, for status reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkStatus {
-    /// The address that the link connects to.
+    /// The network address at which the remote node is contacted.
     pub address: SocketAddr,
     /// The node ID that the peer must have.
     pub node: NodeId,
-    /// Whether the link is connected.
+    /// Whether the connection to the node is currently established.
     pub up: bool,
     /// The reason for the most recent disconnect or failed attempt.
     pub last_error: Option<String>,
@@ -110,24 +110,25 @@ pub struct LinkStatus {
 #[derive(Debug, Clone)]
 pub struct Link(Arc<LinkShared>);
 
-/// The state shared by the handles to a link (an automatically reconnecting connection to one node) and the background
-/// task that keeps it connected.
+/// The state that the handles to a reconnecting QUIC connection share with the background task that keeps it connected.
 #[derive(Debug)]
 struct LinkShared {
     node: NodeId,
     state: Mutex<LinkState>,
-    /// Wakes the link's task after a change of `state` or a request to reconnect.
+    /// Wakes the task that maintains the connection after a change of `state` or a request to reconnect.
     notify: Notify,
 }
 
-/// The mutable state of a link (reconnecting connection): its target address, current session and last error.
+/// The mutable state of a reconnecting QUIC connection: its target address, its frame senders while connected, and its
+/// last error.
 #[derive(Debug)]
 struct LinkState {
     address: SocketAddr,
-    /// The senders and the peer of the current session, while the link is up.
+    /// The frame senders and the authenticated peer of the current QUIC connection, or `None` while disconnected.
     up: Option<(SessionSenders, Peer)>,
     last_error: Option<String>,
-    /// The peer process that has connected to this node since the link's task last checked.
+    /// The peer process that has connected to this node since the reconnect task last checked. It is used to detect a
+    /// restart of the peer.
     inbound_process: Option<ProcessId>,
     stopped: bool,
 }
@@ -140,9 +141,10 @@ impl LinkShared {
 }
 
 impl Link {
-    /// Creates a link and the future that drives it, which should be spawned on the owner's thread.
+    /// Creates a reconnecting QUIC connection and the future that drives it, which should be spawned on the thread of
+    /// its `LinkOwner`.
     ///
-    /// Dropping the future takes the link down without calling `on_down`.
+    /// Dropping the future disconnects without calling `on_down`.
     pub fn new<O: LinkOwner>(options: LinkOptions, owner: O) -> (Self, impl Future<Output = ()> + use<O>) {
         let state =
             LinkState { address: options.address, up: None, last_error: None, inbound_process: None, stopped: false };
@@ -151,7 +153,7 @@ impl Link {
         (link, driver.run())
     }
 
-    /// Queues a frame without blocking. Returns [`SendError::Closed`] while the link is down.
+    /// Queues a frame for the remote node without blocking. Returns [`SendError::Closed`] while disconnected.
     pub fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), SendError> {
         match &self.0.lock().up {
             Some((senders, _)) => senders.send(class, frame),
@@ -159,25 +161,25 @@ impl Link {
         }
     }
 
-    /// Sends an unreliable datagram of at most [`crate::session::DATAGRAM_BYTES_MAX`] bytes. Only control links support
-    /// datagrams.
+    /// Sends an unreliable datagram of at most [`crate::session::DATAGRAM_BYTES_MAX`] bytes. Only connections for
+    /// gossip and administration support datagrams.
     pub fn send_datagram(&self, datagram: Bytes) -> Result<(), SendError> {
         self.peer().ok_or(SendError::Closed)?.send_datagram(datagram)
     }
 
-    /// Returns the connected peer, or `None` while the link is down.
+    /// Returns the authenticated remote side of the connection, or `None` while disconnected.
     #[must_use]
     pub fn peer(&self) -> Option<Peer> {
         self.0.lock().up.as_ref().map(|(_, peer)| peer.clone())
     }
 
-    /// Returns whether the link is connected.
+    /// Returns whether the connection to the node is currently established.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.0.lock().up.is_some()
     }
 
-    /// Returns a snapshot of the link's connection state.
+    /// Returns the connection's target, whether it is up and its last error, for status reports.
     #[must_use]
     pub fn status(&self) -> LinkStatus {
         let state = self.0.lock();
@@ -202,13 +204,15 @@ impl Link {
 
     /// Reports that `process` on the peer has connected to this node.
     ///
-    /// If the link's session is with a different process, the peer has restarted, and the link reconnects immediately.
+    /// If the outgoing connection leads to a different process, the peer has restarted, so that connection is replaced
+    /// immediately.
     pub fn on_inbound_session(&self, process: ProcessId) {
         self.0.lock().inbound_process = Some(process);
         self.0.notify.notify_one();
     }
 
-    /// Stops the link permanently. Its future calls `on_down` if the link was up, and then completes.
+    /// Closes the connection and stops reconnecting for good. The future that drives it calls `on_down` if it was
+    /// connected, and then completes.
     pub fn stop(&self) {
         self.0.lock().stopped = true;
         self.0.notify.notify_one();
@@ -220,10 +224,11 @@ impl Link {
         state.last_error = Some(reason.to_owned());
     }
 
-    /// Waits until the session or attempt at `address` must be abandoned, and returns the reason.
+    /// Waits until the connection or connection attempt to `address` must be abandoned because of a stop request, an
+    /// address change or a peer restart, and returns which.
     ///
-    /// `is_outdated_by` decides whether an inbound session from a given process is such a reason. Only one future may
-    /// wait here at a time, because each notification wakes a single waiter.
+    /// `is_outdated_by` decides whether an incoming connection from a given peer process counts as a restart. Only one
+    /// future may wait here at a time, because each notification wakes a single waiter.
     async fn wait_interrupted(&self, address: SocketAddr, is_outdated_by: impl Fn(ProcessId) -> bool) -> Interruption {
         loop {
             {
@@ -243,7 +248,8 @@ impl Link {
     }
 }
 
-/// The reason that a link abandons its session or connection attempt. Unless stopped, it reconnects without backoff.
+/// The reason for deliberately abandoning a QUIC connection to a node, or an attempt to open one. Unless the reason is
+/// a stop request, a new attempt follows without backoff.
 #[derive(Debug, Clone, Copy)]
 enum Interruption {
     Stopped,
@@ -251,7 +257,8 @@ enum Interruption {
     PeerRestarted,
 }
 
-/// The background task that connects a link and runs its sessions.
+/// The background task that keeps a QUIC connection to one node open. It performs the I/O, reconnects after failures
+/// and replaces the connection before it expires.
 struct LinkDriver<O> {
     link: Link,
     options: LinkOptions,
@@ -259,7 +266,7 @@ struct LinkDriver<O> {
     owner: O,
 }
 
-/// A guard that marks the link as down when its task is dropped.
+/// A guard that marks a reconnecting QUIC connection as down when the task that drives it is dropped.
 struct DownOnDrop(Link);
 
 impl Drop for DownOnDrop {
@@ -291,7 +298,8 @@ impl<O: LinkOwner> LinkDriver<O> {
         }
     }
 
-    /// Makes one connection attempt, which ends early if the link is interrupted.
+    /// Makes one attempt to connect to the node. A stop request, an address change or a peer restart can end the
+    /// attempt early.
     async fn try_connect(&self, address: SocketAddr) -> Result<(SessionSenders, ClientSession), AttemptError> {
         let started = Instant::now();
         // Earlier inbound sessions came from the process that this attempt will reach.
@@ -305,7 +313,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         }
     }
 
-    /// Opens a session with the node, subject to the handshake timeout.
+    /// Opens an authenticated QUIC connection to the node, subject to the handshake timeout.
     async fn open_session(&self, address: SocketAddr) -> Result<(SessionSenders, ClientSession), SessionError> {
         let ConnectOptions { endpoint, config, hello } = self.owner.connect_options();
         let options = self.options.session;
@@ -317,7 +325,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         senders.unwrap_or(Err(SessionError::Unreachable(options.handshake_timeout)))
     }
 
-    /// Calls `on_up`, runs the link until it disconnects, and calls `on_down`.
+    /// Drives an established connection to the node until it goes down, calling `on_up` before and `on_down` afterward.
     async fn run_connected(
         &mut self,
         address: SocketAddr,
@@ -343,7 +351,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         interruption
     }
 
-    /// Runs a session and its replacements until one ends without having been replaced.
+    /// Drives a QUIC connection and the ones that replace it before it expires, until one ends without a replacement.
     async fn run_sessions(
         &self,
         address: SocketAddr,
@@ -427,15 +435,16 @@ impl<O: LinkOwner> LinkDriver<O> {
 /// An older attempt sent its packets before the peer was listening, and QUIC retransmits them with exponential backoff.
 /// A younger attempt will retransmit within this time anyway.
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(100);
-/// Time for which a replaced session stays open to receive outstanding replies. Longer than a typical request.
+/// Time for which a replaced QUIC connection stays open to receive outstanding replies. Longer than a typical request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before retrying after a replacement session could not be opened.
+/// Delay before retrying after a failed attempt to open the replacement for a QUIC connection that is due for renewal.
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Maximum random delay between a credential reload and the renewal of a link's session.
+/// Maximum random delay between a reload of the TLS credentials and the replacement of an outgoing connection with one
+/// that uses them.
 const RELOAD_JITTER_MAX: Duration = Duration::from_secs(5);
 
-/// A replaced QUIC session that still receives outstanding replies. Holds its senders, because dropping them would
-/// close it.
+/// An old QUIC connection that is kept open after its replacement, to receive outstanding replies. Holds its frame
+/// senders, because dropping them would close it.
 struct DrainingSession<S> {
     session: Pin<Box<S>>,
     peer: Peer,
@@ -443,7 +452,8 @@ struct DrainingSession<S> {
     deadline: Instant,
 }
 
-/// Drives the replaced session until it ends or its deadline passes. Never completes if there is none.
+/// Receives outstanding replies on a replaced QUIC connection until it ends or its deadline passes. Never completes if
+/// there is no such connection.
 async fn drain<S: Future<Output = SessionError>>(draining: &mut Option<DrainingSession<S>>) {
     let Some(draining) = draining else { return std::future::pending().await };
     if tokio::time::timeout_at(draining.deadline, &mut draining.session).await.is_err() {
@@ -475,7 +485,7 @@ async fn wait_reloaded(reloads: &mut Option<CredentialsWatch>) {
     std::future::pending::<()>().await;
 }
 
-/// The reason that a reconnecting peer link's connection attempt failed or was abandoned.
+/// The reason that an attempt to open a QUIC connection to a node failed or was abandoned.
 enum AttemptError {
     Error(SessionError),
     Interrupted(Interruption),

@@ -14,9 +14,11 @@ use quorate_pki::Role;
 
 use crate::client_quota::{ClientUsage, within_fair_share};
 
-/// Maximum size of a frame that may use the margin above the memory budget.
+/// Maximum size of a frame that may slightly exceed the memory budget for client buffers, so that error replies can
+/// still be sent.
 const SMALL_BYTES: usize = 1024;
-/// The margin for small frames is the memory budget divided by this number.
+/// Divisor of the client memory budget that gives the extra bytes available only to small frames, such as error
+/// replies.
 const MARGIN_DIVISOR: usize = 8;
 
 /// A limit on the bytes that all clients may buffer together. Clones share the same budget.
@@ -32,7 +34,8 @@ struct BudgetState {
     rejected: AtomicU64,
 }
 
-/// One client's share of a [`MemoryBudget`], used by all sessions with that client's identity.
+/// One client's share of the node-wide [`MemoryBudget`] for stream buffers. All connections with that client's identity
+/// draw on it.
 #[derive(Debug, Clone)]
 pub struct ClientQuota {
     budget: MemoryBudget,
@@ -59,7 +62,7 @@ impl MemoryBudget {
         self.0.used.load(Ordering::Acquire)
     }
 
-    /// Returns the number of reservations that were rejected.
+    /// Returns the number of attempts to reserve buffer memory that failed because a client's quota was exhausted.
     #[must_use]
     pub fn rejected(&self) -> u64 {
         self.0.rejected.load(Ordering::Relaxed)

@@ -15,13 +15,13 @@ use tokio::time::Instant;
 use crate::memory_budget::ClientQuota;
 use crate::session_error::SessionError;
 
-/// Maximum size of a partial frame that is not charged to the quota, since bursts routinely split small frames across
-/// packets. 2,000 clients with four streams each could hold 32 MiB this way.
+/// Maximum size of a partially received frame that is not charged to the client's memory quota, since bursts routinely
+/// split small frames across packets. 2,000 clients with four streams each could hold 32 MiB this way.
 const UNCHARGED_BYTES: usize = 4 * 1024;
 /// Maximum time without progress on a partial frame. Shorter than [`crate::settings::IDLE_TIMEOUT`], which detects dead
 /// peers.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time to receive a complete frame. Equal to the longest time budget that a request can have.
+/// Maximum time to receive a complete frame. Equal to the longest timeout that a request can have.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(BUDGET_MS_MAX as u64);
 /// Retry delay suggested to a client whose frame was rejected. Other frames normally complete within milliseconds.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -47,9 +47,11 @@ impl PartialFrame {
         Self { quota, reservation: None }
     }
 
-    /// Updates the reservation after a read. `finished` indicates that the read completed at least one frame.
+    /// Updates the memory reserved for a partially received frame after a stream read. `finished` indicates that the
+    /// read completed at least one frame.
     ///
-    /// If a new partial frame exceeds the quota, discards it and returns its header with the failure to reply with.
+    /// If a newly started frame exceeds the client's quota, discards it and returns its header with the failure to
+    /// reply with.
     pub(crate) fn update(
         &mut self,
         decoder: &mut FrameDecoder,

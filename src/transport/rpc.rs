@@ -19,7 +19,7 @@ use slab::Slab;
 
 use crate::frame_stream::SendError;
 
-/// Maximum number of calls in flight on one session or link. More would only increase latency.
+/// Maximum number of remote calls in flight on one connection. More would only increase latency.
 const CALLS_MAX: usize = 16_384;
 
 /// An error from a remote call to a node.
@@ -60,18 +60,18 @@ impl CallError {
     }
 }
 
-/// The table of remote calls that are waiting for a reply on one session or link.
+/// A table that matches the replies on one connection to the remote calls that are waiting for them.
 #[derive(Debug, Default)]
 pub struct PendingCalls(Mutex<CallTable>);
 
-/// The slots of all calls in flight, and the serial number for their correlation IDs.
+/// The state of all remote calls in flight on one connection, with the counter used to generate their correlation IDs.
 #[derive(Debug, Default)]
 struct CallTable {
     slots: Slab<CallSlot>,
     serial: u32,
 }
 
-/// The correlation ID and state of one call in flight.
+/// A table entry that tracks one remote call in flight, with the correlation ID that identifies its reply.
 #[derive(Debug)]
 struct CallSlot {
     correlation: u64,

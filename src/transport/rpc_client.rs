@@ -24,7 +24,7 @@ pub struct RpcClient {
     senders: SessionSenders,
     peer: Peer,
     calls: Arc<PendingCalls>,
-    /// The reason that the session closed, once it has.
+    /// The reason that the QUIC connection closed. Unset while it is open.
     close_reason: Arc<OnceLock<String>>,
 }
 
@@ -46,7 +46,7 @@ impl RpcClient {
         Ok((client, driver))
     }
 
-    /// Returns the session's peer.
+    /// Returns the authenticated node to which this client sends its requests.
     #[must_use]
     pub const fn peer(&self) -> &Peer {
         &self.peer
@@ -75,9 +75,11 @@ impl RpcClient {
     }
 }
 
-/// A reply handler that completes pending calls, and fails the remaining ones when it is dropped.
+/// A handler that delivers each reply to the remote call waiting for it, and fails all unanswered calls when it is
+/// dropped.
 ///
-/// It is dropped with the session's future, after the send queues have closed, so no later call can be left waiting.
+/// It is dropped with the future that drives the connection, after the send queues have closed, so no later call can be
+/// left waiting.
 struct ReplyRouter {
     calls: Arc<PendingCalls>,
     close_reason: Arc<OnceLock<String>>,

@@ -37,7 +37,7 @@ pub trait RequestHandler {
     /// Handles an authorized request without blocking. The reply goes to `sender`, either now or later.
     fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame);
 
-    /// Handles a datagram. Only control connections carry datagrams.
+    /// Handles a QUIC datagram. Only connections for gossip and administration carry datagrams.
     fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
         let _: (&Peer, Bytes) = (peer, datagram);
     }
@@ -71,7 +71,7 @@ enum ServerTask {
     /// Writes queued replies to a stream.
     Write(quinn::SendStream, SendQueueReceiver),
     Datagrams,
-    /// Waits until the session's lifetime ends.
+    /// Waits until the connection reaches its maximum age, or the peer's certificate expires or is no longer trusted.
     Lifetime(SessionLifetime),
 }
 
@@ -92,7 +92,7 @@ struct ServerSession<H> {
 }
 
 impl Session {
-    /// Serves requests until the session ends, and returns the reason.
+    /// Serves requests on an accepted QUIC connection until it ends, and returns why it ended.
     ///
     /// QUIC limits the peer to [`crate::settings::STREAMS_MAX`] concurrent streams.
     pub async fn serve<H: RequestHandler>(

@@ -24,10 +24,11 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum datagram size in bytes. Fits into the 1,200-byte packet that every QUIC path supports.
 pub const DATAGRAM_BYTES_MAX: usize = 1100;
 
-/// The handshake timeout of a QUIC session, and the purpose that determines its size limits.
+/// The settings for establishing a QUIC connection: its handshake timeout, and the kind of traffic, which determines
+/// its frame size limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionOptions {
-    /// The connection's purpose, which determines the maximum frame size.
+    /// The kind of traffic that the connection carries, which determines the maximum frame size.
     pub purpose: ConnectionPurpose,
     /// The time limit for the TLS handshake and the `Hello` exchange together.
     pub handshake_timeout: Duration,
@@ -146,12 +147,12 @@ impl Peer {
         self.0.version
     }
 
-    /// Closes the session and sends `reason` to the peer. Frames in flight may be lost.
+    /// Closes the QUIC connection and sends `reason` to the peer. Frames in flight may be lost.
     pub fn close(&self, code: CloseCode, reason: &str) {
         close(&self.0.connection, code, reason);
     }
 
-    /// Sends an unreliable datagram. Only control connections support datagrams.
+    /// Sends an unreliable datagram. Only connections for gossip and administration support datagrams.
     ///
     /// # Panics
     /// Panics if the datagram is larger than [`DATAGRAM_BYTES_MAX`].
@@ -172,7 +173,7 @@ impl fmt::Debug for Peer {
     }
 }
 
-/// The memory budgets shared by the stream buffers of all client sessions.
+/// The node-wide limits on the memory that client connections may use for queued replies and partially received frames.
 #[derive(Debug, Clone)]
 pub struct SessionBudgets {
     /// The budget for queued replies.
@@ -181,7 +182,7 @@ pub struct SessionBudgets {
     pub partial_frames: MemoryBudget,
 }
 
-/// The client quotas to which a QUIC session charges its queued replies and partial frames.
+/// The per-client memory quotas that limit a QUIC connection's queued replies and partially received frames.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionQuotas {
     pub(crate) replies: ClientQuota,
@@ -211,17 +212,17 @@ impl Session {
         self
     }
 
-    /// Enlarges the session's flow control windows for high throughput.
+    /// Enlarges the QUIC connection's flow control windows for high throughput.
     ///
-    /// Node sessions always have large windows. A client should get them for only a few sessions, because it can make
-    /// this side buffer a full window.
+    /// Connections between nodes always have large windows. A client should get them for only a few connections,
+    /// because it can make this side buffer a full window.
     #[must_use]
     pub fn with_large_windows(self) -> Self {
         enlarge_windows(self.peer.connection(), self.options.purpose, self.peer.sender());
         self
     }
 
-    /// Returns the session's peer.
+    /// Returns the authenticated remote side of the QUIC connection.
     #[must_use]
     pub const fn peer(&self) -> &Peer {
         &self.peer

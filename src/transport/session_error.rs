@@ -27,7 +27,7 @@ pub enum SessionError {
         .0.as_millis()
     )]
     Unreachable(Duration),
-    /// The handshake was dropped as the oldest of too many pending ones. It can be retried.
+    /// Too many handshakes were pending, and this one was dropped because it was the oldest. It can be retried.
     #[error("the handshake was dropped because too many handshakes are pending; try again")]
     HandshakeEvicted,
     /// The TLS handshake succeeded, but the peer sent no `Hello` in time.
@@ -52,7 +52,7 @@ pub enum SessionError {
     #[error("the peer identifies as {}, but its certificate belongs to {certificate}", describe_node(*.hello))]
     IdentityMismatch { hello: Option<NodeId>, certificate: Role },
     /// The peer is not the expected node.
-    #[error("the peer is {found} but node {expected} was expected; check the roster and the addresses")]
+    #[error("the peer is {found} but node {expected} was expected; check the members' addresses")]
     UnexpectedNode { expected: NodeId, found: Role },
     /// The peer's certificate is missing, invalid or no longer trusted.
     #[error(transparent)]
@@ -69,7 +69,7 @@ pub enum SessionError {
     /// Queued replies could not be written, because the peer stopped reading or the network stalled.
     #[error("the peer has not read any replies for {} s; read them or send fewer concurrent requests", .0.as_secs())]
     WriteStalled(Duration),
-    /// The session reached its maximum age. Reconnect to continue.
+    /// The QUIC connection reached its maximum age. Reconnect to continue.
     #[error("the QUIC session reached its maximum age of {} h; reconnect", SESSION_AGE_MAX.as_secs() / 3600)]
     MaxAgeReached,
     /// The peer's certificate expired during the session.
@@ -81,7 +81,7 @@ pub enum SessionError {
         .after.as_secs()
     )]
     FrameTimeout { bytes: usize, after: Duration },
-    /// The local side no longer needs the session.
+    /// The local side no longer needs the QUIC connection.
     #[error("connection closed normally: the session is no longer needed")]
     Done,
 }

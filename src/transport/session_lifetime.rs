@@ -21,11 +21,13 @@ use crate::session_error::SessionError;
 
 pub use crate::settings::SESSION_AGE_MAX;
 
-/// Percentage of a session's lifetime after which the connecting side opens a replacement, before jitter.
+/// Percentage of a QUIC connection's lifetime after which the connecting side opens a replacement, before jitter.
 const RENEW_PERCENT: u32 = 80;
-/// Maximum renewal jitter as a percentage of the lifetime, so that a cluster's sessions are not renewed simultaneously.
+/// Maximum random delay in replacing a QUIC connection, as a percentage of its lifetime, so that a cluster's
+/// connections are not all replaced simultaneously.
 const RENEW_SPREAD_PERCENT: u32 = 10;
-/// Sessions with at most this lifetime are not renewed, because the peer's certificate is about to expire.
+/// The lifetime at or below which a QUIC connection is not replaced ahead of time, because the peer's certificate is
+/// about to expire.
 const RENEW_MIN: Duration = Duration::from_secs(1);
 
 /// The local side of a QUIC session: accepting or connecting.
@@ -37,12 +39,14 @@ pub(crate) enum SessionSide {
     Client,
 }
 
-/// The expiry time of one QUIC session, and the state for verifying its peer again after a credential reload.
+/// The state for ending a QUIC connection when it gets too old, or when the peer's certificate expires or is no longer
+/// trusted after a credential reload.
 #[derive(Debug)]
 pub(crate) struct SessionLifetime {
     side: SessionSide,
     peer: Peer,
-    /// The time at which the session ends. `limited_by_cert` is set if that is the certificate's expiry.
+    /// The time at which the QUIC connection must close. `limited_by_cert` is set if that is when the peer's
+    /// certificate expires.
     expires_at: Instant,
     limited_by_cert: bool,
     duration: Duration,
@@ -50,13 +54,14 @@ pub(crate) struct SessionLifetime {
 }
 
 impl SessionLifetime {
-    /// Starts the lifetime of a new session.
+    /// Starts tracking when a new QUIC connection must close because of its age or the peer's certificate.
     pub(crate) fn start(peer: &Peer, side: SessionSide, reloads: Option<CredentialsWatch>) -> Self {
         let (duration, limited_by_cert) = max_duration(peer.not_after(), CertTime::now());
         Self { side, peer: peer.clone(), expires_at: Instant::now() + duration, limited_by_cert, duration, reloads }
     }
 
-    /// Returns the time at which the connecting side should open a replacement session. `jitter` is a random number.
+    /// Returns the time at which the connecting side should replace the expiring QUIC connection. `jitter` is a random
+    /// number.
     pub(crate) fn renew_at(&self, jitter: u64) -> Instant {
         let spread = u32::try_from(jitter % u64::from(RENEW_SPREAD_PERCENT * 10)).unwrap_or(0);
         let renew_after = self.duration / 1_000 * (RENEW_PERCENT * 10 + spread);
@@ -106,7 +111,8 @@ impl SessionLifetime {
     }
 }
 
-/// Returns the maximum duration of a session that starts at `now`, and whether the certificate's expiry limits it.
+/// Returns how long a QUIC connection opened at `now` may last, and whether the expiry of the peer's certificate sets
+/// that limit.
 fn max_duration(not_after: CertTime, now: CertTime) -> (Duration, bool) {
     // `not_after` is inclusive.
     let remaining = Duration::from_secs((not_after.as_unix() + 1).saturating_sub(now.as_unix()));

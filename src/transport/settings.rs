@@ -60,11 +60,12 @@ const _: () = assert!((UNACKNOWLEDGED_PACKETS_MAX + 1) * (UDP_PAYLOAD_BYTES_MAX 
 /// per window; the default of 25 ms halved the throughput of large values. With 5 ms, a timer is always about to fire,
 /// which adds overhead at low load. A shorter delay also makes the sender retransmit a lost tail packet sooner.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(10);
-/// Maximum number of concurrent streams per connection: twice the normal and bulk pair.
+/// Maximum number of concurrent streams per QUIC connection. This is twice what a connection needs: one stream for
+/// ordinary frames and one for large ones.
 pub const STREAMS_MAX: u32 = 4;
 /// Receive window of one data stream. Large so that window updates are rare; the connection window bounds the memory.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// Receive window of one control stream. Control frames are infrequent and at most 4 MiB.
+/// Receive window of one QUIC stream for gossip and administration, whose frames are infrequent and at most 4 MiB.
 const CONTROL_STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Receive window of a data connection with a node: two stream windows.
 const NODE_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
@@ -74,7 +75,7 @@ const CLIENT_WINDOW_BYTES: u32 = 1024 * 1024;
 ///
 /// A client that already has many connections keeps this window, since 1,000 connections could otherwise pin 1 GiB.
 const NARROW_WINDOW_BYTES: u32 = 128 * 1024;
-/// Receive window of a control connection.
+/// Receive window of a QUIC connection for gossip and administration.
 const CONTROL_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 /// Maximum unacknowledged bytes sent to a node: 64 ms at 1 Gbit/s.
 const NODE_SEND_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
@@ -86,7 +87,7 @@ const NARROW_SEND_WINDOW_BYTES: u64 = 128 * 1024;
 const KEEP_ALIVE: Duration = Duration::from_secs(4);
 /// QUIC idle timeout: three missed keep-alives. Fast failure detection is the job of gossip, not of this timer.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
-/// Maximum age of a session.
+/// Maximum age of a QUIC connection. It forces a new TLS handshake, which checks the certificates again.
 pub const SESSION_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Assumed round-trip time before the first sample. With the default of 333 ms, retransmitting a lost first packet
 /// would take a second.

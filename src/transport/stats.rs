@@ -19,8 +19,8 @@ pub struct TransportStats {
     traffic: Mutex<TrafficStats>,
 }
 
-/// An endpoint's open connections and the traffic totals of its closed ones. Locked only at session start and end, and
-/// for a scrape.
+/// The source of a QUIC endpoint's traffic metrics: its open connections and the totals of its closed ones. Locked only
+/// when a connection starts or ends, and for a metrics scrape.
 #[derive(Debug, Default)]
 struct TrafficStats {
     next_id: u64,
@@ -127,7 +127,7 @@ pub struct QuicStats {
     pub received_bytes: u64,
     pub sent_packets: u64,
     pub lost_packets: u64,
-    /// Round trip time of the control link to each member that has one.
+    /// The round-trip time to each cluster member with which this node has a connection for gossip and administration.
     pub round_trips: Vec<(String, Duration)>,
     pub sessions: u64,
     pub sessions_rejected: u64,

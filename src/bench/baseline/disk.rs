@@ -27,13 +27,13 @@ use crate::resource_usage::process_cpu_time;
 pub(super) struct StorageCost {
     /// CPU time per read in microseconds.
     get_us: f64,
-    /// Pairs of batch size and CPU time per read-modify-write in microseconds.
+    /// The CPU time per read-modify-write for each RocksDB write batch size, as `(batch size, microseconds)`.
     put_us: Vec<(usize, f64)>,
 }
 
 /// Size of the block cache and of the write buffers, equal to a node's defaults.
 const MEMORY_BYTES: usize = 256 << 20;
-/// Number of storage accesses between two clock reads.
+/// Number of RocksDB accesses that the storage benchmark performs between checks of the elapsed time.
 const ACCESSES_PER_ROUND: usize = 256;
 
 impl StorageCost {
@@ -52,13 +52,14 @@ struct ItemLocation {
     key: ItemKey,
 }
 
-/// A prebuilt write batch and the indexes of the items that it writes.
+/// A RocksDB write batch that the storage benchmark builds in advance, with the indexes of the items that it writes.
 struct PreparedBatch {
     items: Vec<usize>,
     batch: Batch,
 }
 
-/// Fills a store, then measures reads and read-modify-writes at each batch size that `plan` implies.
+/// Fills a RocksDB store, then measures the CPU cost of reads and of read-modify-writes at each write batch size that
+/// `plan` implies.
 pub(super) fn measure(
     plan: &BaselinePlan,
     messages: &SampleMessages,
@@ -142,7 +143,9 @@ fn read_item(storage: &mut ShardStorage<'_>, location: &ItemLocation) -> Result<
         }
         // The read pool handles cache misses. Its CPU time is counted too.
         Lookup::Pending => Ok(()),
-        Lookup::Ready(Ok(None)) => Err(BaselineError::Read("an item that was just written is missing".to_owned())),
+        Lookup::Ready(Ok(None)) => {
+            Err(BaselineError::Read("RocksDB did not return an item that was just written".to_owned()))
+        }
         Lookup::Ready(Err(error)) => Err(BaselineError::Read(error.to_string())),
     }
 }
@@ -158,7 +161,7 @@ fn item_locations(plan: &BaselinePlan) -> Result<Vec<ItemLocation>, BaselineErro
     (0..plan.keys).map(location).collect()
 }
 
-/// Builds batches of `size` items that together write every item once.
+/// Builds RocksDB write batches of `size` items each, which together write every benchmark item once.
 fn prepare_batches(locations: &[ItemLocation], record: &Bytes, size: usize) -> Vec<PreparedBatch> {
     let item = Siblings::decode(record).expect("the sample record is valid");
     let new_log = || ChangeLog::load(&[], usize::MAX).expect("an empty log is valid");

@@ -50,7 +50,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time budget in the header of each echo request, in milliseconds.
 const BUDGET_MS: u32 = 2000;
 
-/// Measures the cost of cycling through `round_trips` over QUIC with `frames` requests in flight.
+/// Measures the CPU cost and throughput of QUIC by replaying the messages in `round_trips` with `frames` requests in
+/// flight.
 pub(super) fn measure(round_trips: &[RoundTrip], frames: usize, time: Duration) -> Result<EchoCost, BaselineError> {
     let ca = Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, CertTime::now())?;
     let (accepting, connecting) = (new_peer(&ca, "accepting")?, new_peer(&ca, "connecting")?);

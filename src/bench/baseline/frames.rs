@@ -24,7 +24,8 @@ pub(super) struct RoundTrip {
     pub(super) response: (Kind, Bytes),
 }
 
-/// The encoded requests, replies and stored record of a sample item with a given value size.
+/// Realistic payloads for benchmarking QUIC and RocksDB alone: the encoded requests, replies and on-disk form of one
+/// sample item.
 #[derive(Debug)]
 pub(super) struct SampleMessages {
     /// The sample item as a node stores it.
@@ -39,7 +40,7 @@ pub(super) struct SampleMessages {
 const WRITERS: u64 = 3;
 
 impl SampleMessages {
-    /// Builds the messages for an item with a value of `value_bytes` bytes.
+    /// Encodes the sample put and get messages for benchmarking an item with a value of `value_bytes` bytes.
     pub(super) fn new(value_bytes: usize) -> Result<Self, BaselineError> {
         let address = address(1)?;
         let value = incompressible_bytes(value_bytes);
@@ -67,11 +68,9 @@ impl SampleMessages {
         let keys = TokenKeys { current: TokenKey::new(1, [7; 16]), previous: None };
         let token = CausalContext::of(&item).to_token(&address, &keys);
         let record = item.to_record();
-        let version = item
-            .versions()
-            .first()
-            .cloned()
-            .ok_or_else(|| BaselineError::Read("the sample item has no version".to_owned()))?;
+        let version = item.versions().first().cloned().ok_or_else(|| {
+            BaselineError::Read("the benchmark's test item is empty; please report this bug".to_owned())
+        })?;
         Ok(Self {
             put: put(&address, &version, &token),
             merge: merge(&address, &record),
@@ -145,7 +144,8 @@ fn get(address: &Address, version: &Version, token: &Bytes) -> RoundTrip {
     RoundTrip { request: (Kind::Get, request.to_body()), response: (Kind::GetReply, reply.to_body()) }
 }
 
-/// Builds a replica read. The reply has only the item header, because the coordinator already has the values.
+/// Builds a sample read request to a replica and its reply. Like a digest read, the reply has only causal metadata,
+/// because the coordinator already has the values.
 fn read(address: &Address, record: &Bytes) -> Result<RoundTrip, BaselineError> {
     let request = ReadRequest { address: address.clone(), dots: Vec::new() };
     let header =

@@ -7,11 +7,12 @@ use super::error::BaselineError;
 use crate::report::{ClusterInfo, Report, RunReport};
 use crate::settings::{Pacing, ValueSize};
 
-/// Maximum concurrency of a baseline. Beyond it, frames with the largest values would exceed a stream's capacity, and
-/// the result would measure queueing.
+/// Maximum number of concurrent requests when benchmarking QUIC and RocksDB alone. Beyond it, frames with the largest
+/// values would exceed a QUIC stream's capacity, and the result would measure queueing.
 const IN_FLIGHT_MAX: usize = 4096;
 
-/// Maximum value size of a baseline. Larger values use the bulk stream and different messages.
+/// Maximum value size when benchmarking QUIC and RocksDB alone. Nodes send larger values in different messages and on a
+/// separate QUIC stream.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// Parameters for measuring the CPU cost of QUIC and RocksDB alone.
@@ -54,8 +55,8 @@ impl Default for BaselinePlan {
 }
 
 impl BaselinePlan {
-    /// Returns a baseline plan for the value sizes and concurrency levels in `report`, or `None` if the baseline
-    /// supports none of its runs.
+    /// Returns a plan for measuring QUIC and RocksDB alone at the value sizes and concurrency levels in `report`, or
+    /// `None` if none of its benchmark runs can be measured this way.
     #[must_use]
     pub fn for_report(report: &Report) -> Option<Self> {
         let supported = report.runs.iter().filter(|run| {
@@ -99,7 +100,9 @@ pub(super) fn check(plan: &BaselinePlan) -> Result<(), BaselineError> {
         return Err(BaselineError::Plan(format!("requests in flight must be from 1 to {IN_FLIGHT_MAX}")));
     }
     if plan.value_bytes.iter().any(|bytes| *bytes > VALUE_BYTES_MAX) {
-        return Err(BaselineError::Plan(format!("a baseline supports values of at most {VALUE_BYTES_MAX} bytes")));
+        return Err(BaselineError::Plan(format!(
+            "`bench baseline` supports values of at most {VALUE_BYTES_MAX} bytes"
+        )));
     }
     if plan.nodes == 0 || plan.partitions == 0 || plan.keys == 0 || plan.time.is_zero() {
         return reject("the duration and the numbers of nodes, partitions and keys of a baseline must not be zero");
@@ -110,7 +113,7 @@ pub(super) fn check(plan: &BaselinePlan) -> Result<(), BaselineError> {
     Ok(())
 }
 
-/// Returns the mean value size of a run in bytes.
+/// Returns the mean size in bytes of the values in a benchmark run.
 pub(super) fn mean_value_bytes(run: &RunReport) -> f64 {
     match run.settings.value {
         ValueSize::Fixed(bytes) => bytes as f64,
@@ -118,7 +121,8 @@ pub(super) fn mean_value_bytes(run: &RunReport) -> f64 {
     }
 }
 
-/// Returns a run's mean number of concurrent requests, or `None` for an open-loop run without operation totals.
+/// Returns the mean number of concurrent requests in a benchmark run, or `None` for an open-loop run without operation
+/// totals.
 pub(super) fn mean_in_flight(run: &RunReport) -> Option<f64> {
     match run.settings.pace {
         Pacing::Closed => Some(run.settings.in_flight as f64),
@@ -137,7 +141,7 @@ fn round_to_usize(value: f64) -> usize {
 /// An operation type whose minimum CPU cost the baseline benchmark measures: put or get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BaselineOp {
-    /// A write of one item with the context of its previous write.
+    /// A write of one item that carries the causal context returned by its previous write.
     Put,
     /// A read of one item.
     Get,

@@ -23,7 +23,7 @@ pub enum LocalClusterError {
     )]
     NoFreePorts,
     /// An I/O operation on a file or directory failed.
-    #[error("{}: {source}", path.display())]
+    #[error("cannot access {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     /// The operating system failed to provide random bytes.
     #[error("cannot get random bytes from the operating system: {0}")]
@@ -43,7 +43,7 @@ pub enum LocalClusterError {
     /// The partitions could not be assigned to the nodes.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The address of the probe item is invalid. This indicates a bug.
+    /// The table name or key of the write that probes the cluster's readiness is invalid. This indicates a bug.
     #[error(transparent)]
     Address(#[from] AddressError),
     /// The server executable could not be started.

@@ -10,18 +10,20 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 const FIRST_PORT: u16 = 20_000;
 /// Number of consecutive ports reserved per cluster.
 const BLOCK_SIZE: u16 = 100;
-/// Number of port blocks. They end at 32,000, below Linux's ephemeral range, which starts at 32,768.
+/// Number of port ranges that local clusters can reserve. The last range ends at 32,000, below Linux's ephemeral range,
+/// which starts at 32,768.
 const BLOCK_COUNT: u16 = 120;
-/// Offset of the first node's HTTP port within a port block, as in `quorate dev`.
+/// Offset of the first node's HTTP port from the first port reserved for a local cluster, as in `quorate dev`.
 const HTTP_OFFSET: u16 = 80;
 /// Distance between the control ports of consecutive nodes, which leaves ports for nine shards each.
 const NODE_STRIDE: u16 = 10;
-/// Maximum number of nodes that fit in one port block.
+/// Maximum number of nodes that fit in the port range reserved for one local cluster.
 pub(super) const NODES_MAX: u16 = 7;
 const _: () = assert!(NODES_MAX * NODE_STRIDE < HTTP_OFFSET);
 const _: () = assert!(HTTP_OFFSET + NODES_MAX < BLOCK_SIZE);
 
-/// A reservation of 100 consecutive local ports, released on drop.
+/// A reservation of 100 consecutive ports that keeps local clusters from colliding with each other. It is released on
+/// drop.
 #[derive(Debug)]
 pub struct PortBlock {
     first: u16,

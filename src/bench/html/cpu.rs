@@ -10,7 +10,8 @@ const BAR_HEIGHT: f64 = 18.0;
 /// Number of bar colors. Any further processes share the last color.
 const COLORS: usize = 6;
 
-/// One bar of the CPU chart: a run's microseconds per operation, by process.
+/// One bar in a benchmark report's CPU chart. It shows the CPU microseconds per operation of one benchmark run, broken
+/// down by process.
 struct CpuBar<'a> {
     name: &'a str,
     parts: Vec<(usize, f64)>,

@@ -8,7 +8,7 @@ const HEIGHT: f64 = 300.0;
 const PANEL: Panel = Panel { left: 52.0, top: 26.0, right: WIDTH - 14.0, bottom: HEIGHT - 40.0 };
 /// Highest plotted percentile, as a number of nines (99.9999). A one-minute run has too few samples for more.
 const NINES_MAX: f64 = 6.0;
-/// Number of plotted points per additional nine, such as between p99 and p99.9.
+/// Number of points on the latency plot for each additional nine of the percentile, such as between p99 and p99.9.
 const POINTS_PER_NINE: u32 = 24;
 
 /// Writes the latency plot of a run, or a notice if no request completed.

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::markup::{HtmlPage, escape, format_compact, format_millis};
 use crate::report::{Report, RunReport};
 
-/// Writes the summary table, with one row per run.
+/// Writes the summary table of the HTML report, with one row per benchmark run.
 pub(super) fn runs(page: &mut HtmlPage, report: &Report) {
     if report.runs.is_empty() {
         page.line("<p>The report has no runs.</p>");
@@ -93,7 +93,7 @@ pub(super) fn baseline(page: &mut HtmlPage, report: &Report) {
     page.line("</section>");
 }
 
-/// Writes a run's error counts by error name.
+/// Writes the number of errors of each kind in a benchmark run to the HTML report.
 pub(super) fn errors(page: &mut HtmlPage, run: &RunReport) {
     let Ok(all) = run.all() else { return };
     if all.errors.is_empty() {
@@ -103,7 +103,7 @@ pub(super) fn errors(page: &mut HtmlPage, run: &RunReport) {
     page.line(&format!("<p>Errors: {}</p>", list.collect::<Vec<_>>().join(", ")));
 }
 
-/// Writes an HTML table. Each row comes with a flag that marks it as invalid.
+/// Writes an HTML table. Each row has a flag that says whether to display it as an invalid result.
 fn table(page: &mut HtmlPage, caption: &str, columns: &[&str], rows: impl Iterator<Item = (bool, Vec<String>)>) {
     page.line("<div class=\"scroll\" tabindex=\"0\">");
     page.line("<table>");

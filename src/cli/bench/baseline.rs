@@ -18,7 +18,7 @@ use super::load::parse_duration;
 use super::table::grid;
 use super::target::until_interrupted;
 
-/// Default duration of each transport or storage measurement of a baseline.
+/// Default duration of each measurement when benchmarking QUIC and RocksDB alone.
 pub(super) const DEFAULT_STEP_TIME: Duration = Duration::from_secs(1);
 
 /// Measure the CPU cost of QUIC and RocksDB alone on this machine.
@@ -71,7 +71,8 @@ pub(super) fn run(args: &BaselineArgs) -> anyhow::Result<CommandOutcome> {
     Ok(CommandOutcome::Success)
 }
 
-/// Measures the baseline for the runs in `report`. Returns `None` if the baseline supports none of them.
+/// Measures the CPU cost of QUIC and RocksDB alone for the workloads in `report`. Returns `None` if none of the
+/// workloads can be measured this way.
 pub(super) fn measure_for_report(
     report: &Report,
     dir: Option<&Path>,
@@ -82,7 +83,7 @@ pub(super) fn measure_for_report(
     measure_on_thread(BaselinePlan { dir: dir.map(Path::to_owned), time, ..plan }).map(Some)
 }
 
-/// Measures the baseline on a separate thread, so that the calling thread can handle Ctrl-C.
+/// Benchmarks QUIC and RocksDB alone on a separate thread, so that the calling thread can handle Ctrl-C.
 fn measure_on_thread(plan: BaselinePlan) -> anyhow::Result<Baseline> {
     let stop = Arc::new(AtomicBool::new(false));
     let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
@@ -113,7 +114,7 @@ fn format_step(step: &BaselineStep) -> String {
     format!("{operation} {value_bytes} B, {in_flight} in flight: {operation_us:.1} us")
 }
 
-/// Formats the baseline as a table of transport, storage and total costs.
+/// Formats the CPU costs of QUIC and RocksDB alone, and their totals, as a table.
 fn render(baseline: &Baseline, (replicas, reads): (u8, u8)) -> String {
     let header = [
         "operation",

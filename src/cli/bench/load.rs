@@ -83,7 +83,7 @@ pub(super) struct LoadArgs {
 }
 
 impl LoadArgs {
-    /// Returns whether `--rate` was given.
+    /// Returns whether the benchmark sends requests at a target rate set with `--rate`.
     pub(super) const fn is_paced(&self) -> bool {
         self.rate.is_some()
     }

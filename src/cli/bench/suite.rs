@@ -103,7 +103,7 @@ impl SuiteArgs {
     }
 }
 
-/// Executes runs that share one table, loading the keys before the first run.
+/// Executes a series of benchmark runs on the same table, writing the initial values only before the first run.
 async fn run_series(
     target: &BenchTarget<'_>,
     cases: Vec<(String, RunSettings)>,

@@ -26,7 +26,7 @@ use super::super::output::{TextStyle, paint};
 /// The latency quantiles to display, with their column headings.
 const PERCENTILES: [(f64, &str); 5] = [(0.5, "p50"), (0.9, "p90"), (0.99, "p99"), (0.999, "p99.9"), (0.9999, "p99.99")];
 
-/// Formats every run of a report in detail, followed by the environment.
+/// Formats every run of a benchmark report in detail, followed by the cluster, machine and build that produced it.
 pub(super) fn render(report: &Report) -> String {
     let mut out = String::new();
     for run in &report.runs {
@@ -37,7 +37,7 @@ pub(super) fn render(report: &Report) -> String {
     out
 }
 
-/// Formats a report as one table row per run, followed by the environment.
+/// Formats a benchmark report as one table row per run, followed by the cluster, machine and build that produced it.
 pub(super) fn render_suite(report: &Report) -> String {
     format!("{}\n{}", render_run_table(report), render_environment(report))
 }
@@ -184,7 +184,8 @@ fn summary(run: &RunReport) -> String {
     format!("{:.0} operations/s, {errors}; CPU per operation {cost}", run.rate())
 }
 
-/// Formats the ratio of a run's CPU time to the baseline, if a comparable baseline was measured.
+/// Formats the ratio of a benchmark run's CPU time to that of QUIC and RocksDB alone, if a comparable measurement
+/// exists.
 fn format_baseline_ratio(run: &RunReport, baseline: &Baseline) -> Option<String> {
     let needed = baseline.cpu_us_for(run).filter(|us| *us > 0.0)?;
     // Without the servers' CPU time, the ratio would be misleadingly low.
@@ -247,7 +248,7 @@ fn process_rows(run: &RunReport) -> Vec<Vec<String>> {
     rows
 }
 
-/// Returns lines that describe a run's errors, version counts, schedule and verification results.
+/// Returns lines that describe a benchmark run's errors, sibling counts, late requests and read verification results.
 fn details(run: &RunReport) -> Vec<String> {
     let mut lines = Vec::new();
     for (kind, operations) in run.operations.iter().filter(|(kind, _)| *kind != ALL_OPERATIONS) {

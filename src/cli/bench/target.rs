@@ -120,7 +120,7 @@ pub(super) fn with_local_cluster<T>(
     }))
 }
 
-/// Starts a local cluster.
+/// Starts a temporary cluster of server processes on this machine for a benchmark.
 pub(super) async fn start(options: &LocalClusterOptions) -> anyhow::Result<LocalCluster> {
     let LocalClusterOptions { nodes, durability, .. } = options;
     output::print_stderr(&format!("starting a local cluster: {nodes} server processes, durability {durability}"));
@@ -134,7 +134,7 @@ pub(super) async fn connect(local: &LocalCluster, timeout: Duration) -> anyhow::
     Ok(Client::connect(options).await?)
 }
 
-/// Creates the benchmark target for a local cluster.
+/// Bundles a local cluster's client, settings and server processes so that benchmarks can run against it.
 pub(super) async fn local_target<'a>(
     client: &'a Client,
     local: &LocalCluster,

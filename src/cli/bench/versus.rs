@@ -61,7 +61,7 @@ struct RedisArgs {
     /// Duration of each measurement within a round, in whole seconds.
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     duration: Duration,
-    /// Directory for the temporary data of both stores, which selects the disk under test [default: the system's
+    /// Directory for the temporary data of Quorate and Redis, which selects the disk under test [default: the system's
     /// temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,

@@ -41,7 +41,11 @@ pub(super) fn show(dir: &Path, files: Vec<PathBuf>, within: Option<Duration>, no
     }
     match (expiring.is_empty(), within) {
         (false, Some(within)) => {
-            bail!("{report}expiring within {}: {}", humantime::format_duration(within), expiring.join(", "))
+            bail!(
+                "{report}certificates expiring within {}: {}",
+                humantime::format_duration(within),
+                expiring.join(", ")
+            )
         }
         _ => Ok(report),
     }

@@ -33,7 +33,7 @@ pub(super) struct AdminArgs {
 }
 
 impl AdminArgs {
-    /// Returns the flags that were given, each preceded by a space.
+    /// Formats the administrator's credential flags for reuse in a suggested command line, each preceded by a space.
     fn flags(&self) -> String {
         let paths =
             [("certificate", &self.certificate), ("key", &self.key), ("ca", &self.ca), ("admin-dir", &self.admin_dir)];
@@ -79,8 +79,8 @@ impl MemberArgs {
         words.join(" ") + &self.admin.flags()
     }
 
-    /// Returns the addresses, credentials and timeout to use. An administrator certificate in the profile is used
-    /// only if no certificate flag was given.
+    /// Returns the node addresses, credentials and timeout for connecting as an administrator. An administrator
+    /// certificate in the client profile is used only if no certificate flag was given.
     pub(in crate::cli) fn resolve(
         self,
         connector: &Connector,
@@ -101,7 +101,7 @@ impl MemberArgs {
     }
 }
 
-/// Tries the nodes in order and returns an admin session with the first one that responds.
+/// Tries the nodes in order and returns an administrative connection to the first one that responds.
 pub(super) async fn dial_any(
     nodes: &[SocketAddr],
     credentials: &Credentials,

@@ -73,7 +73,8 @@ pub(super) struct UndoArgs {
     member: MemberArgs,
 }
 
-/// A layout ID as passed to `--commit`, such as `2-9f3c01aa5b2d7e10`.
+/// The ID of a planned assignment of partitions to nodes, which an administrator passes to `--commit` to approve it. An
+/// example is `2-9f3c01aa5b2d7e10`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LayoutIdArg(String);
 
@@ -93,7 +94,7 @@ impl FromStr for LayoutIdArg {
 }
 
 impl LayoutIdArg {
-    /// Returns the sequence number of the layout: the part before the hyphen.
+    /// Returns the sequence number of the partition assignment, which is the part of its ID before the hyphen.
     fn number(&self) -> u32 {
         self.0.split_once('-').and_then(|(number, _)| number.parse().ok()).unwrap_or_default()
     }
@@ -123,7 +124,8 @@ impl UndoArgs {
     }
 }
 
-/// Commits and broadcasts a metadata change that needs no confirmation: a pause, resume or undo.
+/// Commits and broadcasts a cluster metadata change that needs no `--commit` flag: pausing, resuming or undoing a
+/// rebalance.
 fn apply_change(
     member: MemberArgs,
     connector: &Connector,
@@ -185,14 +187,15 @@ pub(in crate::cli) fn ensure_reachable(connector: &Connector) -> anyhow::Result<
     })
 }
 
-/// The administrator's approval of a cluster change plan.
+/// The approval that an administrator has given for a membership change, which decides whether the change is applied or
+/// only previewed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Confirmation {
-    /// No plan is approved, so the plan is only printed.
+    /// The membership change is not approved, so it is only previewed.
     None,
-    /// The plan with this layout ID is approved.
+    /// The membership change is approved only if it produces the partition assignment with this ID.
     Layout(LayoutIdArg),
-    /// Any plan that results from the arguments is approved.
+    /// The membership change is approved regardless of the partition assignment that it produces.
     Any,
 }
 
@@ -253,7 +256,8 @@ async fn change(
     Ok(CommandOutcome::Success)
 }
 
-/// Renders the plan of a change. Fails if a node lacks the disk space, or if data may be lost without `--accept-loss`.
+/// Describes the effects of a membership change before it is applied. Fails if a node lacks the disk space, or if data
+/// may be lost without `--accept-loss`.
 async fn preview(
     desired: &DesiredChange,
     current: &ClusterMetadata,
@@ -276,7 +280,8 @@ async fn preview(
     render_plan(current, next, &reports)
 }
 
-/// Checks that the plan still produces the layout ID that was passed to `--commit`.
+/// Checks that a membership change still produces the partition assignment whose ID the administrator passed to
+/// `--commit`.
 fn check_commit_id(confirmed: &LayoutIdArg, current: &ClusterMetadata, next: &ClusterMetadata) -> anyhow::Result<()> {
     let wanted = next.layout().id();
     let reason = match confirmed.number() <= current.layout().id().number() {
@@ -291,7 +296,7 @@ fn check_commit_id(confirmed: &LayoutIdArg, current: &ClusterMetadata, next: &Cl
     Ok(())
 }
 
-/// A node that is being added to the cluster, with its state and an admin session.
+/// A node that is being added to the cluster, with its reported state and an administrative connection to it.
 struct JoiningNode {
     name: String,
     state: NodeState,

@@ -21,19 +21,21 @@ pub(super) fn dead_members(registry: &MemberRegistry) -> impl Iterator<Item = (N
     removed.filter(|(_, removal)| removal.by != RemovedBy::Itself)
 }
 
-/// Returns the dead members whose data loss has not been accepted.
+/// Returns the members that were removed as dead and whose possible data loss no administrator has accepted with
+/// `--accept-loss`.
 pub(super) fn awaiting_loss_approval(registry: &MemberRegistry) -> impl Iterator<Item = NodeId> {
     dead_members(registry).filter(|(_, removal)| !removal.accept_loss).map(|(node, _)| node)
 }
 
-/// Marks the data loss of every dead member in the registry as accepted.
+/// Records that the administrator accepts the possible data loss of every member that was removed as dead.
 pub(super) fn accept_all(registry: MemberRegistry) -> MemberRegistry {
     let accepted = |(node, removal): (NodeId, &Removal)| (node, Removal { accept_loss: true, ..removal.clone() });
     let all: Vec<(NodeId, Removal)> = dead_members(&registry).map(accepted).collect();
     all.into_iter().fold(registry, |registry, (node, removal)| registry.with_removal(node, removal))
 }
 
-/// Returns the dead and unverified owners of a partition in `layout` if their loss has yet to be accepted.
+/// Returns the owners of a partition in `layout` that are dead or may have lost acknowledged writes. The result is
+/// empty unless an administrator still has to accept data loss for the partition.
 pub(super) fn unapproved_missing_owners(
     registry: &MemberRegistry,
     layout: &Layout,
@@ -48,11 +50,11 @@ pub(super) fn unapproved_missing_owners(
     layout.owners(partition).filter(|node| is_dead(*node) || is_unverified(*node)).collect()
 }
 
-/// Fails if the dead members of `registry` may hold the last copy of an acknowledged write and the loss is not
-/// accepted.
+/// Fails if the dead members of `registry` may hold the last copy of an acknowledged write and no administrator has
+/// accepted the loss.
 ///
-/// `settled` holds the partitions that have reached the newest layout. The others are also checked against the previous
-/// layout.
+/// `settled` holds the partitions that have finished moving to their newest owners. For all other partitions, the
+/// previous owners are checked too.
 pub(super) fn check_data_loss(
     current: &ClusterMetadata,
     registry: &MemberRegistry,
@@ -88,12 +90,12 @@ pub(super) fn check_data_loss(
         false => format!(" and unverified or empty members ({})", labels_of(registry, unverified)),
     };
     bail!(
-        "dead members ({}){unverified} held {} of {} of {}, so acknowledged writes may \
-         be lost; nothing was changed; bring back the members that are not removed yet and wait until all are \
+        "acknowledged writes may be lost in {partitions}: dead members ({}){unverified} held {} of {replicas}; \
+         nothing was changed; bring back the members that are not removed yet and wait until all are \
          verified, or pass --accept-loss",
         labels_of(registry, dead),
         worst.len(),
-        plural(replicas, "replica"),
-        plural(affected.len(), "partition")
+        replicas = plural(replicas, "replica"),
+        partitions = plural(affected.len(), "partition")
     )
 }

@@ -45,7 +45,8 @@ pub(in crate::cli) struct DesiredChange {
     pub(super) accept_loss: bool,
 }
 
-/// A mutable copy of the members and their layout entries, used to build new cluster metadata.
+/// A working copy of the cluster's members and their placement settings, which a membership change edits to build new
+/// cluster metadata.
 struct MetadataDraft {
     members: BTreeMap<NodeId, Member>,
     nodes: BTreeMap<NodeId, LayoutNode>,
@@ -54,12 +55,12 @@ struct MetadataDraft {
 }
 
 impl DesiredChange {
-    /// Creates a change that adds one node.
+    /// Creates a membership change that adds one node to the cluster.
     pub(in crate::cli) fn add_node(name: String, value: SocketAddr) -> Self {
         Self { add: vec![NameValue { name, value }], ..Self::default() }
     }
 
-    /// Creates a change that drains and removes one member.
+    /// Creates a membership change that moves all data off one member and then removes it.
     pub(in crate::cli) fn remove_node(name: String) -> Self {
         Self { remove: vec![name], ..Self::default() }
     }
@@ -225,13 +226,14 @@ impl MetadataDraft {
     }
 }
 
-/// Returns a successor of `layout` with the assignment of `other` and the pause state of `layout`. Only
-/// `cluster resume` ends a pause.
+/// Returns a successor of `layout` that assigns partitions as `other` does, but takes from `layout` whether rebalancing
+/// is paused. Only `cluster resume` ends a pause.
 fn keep_pause_state(layout: &Layout, other: &Layout, author: &str) -> Result<Layout, LayoutError> {
     layout.revert_to(&other.with_pause(layout.is_paused(), author)?, author)
 }
 
-/// Returns metadata with the same owners and the given pause state, or `None` if that state is already set.
+/// Returns cluster metadata that pauses or resumes rebalancing without changing any partition's owners, or `None` if
+/// rebalancing is already in that state.
 pub(super) fn set_paused(
     current: &ClusterMetadata,
     paused: bool,
@@ -244,7 +246,7 @@ pub(super) fn set_paused(
     Ok(Some(current.next(current.registry().clone(), next)?))
 }
 
-/// Returns metadata that restores the owners, weights and zones of the previous layout.
+/// Returns cluster metadata that reverts to the previous partition assignment, including its node weights and zones.
 pub(super) fn undo(current: &ClusterMetadata, author: &str) -> anyhow::Result<ClusterMetadata> {
     let layout = current.layout();
     let before = current.previous_layout().context("nothing to undo: no previous layout is recorded")?;

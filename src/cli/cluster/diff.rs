@@ -5,7 +5,8 @@ use quorate_protocol::types::NodeId;
 
 use super::label::label_of;
 
-/// Describes the current layout and its changes, as in `2-9f3c01aa5b2d7e10 by bob (n5 added, n3 with weight 2)`.
+/// Describes the ID and author of the current partition assignment and how it differs from the previous one, as in
+/// `2-9f3c01aa5b2d7e10 by bob (n5 added, n3 with weight 2)`.
 pub(super) fn describe_latest_change(current: &ClusterMetadata) -> String {
     let layout = current.layout();
     let by = if layout.author().is_empty() { String::new() } else { format!(" by {}", layout.author()) };

@@ -13,17 +13,19 @@ use tokio::task::JoinSet;
 
 use super::label::labels_of;
 
-/// A member's reported status and partition copies. All fields are `None` if the member did not respond.
+/// A cluster member's report of its status and the partition replicas that it stores, used to plan and follow a
+/// rebalance. All fields are `None` if the member did not respond.
 #[derive(Debug, Default)]
 pub(super) struct MemberReport {
     pub(super) status: Option<NodeStatus>,
     pub(super) moves: Option<NodeMoves>,
-    /// The ring parameters of the member's cluster, or `None` if it has not joined one.
+    /// The partition count, replication factor and hash seed of the member's cluster, or `None` if it has not joined
+    /// one.
     pub(super) parameters: Option<RingParameters>,
 }
 
 impl MemberReport {
-    /// Returns the member's copy of a partition, if it reported one.
+    /// Returns the status of this member's replica of a partition, if it reported one.
     pub(super) fn copy(&self, partition: PartitionId) -> Option<&PartitionCopy> {
         self.moves.as_ref()?.copies.iter().find(|copy| copy.partition == partition)
     }
@@ -34,7 +36,7 @@ impl MemberReport {
     }
 }
 
-/// Requests the status and partition copies of each member concurrently.
+/// Asks all cluster members concurrently for their status and the state of their partition replicas.
 pub(super) async fn query_all(
     members: impl Iterator<Item = &Member>,
     credentials: &Credentials,
@@ -58,8 +60,8 @@ pub(super) async fn query_all(
     tasks.join_all().await.into_iter().collect()
 }
 
-/// Sends `desired` to every member as the successor of layout `expected`, and returns each member's resulting metadata.
-/// Gossip would also spread the change, but more slowly.
+/// Sends the cluster metadata `desired` to every member, to replace the partition assignment with the ID `expected`.
+/// Returns each member's resulting metadata. Gossip would also spread the change, but more slowly.
 pub(super) async fn broadcast_metadata(
     expected: LayoutId,
     desired: &ClusterMetadata,
@@ -95,8 +97,8 @@ async fn dial(member: &Member, credentials: &Credentials, timeout: Duration) -> 
     None
 }
 
-/// Describes how far a layout has propagated, as in `committed on 3 of 4 members, pending on n2`. Fails if a concurrent
-/// change superseded the layout.
+/// Describes how far a new partition assignment has propagated, as in `committed on 3 of 4 members, pending on n2`.
+/// Fails if a concurrent change superseded the assignment.
 pub(super) fn propagation_summary(
     desired: &ClusterMetadata,
     responses: &BTreeMap<NodeId, Option<ClusterMetadata>>,

@@ -29,7 +29,7 @@ const COLUMNS: [TableColumn; 6] = [
 /// `cluster progress --watch` measures the actual rate.
 const ESTIMATED_TRANSFER_RATE: u64 = 20 << 20;
 
-/// The effect of a layout change on one node's partition count and stored bytes.
+/// The effect of a planned rebalance on one node's partition count and stored bytes.
 struct NodeImpact {
     before: usize,
     after: usize,
@@ -53,7 +53,8 @@ impl NodeImpact {
     }
 }
 
-/// Renders the moves of a change, using the sizes that members reported. Fails if a node lacks the disk space.
+/// Describes the partition moves that a membership change would cause, using the sizes that members reported. Fails if
+/// a node lacks the disk space.
 pub(super) fn render_plan(
     current: &ClusterMetadata,
     next: &ClusterMetadata,
@@ -108,7 +109,8 @@ pub(super) fn render_plan(
     Ok(text)
 }
 
-/// Describes how many verified replicas the partitions have on members that responded and are not declared dead.
+/// Describes how many intact replicas the partitions have. A replica counts if it is not suspected of having lost
+/// writes, and its node responded and is not declared dead.
 fn verified_copies(layout: &Layout, next: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
     let count = |partition| {
         let alive = reports
@@ -136,7 +138,7 @@ pub(super) fn newly_dead(current: &ClusterMetadata, next: &ClusterMetadata) -> V
     dead.map(|(node, _)| label_of(current.registry(), node)).collect()
 }
 
-/// Returns the warnings that an administrator should read before committing a plan.
+/// Returns the warnings that an administrator should read before committing a membership change.
 fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
     let layout = next.layout();
     let (partitions, replicas, wanted) =

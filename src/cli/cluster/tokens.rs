@@ -37,7 +37,8 @@ pub(super) struct RotateTokensArgs {
     timeout: Duration,
 }
 
-/// An admin session with a member, and that member's current context token keys.
+/// A cluster member whose keys for authenticating causal context tokens are being rotated. It holds the current keys
+/// and an administrative connection.
 struct MemberKeys {
     name: String,
     control: AdminClient,
@@ -66,12 +67,13 @@ async fn rotate(member: SocketAddr, credentials: &Credentials, timeout: Duration
     Ok(CommandOutcome::Success)
 }
 
-/// Completes an interrupted rotation, or performs a rotation with a new random key.
+/// Rotates the key that authenticates causal context tokens to a new random key, or instead completes a rotation that
+/// was interrupted.
 async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret).context("failed to generate a random token key")?;
     let keys: Vec<TokenKeys> = members.iter().map(|member| member.keys).collect();
-    let rotation = KeyRotation::plan(&keys, secret).context("the roster has no members")?;
+    let rotation = KeyRotation::plan(&keys, secret).context("the cluster has no members")?;
     for all_have_key in [false, true] {
         for member in &mut *members {
             let Some(next) = rotation.next(&member.keys, all_have_key) else { continue };
@@ -89,7 +91,7 @@ async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> 
     Ok(rotation)
 }
 
-/// Connects to every member of the cluster and reads its token keys.
+/// Connects to every member of the cluster and reads its keys for authenticating causal context tokens.
 async fn connect_all(
     member: SocketAddr,
     credentials: &Credentials,

@@ -29,9 +29,10 @@ const SUFFIX: &str = ".quorate-progress";
 pub(super) struct ImportCheckpoint {
     /// The hash of the input file.
     pub(super) digest: u128,
-    /// The time-ordered ID from which the run numbers its writes.
+    /// The time-ordered ID of this import. Adding a line number to it gives the ID that deduplicates retries of that
+    /// line's write.
     pub(super) run_id: WriteId,
-    /// The highest line number up to which all lines are finished.
+    /// The highest line number up to which the import has processed every input line.
     pub(super) line: u64,
     /// The number of invalid lines up to `line`.
     pub(super) invalid: u64,
@@ -48,7 +49,7 @@ struct CheckpointFile {
 }
 
 impl ImportCheckpoint {
-    /// Creates the checkpoint of a run that has not finished any line.
+    /// Creates the checkpoint of an import that has not processed any input line yet.
     pub(super) const fn new(digest: u128, run_id: WriteId) -> Self {
         Self { digest, run_id, line: 0, invalid: 0 }
     }
@@ -102,11 +103,13 @@ impl ImportCheckpoint {
     }
 }
 
-/// Advances an import checkpoint as lines finish out of order.
+/// A tracker of the input lines that an import has processed. Lines finish out of order, so it advances the resume
+/// checkpoint only up to the first unfinished line.
 #[derive(Debug)]
 pub(super) struct LineTracker {
     checkpoint: ImportCheckpoint,
-    /// The finished ranges after the first gap. Maps the first line to the last line and the number of invalid lines.
+    /// The ranges of input lines that finished while an earlier line is still pending. Maps each range's first line to
+    /// its last line and its number of invalid lines.
     out_of_order: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -115,7 +118,7 @@ impl LineTracker {
         Self { checkpoint, out_of_order: BTreeMap::new() }
     }
 
-    /// Marks a range of lines as finished.
+    /// Records that the import has finished processing a range of input lines.
     pub(super) fn finish(&mut self, lines: RangeInclusive<u64>) {
         self.record(lines, 0);
     }
@@ -138,7 +141,8 @@ impl LineTracker {
         }
     }
 
-    /// Records a finished range after a gap. Adjacent ranges are merged, so there is at most one range per gap.
+    /// Records a range of input lines that finished while an earlier line is still pending. Adjacent ranges are merged,
+    /// so there is at most one range per gap of pending lines.
     fn record_out_of_order(&mut self, first: u64, last: u64, invalid: u64) {
         let (last, invalid) = match self.out_of_order.remove(&(last + 1)) {
             Some((end, more)) => (end, invalid + more),
@@ -155,7 +159,7 @@ impl LineTracker {
         }
     }
 
-    /// Returns the number of finished ranges after the first gap.
+    /// Returns the number of finished ranges of input lines that follow the first unfinished line.
     #[cfg(test)]
     pub(super) fn ranges(&self) -> usize {
         self.out_of_order.len()

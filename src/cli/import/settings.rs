@@ -11,7 +11,8 @@ use crate::cli::tables::{describe_settings, ensure_no_siblings, unreached_note};
 
 const REMEDY: &str = "or pass --skip-settings to import only the items";
 
-/// Gives the exported settings to the tables that have none. All tables are checked before the first is changed.
+/// Applies the table settings from an export file to the tables that have no settings yet. All tables are checked
+/// before the first is changed.
 ///
 /// Existing settings are never overwritten, because a change of the conflict policy can drop values.
 pub(super) async fn restore(

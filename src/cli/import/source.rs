@@ -19,7 +19,8 @@ pub(super) fn is_stream(path: &Path) -> bool {
     path == Path::new("-") || is_descriptor || !path.is_file()
 }
 
-/// Opens the input. A stream is copied to an unnamed temporary file, so that it can be verified before the first write.
+/// Opens the input of an import. A pipe or other read-once stream is copied to an unnamed temporary file, so that it
+/// can be validated before the first item is written.
 pub(super) fn open(path: &Path) -> anyhow::Result<File> {
     anyhow::ensure!(!path.is_dir(), "the input is a directory; pass a file of JSON lines");
     if !is_stream(path) {
@@ -37,7 +38,7 @@ pub(super) fn open(path: &Path) -> anyhow::Result<File> {
     })
 }
 
-/// Returns the write ID of a line, which stays the same when the run is resumed.
+/// Returns the ID that deduplicates retries of an input line's write. It stays the same when the import is resumed.
 pub(super) const fn write_id(run_id: WriteId, line: u64) -> WriteId {
     WriteId::new(run_id.as_u128().wrapping_add(line as u128))
 }
@@ -99,7 +100,7 @@ pub(super) struct ImportReader<R> {
     reader: R,
     run_id: WriteId,
     table: TableName,
-    /// The number of leading lines that an earlier run finished.
+    /// The number of leading input lines to skip because the import processed them before it was interrupted.
     skip: u64,
     line: u64,
     /// A line that was read ahead and is not a sibling of the previous item.

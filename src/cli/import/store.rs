@@ -25,20 +25,21 @@ pub(super) struct WriteOptions {
     pub(super) existing: ExistingPolicy,
     /// Allows writes to the tables of the object store.
     pub(super) objects: bool,
-    /// `Repeat` if the run was resumed, because any of its remaining lines may have been sent before.
+    /// Whether writes are marked as possible retries. It is `Repeat` in a resumed import, because any remaining line
+    /// may have been sent before the interruption.
     pub(super) attempt: Attempt,
 }
 
-/// The number of imported versions by outcome.
+/// Counts of the values that an import wrote, skipped, found already stored or found expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct WriteCounts {
-    /// The number of versions that this run wrote.
+    /// The number of values that this invocation of `quorate import` wrote.
     pub(super) written: u64,
-    /// The number of versions that `--existing skip` skipped.
+    /// The number of values that were not imported because their item exists and `--existing skip` was given.
     pub(super) skipped: u64,
-    /// The number of versions that an earlier run had written.
+    /// The number of values that an earlier attempt at the same import had already written.
     pub(super) already_stored: u64,
-    /// The number of versions that had already expired.
+    /// The number of values in the import file that had already expired.
     pub(super) expired: u64,
 }
 
@@ -88,7 +89,8 @@ pub(super) async fn store(
     put_all(client, options, item, context.as_ref(), counts, |_| false).await
 }
 
-/// Writes the versions that are not stored yet. They replace what `context` covers, or become siblings if it is `None`.
+/// Writes the values of an imported item that are not stored yet. They replace the versions covered by the causal
+/// context `context`, or become siblings if it is `None`.
 async fn put_all(
     client: &Client,
     options: WriteOptions,

@@ -21,7 +21,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::cli::cluster::ConflictPolicyArg;
 
-/// The longest line in bytes: the largest value, with each byte written as `\u0000`.
+/// The maximum length in bytes of a line in an import file. It fits the largest value with every byte escaped as
+/// `\u0000`.
 pub(in crate::cli) const LINE_BYTES_MAX: usize = VALUE_BYTES_MAX * 6 + 64 * 1024;
 
 const FORMAT: u32 = 1;
@@ -48,7 +49,7 @@ struct RawTableSettings {
     versions: Option<u16>,
 }
 
-/// Returns whether `line` starts like a header or a trailer.
+/// Returns whether `line` starts like the header or trailer of an export file.
 pub(in crate::cli) fn is_envelope_line(line: &[u8]) -> bool {
     line.starts_with(b"{\"export")
 }
@@ -61,7 +62,7 @@ pub(in crate::cli) struct ExportWriter<W> {
 }
 
 impl<W: Write> ExportWriter<W> {
-    /// Writes the header with the settings of `tables`.
+    /// Starts an export file by writing its header line, which holds the settings of `tables`.
     pub(in crate::cli) fn start<'a>(
         out: W,
         tables: impl IntoIterator<Item = (&'a str, TableSettings)>,
@@ -81,7 +82,7 @@ impl<W: Write> ExportWriter<W> {
         self.write(lines)
     }
 
-    /// Writes the trailer and flushes the output.
+    /// Ends the export file with a trailer line that holds a count and a checksum, and flushes the output.
     pub(in crate::cli) fn finish(mut self) -> io::Result<()> {
         let trailer = EnvelopeLine::Trailer { lines: self.lines, xxh128: format_checksum(&self.hash) };
         self.write(&(serde_json::to_string(&trailer)? + "\n"))?;
@@ -94,18 +95,19 @@ impl<W: Write> ExportWriter<W> {
     }
 }
 
-/// The result of the first pass over the input of an import.
+/// The hash, line count and table settings of an import file, collected while validating it before any item is written.
 #[derive(Debug)]
 pub(in crate::cli) struct InputSummary {
     /// The hash of the whole input, which identifies it when an import is resumed.
     pub(in crate::cli) digest: u128,
-    /// The number of lines, without the header and the trailer.
+    /// The number of lines in the import file, excluding an export's header and trailer.
     pub(in crate::cli) lines: u64,
-    /// The table settings in the header.
+    /// The table settings from the header of the export file that is being imported.
     pub(in crate::cli) tables: Vec<(TableName, TableSettings)>,
 }
 
-/// Reads all of `input`. Fails if it is empty, or an export that was truncated or changed.
+/// Reads all of `input` to validate it before an import. Fails if it is empty, or if it is an export that was truncated
+/// or changed.
 pub(in crate::cli) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
     let (mut hash, mut chunk) = (Xxh3Default::new(), Vec::new());
     let (mut header, mut has_trailer, mut lines, mut is_line_start) = (None, false, 0, true);

@@ -11,7 +11,8 @@ use crate::cli::output::{Colors, TextStyle};
 use crate::cli::text_table::{TableCell, TableColumn, TextTable};
 use crate::cli::{output, units};
 
-/// The maximum number of dots per list in text output. A version vector may have thousands.
+/// The maximum number of dots, the `(actor, counter)` IDs of writes, that `key inspect` prints per list in text output.
+/// A version vector may have thousands.
 const LISTED_DOTS_MAX: usize = 6;
 
 const NODE_COLUMNS: [TableColumn; 6] = [

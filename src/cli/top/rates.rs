@@ -15,8 +15,8 @@ pub(super) struct NodeRates {
     pub(super) puts: OperationRates,
     /// The number of requests in flight at the end of the interval.
     pub(super) in_flight: u64,
-    /// The 99th percentile of the number of inputs queued for a shard event-loop turn, or `None` if there were no
-    /// turns.
+    /// The 99th percentile of the number of inputs queued per iteration of a shard's event loop, or `None` if no
+    /// iteration ran.
     pub(super) queued: Option<u64>,
 }
 
@@ -48,8 +48,8 @@ impl NodeRates {
         self.gets.p99.max(self.puts.p99)
     }
 
-    /// Computes the rates between two snapshots that were requested `interval` apart. A shard whose clock went backward
-    /// has restarted and is skipped.
+    /// Computes a node's request rates from two stats snapshots that were requested `interval` apart. A shard whose
+    /// clock went backward has restarted and is skipped.
     pub(super) fn between(before: &NodeStatsReply, after: &NodeStatsReply, interval: Duration) -> Self {
         let mut rates = Self::default();
         let (mut gets, mut puts, mut queued) =
@@ -88,7 +88,8 @@ fn elapsed(before: &ShardStatsReply, after: &ShardStatsReply, interval: Duration
     Duration::from_nanos(after.at_ns.saturating_sub(before.at_ns)).min(interval + SNAPSHOT_AGE_MAX)
 }
 
-/// A histogram of one polling interval, merged across shards and sorted by bucket bound.
+/// A histogram from which `quorate top` estimates a node's percentiles for one polling interval. The buckets are merged
+/// across shards and sorted by upper bound.
 #[derive(Debug, Default)]
 struct LatencyHistogram(Vec<HistogramBucket>);
 

@@ -32,7 +32,7 @@ pub(super) struct NodeSamples {
     pub(super) member: MemberStatus,
     /// The rates between the last two polls, or `None` unless the node responded to both.
     pub(super) rates: Option<NodeRates>,
-    /// The recent samples, oldest first.
+    /// The node's request rates and latencies in recent polling intervals, oldest first.
     pub(super) history: VecDeque<Option<NodeRates>>,
     session: Option<AdminClient>,
     last_counts: Option<(NodeStatsReply, Instant)>,
@@ -101,7 +101,8 @@ impl ClusterSamples {
         self.nodes.iter().filter(|node| node.member.status.is_ok()).count()
     }
 
-    /// Returns a node's STATE cell, based on its own report and those of its peers.
+    /// Returns the table cell that shows a node's state, based on the node's own status and on what its peers report
+    /// about it.
     pub(super) fn state_of(&self, node: &NodeSamples) -> TableCell {
         node.member.state(self.nodes.iter().map(|node| &node.member))
     }
@@ -144,7 +145,7 @@ pub(super) mod tests {
         NodeRates { gets, puts: OperationRates::default(), in_flight: 2, queued: Some(4) }
     }
 
-    /// Returns a node with the given history. A node without any sample is unresponsive.
+    /// Builds a test node with the given history of request rates. A node without any sample is unresponsive.
     pub(in crate::cli::top) fn node_samples(number: u128, history: Vec<Option<NodeRates>>) -> NodeSamples {
         let status = history.iter().any(Option::is_some).then(status).ok_or_else(|| "timed out".to_owned());
         let rates = history.last().cloned().flatten();

@@ -23,9 +23,11 @@ use crate::units::ByteSize;
 const INTERVAL_DEFAULT: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 const PURGE_AFTER_DEFAULT: Duration = Duration::from_secs(3_600);
-/// The control thread ticks ten times a second, so shorter purge epochs (tombstone GC rounds) are not possible.
+/// The lowest allowed tombstone retention time. Tombstone garbage collection advances on a timer that ticks ten times a
+/// second, so its rounds cannot be any shorter.
 const PURGE_AFTER_MIN: Duration = Duration::from_secs(1);
-/// Three times the default of Cassandra's `gc_grace_seconds`. A longer time is probably a wrong unit.
+/// The highest allowed tombstone retention time: three times the default of Cassandra's `gc_grace_seconds`. A longer
+/// time is probably a wrong unit.
 const PURGE_AFTER_MAX: Duration = Duration::from_secs(30 * 86_400);
 const QUORUM_DEFAULT: u8 = 2;
 /// Default threshold of the slow-request log: far above healthy latency, but below what users are willing to wait.
@@ -190,7 +192,7 @@ fn purge_after(document: &ConfigDocument, value: &Time) -> Result<Duration, Conf
     validate_purge_after(value.get_ref().0).map_err(|reason| document.reject(value.span(), reason))
 }
 
-/// Returns `time` if it is a valid `purge_after`.
+/// Returns `time` if it is valid for `purge_after`, the setting for how long tombstones are kept at least.
 ///
 /// # Errors
 ///

@@ -27,7 +27,8 @@ pub const WRITE_BUFFERS_MIN: ByteSize = ByteSize::new(16 << 20);
 /// Upper limit of the size settings in `[storage]`, 1 TiB. A larger value is probably a wrong unit.
 pub const MEMORY_MAX: ByteSize = ByteSize::new(1 << 40);
 
-/// Minimum disk reserve, which must hold the write-ahead log and a few SST files.
+/// The lowest allowed setting for the disk space that a node keeps free. That space must hold the write-ahead log and a
+/// few SST files.
 pub const DISK_RESERVE_MIN: ByteSize = ByteSize::new(16 << 20);
 
 /// Maximum number of threads for reads that miss the cache.
@@ -209,7 +210,7 @@ impl LogLevel {
     }
 }
 
-/// The log output format.
+/// Selects whether a node writes its log as text, as JSON or for the systemd journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     /// `"auto"`: text on a terminal, `"journal"` if standard error is the systemd journal, and JSON otherwise.

@@ -89,7 +89,7 @@ impl ConnectionActivity {
         self.close_after_response.store(true, Ordering::Relaxed);
     }
 
-    /// Signals the connection to close because its permit has been revoked.
+    /// Signals the HTTP connection to close, to make room for a new one under the listener's connection limit.
     pub(crate) fn evict(&self) {
         self.evicted.notify_one();
     }
@@ -126,7 +126,8 @@ impl ConnectionActivity {
     }
 }
 
-/// A request body wrapper that notifies the `ConnectionActivity` when the body is complete.
+/// An HTTP request body that reports when it has fully arrived, so that its connection is not evicted as idle while the
+/// request is processed.
 #[derive(Debug)]
 pub(crate) struct TrackedRequestBody<B> {
     body: B,

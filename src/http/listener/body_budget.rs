@@ -29,15 +29,16 @@ use crate::identity::ClientIdentity;
 /// The minimum upload rate: half the upstream bandwidth of the slowest links. At this rate 1 MiB may take 16 s, plus
 /// [`crate::HttpTimeouts::body`].
 const BYTES_PER_SECOND_MIN: u32 = 64 * 1024;
-/// The minimum upload rate of local clients, which have no slow link. All programs on loopback share one client
-/// identity, so only their rate distinguishes them.
+/// The minimum upload rate of HTTP clients on this machine, which are not behind a slow network. All programs on
+/// loopback share one memory quota, so only their rate distinguishes them.
 const LOCAL_BYTES_PER_SECOND_MIN: u32 = 512 * 1024;
-/// The longest pause that an upload may make without becoming overdue. It allows for retransmitting a lost packet.
+/// The longest pause in an HTTP request body before the request may be aborted to free its memory. It allows for
+/// retransmitting a lost packet.
 const STALL_GRACE: Duration = Duration::from_millis(500);
-/// The longest time that a body waits for memory. It is long enough for a stalled upload to become overdue and be
-/// evicted.
+/// The longest time that an HTTP request waits for memory for its body. It is long enough for a stalled upload to be
+/// detected and aborted.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval between checks for overdue uploads, and the minimum interval between evictions.
+/// The interval between checks for stalled HTTP request bodies, and the minimum time between aborting two of them.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const _: () = assert!(STALL_GRACE.as_millis() * 2 < ADMISSION_TIMEOUT.as_millis());
 
@@ -49,18 +50,21 @@ pub(crate) struct BodyBudget {
     timeout: Duration,
 }
 
-/// The request bodies that are waiting for memory or have been granted it.
+/// Tracks which HTTP request bodies hold buffer memory and which wait for it, to decide which to read next and which to
+/// abort.
 #[derive(Debug, Default)]
 struct UploadQueue {
     /// The waiting uploads of each client, keyed by size and ID so that the smallest is admitted first.
     waiting: BTreeMap<ClientIdentity, BTreeMap<(usize, u64), Arc<UploadSignals>>>,
     active: BTreeMap<u64, ActiveUpload>,
     next_id: u64,
-    /// The earliest time of the next eviction. The delay gives a newly admitted upload time to finish.
+    /// The earliest time at which another stalled upload may be aborted. The delay lets the upload that just received
+    /// the freed memory finish.
     next_eviction_at: Option<Instant>,
 }
 
-/// The queue entry of a request body that has been granted memory.
+/// Tracks an HTTP request body that has been granted buffer memory, so that the memory can be reclaimed if the sender
+/// stalls.
 #[derive(Debug)]
 struct ActiveUpload {
     client: ClientIdentity,
@@ -70,7 +74,8 @@ struct ActiveUpload {
     signals: Arc<UploadSignals>,
 }
 
-/// The notifications that wake an upload when it is admitted or evicted.
+/// The notifications that tell an HTTP request that its body has been granted memory, or has been aborted for arriving
+/// too slowly.
 #[derive(Debug, Default)]
 struct UploadSignals {
     admitted: Notify,
@@ -78,7 +83,7 @@ struct UploadSignals {
 }
 
 impl UploadQueue {
-    /// Admits waiting uploads while memory is available.
+    /// Grants buffer memory to waiting HTTP request bodies for as long as enough is available.
     fn admit_waiting(&mut self, memory: &HttpMemoryBudget, now: Instant) {
         let mut waiting = std::mem::take(&mut self.waiting);
         for (client, client_queue) in &mut waiting {
@@ -96,7 +101,7 @@ impl UploadQueue {
         self.waiting = waiting;
     }
 
-    /// Tries to charge memory for a body, evicting one overdue upload if necessary.
+    /// Tries to reserve memory for an HTTP request body, aborting one stalled upload if necessary.
     fn charge_or_evict(
         &mut self,
         memory: &HttpMemoryBudget,
@@ -131,7 +136,8 @@ pub(crate) struct Upload {
     deadline: Instant,
 }
 
-/// A request body's entry in the upload queue and its share of the memory budget, both released on drop.
+/// A guard that holds an HTTP request body's buffer memory, or its position in the queue for that memory, until it is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     id: u64,
@@ -142,7 +148,8 @@ pub(crate) struct Reservation {
 }
 
 impl BodyBudget {
-    /// Creates a budget that draws on `memory`. A body may take `body_timeout` longer than the minimum rate requires.
+    /// Creates the limiter that grants `memory` to HTTP request bodies. A body may take `body_timeout` longer than its
+    /// transfer time at the minimum upload rate.
     pub(crate) fn new(memory: HttpMemoryBudget, body_timeout: Duration) -> Self {
         Self { memory, queue: Arc::default(), timeout: body_timeout }
     }
@@ -169,7 +176,7 @@ impl BodyBudget {
         Reservation { id, client: client.clone(), bytes, budget: self.clone(), signals }
     }
 
-    /// Admits waiting uploads if possible, and returns whether upload `id` now has its memory.
+    /// Grants memory to waiting HTTP request bodies if possible, and returns whether the body `id` now has its memory.
     fn try_admit(&self, id: u64) -> bool {
         let mut queue = self.lock();
         queue.admit_waiting(&self.memory, Instant::now());
@@ -181,7 +188,7 @@ impl BodyBudget {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the number of unused bytes in the budget.
+    /// Returns the number of bytes still available for buffering HTTP request bodies.
     #[cfg(test)]
     pub(crate) fn free(&self) -> usize {
         self.memory.free()
@@ -209,7 +216,8 @@ impl Upload {
         }
     }
 
-    /// Records received bytes, which postpone the upload's due time by their transfer time at the minimum rate.
+    /// Records received bytes of a request body. They postpone the time at which it counts as stalled by their transfer
+    /// time at the minimum upload rate.
     pub(crate) fn on_received(&self, bytes: usize) {
         let (credit, latest) = (transfer_time(bytes, self.reservation.min_rate()), Instant::now() + STALL_GRACE);
         if let Some(active) = self.reservation.budget.lock().active.get_mut(&self.reservation.id) {

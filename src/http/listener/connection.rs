@@ -124,7 +124,7 @@ impl Listeners {
     }
 }
 
-/// A listening socket that is registered with the tokio runtime.
+/// A listening socket from which the HTTP server accepts connections, registered with the tokio runtime.
 enum Acceptor {
     Tcp(TcpListener),
     Unix { listener: UnixListener, _file: SocketFile },
@@ -177,8 +177,8 @@ enum AcceptedStream {
 enum ConnectionLifetime {
     /// No limit, because the client is not authenticated by a certificate.
     Unbounded,
-    /// Until the client certificate expires or the listener's credentials are reloaded. A reload can change which
-    /// clients are trusted; those that still are reconnect.
+    /// The connection stays open until the client certificate expires or the listener's credentials are reloaded. A
+    /// reload can change which clients are trusted; those that remain trusted can reconnect.
     ClientCert { expires_at: Instant, reloads: TlsSource },
 }
 

@@ -28,14 +28,15 @@ pub(crate) struct ConnectionLimit {
     clock: Arc<AtomicU64>,
 }
 
-/// The open connections of a listener, keyed by permit ID.
+/// The registry of an HTTP listener's open connections, searched for an idle one to close when the connection limit is
+/// reached.
 #[derive(Debug, Default)]
 struct ConnectionTable {
     entries: BTreeMap<u64, Arc<ConnectionActivity>>,
     next_id: u64,
 }
 
-/// The right to hold one of a listener's limited connections, released on drop.
+/// A guard that counts one open connection toward an HTTP listener's connection limit until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     id: u64,

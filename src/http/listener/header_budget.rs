@@ -26,7 +26,8 @@ use crate::limits::BUFFER_BYTES_MAX;
 pub(crate) const HEADER_BYTES_TOTAL_MAX: usize = 32 * 1024 * 1024;
 /// The number of header bytes that a request may send before it is charged to the header budget.
 const UNCHARGED_BYTES: usize = 16 * 1024;
-/// The charge for large request headers, rounded up because hyper's buffer grows by doubling.
+/// The memory reserved for a request with large HTTP headers, in bytes. It is rounded up because hyper's buffer grows
+/// by doubling.
 const CHARGED_BYTES: usize = BUFFER_BYTES_MAX.next_power_of_two();
 /// The maximum number of bytes passed to hyper per read.
 const READ_BYTES_MAX: usize = 32 * 1024;
@@ -70,7 +71,7 @@ impl<T> HeaderBudgetStream<T> {
             }
             Err(error) => {
                 self.rejection = Some(error);
-                Err(io::Error::new(io::ErrorKind::OutOfMemory, "request header budget exhausted"))
+                Err(io::Error::new(io::ErrorKind::OutOfMemory, "the memory limit for request headers was reached"))
             }
         }
     }

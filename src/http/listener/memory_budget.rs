@@ -23,10 +23,10 @@ use crate::identity::ClientIdentity;
 pub const VALUE_BYTES_TOTAL_MAX: usize = 64 * 1024 * 1024;
 /// The memory budget for responses, in bytes. It fits the largest frame in base64 plus several items of maximum size.
 pub const REPLY_BYTES_TOTAL_MAX: usize = 256 * 1024 * 1024;
-/// The largest charge that may use the budget's extra margin, so that a client with large requests in flight can still
-/// make small ones. Most values are this small.
+/// The largest memory reservation that may use the margin set aside for small requests, so that a client with large
+/// requests in flight can still make small ones. Most values are this small.
 const SMALL_BYTES: usize = 16 * 1024;
-/// The budget's total size divided by this number is the extra margin for small charges.
+/// An HTTP memory limit is divided by this number to get the extra margin that only small requests may use.
 const MARGIN_DIVISOR: usize = 8;
 
 const _: () = assert!(VALUE_BYTES_MAX <= VALUE_BYTES_TOTAL_MAX);
@@ -45,7 +45,7 @@ struct BudgetState {
     rejected: Arc<AtomicU64>,
 }
 
-/// A number of bytes charged to an [`HttpMemoryBudget`], released on drop.
+/// A guard that counts buffered bytes toward a client's quota in an [`HttpMemoryBudget`] until it is dropped.
 #[derive(Debug)]
 pub struct MemoryCharge {
     memory: HttpMemoryBudget,
@@ -116,25 +116,25 @@ impl HttpMemoryBudget {
 }
 
 impl MemoryCharge {
-    /// Returns the total number of bytes that this charge's client holds in the budget.
+    /// Returns the total number of bytes that the client of this memory reservation holds in the same budget.
     pub(crate) fn client_usage(&self) -> usize {
         self.client_used.load(Ordering::Relaxed)
     }
 
-    /// Reduces the charge to at most `bytes` and releases the rest.
+    /// Reduces this memory reservation to at most `bytes` and releases the rest.
     pub(crate) fn shrink(&mut self, bytes: usize) {
         let excess = self.bytes.saturating_sub(bytes);
         self.bytes -= excess;
         self.release(excess);
     }
 
-    /// Absorbs another charge of the same budget and client.
+    /// Adds another memory reservation to this one. Both must belong to the same budget and client.
     pub(crate) fn merge(&mut self, mut other: Self) {
         debug_assert!(Arc::ptr_eq(&self.client_used, &other.client_used), "charges must have the same client");
         self.bytes += std::mem::take(&mut other.bytes);
     }
 
-    /// Wraps `bytes` so that this charge is held until their last reference is dropped.
+    /// Wraps `bytes` so that this memory reservation lasts until the last reference to them is dropped.
     pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(ChargedBytes { bytes, _charge: self })
     }
@@ -151,7 +151,7 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// A buffer that holds its memory charge until it is dropped.
+/// A buffer that counts toward an HTTP client's memory quota until it is dropped.
 struct ChargedBytes {
     bytes: Bytes,
     _charge: MemoryCharge,

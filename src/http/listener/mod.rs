@@ -51,7 +51,7 @@ pub(crate) enum BoundSocket {
     ServerOnlyTls(TcpListener, TlsSource),
 }
 
-/// A bound socket together with its access checks.
+/// A bound socket of the HTTP API, with the access checks to apply to the requests that arrive on it.
 #[derive(Debug)]
 pub(crate) struct BoundListener {
     pub(crate) socket: BoundSocket,

@@ -50,13 +50,13 @@ use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes}
 use crate::state::AppState;
 use crate::{Backend, ClientIdentity, body, parameter_names, path};
 
-/// The maximum number of operations in a batch.
+/// The maximum number of gets, puts and deletes in one HTTP batch request.
 const OPERATIONS_MAX: usize = 100;
-/// The maximum size of a batch's body in bytes. During execution, its values exist in two more copies: decoded, and in
-/// the messages to the shards.
+/// The maximum body size of an HTTP batch request in bytes. During execution, its values exist in two more copies:
+/// decoded, and in the messages to the shards.
 const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// One get, put or delete in a batch.
+/// One get, put or delete in the JSON body of a `/v1/batch` request.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "Operation")]
 #[serde(rename_all = "lowercase")]
@@ -69,7 +69,8 @@ pub(crate) enum Operation<'a> {
     Delete(OperationFields<'a>),
 }
 
-/// The fields of a batch operation. A field that does not apply to the kind of operation fails only that operation.
+/// The arguments of one get, put or delete in a `/v1/batch` request. A field that does not apply to the kind of
+/// operation fails only that operation.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "OperationFields")]
 #[serde(deny_unknown_fields)]
@@ -105,15 +106,18 @@ pub(crate) struct OperationFields<'a> {
 fn deserialize_integer<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
     let number = Option::<f64>::deserialize(deserializer)?.map(|number| number.to_string());
     let parsed = number.as_ref().map(|text| text.parse());
-    parsed.transpose().map_err(|_| D::Error::custom(format!("{} is out of range", number.unwrap_or_default())))
+    parsed
+        .transpose()
+        .map_err(|_| D::Error::custom(format!("the number {} is out of range", number.unwrap_or_default())))
 }
 
-/// The operations of a batch body. Deserialization stops as soon as there are more than `OPERATIONS_MAX`.
+/// The list of gets, puts and deletes in the JSON body of an HTTP batch request. Deserialization stops as soon as there
+/// are more than `OPERATIONS_MAX`.
 struct Operations<'a>(Vec<Operation<'a>>);
 
 impl<'de> Deserialize<'de> for Operations<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        /// Deserializes the list of batch operations and enforces its maximum length.
+        /// Deserializes the gets, puts and deletes of an HTTP batch request and limits their number.
         struct OperationsVisitor;
         impl<'de> serde::de::Visitor<'de> for OperationsVisitor {
             type Value = Operations<'de>;
@@ -139,13 +143,14 @@ impl<'de> Deserialize<'de> for Operations<'de> {
 
 const TOO_MANY: &str = "the batch has more than 100 operations; split it into several batches";
 
-/// The reply to a successful batch operation, with the memory charge of a read.
+/// The node's reply to one successful operation of an HTTP batch request. A read also holds the memory reserved for its
+/// response.
 enum OperationResult {
     Read(GetReply, MemoryCharge),
     Write(PutReply),
 }
 
-/// The result of one batch operation: the versions read, a write result or an error.
+/// The result of one operation in a `/v1/batch` response: the versions read, a write result or an error.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "BatchResult")]
 #[serde(untagged)]
@@ -155,7 +160,7 @@ pub(crate) enum BatchResultJson {
     Failed { error: ErrorJson },
 }
 
-/// Serves `/v1/batch`.
+/// Handles HTTP requests to `/v1/batch`, which runs several gets, puts and deletes in one call.
 pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {

@@ -46,7 +46,7 @@ const KEYS_DEFAULT: u16 = 100;
 /// The maximum number of keys that are checked for live items concurrently.
 const CONCURRENT_KEYS_MAX: usize = 32;
 
-/// One page of the keys of a table.
+/// The JSON response with one page of a table's keys and the cursor at which to continue.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "KeysPage")]
 pub(crate) struct KeysJson {
@@ -75,7 +75,7 @@ impl KeyJson {
     }
 }
 
-/// Serves `/v1/keys/..`.
+/// Handles HTTP requests to `/v1/keys/..`, which lists the keys of a table.
 pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, _) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {

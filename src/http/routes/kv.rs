@@ -41,7 +41,7 @@ use crate::{Backend, ClientIdentity, body, path, reply};
 /// timeout itself before then.
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
-/// Serves `/v1/kv/..`.
+/// Handles HTTP requests to `/v1/kv/..`, which reads, writes or deletes a single item.
 pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match state.auth.check_data(&parts.headers) {
@@ -236,7 +236,7 @@ pub(crate) fn new_write_id() -> WriteId {
     WriteId::generate(wall_clock(), u64::from_be_bytes(random()))
 }
 
-/// Returns `Repeat` if the client supplied the write ID, because it may have sent that ID before.
+/// Classifies a write as a possible retry if the client supplied the write ID, because it may have sent that ID before.
 pub(crate) fn attempt_of(headers: &HeaderMap) -> Attempt {
     if headers.contains_key(WRITE_ID) { Attempt::Repeat } else { Attempt::First }
 }

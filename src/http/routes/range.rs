@@ -36,7 +36,7 @@ use crate::reply::{VersionsJson, page_response, response_bytes};
 use crate::state::AppState;
 use crate::{Backend, parameter_names, parameters, path};
 
-/// One page of the items of a range read.
+/// The JSON response to a range read, with one page of items and the cursor at which to continue.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "RangePage")]
 pub(crate) struct PageJson {
@@ -58,7 +58,7 @@ struct ItemJson {
     versions: VersionsJson,
 }
 
-/// Serves `/v1/range/..`.
+/// Handles HTTP requests to `/v1/range/..`, which reads the items of one key in sort-key order.
 pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, _) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {

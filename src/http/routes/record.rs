@@ -35,7 +35,7 @@ use crate::parameters::{QueryParams, RequestKind};
 use crate::state::AppState;
 use crate::{Backend, body, path, reply};
 
-/// The attributes and expiry time of a record.
+/// The JSON response to a read of `/v1/record`, with the item's named attributes and expiry time.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Record")]
 pub(crate) struct RecordJson {
@@ -52,7 +52,7 @@ impl RecordJson {
     }
 }
 
-/// Serves `/v1/record/..`.
+/// Handles HTTP requests to `/v1/record/..`, which reads or updates the named attributes of an item.
 pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {

@@ -39,7 +39,7 @@ use crate::{Backend, body, parameter_names, path, reply, response};
 /// The default number of columns per page.
 const COLUMNS_DEFAULT: u16 = 1_000;
 
-/// One page of the cells of a row.
+/// The JSON response to a read of a wide-column row, with one page of cells and the cursor at which to continue.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Cells")]
 pub(crate) struct CellsJson {
@@ -72,7 +72,7 @@ struct RowParams {
     timeout: Duration,
 }
 
-/// Serves `/v1/row/..`.
+/// Handles HTTP requests for wide-column rows, under `/v1/row/..`.
 pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, _) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {
@@ -84,7 +84,7 @@ pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, req
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-/// Serves `/v1/cell/..`.
+/// Handles HTTP requests for single cells of wide-column rows, under `/v1/cell/..`.
 pub(crate) async fn serve_cell<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {

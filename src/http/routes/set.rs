@@ -38,7 +38,7 @@ use crate::{Backend, body, parameter_names, path, reply};
 /// The default number of set values per page.
 const VALUES_DEFAULT: u16 = 100;
 
-/// One page of the values of a set.
+/// The JSON response to a read of a sorted set, with one page of values and the cursor at which to continue.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Values")]
 pub(crate) struct ValuesJson {
@@ -48,7 +48,7 @@ pub(crate) struct ValuesJson {
     next: Option<String>,
 }
 
-/// The parsed path and query parameters of a set request.
+/// The parsed path and query parameters of an HTTP request that reads or updates a sorted set of values.
 struct SetParams {
     key: Address,
     remove: bool,
@@ -58,7 +58,7 @@ struct SetParams {
     timeout: Duration,
 }
 
-/// Serves `/v1/values/..`.
+/// Handles HTTP requests to `/v1/values/..`, which reads or updates a sorted set of values.
 pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {

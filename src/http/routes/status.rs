@@ -52,8 +52,8 @@ pub struct NodeCondition {
     stored_bytes: u64,
     hints: u64,
     hint_bytes: u64,
-    /// The repair age: milliseconds since every partition on this node last matched its other owners' copies. Null
-    /// until all of them have matched once.
+    /// The milliseconds since anti-entropy last found every partition on this node to match its other replicas. Null
+    /// until all partitions have matched once.
     repair_age_ms: Option<u64>,
     /// The number of partitions that have not yet been compared with all of their other owners.
     unrepaired_partitions: u32,
@@ -90,41 +90,45 @@ impl From<NodeStatus> for NodeCondition {
     }
 }
 
-/// The state of the purge horizon, below which tombstones are removed.
+/// The progress of tombstone garbage collection and what delays it, as reported in a node's status.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Purge")]
 pub struct PurgeCondition {
-    /// False while the node has an empty or restored data directory and has not learned the purge epoch (tombstone GC
-    /// round).
+    /// Whether the node may take part in replication. False while it has an empty or restored data directory and has
+    /// not learned the current round of tombstone garbage collection.
     pub admitted: bool,
-    /// The node's purge epoch.
+    /// The number of the cluster-wide tombstone garbage collection round that the node has reached.
     pub epoch: u32,
-    /// The `purge_after` setting, which is the normal age of the horizon.
+    /// The `purge_after` setting in milliseconds, which is the age at which tombstones normally become removable.
     pub purge_after_ms: u64,
-    /// The age of the horizon; null until the cluster has one.
+    /// The age in milliseconds of the timestamp below which tombstones are removed. Null until the cluster has such a
+    /// timestamp.
     pub horizon_age_ms: Option<u64>,
-    /// The number of undisturbed purge epochs (rounds of tombstone GC) until more tombstones can be removed: 1, or more
-    /// after a restart, repair or ring change.
+    /// The number of garbage collection rounds that must finish without disruption before more tombstones can be
+    /// removed: 1, or more after a restart, repair or ring change.
     pub epochs_to_go: u32,
-    /// The members that hold up the next purge epoch.
+    /// The members that hold up the next round of tombstone garbage collection.
     pub blocked_by: Vec<BlockingMember>,
-    /// The name of the member that reported the lowest wall time. The horizon cannot pass its clock.
+    /// The name of the member that reported the earliest wall-clock time. Tombstones newer than that time cannot be
+    /// removed.
     pub slowest_clock: Option<String>,
 }
 
-/// A member that delays tombstone garbage collection because it has not confirmed the current round (purge epoch).
+/// A member that delays tombstone garbage collection because it has not reported finishing the current cluster-wide
+/// round.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct BlockingMember {
     /// The member's name.
     pub node: String,
-    /// `unreachable`, `not_admitted`, `member_list`, `unverified`, `rebalancing`, `exchange`, `hints` or `requests`.
+    /// The reason why the member delays tombstone garbage collection: `unreachable`, `not_admitted`, `member_list`,
+    /// `unverified`, `rebalancing`, `exchange`, `hints` or `requests`.
     pub reason: &'static str,
-    /// A description for operators.
+    /// A human-readable explanation of why the member delays tombstone garbage collection.
     pub message: String,
 }
 
 impl PurgeCondition {
-    /// Returns the state of a node's horizon, or `None` if the node is not a member.
+    /// Returns a node's progress in tombstone garbage collection, or `None` if the node is not a cluster member.
     #[must_use]
     pub fn of(node: &NodeStatus) -> Option<Self> {
         let summary = node.purge.as_ref()?;

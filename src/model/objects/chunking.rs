@@ -15,7 +15,8 @@ impl<S: Stream<Item = io::Result<Bytes>> + Send + Unpin> ByteSource for S {}
 
 /// An adapter that splits a `ByteSource` into fixed-size chunks. It buffers one chunk and the latest input.
 pub(super) struct Chunker<S> {
-    /// Fused, because some streams panic if they are polled after their end.
+    /// The stream of bytes to split into chunks. It is fused because some streams panic if they are polled after their
+    /// end.
     source: Fuse<S>,
     pending: Bytes,
     chunk: BytesMut,

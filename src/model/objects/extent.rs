@@ -15,7 +15,8 @@ use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use serde::{Deserialize, Serialize};
 
-/// The size in bytes of every chunk of an extent except the last. It equals the nodes' default value size limit.
+/// The size in bytes of the chunks into which an object or uploaded part is split; only the last may be shorter. It
+/// equals the nodes' default value size limit.
 pub const CHUNK_BYTES: usize = VALUE_BYTES_MAX_DEFAULT;
 /// [`CHUNK_BYTES`] as a `u64`, for calculations with object offsets.
 pub(super) const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
@@ -27,7 +28,7 @@ pub(super) const CHUNKS_TABLE: &str = "quorate.object-chunks";
 /// Every chunk index must fit in a `u32`.
 const _: () = assert!(OBJECT_BYTES_MAX / CHUNK_BYTES_U64 <= u32::MAX as u64);
 
-/// A run of an object's bytes, stored in consecutively numbered chunks.
+/// Locates a contiguous range of an object's bytes, which is stored as consecutively numbered chunks under one ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The extent's random ID, which is the prefix of its chunks' keys.
@@ -36,7 +37,7 @@ pub struct Extent {
     pub size: u64,
 }
 
-/// A byte range within one chunk of an object.
+/// The part of one stored chunk that is needed to read a byte range of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ChunkSlice {
     pub(super) extent: u128,

@@ -22,20 +22,20 @@ pub struct GcStats {
     pub chunks: u64,
     /// The number of idle uploads that were marked as abandoned.
     pub abandoned: u64,
-    /// The number of GC records that were postponed to a later pass.
+    /// The number of uploads whose check for unreferenced chunks was postponed to a later garbage collection pass.
     pub deferred: u64,
 }
 
-/// The object garbage collector's scan position in one bucket.
+/// The position at which the object garbage collector resumes scanning a bucket's queue of scheduled checks.
 ///
-/// Each finished upload and each processed GC record leaves a tombstone for `purge_after`, and a range read has to pass
-/// over those. With a cursor, only one pass per [`GcGracePeriods::recheck_ms_min`] does so. That full pass finds idle
-/// uploads, and records that were written behind the cursor by a late write or a slow clock.
+/// Each finished upload and each processed queue entry leaves a tombstone for `purge_after`, and a range read has to
+/// skip those tombstones. With a cursor, only one pass per [`GcGracePeriods::recheck_ms_min`] does so. That full pass
+/// finds idle uploads, and entries that were written behind the cursor by a late write or a slow clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GcCursor {
-    /// The start of the latest successful pass, which processed the records that were due by then.
+    /// The start time of the latest successful garbage collection pass, which ran the checks that were due by then.
     position: WallTime,
-    /// The start of the latest successful full pass.
+    /// The start time of the latest successful garbage collection pass that scanned the bucket from the beginning.
     full_pass_at: Option<WallTime>,
 }
 
@@ -45,15 +45,17 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(self.all_buckets().await?.into_iter().map(|(bucket, _)| bucket.name).collect())
     }
 
-    /// Runs a full garbage collection pass over a bucket.
+    /// Runs a full garbage collection pass over a bucket, to delete the chunks of replaced objects and abandoned
+    /// uploads.
     ///
-    /// Uploads and GC records that cannot be processed are left for the next pass. The first such error is returned at
-    /// the end.
+    /// Uploads and scheduled checks that cannot be processed are left for the next pass. The first such error is
+    /// returned at the end.
     pub async fn collect_garbage(&self, bucket: &BucketName) -> Result<GcStats, StoreError<I>> {
         self.collect_garbage_from(bucket, &mut GcCursor::default()).await
     }
 
-    /// Like [`Self::collect_garbage`], but continues at `cursor`. Advances the cursor unless there is an error.
+    /// Deletes a bucket's unreferenced object chunks like [`Self::collect_garbage`], but resumes at `cursor`. Advances
+    /// the cursor unless there is an error.
     pub async fn collect_garbage_from(
         &self,
         bucket: &BucketName,
@@ -148,7 +150,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(true)
     }
 
-    /// Processes a GC record that is due. Returns the number of deleted chunks, or `None` if the record was postponed.
+    /// Runs a scheduled garbage collection check of an upload's chunks. Returns the number of deleted chunks, or `None`
+    /// if the check was postponed.
     async fn process_gc_record(
         &self,
         bucket: &BucketName,
@@ -173,7 +176,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(collected)
     }
 
-    /// Determines the state of a GC record's upload from the upload record and the object's manifest.
+    /// Determines whether an upload that is a candidate for garbage collection is still in progress or referenced by an
+    /// object.
     async fn upload_state(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<UploadState, StoreError<I>> {
         let name = ObjectName::new(&gc_record.name)?;
         let state_of = |versions: &[_]| match references_upload(versions, gc_record.upload)? {
@@ -195,7 +199,7 @@ impl<I: ItemStore> ObjectStore<I> {
         state_of(&self.read_with_quorum(manifest_address(bucket, &name), self.items.replicas()).await?.versions)
     }
 
-    /// Deletes an upload's chunks, part records and part lists. Returns the number of deleted chunks.
+    /// Deletes the chunks of an object upload and the metadata of its parts. Returns the number of deleted chunks.
     async fn delete_upload_data(&self, gc_record: &GcRecord) -> Result<u64, StoreError<I>> {
         let upload = gc_record.upload;
         let mut chunks = self.delete_extent(upload, gc_record.chunks).await?;
@@ -218,7 +222,8 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 }
 
-/// Aborts a multipart upload whose upload record has outlived its replaced object, and returns whether it did so.
+/// Aborts a multipart upload that is still listed as in progress although the object that it created has been replaced.
+/// Returns whether it did so.
 ///
 /// Such an upload could otherwise be completed again while its chunks are being deleted. It is collected later as an
 /// abandoned upload.

@@ -29,14 +29,14 @@ use serde::{Deserialize, Serialize};
 use super::names::BucketName;
 use super::record::{self, FormatError};
 
-/// The table that stores GC records.
+/// The table that queues object uploads whose chunks the garbage collector must check.
 const GC_TABLE: &str = "quorate.object-garbage";
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// The waiting periods of object garbage collection, in milliseconds.
+/// The delays that keep the garbage collector from deleting object data that may still be in use, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcGracePeriods {
     /// The time for which the chunks of a replaced or deleted object are kept. A download that takes longer must start
@@ -47,14 +47,15 @@ pub struct GcGracePeriods {
     /// The inactivity after which a multipart upload is considered abandoned. Clients may pause this long between
     /// parts.
     pub idle_multipart_ms: u64,
-    /// The delay between abandoning an upload and first checking its GC record. It exceeds the lifetime of any request.
+    /// The delay between abandoning an upload and first checking whether its chunks can be deleted. It exceeds the
+    /// lifetime of any request.
     pub in_flight_ms: u64,
-    /// The time for which a GC record is kept while its object is still visible. After that, the replacing write is
-    /// assumed to be lost; if it still takes effect, the old chunks leak.
+    /// The time for which the garbage collector keeps rechecking an object that was about to be replaced but is still
+    /// visible. After that, the replacing write is assumed to be lost; if it still takes effect, the old chunks leak.
     pub late_write_ms: u64,
-    /// The minimum interval between two checks of a GC record.
+    /// The minimum interval between two checks of whether an upload's chunks can be deleted.
     pub recheck_ms_min: u64,
-    /// The maximum interval between two checks of a GC record.
+    /// The maximum interval between two checks of whether an upload's chunks can be deleted.
     pub recheck_ms_max: u64,
 }
 
@@ -71,10 +72,10 @@ impl GcGracePeriods {
     };
 }
 
-/// The reason why the chunks of an upload may be garbage.
+/// The reason why the data of an object upload became a candidate for garbage collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GcCause {
-    /// The upload's manifest was, or is about to be, replaced or deleted.
+    /// The object that the upload created was, or is about to be, replaced or deleted.
     Replaced,
     /// The upload was aborted, or its writer has been inactive for too long.
     Abandoned,
@@ -89,35 +90,37 @@ pub struct GcRecord {
     pub upload: u128,
     /// The reason why the upload's chunks may be unreferenced.
     pub cause: GcCause,
-    /// An upper bound on the number of chunks in the upload's own extent, which excludes multipart parts.
+    /// An upper bound on the number of chunks that the upload wrote, not counting those of multipart parts.
     pub chunks: u32,
     /// Whether the upload is a multipart upload.
     pub multipart: bool,
-    /// The creation time of this GC record, in milliseconds since the Unix epoch.
+    /// The time at which the upload became a candidate for garbage collection, in milliseconds since the Unix epoch.
     pub created: u64,
 }
 
-/// The state of an upload, as the garbage collector observes it in the cluster.
+/// Tells the garbage collector whether the chunks of an object upload may still be needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UploadState {
-    /// A manifest references the upload.
+    /// A stored object references the upload's chunks.
     Referenced,
-    /// The upload record exists, so its writer may still be active.
+    /// The upload is still listed as in progress, so its writer may be active.
     InProgress,
-    /// The upload record was deleted, but its tombstone has not been purged yet.
+    /// The upload's in-progress marker was deleted, but its tombstone has not been purged yet, so a delayed write could
+    /// still create the object.
     Tombstoned,
-    /// No manifest references the upload. For an abandoned upload, all owners confirm this and no older hint remains.
+    /// No object references the upload's chunks. For an abandoned upload, all replicas agree on that, and no older
+    /// write awaits hinted handoff.
     Gone,
 }
 
 /// The garbage collector's decision about an upload whose chunks are marked as possible garbage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GcAction {
-    /// Delete the chunks, and then the GC record.
+    /// Delete the upload's chunks, and then remove the upload from the garbage collection queue.
     Collect,
-    /// Keep the chunks and delete the GC record.
+    /// Keep the upload's chunks, and remove the upload from the garbage collection queue.
     Keep,
-    /// Check the GC record again at the given time.
+    /// Check again at the given time whether the upload's chunks can be deleted.
     Wait(WallTime),
 }
 
@@ -137,7 +140,7 @@ impl GcRecord {
         }
     }
 
-    /// Returns the time at which the collector should first check this record.
+    /// Returns the time at which the garbage collector should first check whether the upload's chunks can be deleted.
     #[must_use]
     pub const fn first_due(&self, grace: &GcGracePeriods) -> WallTime {
         WallTime::from_millis(self.created.saturating_add(match self.cause {
@@ -155,7 +158,7 @@ impl GcRecord {
     }
 }
 
-/// Returns the address of the GC record for `upload` that is due at `due`.
+/// Returns the address of the item that schedules a garbage collection check of `upload` for the time `due`.
 pub(super) fn gc_record_address(bucket: &BucketName, due: WallTime, upload: u128) -> Address {
     let sort = [due.as_millis().to_be_bytes().as_slice(), upload.to_be_bytes().as_slice()].concat();
     Address::new(GC_TABLE.into(), bucket.to_key(), sort.into()).expect("a 24-byte sort key is within the limit")

@@ -30,7 +30,7 @@ pub struct ListOptions {
     pub limit: usize,
 }
 
-/// One page of the objects in a bucket.
+/// One page of results from listing the objects in a bucket, with the position at which to continue.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObjectListing {
     /// The objects, in name order.

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::record::{self, FormatError};
 
-/// The maximum size of an encoded manifest in bytes. A page of a listing holds a thousand manifests.
+/// The maximum size in bytes of the stored description of an object. One page of a bucket listing holds a thousand of
+/// them.
 pub(super) const MANIFEST_BYTES_MAX: usize = 4096;
 /// The maximum total size of the names and values of an object's user metadata in bytes, as in Amazon S3.
 pub const METADATA_BYTES_MAX: usize = 2048;
@@ -27,7 +28,8 @@ pub const PARTS_MAX: u16 = 10_000;
 
 /// The maximum encoded size of an `ObjectDigest` in bytes, including header names and length prefixes.
 pub(super) const DIGEST_BYTES_MAX: usize = ETAG_BYTES_MAX + 256;
-/// A manifest without inline content must fit with any valid labels. 512 bytes cover its other fields and lengths.
+/// Asserts that an object's manifest without inline content fits its size limit with any valid headers and user
+/// metadata. 512 bytes cover its other fields and length prefixes.
 const _: () = assert!(METADATA_BYTES_MAX + HEADER_BYTES_MAX + DIGEST_BYTES_MAX + 512 <= MANIFEST_BYTES_MAX);
 /// The maximum number of headers and metadata entries together, which bounds the space for their length prefixes.
 const ENTRIES_MAX: usize = 64;
@@ -55,7 +57,8 @@ pub struct ObjectLabels {
     pub metadata: BTreeMap<String, String>,
 }
 
-/// The stored description of an object: its size, ETag, labels and the location of its bytes.
+/// The stored description of an S3-style object: its size, ETag, HTTP headers, user metadata and the location of its
+/// bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Manifest {
     /// The size of the object in bytes.
@@ -68,15 +71,16 @@ pub(super) struct Manifest {
     pub(super) content: ManifestContent,
 }
 
-/// The location of an object's bytes: inline, in one extent, or in a list of parts.
+/// The location of an object's bytes: inline with its metadata, in one sequence of chunks, or in the parts of a
+/// multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ManifestContent {
-    /// The bytes are stored in the manifest itself.
+    /// The object is small enough that its bytes are stored with its metadata.
     Inline(Vec<u8>),
-    /// The bytes are in a single extent, whose ID is the upload ID.
+    /// The object's bytes are in one sequence of chunks, stored under the ID of the upload.
     Extent(u128),
-    /// The bytes are in the extents of the upload's part list with this hash. The hash is needed because concurrent
-    /// completions of one upload can select different parts.
+    /// The object's bytes are in the parts of a multipart upload, which are named in a stored list. A hash identifies
+    /// that list, because concurrent completions of one upload can select different parts.
     Multipart { upload: u128, list_hash: u128 },
 }
 
@@ -96,7 +100,7 @@ impl From<String> for ObjectDigest {
 }
 
 impl ObjectLabels {
-    /// Creates labels that contain only a `content-type` header.
+    /// Creates object metadata that consists only of a `content-type` header.
     #[must_use]
     pub fn with_content_type(content_type: &str) -> Self {
         Self { headers: [("content-type".to_owned(), content_type.to_owned())].into(), metadata: BTreeMap::new() }
@@ -150,12 +154,12 @@ impl Manifest {
     }
 }
 
-/// Encodes the ordered extents of a multipart object as an item value.
+/// Encodes the ordered locations of a multipart object's parts for storage in an item.
 pub(super) fn encode_extents(extents: &[Extent]) -> Bytes {
     record::encode(&extents)
 }
 
-/// Decodes a part list and checks that its extents add up to `size` bytes.
+/// Decodes the locations of a multipart object's parts and checks that the parts add up to `size` bytes.
 pub(super) fn decode_extents(value: &[u8], size: u64) -> Result<Vec<Extent>, FormatError> {
     let extents: Vec<Extent> = record::decode(EXTENT_LIST, value)?;
     let total = extents.iter().try_fold(0_u64, |sum, extent| sum.checked_add(extent.size));

@@ -30,10 +30,11 @@ use crate::item_store::ItemStore;
 
 /// The minimum size in bytes of every part except the last, as in Amazon S3.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
-/// The number of chunks that a new part record reserves. Most parts are 5 to 64 MiB.
+/// The number of chunks that a new part of a multipart upload declares in advance, so that garbage collection can find
+/// them. Most parts are 5 to 64 MiB.
 const PART_RESERVED_CHUNKS: u32 = 64;
-/// The multipart idle period divided by this number is the minimum interval between refreshes of an upload record: ten
-/// minutes by default.
+/// The idle timeout of multipart uploads is divided by this number to get the minimum interval between updates of an
+/// upload's last-activity time: ten minutes by default.
 const REFRESH_DIVISOR: u64 = 1000;
 
 /// A part to include when completing a multipart upload.
@@ -202,8 +203,9 @@ impl<I: ItemStore> ObjectStore<I> {
         Err(ObjectError::NoSuchUpload)
     }
 
-    /// Returns whether another call also wrote a manifest for this upload, and so may have deleted the upload record.
-    /// `own_write` is this call's manifest write, or `None` if a manifest for the upload existed before it.
+    /// Returns whether another call also completed this multipart upload, and so may have deleted its in-progress
+    /// marker. `own_write` identifies this call's write of the object manifest, or is `None` if a manifest for the
+    /// upload already existed.
     async fn is_committed_by_another(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
@@ -222,7 +224,8 @@ impl<I: ItemStore> ObjectStore<I> {
         self.abandon(bucket, &record, (upload_address(bucket, name, upload), Bytes::new())).await
     }
 
-    /// Writes a GC record for an upload's chunks, then deletes the versions of its upload record that `token` covers.
+    /// Schedules an upload's chunks for garbage collection, then deletes its in-progress marker with the causal context
+    /// `token`.
     pub(super) async fn abandon(
         &self,
         bucket: &BucketName,
@@ -249,8 +252,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(all.into_iter().filter(|upload| upload.multipart.is_some()).collect())
     }
 
-    /// Rewrites an upload record to mark the upload as active. Skips the write if the record is recent, because many
-    /// parts can finish concurrently.
+    /// Updates a multipart upload's stored last-activity time, so that it is not collected as abandoned. Skips the
+    /// write if that time is recent, because many parts can finish concurrently.
     async fn refresh(&self, address: &Address) -> Result<(), StoreError<I>> {
         let found = self.read(address.clone()).await?;
         let version = newest(&found.versions).ok_or(ObjectError::NoSuchUpload)?;
@@ -265,8 +268,8 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Returns every upload in progress in a bucket, with the address and context token of its record. Decoding
-    /// errors are returned per record, so that object GC can process the other uploads.
+    /// Returns every upload in progress in a bucket, with the address and causal context of the item that tracks it.
+    /// Decoding errors are returned per upload, so that garbage collection can process the others.
     pub(super) async fn all_uploads(
         &self,
         bucket: &BucketName,
@@ -294,7 +297,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(all)
     }
 
-    /// Returns the record of every attempt of every part of an upload, keyed by part number and extent ID.
+    /// Returns the stored state of every attempt to send a part of a multipart upload, keyed by part number and the ID
+    /// under which the attempt's chunks are stored.
     pub(super) async fn part_attempts(&self, upload: u128) -> Result<Vec<((u16, u128), PartRecord)>, StoreError<I>> {
         let (mut attempts, mut next) = (Vec::new(), Some(Bytes::from_static(FIRST_PART)));
         while let Some(from) = next {
@@ -325,7 +329,8 @@ fn completed_part(((number, extent), part): ((u16, u128), PartRecord)) -> Option
     })
 }
 
-/// Resolves each selected part to an uploaded attempt, and validates the order and sizes of the parts.
+/// Finds the stored data of each part that was selected to complete a multipart upload, and validates the order and
+/// sizes of the parts.
 fn select_parts<E: std::error::Error + 'static>(
     attempts: &[ListedPart],
     selected: &[PartSelection],

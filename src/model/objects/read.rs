@@ -21,7 +21,7 @@ use crate::item_store::ItemStore;
 /// The number of chunks that an object read fetches ahead of its consumer.
 const READ_AHEAD_CHUNKS: usize = 4;
 
-/// The name, size, ETag, modification time and labels of an object.
+/// Describes a stored object to readers: its name, size, ETag, modification time, HTTP headers and user metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectInfo {
     /// The object's name within its bucket.
@@ -46,14 +46,15 @@ pub struct Object<I> {
     data: ObjectData,
 }
 
-/// The content of an open object: inline bytes, or the extents to read.
+/// The source from which an open object is read: bytes that were stored with its metadata, or the locations of its
+/// chunks.
 #[derive(Debug, Clone)]
 enum ObjectData {
     Inline(Bytes),
     Extents { upload: u128, extents: Vec<Extent> },
 }
 
-/// Returns the address of an object's manifest.
+/// Returns the address of the item that stores an object's metadata and the location of its bytes.
 pub(super) fn manifest_address(bucket: &BucketName, name: &ObjectName) -> Address {
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), name.to_sort_key()).expect("both names are already validated")
 }
@@ -97,7 +98,7 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Returns whether a current manifest of the object references `upload`.
+    /// Returns whether any current version of the object uses the chunks that `upload` wrote.
     async fn is_referenced(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<bool, StoreError<I>> {
         let found = self.read(manifest_address(bucket, name)).await?;
         Ok(references_upload(&found.versions, upload)?)
@@ -121,7 +122,7 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 }
 
-/// Returns whether any of the manifests in `versions` references `upload`.
+/// Returns whether any of an object's sibling `versions` uses the chunks that `upload` wrote.
 pub(super) fn references_upload(
     versions: &[quorate_protocol::version::Version],
     upload: u128,

@@ -4,35 +4,36 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The only format so far.
+/// The format version byte at the start of all stored object metadata. No other version exists so far.
 const FORMAT: u8 = 1;
 
-/// An error decoding a stored manifest or another record of the object store. Nothing changed.
+/// An error in decoding the stored metadata of an object, bucket or upload. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// The record has an unknown format, because a newer version of Quorate wrote it.
+    /// The object store's metadata has an unknown format, because a newer version of Quorate wrote it.
     #[error("the {what} has format {found}, which is not supported; it was written by a newer version of Quorate")]
     UnsupportedFormat {
-        /// The kind of record, such as `object manifest`.
+        /// The kind of metadata that could not be decoded, such as `object manifest`.
         what: &'static str,
-        /// The format number of the stored record.
+        /// The unsupported format version of the stored metadata.
         found: u8,
     },
-    /// The record is invalid. Its checksum matched, so it was written that way rather than corrupted.
+    /// The object store's metadata is invalid. Its checksum matched, so it was written that way rather than corrupted.
     #[error("the stored {what} is malformed; it was not written by Quorate's object store")]
     Malformed {
-        /// The kind of record, such as `object manifest`.
+        /// The kind of metadata that is malformed, such as `object manifest`.
         what: &'static str,
     },
 }
 
-/// Encodes a record of the object store as an item value.
+/// Encodes the metadata of an object, bucket or upload for storage in an item.
 pub(super) fn encode(record: &impl Serialize) -> Bytes {
     let out = postcard::to_extend(record, vec![FORMAT]);
     out.expect("postcard can serialize every object store record").into()
 }
 
-/// Decodes a record of the object store from an item value. `what` names the kind of record in errors.
+/// Decodes the metadata of an object, bucket or upload from an item's value. `what` names the kind of metadata in
+/// errors.
 pub(super) fn decode<T: DeserializeOwned>(what: &'static str, value: &[u8]) -> Result<T, FormatError> {
     match value.split_first() {
         Some((&FORMAT, record)) => match postcard::take_from_bytes(record) {

@@ -38,11 +38,11 @@ pub struct ListedBucket {
 struct BucketRecord {
     /// The creation time in milliseconds since the Unix epoch.
     created: u64,
-    /// Whether the bucket was deleted. The record remains until object GC has removed the bucket's data.
+    /// Whether the bucket was deleted. Its metadata remains until garbage collection has removed its data.
     deleted: bool,
 }
 
-/// The table that stores bucket records, all under one key.
+/// The table that stores the metadata of all object storage buckets, under a single key.
 const BUCKETS_TABLE: &str = "quorate.buckets";
 const BUCKETS_KEY: &str = "all";
 const BUCKET_RECORD: &str = "bucket record";
@@ -89,12 +89,14 @@ impl<I: ItemStore> ObjectStore<I> {
         self.items.get(QuorumOptions { r, ..self.quorum() }.get(address)).await.map_err(store_error)
     }
 
-    /// Writes a value that replaces the versions covered by `token`. With an empty token, adds a sibling.
+    /// Writes a value that replaces the versions covered by the causal context `token`. With an empty token, adds a
+    /// sibling.
     pub(super) async fn write(&self, address: Address, value: Bytes, token: Bytes) -> Result<PutReply, StoreError<I>> {
         self.put_item(address, WriteMode::Put, value, token).await
     }
 
-    /// Deletes the versions covered by `token`. With an empty token, deletes those that a majority read finds.
+    /// Deletes the versions of an item that the causal context `token` covers. With an empty token, deletes those that
+    /// a majority read finds.
     pub(super) async fn remove(&self, address: Address, token: Bytes) -> Result<(), StoreError<I>> {
         let mode = if token.is_empty() { WriteMode::DeleteCurrent } else { WriteMode::Delete };
         self.put_item(address, mode, Bytes::new(), token).await.map(drop)
@@ -213,7 +215,7 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Decodes a bucket record. Among siblings, one that is not deleted wins, and then the oldest.
+    /// Decodes a bucket's stored metadata. Among siblings, one that is not marked as deleted wins, and then the oldest.
     fn decode_bucket(found: &GetReply) -> Result<Option<BucketRecord>, StoreError<I>> {
         let buckets =
             found.versions.iter().map(|version| record::decode::<BucketRecord>(BUCKET_RECORD, &version.value));

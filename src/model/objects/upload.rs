@@ -25,20 +25,23 @@ use super::manifest::{ObjectLabels, PARTS_MAX};
 use super::names::{BucketName, ObjectName};
 use super::record::{self, FormatError};
 
-/// The table that stores manifests and upload records.
+/// The table that stores the metadata of objects and of uploads in progress.
 pub(super) const OBJECTS_TABLE: &str = "quorate.objects";
-/// The table that stores the part records and part lists of multipart uploads.
+/// The table that stores the metadata of each part of a multipart upload, and the lists of parts selected for completed
+/// objects.
 pub(super) const PARTS_TABLE: &str = "quorate.object-parts";
-/// The separator before and after the object name in an upload record's sort key.
+/// The separator before and after the object name in the sort key of the item that tracks an upload in progress.
 const ZERO: u8 = 0;
-/// The first sort key that a manifest may have.
+/// The lowest sort key under which a bucket can store an object's metadata. Uploads in progress sort before it.
 pub(super) const FIRST_NAME: &[u8] = &[ZERO + 1];
-/// The first sort key that a part may have.
+/// The lowest sort key under which the metadata of a multipart upload's part can be stored.
 pub(super) const FIRST_PART: &[u8] = &[0, 1];
-/// The number of bytes of the object name that fit in an upload's sort key. The record itself has the full name.
+/// The number of bytes of an object name that fit in the sort key of the item that tracks its upload. The item's value
+/// has the full name.
 const NAME_BYTES: usize = SORT_KEY_BYTES_MAX - 2 - size_of::<u128>();
 
-/// The stored record of an object upload that is in progress.
+/// The stored marker of an object upload in progress, which lets garbage collection find the chunks if the upload is
+/// abandoned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
     /// The name of the object being uploaded.
@@ -49,18 +52,20 @@ pub struct Upload {
     pub created: u64,
     /// The time of the writer's last recorded activity, in milliseconds since the Unix epoch.
     pub touched: u64,
-    /// An upper bound on the number of chunks in the upload's own extent, which excludes multipart parts.
+    /// An upper bound on the number of chunks that the upload has written, not counting those of multipart parts.
     pub reserved: u32,
-    /// The labels of the future object for a multipart upload, or `None` for a single-part upload.
+    /// The HTTP headers and user metadata of the object that a multipart upload will create, or `None` for a
+    /// single-part upload.
     pub multipart: Option<ObjectLabels>,
     /// A string chosen by the client so that it can find and resume the upload.
     pub resume_key: String,
 }
 
-/// The stored record of one attempt to upload a part of a multipart upload.
+/// The stored progress of one attempt to send a part of a multipart upload, used to complete the upload or clean up
+/// after it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PartRecord {
-    /// An upper bound on the number of chunks in the part's extent.
+    /// An upper bound on the number of chunks written for this part of a multipart upload.
     pub(super) reserved: u32,
     /// The time of the writer's last recorded activity, in milliseconds since the Unix epoch.
     pub(super) touched: u64,
@@ -84,7 +89,7 @@ pub struct UploadedPart {
 pub struct ListedPart {
     /// The part number, from 1 to 10,000.
     pub number: u16,
-    /// The extent that stores the part's bytes.
+    /// The location of the chunks that store the uploaded part's bytes.
     pub extent: Extent,
     /// The entity tag that identifies the part's content.
     pub etag: String,
@@ -94,14 +99,15 @@ pub struct ListedPart {
     pub checksums: BTreeMap<String, String>,
 }
 
-/// Returns the lowest possible manifest address of a bucket. All of the bucket's manifests have the same owners.
+/// Returns the lowest address at which a bucket can store an object's metadata. The metadata of all its objects is on
+/// the same replicas.
 #[must_use]
 pub fn first_manifest_address(bucket: &BucketName) -> Address {
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), Bytes::from_static(FIRST_NAME))
         .expect("a bucket name is a valid key")
 }
 
-/// Returns the address of an upload record.
+/// Returns the address of the item that tracks an object upload in progress.
 pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -> Address {
     let name = name.as_str().as_bytes();
     let name = name.get(..NAME_BYTES).unwrap_or(name);
@@ -110,13 +116,14 @@ pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -
         .expect("the name was truncated to fit the sort key")
 }
 
-/// Returns the address of the record of one attempt to upload a part.
+/// Returns the address of the item that tracks one attempt to send a part of a multipart upload.
 pub(super) fn part_address(upload: u128, number: u16, extent: u128) -> Address {
     let sort = [number.to_be_bytes().as_slice(), extent.to_be_bytes().as_slice()].concat();
     parts_table_address(upload, sort.into())
 }
 
-/// Returns the address of the part list with this hash. Part lists sort before all parts.
+/// Returns the address of the list of parts selected to complete a multipart upload, given the list's hash. Such lists
+/// sort before all parts.
 pub(super) fn part_list_address(upload: u128, hash: u128) -> Address {
     part_address(upload, 0, hash)
 }
@@ -126,7 +133,8 @@ pub(super) fn parts_table_address(upload: u128, sort: Bytes) -> Address {
     Address::new(PARTS_TABLE.into(), key, sort).expect("the key and sort key are within their limits")
 }
 
-/// Parses the part number and extent ID from a sort key. Returns `None` for a part list or an invalid key.
+/// Parses the sort key of a multipart upload's part into the part number and the ID under which its chunks are stored.
+/// Returns `None` if the key is invalid or belongs to a list of selected parts.
 pub(super) fn parse_part_key(sort: &[u8]) -> Option<(u16, u128)> {
     let (number, extent) = sort.split_first_chunk()?;
     let number = u16::from_be_bytes(*number);

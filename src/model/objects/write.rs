@@ -32,22 +32,26 @@ use crate::item_store::ItemStore;
 
 /// The number of concurrent chunk writes per upload. It keeps all owners busy and uses at most 8 MiB, including frames.
 const WRITE_CONCURRENCY: usize = 4;
-/// The number of chunks that a new upload record reserves. The reservation doubles whenever it is used up.
+/// The number of chunks that a new object upload declares in advance, so that garbage collection can find them. The
+/// number doubles whenever the upload reaches it.
 const RESERVED_INITIAL: u32 = 16;
-/// The maximum number of chunks by which an upload's reservation grows at a time (1 GiB).
+/// The largest step by which an object upload raises the number of chunks that it has declared in advance (1 GiB of
+/// data).
 const RESERVED_STEP_MAX: u32 = 1024;
 /// The interval at which a writer renews its upload lease, in milliseconds. It is well below the GC grace periods for
 /// idle writers and for requests in flight.
 const LEASE_RENEWAL_MS: u64 = 600_000;
 
-/// The maximum number of attempts to write a manifest whose item is full of siblings. An item holds 64 versions, so
-/// each round admits 64 writers, and 16 rounds cover the 1,024 connections of a listener.
+/// The maximum number of attempts to write an object's metadata while concurrent writers keep its item at the sibling
+/// limit. An item holds 64 versions, so 64 writers succeed per round, and 16 rounds cover the 1,024 connections of an
+/// HTTP listener.
 const COMMIT_ATTEMPTS_MAX: usize = 16;
 
 /// The number of chunks that are deleted concurrently.
 const DELETE_CONCURRENCY: usize = 8;
 
-/// A writer's renewable permission to store up to `reserved` chunks, backed by an upload or part record.
+/// A renewable lease that lets an object upload store up to `reserved` chunks without being collected as abandoned. It
+/// is persisted in the item that tracks the upload or part.
 pub(super) struct UploadLease {
     pub(super) address: Address,
     pub(super) reserved: u32,
@@ -119,7 +123,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(true)
     }
 
-    /// Writes the chunks of an extent, renewing `lease` as needed. Returns the extent's size in bytes.
+    /// Stores the bytes of an object or uploaded part as consecutive chunks, renewing `lease` as needed. Returns the
+    /// number of bytes written.
     pub(super) async fn write_extent<S: ByteSource>(
         &self,
         extent: u128,
@@ -173,7 +178,8 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Rewrites the lease's record, or fails with `UploadAbandoned` if object GC has deleted it.
+    /// Rewrites an upload's in-progress marker to show that the writer is active, or fails with `UploadAbandoned` if
+    /// garbage collection has deleted the marker.
     async fn renew_lease(
         &self,
         lease: &mut UploadLease,
@@ -187,8 +193,8 @@ impl<I: ItemStore> ObjectStore<I> {
         self.write(lease.address.clone(), record(lease.reserved, lease.touched), found.token).await.map(drop)
     }
 
-    /// Writes a manifest that replaces the object's current versions. Returns the ID of that write, or `None` if a
-    /// manifest for the same upload already existed.
+    /// Makes an uploaded object visible by writing its manifest, which replaces the object's current versions. Returns
+    /// the ID of that write, or `None` if a manifest for the same upload already existed.
     pub(super) async fn commit_manifest(
         &self,
         bucket: &BucketName,
@@ -210,8 +216,8 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Deletes the upload record after the manifest has been written. Fails with `UploadAbandoned` if the record is
-    /// already gone, because object GC might then delete the chunks.
+    /// Deletes an upload's in-progress marker after the object has been made visible. Fails with `UploadAbandoned` if
+    /// the marker is already missing, because garbage collection might then delete the chunks.
     pub(super) async fn finish_upload(&self, upload: Address) -> Result<(), StoreError<I>> {
         let found = self.read(upload.clone()).await?;
         if found.versions.is_empty() {
@@ -221,7 +227,8 @@ impl<I: ItemStore> ObjectStore<I> {
         self.remove(upload, found.token).await.or(Ok(()))
     }
 
-    /// Writes GC records for the chunks of the manifests in `found`, which are about to be replaced or deleted.
+    /// Schedules garbage collection for the chunks of the object versions in `found`, which are about to be replaced or
+    /// deleted.
     async fn schedule_replaced_gc(
         &self,
         bucket: &BucketName,
@@ -247,7 +254,8 @@ impl<I: ItemStore> ObjectStore<I> {
         deleted.buffer_unordered(DELETE_CONCURRENCY).try_fold(0, async |count, ()| Ok(count + 1)).await
     }
 
-    /// Stores a GC record under the time at which it is first due.
+    /// Adds an object upload to the stored garbage collection queue, under the time at which it should first be
+    /// checked.
     pub(super) async fn schedule_gc(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<(), StoreError<I>> {
         let address = gc_record_address(bucket, gc_record.first_due(&self.grace), gc_record.upload);
         self.write(address, gc_record.encode(), Bytes::new()).await.map(drop)

@@ -10,16 +10,19 @@ use tokio::time::{Instant, sleep};
 use super::{Attributes, RecordError, RecordUpdate};
 use crate::item_store::{Attempt, QuorumOptions, TimedItemStore};
 
-/// The longest time that a sloppy update waits to read the record before it writes its changes as a sibling instead.
+/// The longest time that an attribute update with a sloppy quorum waits to read the current attributes before it writes
+/// its changes as a sibling instead.
 const SLOPPY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The upper bound of the first random delay before an update starts over: about one write.
+/// The upper bound of the random delay before the first retry of a contended attribute update: about the duration of
+/// one write.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
-/// The upper bound of later delays, which leaves several rounds within the default timeout.
+/// The cap on the delay between retries of a contended attribute update. It allows several retries within the default
+/// timeout.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(320);
 
-/// Returns the part of an update's timeout that its read may use. A strict update waits longer, because it cannot
-/// proceed without the read.
+/// Returns the part of an attribute update's timeout that may be spent reading the current attributes. An update with a
+/// strict quorum waits longer, because it cannot proceed without them.
 fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
     match strictness {
         Strictness::Strict => timeout / 2,
@@ -94,7 +97,8 @@ impl RecordUpdate {
         }
     }
 
-    /// Reads the record if necessary, and returns the value, mode and context token of the write.
+    /// Returns the value, write mode and causal context that apply this attribute update, reading the current
+    /// attributes first if necessary.
     async fn prepare<I: TimedItemStore<Error: From<RecordError>>>(
         &self,
         items: &I,

@@ -102,7 +102,8 @@ where
         Ok(deleted)
     }
 
-    /// Reads a page of cells without their values. Also returns the request for the next page, if any.
+    /// Lists one page of a wide-column row's cells without their values. Also returns the request for the next page, if
+    /// any.
     async fn read_key_page(&self, range: RangeRequest) -> Result<(Vec<KeyedReply>, Option<RangeRequest>), I::Error> {
         let ItemsPage { mut items, last_key } = read_page(&self.items, range.clone()).await?;
         items.retain(|item| parse_cell(item).is_some());

@@ -381,8 +381,7 @@ async fn rejection_by_the_client_is_described_on_both_sides() {
     let accepted = tokio::spawn(async move { endpoint.accept().await.unwrap().await.map(|_| ()) });
     let (_endpoint, connecting) = dial(&client(&authority), ExpectedNode::Node(N1), address);
     let error = within(connecting).await.unwrap_err();
-    let message =
-        format!("the peer is node {N2} but {N1} was expected at this address; check the roster and the addresses");
+    let message = format!("the peer is node {N2} but {N1} was expected at this address; check the members' addresses");
     assert_eq!(describe_close(&error), message);
     let error = within(accepted).await.unwrap().unwrap_err();
     assert_eq!(describe_close(&error), format!("rejected by the peer: {message}"));

@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 use crate::merkle::{FANOUT, MerkleTree, running_hash};
 
-/// The maximum number of items that one exchange syncs concurrently.
+/// The maximum number of differing items that one anti-entropy round syncs concurrently.
 const SYNCS_IN_FLIGHT_MAX: usize = 8;
 
 /// One of the two replicas in an anti-entropy exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExchangeSide {
-    /// This replica, which initiated the exchange.
+    /// This replica, which started the anti-entropy round.
     Local,
     /// The peer replica.
     Remote,
@@ -30,8 +30,8 @@ pub struct ItemDiff {
 /// An action that the caller must perform to advance an anti-entropy exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExchangeStep {
-    /// Request the peer's leaf sums below the listed inner nodes. An empty list requests the inner sums instead, which
-    /// the peer omits if the roots are equal.
+    /// Request the peer's Merkle leaf hashes below the listed inner nodes. An empty list requests the hashes of the
+    /// inner nodes instead, which the peer omits if the roots are equal.
     Compare(Vec<u8>),
     /// Wait for writes in flight to arrive, then call [`Exchange::handle_pause`].
     Pause,
@@ -41,7 +41,7 @@ pub enum ExchangeStep {
     MatchRemote(LeafRange),
     /// Merge the item on both replicas, then call [`Exchange::handle_synced`].
     Sync(ItemDiff),
-    /// The exchange has ended.
+    /// The anti-entropy round has ended.
     Done(ExchangeOutcome),
 }
 
@@ -72,7 +72,7 @@ pub enum ExchangeOutcome {
         /// are repaired.
         unreadable: u64,
     },
-    /// The exchange was aborted because a read or a request failed.
+    /// The anti-entropy round was aborted because a read or a request failed.
     Failed,
 }
 
@@ -117,9 +117,10 @@ pub struct Exchange {
     stage: ExchangeStage,
     /// The indexes of the inner Merkle nodes that differ.
     inner: Vec<u8>,
-    /// The leaves that differed in the first comparison, with their local and remote sums.
+    /// The Merkle leaves that differed in the first comparison, with their local and remote hashes.
     differing_leaves: BTreeMap<u16, (u64, u64)>,
-    /// The differing leaves whose sums did not change during the pause, so they are not being written.
+    /// The differing Merkle leaves whose hashes did not change while anti-entropy waited for writes in flight, so they
+    /// are not being written.
     idle_leaves: BTreeSet<u16>,
     /// The leaves to compare item by item. The first one is in progress.
     leaves: VecDeque<u16>,
@@ -142,7 +143,7 @@ impl Default for Exchange {
 }
 
 impl Exchange {
-    /// Creates an exchange whose first step requests the peer's inner sums.
+    /// Creates an anti-entropy round whose first step requests the hashes of the inner nodes of the peer's Merkle tree.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -163,7 +164,7 @@ impl Exchange {
         }
     }
 
-    /// Returns whether the exchange found that one replica's disk has silently lost a record.
+    /// Returns whether this anti-entropy round found that one replica's disk has silently lost an item.
     #[must_use]
     pub const fn found_corruption(&self) -> bool {
         self.found_corruption
@@ -174,7 +175,8 @@ impl Exchange {
         self.steps.pop_front()
     }
 
-    /// Handles the peer's Merkle sums. The exchange fails if their number is wrong.
+    /// Compares the Merkle tree hashes that the peer sent with the local ones. The anti-entropy round fails if the peer
+    /// sent the wrong number of hashes.
     pub fn handle_sums(&mut self, ours: &MerkleTree, theirs: &[u64]) {
         if !ours.is_ready() {
             return self.finish(ExchangeOutcome::Failed);
@@ -214,7 +216,7 @@ impl Exchange {
         }
     }
 
-    /// Resumes the exchange after [`ExchangeStep::Pause`].
+    /// Resumes the anti-entropy round after the wait for writes in flight that [`ExchangeStep::Pause`] requested.
     pub fn handle_pause(&mut self) {
         if matches!(self.stage, ExchangeStage::Pause) {
             self.stage = ExchangeStage::RecheckLeaves;
@@ -266,7 +268,8 @@ impl Exchange {
         self.compare_items();
     }
 
-    /// Returns the last key of the current range, or an empty key for the end of the leaf.
+    /// Returns the last key of the range being compared, or an empty key if the range extends to the end of the Merkle
+    /// leaf.
     fn range_end(&self) -> Bytes {
         if self.local.exhausted { Bytes::new() } else { self.local.last_key.clone() }
     }
@@ -285,7 +288,7 @@ impl Exchange {
         self.compare_items();
     }
 
-    /// Aborts the exchange because a step could not be performed.
+    /// Aborts the anti-entropy round because the caller could not perform one of its steps.
     pub fn fail(&mut self) {
         self.finish(ExchangeOutcome::Failed);
     }

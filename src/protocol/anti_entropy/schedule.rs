@@ -10,16 +10,16 @@ use crate::types::{Instant, PartitionId, backoff};
 pub struct ExchangePair {
     /// The partition to compare.
     pub partition: PartitionId,
-    /// The peer index of the other owner.
+    /// The local index of the node that holds the other replica.
     pub peer: u16,
 }
 
 /// The mean interval between anti-entropy exchanges of one partition with one peer. Both replicas initiate exchanges,
 /// so they are compared about every ten seconds, which costs two small frames if they agree.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
-/// The initial delay after a failed exchange. It doubles up to [`EXCHANGE_INTERVAL`].
+/// The initial delay before a failed anti-entropy round is retried. It doubles up to [`EXCHANGE_INTERVAL`].
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
-/// The maximum number of concurrent exchanges per shard. An exchange spends most of its time waiting.
+/// The maximum number of concurrent anti-entropy rounds per shard. A round spends most of its time waiting.
 pub const RUNNING_MAX: usize = 16;
 
 /// The anti-entropy scheduling state of one partition and peer.
@@ -27,13 +27,13 @@ pub const RUNNING_MAX: usize = 16;
 struct ScheduleEntry {
     due: Instant,
     running: bool,
-    /// Whether a write may have been missed since the last exchange started.
+    /// Whether either replica may have missed a write since their last anti-entropy round started.
     dirty: bool,
     /// Whether a replica missed a write during the running anti-entropy exchange, which may therefore miss the
     /// difference.
     rerun: bool,
     failures: u32,
-    /// The start time of the last completed exchange.
+    /// The start time of the last completed anti-entropy round for this partition and peer.
     synced_at: Option<Instant>,
     started_at: Instant,
 }
@@ -78,7 +78,8 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Makes all exchanges with `peer` due immediately, because either node may have missed writes.
+    /// Makes anti-entropy due immediately for all partitions shared with `peer`, because either node may have missed
+    /// writes.
     pub fn mark_peer_dirty(&mut self, peer: u16, now: Instant) {
         let pairs: Vec<ExchangePair> = self.pairs.keys().copied().filter(|pair| pair.peer == peer).collect();
         for pair in pairs {
@@ -97,7 +98,8 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Makes an idle partition-peer pair due no later than `deadline`, regardless of its backoff.
+    /// Schedules anti-entropy for a partition and peer no later than `deadline`, regardless of backoff, unless it is
+    /// already running.
     pub fn expedite(&mut self, pair: ExchangePair, deadline: Instant) {
         if let Some(entry) = self.pairs.get_mut(&pair)
             && self.waiting.remove(&(entry.due, pair))
@@ -107,11 +109,11 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Returns the next eligible partition-peer pair that is due and marks it as running, unless [`RUNNING_MAX`] is
-    /// reached.
+    /// Picks the next eligible partition and peer for which anti-entropy is due and marks that round as running, unless
+    /// [`RUNNING_MAX`] is reached.
     ///
-    /// Awaited pairs come first, because they block reads or a move. Dirty pairs come next, together with pairs that
-    /// are overdue by a full interval, so that dirty pairs cannot starve the others.
+    /// Rounds selected by `is_awaited` come first, because they block reads or a partition move. Next come those whose
+    /// replicas may have missed a write, together with those overdue by a full interval, which could otherwise starve.
     pub fn start_next(
         &mut self,
         now: Instant,
@@ -133,8 +135,8 @@ impl ExchangeSchedule {
         Some(pair)
     }
 
-    /// Returns the due time of the next eligible partition-peer pair, or `None` if there is none or [`RUNNING_MAX`] is
-    /// reached.
+    /// Returns the time at which the next eligible anti-entropy round is due, or `None` if there is none or
+    /// [`RUNNING_MAX`] is reached.
     #[must_use]
     pub fn next_due(&self, is_eligible: impl Fn(ExchangePair) -> bool) -> Option<Instant> {
         if self.running >= RUNNING_MAX {
@@ -143,8 +145,8 @@ impl ExchangeSchedule {
         self.waiting.iter().find(|(_, pair)| is_eligible(*pair)).map(|(due, _)| *due)
     }
 
-    /// Records the end of an exchange and schedules the next one. `jitter` (0 to 1,023) spreads a node's exchanges over
-    /// time.
+    /// Records the end of an anti-entropy round and schedules the next one. `jitter` (0 to 1,023) spreads a node's
+    /// rounds over time.
     pub fn finish(&mut self, pair: ExchangePair, completed: bool, now: Instant, jitter: u32) {
         let Some(entry) = self.pairs.get_mut(&pair).filter(|entry| entry.running) else { return };
         entry.running = false;
@@ -169,21 +171,21 @@ impl ExchangeSchedule {
         self.pairs.get(&pair)?.synced_at
     }
 
-    /// Returns the time up to which the partition is in sync with all peers, or `None` if some peer has never completed
-    /// an exchange.
+    /// Returns the time up to which the partition is in sync with all peers, or `None` if anti-entropy has never
+    /// completed with one of them.
     #[must_use]
     pub fn partition_synced_at(&self, partition: PartitionId) -> Option<Instant> {
         self.pairs.range(pairs_of(partition)).map(|(_, entry)| entry.synced_at).min().flatten()
     }
 
-    /// Returns the number of running exchanges.
+    /// Returns the number of anti-entropy rounds in progress.
     #[must_use]
     pub fn running(&self) -> usize {
         self.running
     }
 }
 
-/// Returns the range that contains all exchange pairs of a partition.
+/// Returns the range of keys in the anti-entropy schedule that covers one partition with all of its peers.
 fn pairs_of(partition: PartitionId) -> std::ops::RangeInclusive<ExchangePair> {
     ExchangePair { partition, peer: 0 }..=ExchangePair { partition, peer: u16::MAX }
 }

@@ -27,7 +27,8 @@ pub enum ReplicaRead {
         /// R: I4 (unknown is not absent).
         unverified: bool,
     },
-    /// The header of the replica's copy. The replica has these versions and has verified their checksums.
+    /// The replica's version metadata without the values, similar to a digest read. The replica has these versions and
+    /// has verified their checksums.
     Header {
         /// The replica's copy, with empty values.
         item: Siblings,
@@ -48,14 +49,14 @@ pub enum GetResponse {
     /// The replies differ. W owners must store the merged item before the client gets it, or a later read could return
     /// older data: I9 (strict reads are monotonic).
     Store {
-        /// The slots (owner list positions) of the replicas that already have the merged item.
+        /// The replicas that already have the merged item, as positions in the partition's owner list.
         holders: Vec<Slot>,
     },
     /// The quorum cannot be met.
     Fail {
         /// The number of replies that counted toward R.
         counted: u8,
-        /// The slots of the replicas that failed or are unverified.
+        /// The replicas that do not count toward R because they failed or may have lost acknowledged writes.
         unknown: Vec<Slot>,
     },
 }
@@ -65,7 +66,7 @@ pub enum GetResponse {
 pub enum GetFinalAction {
     /// No replica needs read repair.
     Nothing,
-    /// The replicas in these slots returned stale copies.
+    /// The listed replicas returned stale copies and need read repair.
     Repair(Vec<Slot>),
 }
 
@@ -78,13 +79,14 @@ pub struct ReadQuorum {
     replies: Vec<(Slot, SlotReply)>,
     /// The merged replies of the fallbacks alone.
     fallback_merged: Siblings,
-    /// The dots whose values were omitted from a header. If such a version is empty in `merged`, its value must be
-    /// fetched.
+    /// The IDs of the versions whose values a replica omitted from its reply. If such a version is empty in `merged`,
+    /// its value must be fetched.
     dots_with_values: Vec<Dot>,
     fetches: Vec<ValueFetch>,
     /// Whether a fallback may still reply in place of a failed owner.
     fallbacks_expected: bool,
-    /// Whether an owner in another replica set may count in place of a failed owner.
+    /// Whether, while the partition moves between replica sets, an owner in one set may count toward R in place of a
+    /// failed owner in another.
     lending: bool,
 }
 
@@ -135,10 +137,10 @@ impl ReadQuorum {
         Self { lending, ..self }
     }
 
-    /// Records one replica's reply.
+    /// Records one replica's reply to the read.
     ///
-    /// A second reply from the same slot (replica position) is ignored, unless values are being fetched from that
-    /// replica. In that case a full copy replaces its header, and [`ReplicaRead::Unknown`] discards the header.
+    /// A second reply from the same replica is ignored, unless omitted values are being fetched from it. In that case a
+    /// full copy replaces its earlier metadata-only reply, and [`ReplicaRead::Unknown`] discards that reply.
     pub fn add_result(&mut self, slot: Slot, reply: ReplicaRead) {
         if self.has_replied(slot) {
             return self.handle_fetch_miss(slot, reply);
@@ -236,7 +238,7 @@ impl ReadQuorum {
         self.fetches.iter_mut().for_each(|fetch| fetch.slow = true);
     }
 
-    /// Returns the slots with an outstanding value fetch.
+    /// Returns the replicas from which values omitted from a read reply are still being fetched.
     pub fn fetching(&self) -> impl Iterator<Item = Slot> {
         self.fetches.iter().map(|fetch| fetch.from)
     }
@@ -267,7 +269,7 @@ impl ReadQuorum {
         self.replies.iter().find(|(reply_slot, _)| *reply_slot == slot)?.1.item.as_ref()
     }
 
-    /// Returns whether a reply or a failure has been recorded for the slot.
+    /// Returns whether the replica at position `slot` has replied to the read or failed.
     #[must_use]
     pub fn has_replied(&self, slot: Slot) -> bool {
         self.replies.iter().any(|(reply_slot, _)| *reply_slot == slot)
@@ -286,15 +288,15 @@ impl ReadQuorum {
         u8::try_from(count).expect("there are at most SLOTS_MAX replies")
     }
 
-    /// Returns the number of further replies needed if all outstanding reads in `queried` succeed, and the slots that
-    /// could provide them.
+    /// Returns the number of further replies needed to reach R if all outstanding reads in `queried` succeed, and the
+    /// replicas that could provide them.
     #[must_use]
     pub fn missing(&self, queried: SlotSet) -> (usize, SlotSet) {
         let (counting, uncounted) = self.classify_slots();
         self.quorums.missing(queried.difference(uncounted).union(counting))
     }
 
-    /// Splits the slots that have replied into those that count toward R and those that do not.
+    /// Splits the replicas that have replied into those that count toward R and those that do not.
     fn classify_slots(&self) -> (SlotSet, SlotSet) {
         let (mut counting, mut uncounted) = (SlotSet::default(), SlotSet::default());
         for (slot, recorded) in &self.replies {

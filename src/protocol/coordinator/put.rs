@@ -20,7 +20,8 @@ pub enum ReplicaAck {
 pub enum CopyHolder {
     /// The partition owner for which the copy is intended, as opposed to a fallback.
     Owner,
-    /// An owner counted in place of an owner in another replica set. A read quorum of that set may miss this copy.
+    /// An owner in one replica set of a moving partition, counted toward W in place of an owner in another set. A read
+    /// quorum of that other set may miss this copy.
     Lent,
     /// A fallback that stores the write as a hint, identified by its peer index.
     Fallback(u16),
@@ -29,7 +30,7 @@ pub enum CopyHolder {
 /// A copy of a write that an owner or a fallback has acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AckedCopy {
-    /// The slot of the owner that stores the copy, or for which a fallback stores it.
+    /// The position in the partition's owner list of the owner that stores the copy, or for which a fallback stores it.
     pub slot: Slot,
     /// The role of the node that stores the copy.
     pub holder: CopyHolder,
@@ -52,10 +53,10 @@ pub enum PutResponse {
     },
 }
 
-/// The state machine that counts the acknowledgments of one write (Dynamo 4.6).
+/// The state machine that counts the acknowledgments of one write toward W (Dynamo 4.6).
 ///
-/// A slot (replica position) counts once, through its owner or, for a sloppy request, through a fallback. It counts in
-/// every replica set that contains its owner.
+/// Each owner of the partition counts once, through its own acknowledgment or, for a sloppy request, through that of
+/// its fallback. While the partition moves, an owner counts in every replica set that contains it.
 #[derive(Debug, Clone)]
 pub struct WriteQuorum {
     quorums: JointQuorum,
@@ -64,9 +65,9 @@ pub struct WriteQuorum {
     stored: SlotSet,
     /// Owners that did not reply or returned an error.
     unknown: SlotSet,
-    /// Slots for which a fallback has stored a hint.
+    /// The owners for which a fallback node has stored the write as a hint.
     on_fallback: SlotSet,
-    /// Slots for which no fallback is left to try.
+    /// The owners for which no fallback node is left to try.
     exhausted: SlotSet,
     /// The fallbacks that have been sent a hint and have not replied.
     pending_fallbacks: Vec<(Slot, u16)>,
@@ -138,7 +139,8 @@ impl WriteQuorum {
         self.pending_fallbacks.retain(|(pending, _)| *pending != slot);
     }
 
-    /// Records a fallback's reply. If the fallback failed, returns the slot that now needs another one.
+    /// Records a fallback node's reply to a hinted write. If the fallback failed, returns the owner that now needs
+    /// another one.
     pub fn add_fallback(&mut self, fallback: u16, result: ReplicaAck) -> Option<Slot> {
         let slot =
             self.pending_fallbacks.iter().filter(|(_, pending)| *pending == fallback).map(|(slot, _)| *slot).min()?;
@@ -153,26 +155,27 @@ impl WriteQuorum {
         }
     }
 
-    /// Returns whether the owner in this slot has replied or failed.
+    /// Returns whether the given owner has replied to the write or failed.
     #[must_use]
     pub const fn has_replied(&self, slot: Slot) -> bool {
         self.stored.union(self.unknown).contains(slot)
     }
 
-    /// Returns whether the owner in this slot has acknowledged the write.
+    /// Returns whether the given owner has acknowledged the write.
     #[must_use]
     pub const fn is_stored(&self, slot: Slot) -> bool {
         self.stored.contains(slot)
     }
 
-    /// Returns whether the slot has no copy and no outstanding hint, and a fallback may still be tried.
+    /// Returns whether the write needs a fallback node for the given owner: no copy is stored for that owner, no hint
+    /// is outstanding, and a fallback may still be tried.
     #[must_use]
     pub fn needs_fallback(&self, slot: Slot) -> bool {
         let is_pending = self.pending_fallbacks.iter().any(|(pending, _)| *pending == slot);
         !is_pending && !self.stored.union(self.on_fallback).union(self.exhausted).contains(slot)
     }
 
-    /// Returns whether every slot has a copy or has no node left to try.
+    /// Returns whether, for every owner, the write has been stored or no node is left to try.
     ///
     /// A failed write is reported only then or at its deadline, so that the reported count includes copies that were in
     /// flight.
@@ -224,8 +227,8 @@ impl WriteQuorum {
         }
     }
 
-    /// Returns the slots whose owner may lack the item and has no fallback. The caller stores hints for them or leaves
-    /// them to anti-entropy.
+    /// Returns the owners that may have missed the write and have no fallback. The caller stores hints for them or
+    /// leaves them to anti-entropy.
     #[must_use]
     pub fn final_action(&self) -> Vec<Slot> {
         self.quorums.slots().iter().filter(|slot| self.needs_fallback(*slot)).collect()

@@ -22,7 +22,8 @@ pub enum QuorumStatus {
     Failed,
 }
 
-/// A replica's position in its partition's list of owners.
+/// A replica's position in its partition's list of owners, which identifies the replica when replies are counted toward
+/// a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(u8);
 
@@ -54,19 +55,19 @@ const _: () = assert!(REPLICAS_MAX <= SLOTS_MAX);
 const _: () = assert!(SLOTS_MAX <= u32::BITS as usize, "SlotSet needs one bit per slot");
 
 impl SlotSet {
-    /// Returns the set of slots 0 to `count - 1`.
+    /// Returns the set of the first `count` replicas in a partition's owner list.
     #[must_use]
     pub fn first(count: usize) -> Self {
         assert!(count <= SLOTS_MAX, "slot count {count} exceeds {SLOTS_MAX}");
         Self(u32::try_from((1_u64 << count) - 1).expect("SLOTS_MAX bits fit in a u32"))
     }
 
-    /// Adds a slot to the set.
+    /// Adds the replica at position `slot` to the set.
     pub const fn insert(&mut self, slot: Slot) {
         self.0 |= 1 << slot.0;
     }
 
-    /// Removes a slot from the set.
+    /// Removes the replica at position `slot` from the set.
     pub const fn remove(&mut self, slot: Slot) {
         self.0 &= !(1 << slot.0);
     }
@@ -77,31 +78,31 @@ impl SlotSet {
         self.0 & (1 << slot.0) != 0
     }
 
-    /// Returns the number of slots in the set.
+    /// Returns the number of replicas in the set.
     #[must_use]
     pub const fn count(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    /// Returns the slots that are in either set.
+    /// Returns the replicas that are in either set.
     #[must_use]
     pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// Returns the slots that are in both sets.
+    /// Returns the replicas that are in both sets.
     #[must_use]
     pub const fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    /// Returns the slots that are in `self` but not in `other`.
+    /// Returns the replicas that are in `self` but not in `other`.
     #[must_use]
     pub const fn difference(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// Iterates over the slots in ascending order.
+    /// Iterates over the replicas in the set, in the order of the partition's owner list.
     pub fn iter(self) -> impl Iterator<Item = Slot> {
         (0..SLOTS_MAX).map(Slot::new).filter(move |slot| self.contains(*slot))
     }
@@ -115,12 +116,13 @@ impl FromIterator<Slot> for SlotSet {
     }
 }
 
-/// A quorum requirement that must be met in a partition's current replica set and in every pending one.
+/// The quorum requirement of a read or write, which must be met in a partition's current replica set and in every set
+/// to which the partition is moving.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JointQuorum {
     required: u8,
     current: SlotSet,
-    /// The pending replica sets. Usually empty, which needs no allocation.
+    /// The replica sets to which the partition is moving. Usually empty, which needs no allocation.
     pending: Vec<SlotSet>,
 }
 
@@ -147,8 +149,8 @@ impl JointQuorum {
         self.pending.iter().fold(self.current, |all, set| all.union(*set))
     }
 
-    /// Returns the largest number of replies that any replica set needs in addition to `counted`, and the slots
-    /// (replica positions) of all sets that lack a quorum.
+    /// Returns the largest number of replies that any replica set needs in addition to `counted`, and the replicas of
+    /// all sets that lack a quorum.
     #[must_use]
     pub fn missing(&self, counted: SlotSet) -> (usize, SlotSet) {
         let shortfall = |set: &SlotSet| {
@@ -159,7 +161,8 @@ impl JointQuorum {
             .fold((0, SlotSet::default()), |(most, slots), (missing, set)| (most.max(missing), slots.union(set)))
     }
 
-    /// Returns the status of the joint quorum, given the slots that have succeeded (`counted`) and failed.
+    /// Returns whether the quorum across all replica sets is met, pending or failed, given the replicas that have
+    /// succeeded (`counted`) and failed.
     #[must_use]
     pub fn status(&self, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
         let mut worst = self.status_of_set(self.current, counted, failed_slots);
@@ -196,7 +199,8 @@ impl JointQuorum {
         }
     }
 
-    /// Returns the slots in `counted` that act as fallbacks for a replica set that has no quorum of its own.
+    /// Returns the replicas in `counted` that act as fallbacks for another replica set of a moving partition, because
+    /// that set has no quorum of its own.
     #[must_use]
     pub fn lent(&self, counted: SlotSet) -> SlotSet {
         let sets = [self.current].into_iter().chain(self.pending.iter().copied());

@@ -54,26 +54,28 @@ pub use self::verification::{DiskStatus, UnverifiedReason, Verification};
 use crate::types::{Instant, NodeId};
 use crate::wire::{AbsentMember, DiskEpoch, EpochCheck, EpochCheckReply, WireError, decode_control, encode_control};
 
-/// Interval at which the counter of the disk epoch (a write progress marker for rollback detection) advances while the
-/// node writes. Each renewal is fsynced and sends a small frame to every member.
+/// Interval at which a node that is writing advances the progress marker by which peers detect a rollback of its disk.
+/// Each advance is fsynced and sends a small frame to every member.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after which an epoch check without a reply is resent. The reply needs only one fsync on the peer.
+/// Time after which an unanswered request to check this node's disk for a rollback is resent. The reply needs only one
+/// fsync on the peer.
 const CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time without a connection after which a restarted node stops waiting for a peer's confirmation. A longer timeout
-/// delays a cluster that starts without one of its nodes; a shorter one may skip a node that is only slow to start.
+/// Time without a connection after which a restarted node stops waiting for a peer to check the node's disk for a
+/// rollback. A longer timeout delays a cluster that starts without one of its nodes; a shorter one may skip a node that
+/// is only slow to start.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of disk epochs (write progress markers for rollback detection) remembered per peer: the one that it
-/// sent, plus those that other members report while it is disconnected.
+/// Maximum number of write progress markers remembered per peer to detect a rollback of its disk: the one that it sent,
+/// plus those that other members report while it is disconnected.
 const PEER_EPOCHS_MAX: usize = 16;
 
 /// The kinds of record that an [`EpochTracker`] persists to detect a rolled-back or replaced data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EpochRecordKind {
-    /// This node's [`Verification`] state.
+    /// The [`Verification`] state, which records whether this node's disk is known to hold all acknowledged writes.
     Verification,
-    /// The disk epochs of this node's data directory.
+    /// The write progress markers of this node's data directory, which peers check for a rollback.
     History,
-    /// The disk epochs remembered for the other members.
+    /// The write progress markers remembered for the other members, to detect a rollback of their disks.
     Members,
 }
 
@@ -82,14 +84,14 @@ pub enum EpochRecordKind {
 pub struct EpochRecords {
     /// The encoded [`Verification`] state, if it was ever stored.
     pub verification: Option<Bytes>,
-    /// The encoded disk epochs of this data directory, if they were ever stored.
+    /// The encoded write progress markers of this data directory, if they were ever stored.
     pub history: Option<Bytes>,
-    /// The encoded disk epochs of the other members, if they were ever stored.
+    /// The encoded write progress markers of the other members' data directories, if they were ever stored.
     pub members: Option<Bytes>,
 }
 
 impl EpochRecords {
-    /// Replaces the record of the given kind with `bytes`.
+    /// Replaces one kind of stored rollback detection state with `bytes`.
     pub fn put(&mut self, record: EpochRecordKind, bytes: Bytes) {
         let field = match record {
             EpochRecordKind::Verification => &mut self.verification,
@@ -103,21 +105,23 @@ impl EpochRecords {
 /// An action that the caller of the disk rollback detector ([`EpochTracker`]) must perform, in the order of output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EpochOutput {
-    /// Write the record to disk, and wait until it is durable before handling the next output.
+    /// Write the given rollback detection state to disk, and wait until it is durable before handling the next output.
     Persist(EpochRecordKind, Bytes),
-    /// Send an epoch check to the member.
+    /// Ask the member to check this node's data directory history for signs of a rollback.
     SendCheck(NodeId, EpochCheck),
-    /// Apply the node's new verification state. The reason is present if the node may have lost writes.
+    /// Apply the new verdict on whether this node's disk holds all acknowledged writes. The reason is present if the
+    /// node may have lost writes.
     SetVerification(Verification, Option<UnverifiedReason>),
 }
 
-/// The connection state of one peer and the progress of the epoch check with it.
+/// The per-peer state of disk rollback detection: whether the peer is connected, and whether it has checked whether
+/// this node's disk has lost writes.
 #[derive(Debug, Clone, Copy)]
 struct PeerEpochState {
     up: bool,
-    /// The time at which `up` last changed.
+    /// The time at which the peer last connected or disconnected.
     since: Instant,
-    /// The time at which the outstanding epoch check was sent, if there is one.
+    /// The time at which the peer was asked to check this node's disk for a rollback, if its reply is outstanding.
     check_sent_at: Option<Instant>,
     /// Whether the peer has confirmed this process's disk epoch history, finding no sign of a rollback.
     confirmed: bool,
@@ -131,21 +135,22 @@ struct PeerEpochState {
 pub struct EpochTracker {
     verification: Verification,
     history: EpochHistory,
-    /// Whether the current disk epoch has been persisted, and may have been sent to a peer.
+    /// Whether the data directory's current write progress marker has been persisted, and may have been sent to a peer.
     announced: bool,
     peers: BTreeMap<NodeId, PeerEpochState>,
     peer_epochs: BTreeMap<NodeId, Vec<DiskEpoch>>,
     renewed_at: Instant,
-    /// The write count at the last renewal, plus the records that this tracker has persisted since.
+    /// The count of disk writes when the write progress marker last advanced, plus the rollback detector's own writes
+    /// since then.
     written: u64,
     outputs: VecDeque<EpochOutput>,
 }
 
 impl EpochTracker {
-    /// Creates the tracker for a process that has just opened its data directory.
+    /// Creates the disk rollback detector for a process that has just opened its data directory.
     ///
     /// # Errors
-    /// Returns an error if a stored record cannot be decoded.
+    /// Returns an error if the stored state cannot be decoded.
     pub fn new(now: Instant, disk_status: &DiskStatus, records: &EpochRecords) -> Result<Self, WireError> {
         let previous = records.history.as_ref().map(|record| decode_control(record, "disk epochs")).transpose()?;
         let members = records.members.as_ref().map(|record| decode_control(record, "peer disk epochs")).transpose()?;
@@ -194,13 +199,15 @@ impl EpochTracker {
         self.verification
     }
 
-    /// Returns the counter of the current disk epoch, which each renewal increments.
+    /// Returns the number of times that this process has advanced the write progress marker used for disk rollback
+    /// detection.
     #[must_use]
     pub const fn renewals(&self) -> u32 {
         self.history.current.counter
     }
 
-    /// Records that the link to `node` is up or down, and sends an epoch check when it comes up. Idempotent.
+    /// Records that the connection to `node` is up or down. When it comes up, asks `node` to check this node's disk for
+    /// a rollback. Idempotent.
     pub fn handle_link(&mut self, now: Instant, node: NodeId, up: bool) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.up != up) else { return };
         (peer.up, peer.since, peer.check_sent_at) = (up, now, None);
@@ -240,8 +247,8 @@ impl EpochTracker {
         disconnected.map(absent).collect()
     }
 
-    /// Handles a peer's reply to an epoch check (disk rollback check). An epoch that this directory lacks makes the
-    /// node unverified.
+    /// Handles a peer's reply to a disk rollback check. If the peer remembers write progress that this data directory
+    /// lacks, this node is marked as possibly missing acknowledged writes.
     pub fn handle_check_reply(&mut self, now: Instant, from: NodeId, reply: &EpochCheckReply) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.check_sent_at = None;
@@ -292,7 +299,8 @@ impl EpochTracker {
         }
     }
 
-    /// Marks the node as verified, once each of its partitions has completed an exchange with every other owner.
+    /// Records that this node holds all acknowledged writes, once each of its partitions has completed anti-entropy
+    /// with every other owner.
     pub fn handle_verified(&mut self) {
         if self.verification != Verification::Verified {
             self.set_verification(Verification::Verified, None);
@@ -327,8 +335,8 @@ impl EpochTracker {
         self.outputs.drain(..)
     }
 
-    /// Marks the node as verified if all required peers have confirmed its disk epoch history, finding no sign of a
-    /// rollback.
+    /// Marks this node's disk as holding all acknowledged writes if all required peers have checked its history and
+    /// found no sign of a rollback.
     fn try_verify(&mut self, now: Instant) {
         let mut peers = self.peers.values();
         match self.verification {

@@ -9,12 +9,12 @@ use crate::types::Durability;
 pub enum Verification {
     /// The disk holds all acknowledged writes, so the node's replies count toward R.
     Verified,
-    /// The local checks found no loss, and the node is waiting for the reachable peers to confirm its disk epochs
-    /// (write progress markers for rollback detection).
+    /// The local startup checks found no data loss, and the node is waiting for the reachable peers to confirm that its
+    /// disk was not rolled back.
     Resumed,
     /// The disk is new, and not all members have confirmed yet that the node had no earlier disk.
     Fresh,
-    /// The node may have lost acknowledged writes, which exchanges with the other owners must restore.
+    /// The node may have lost acknowledged writes, which anti-entropy with the other owners must restore.
     Lost,
 }
 
@@ -71,7 +71,7 @@ impl fmt::Display for UnverifiedReason {
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskStatus {
-    /// The random ID of this process's disk epoch (write progress marker for rollback detection).
+    /// The random ID that identifies this process's use of the data directory, for rollback detection.
     pub process: u64,
     /// Whether the previous process closed the store cleanly.
     pub clean_shutdown: bool,

@@ -89,8 +89,8 @@ impl ClockBounds {
         *self != Self::NONE && Duration::from_millis(self.disagreement(instant, wall_time).unsigned_abs()) <= tolerance
     }
 
-    /// Returns [`Self::error`], or the difference from the only other clock that has been read. Either may be the wrong
-    /// one.
+    /// Returns the skew of this node's wall clock in milliseconds, as [`Self::error`] does. If only one other member's
+    /// clock has been sampled, returns the difference from that clock, although either of the two may be wrong.
     #[must_use]
     pub fn disagreement(&self, instant: Instant, wall_time: WallTime) -> i64 {
         match self.only_sample {

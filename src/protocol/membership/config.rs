@@ -25,7 +25,8 @@ pub struct MembershipConfig {
     pub suspicion_multiplier: u32,
     /// Ratio of the timeout of an unconfirmed suspicion to the minimum suspicion timeout.
     pub suspicion_multiplier_max: u32,
-    /// Number of accusers, in addition to the first, that reduce a suspicion timeout to the minimum.
+    /// Number of additional members that must independently suspect a node to reduce its suspicion timeout to the
+    /// minimum.
     pub confirmations: usize,
     /// Time between gossip rounds.
     pub gossip_interval: Duration,
@@ -33,16 +34,16 @@ pub struct MembershipConfig {
     pub gossip_targets: usize,
     /// Factor of the transmit limit: each update is sent `retransmit_multiplier * ceil(log10(members + 1))` times.
     pub retransmit_multiplier: u32,
-    /// Worst value of the local health score.
+    /// Upper limit of the Lifeguard local health score, which lengthens probe timeouts while this node appears slow.
     pub health_max: u32,
-    /// Time that a link may be down before that counts as a failed direct probe. It allows for a handshake with
-    /// retries.
+    /// Time that the connection to a member may be down before that counts as a failed direct probe. It allows for a
+    /// handshake with retries.
     pub link_timeout: Duration,
     /// Initial backoff between pings to an unreachable member.
     pub retry_min: Duration,
     /// Maximum backoff between pings to an unreachable member.
     pub retry_max: Duration,
-    /// Maximum time between digest comparisons with a random member.
+    /// Maximum time between comparisons of this node's cluster state digests with those of a random member.
     pub compare_interval: Duration,
     /// Minimum time between two fetches of the same [`SyncTopic`](super::SyncTopic).
     pub fetch_interval: Duration,

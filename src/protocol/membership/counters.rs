@@ -13,13 +13,13 @@ pub struct GossipCounters {
     pub received: u64,
     /// Datagrams and member tables that could not be decoded.
     pub malformed: u64,
-    /// Messages and updates ignored because their sender, subject or accuser is not on the roster.
+    /// Gossip messages and updates ignored because their sender, subject or accuser is not in the member list.
     pub unknown: u64,
     /// Probes started.
     pub probes: u64,
     /// Probes skipped because the member had recently replied to another request.
     pub probes_skipped: u64,
-    /// Probes deferred because the link was not up yet.
+    /// Failure detector probes deferred because the connection to the target was not up yet.
     pub probes_deferred: u64,
     /// Probes that received neither a direct nor an indirect ack.
     pub probes_failed: u64,
@@ -35,9 +35,9 @@ pub struct GossipCounters {
     pub suspicions: u64,
     /// Times that a member was marked unreachable, after a local timeout or an update from another member.
     pub unreachable: u64,
-    /// Accusations against this node that it refuted.
+    /// Gossiped claims that this node is suspect or unreachable, which it refuted.
     pub refutations: u64,
-    /// Accusations against an older version of this node, which need no refutation.
+    /// Gossiped claims that an earlier incarnation of this node is suspect or unreachable, which need no refutation.
     pub stale_accusations: u64,
     /// Ticks that ran so late that all suspicion timeouts were extended by the delay.
     pub stalls: u64,
@@ -45,7 +45,7 @@ pub struct GossipCounters {
     pub broadcasts_dropped: u64,
     /// Pings to unreachable members.
     pub retries: u64,
-    /// Fetches of a peer's roster, layout or member table that were requested.
+    /// Requests to fetch a peer's member list, partition layout or table of member states.
     pub fetches: u64,
     /// Member tables of peers that were merged.
     pub tables_merged: u64,
@@ -55,7 +55,7 @@ pub struct GossipCounters {
     pub unreachable_now: u64,
     /// Member updates currently in the broadcast queue.
     pub broadcasts_now: u64,
-    /// Members whose roster or layout currently differs from this node's.
+    /// Members whose member list or partition layout currently differs from this node's.
     pub differing_now: u64,
     /// The current Lifeguard local health score; 0 is healthy.
     pub health_now: u32,

@@ -21,7 +21,7 @@ use super::table::MemberIndex;
 /// rate. On overflow, the most often sent update is dropped, and digest comparison recovers it.
 pub(super) const BROADCASTS_MAX: usize = 4_096;
 
-/// The null slot index, which marks the end of a list.
+/// The null index, which marks the end of a linked list of queued gossip updates.
 const NONE: u32 = u32::MAX;
 
 /// A queued gossip update about one member, with its transmit count and list links.
@@ -46,9 +46,9 @@ struct BroadcastList {
 #[derive(Debug, Clone, Default)]
 pub(super) struct BroadcastQueue {
     entries: Slab<Broadcast>,
-    /// One list per transmit count.
+    /// The queued gossip updates, grouped into lists by the number of times that they have been sent.
     lists: Vec<BroadcastList>,
-    /// The slot of each member's queued update, or `NONE`, by member index.
+    /// The position of the queued gossip update about each member, or `NONE`, by member index.
     by_member: Vec<u32>,
 }
 
@@ -116,7 +116,8 @@ impl BroadcastQueue {
         }
     }
 
-    /// Translates all member indices to a new roster, dropping updates whose subject or accuser was removed.
+    /// Renumbers the members in queued gossip updates after the member list has changed, dropping updates whose subject
+    /// or accuser was removed.
     pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
         let before = std::mem::take(self);
         for list in &before.lists {

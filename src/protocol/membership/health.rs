@@ -30,7 +30,8 @@ impl LocalHealth {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// Returns `duration` multiplied by `score + 1`.
+    /// Lengthens a failure detector timeout while this node appears slow, by multiplying it by the local health score
+    /// plus one.
     pub(super) fn scale(&self, duration: Duration) -> Duration {
         duration.saturating_mul(self.score + 1)
     }

@@ -223,7 +223,8 @@ impl Membership {
         }
     }
 
-    /// Requests a fetch for each digest that differs from the sender's, at most once per `fetch_interval` and topic.
+    /// Requests a fetch of each kind of cluster state whose digest differs from that of the gossip message's sender, at
+    /// most once per `fetch_interval` and kind.
     fn compare_digests(&mut self, now: Instant, sender: MemberIndex, theirs: GossipDigests) {
         let ours = self.digests();
         if (theirs.roster, theirs.layout) != (ours.roster, ours.layout) {

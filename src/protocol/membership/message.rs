@@ -46,7 +46,8 @@ pub(super) enum MessageKind {
     Compare,
 }
 
-/// The digests of the roster, the layout and the member table, which every gossip datagram carries.
+/// The hashes that every gossip datagram carries so that nodes can detect differences in their member lists, partition
+/// layouts and member states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct GossipDigests {
     pub(super) roster: u64,

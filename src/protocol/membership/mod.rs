@@ -108,7 +108,7 @@ use crate::types::{BootGeneration, Instant, NodeId};
 /// An action that the failure detector requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipOutput {
-    /// Send a datagram. If the link is down, the caller drops the datagram and tries to connect.
+    /// Send a gossip datagram. If the recipient is not connected, the caller drops the datagram and tries to connect.
     Send {
         /// The recipient.
         to: NodeId,
@@ -122,11 +122,12 @@ pub enum GossipOutput {
         /// The member's new state.
         state: MemberState,
     },
-    /// A member's digest differs from this node's. Fetch the member's record over a stream and merge it.
+    /// A member's digest of some cluster state differs from this node's. Fetch that state from the member over a stream
+    /// and merge it.
     Fetch {
-        /// The member to fetch the record from.
+        /// The member from which to fetch the differing cluster state.
         from: NodeId,
-        /// The kind of record to fetch.
+        /// The kind of cluster state to fetch.
         topic: SyncTopic,
     },
 }
@@ -142,12 +143,12 @@ pub enum SyncTopic {
     Table,
 }
 
-/// The digests of a node's roster and layout, which gossip compares to detect outdated cluster metadata.
+/// The digests of a node's member list and partition layout, which gossip compares to detect outdated cluster metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MetadataDigests {
-    /// The digest of the roster.
+    /// The digest of the cluster's member list.
     pub roster: u64,
-    /// The digest of the layout.
+    /// The digest of the assignment of partitions to nodes.
     pub layout: u64,
 }
 
@@ -156,7 +157,7 @@ pub struct MetadataDigests {
 pub struct Membership {
     config: MembershipConfig,
     me: NodeId,
-    /// This node's index in the roster. While it is `None`, the node is not a member and sends nothing.
+    /// This node's index in the member list. While it is `None`, the node is not a member and sends nothing.
     local_index: Option<MemberIndex>,
     version: MemberVersion,
     metadata_digests: MetadataDigests,
@@ -179,21 +180,22 @@ pub struct Membership {
     broadcasts: BroadcastQueue,
     gossip_at: Instant,
     compare_at: Instant,
-    /// The time at which each disconnected member's link went down.
+    /// The time at which the connection to each disconnected member went down.
     down_since: BTreeMap<MemberIndex, Instant>,
     /// The time of each member's last reply to a request outside of gossip.
     last_reply_at: BTreeMap<MemberIndex, Instant>,
-    /// The time of the last queued broadcast or roster change.
+    /// The time at which a gossip update was last queued or the member list last changed.
     changed_at: Instant,
     fetched_at: BTreeMap<SyncTopic, Instant>,
-    /// The number of accusations that may still be sent to accused members before the next gossip round.
+    /// The number of messages that may still be sent before the next gossip round to notify members that they are
+    /// considered suspect or unreachable.
     reminder_budget: u32,
     outputs: Vec<GossipOutput>,
     counters: GossipCounters,
 }
 
 impl Membership {
-    /// Creates a failure detector that considers all members alive and all links down. The caller must persist
+    /// Creates a failure detector that considers all members alive but not yet connected. The caller must persist
     /// `generation` and increment it at every start.
     ///
     /// # Panics
@@ -283,25 +285,27 @@ impl Membership {
         }
     }
 
-    /// Sets this node's roster and layout digests, which are compared with every member's. Both are initially zero.
+    /// Sets the digests of this node's member list and partition layout, which gossip compares with every member's.
+    /// Both are initially zero.
     pub fn set_digests(&mut self, roster: u64, layout: u64) {
         self.metadata_digests = MetadataDigests { roster, layout };
         let own = self.metadata_digests;
         self.differing.retain(|_, theirs| *theirs != own);
     }
 
-    /// Returns this node's roster and layout digests.
+    /// Returns the digests of this node's member list and partition layout.
     #[must_use]
     pub fn metadata_digests(&self) -> MetadataDigests {
         self.metadata_digests
     }
 
-    /// Returns the members whose last message had a different roster or layout digest, with their digests, in ID order.
+    /// Returns the members whose last gossip message showed a different member list or partition layout, with their
+    /// digests, in ID order.
     pub fn differing(&self) -> impl Iterator<Item = (NodeId, MetadataDigests)> {
         self.differing.iter().map(|(member, digests)| (self.table.id(*member), *digests))
     }
 
-    /// Records that the link to `node` came up or went down. A member whose link is down is not probed until
+    /// Records that the connection to `node` came up or went down. A disconnected member is not probed until
     /// `link_timeout` has passed.
     pub fn handle_link(&mut self, now: Instant, node: NodeId, up: bool) {
         let Some(member) = self.table.find(node).filter(|member| self.local_index != Some(*member)) else { return };
@@ -317,11 +321,11 @@ impl Membership {
         }
     }
 
-    /// Gives a suspect or unreachable member a full suspicion timeout after its link has come up.
+    /// Gives a suspect or unreachable member a full suspicion timeout after a connection to it has been established.
     ///
-    /// The handshake shows that the member responds, and it could not receive the accusation earlier. The member is
-    /// pinged with the accusation immediately, and requests use it in the meantime. Nothing is broadcast, because the
-    /// other members have their own links.
+    /// The handshake shows that the member responds, and it could not learn of the suspicion earlier. A ping notifies
+    /// it immediately, and requests use the member in the meantime. Nothing is broadcast, because the other members
+    /// have their own connections.
     fn restart_suspicion(&mut self, now: Instant, member: MemberIndex) {
         self.retries.cancel(member);
         self.suspicions.start(member, self.local_index.unwrap_or(member), &self.suspicion_timeout, now);
@@ -331,7 +335,7 @@ impl Membership {
     }
 
     /// Records that `node` replied to a request, which counts as a successful probe. Do not call this for other
-    /// incoming traffic, which proves only one direction of the link.
+    /// incoming traffic, which proves connectivity in only one direction.
     pub fn handle_rpc_reply(&mut self, now: Instant, node: NodeId) {
         let Some(member) = self.table.find(node).filter(|member| self.local_index != Some(*member)) else { return };
         let before = self.last_reply_at.insert(member, now);
@@ -345,13 +349,13 @@ impl Membership {
         }
     }
 
-    /// Returns the state of `node`, or `None` if it is not on the roster.
+    /// Returns whether `node` is alive, suspect or unreachable, or `None` if it is not a member.
     #[must_use]
     pub fn state(&self, node: NodeId) -> Option<MemberState> {
         self.table.find(node).map(|member| self.table.state(member))
     }
 
-    /// Returns the newest known version of `node`, or `None` if it is not on the roster.
+    /// Returns the newest known boot generation and SWIM incarnation of `node`, or `None` if it is not a member.
     #[must_use]
     pub fn version(&self, node: NodeId) -> Option<MemberVersion> {
         self.table.find(node).map(|member| self.table.version(member))

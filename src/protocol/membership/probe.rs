@@ -27,7 +27,7 @@ impl ProbeOrder {
         Self { order: (0..members).map(MemberIndex::new).collect(), next: members }
     }
 
-    /// Returns the next member of the round, which may be this node.
+    /// Returns the next member in the round-robin probe order, which may be this node.
     pub(super) fn next(&mut self, rng: &mut impl Rng) -> Option<MemberIndex> {
         if self.next >= self.order.len() {
             for last in (1..self.order.len()).rev() {

@@ -13,7 +13,7 @@ use super::MembershipConfig;
 use super::table::MemberIndex;
 use crate::types::Instant;
 
-/// The time of the next ping and the current backoff for each unreachable member.
+/// The schedule for pinging unreachable members to detect their recovery, with a due time and a backoff for each.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RetrySchedule {
     waits: BTreeMap<MemberIndex, (Instant, Duration)>,
@@ -66,7 +66,8 @@ impl RetrySchedule {
         self.due.insert((due, member));
     }
 
-    /// Translates all member indices to a new roster, dropping the retries of removed members.
+    /// Renumbers the members in the ping schedule after the member list has changed, dropping the retries of removed
+    /// members.
     pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
         let waits = std::mem::take(&mut self.waits);
         self.due.clear();

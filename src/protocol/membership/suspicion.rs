@@ -149,7 +149,8 @@ impl Suspicions {
         }
     }
 
-    /// Translates all member indices to a new roster, dropping removed suspects and accusers.
+    /// Renumbers the members in all suspicion timers after the member list has changed, dropping removed suspects and
+    /// accusers.
     pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
         let active = std::mem::take(&mut self.active);
         self.due.clear();

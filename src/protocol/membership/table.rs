@@ -22,10 +22,10 @@ use crate::types::{BootGeneration, NodeId};
 pub struct MemberIds(Arc<[NodeId]>);
 
 impl MemberIds {
-    /// Sorts and deduplicates `ids`.
+    /// Creates the set of member IDs by sorting and deduplicating `ids`.
     ///
     /// # Panics
-    /// Panics if there are more than [`MEMBERS_MAX`] members. The admin API must reject such a roster first.
+    /// Panics if there are more than [`MEMBERS_MAX`] members. The admin API must reject such a member list first.
     #[must_use]
     pub fn new(ids: impl IntoIterator<Item = NodeId>) -> Self {
         let mut ids: Vec<_> = ids.into_iter().collect();
@@ -138,7 +138,7 @@ pub(super) struct MemberTable {
     suspect: usize,
 }
 
-/// The record of a member about which no update has arrived. No real version is older.
+/// The failure detector's entry for a member about which no gossip has arrived. No real update has an older version.
 const INITIAL_RECORD: MemberRecord =
     MemberRecord::new(MemberVersion::new(BootGeneration::new(0), 0), MemberState::Alive);
 
@@ -187,7 +187,7 @@ impl MemberTable {
         self.suspect
     }
 
-    /// Replaces the record of `member`, and updates the digest and the counts.
+    /// Replaces the failure detector's state and version of `member`, and updates the member table's digest and counts.
     pub(super) fn set(&mut self, member: MemberIndex, version: MemberVersion, state: MemberState) {
         let id = self.id(member);
         let record = &mut self.records[member.as_index()];

@@ -197,7 +197,7 @@ impl Membership {
         }
     }
 
-    /// Returns whether the link to `member` is up.
+    /// Returns whether this node's outgoing connection to `member` is up.
     fn is_connected(&self, member: MemberIndex) -> bool {
         !self.down_since.contains_key(&member)
     }

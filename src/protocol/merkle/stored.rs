@@ -16,7 +16,8 @@ use super::tree::{LEAVES, MerkleTree};
 const FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 8;
 
-/// The partition and change log position that a stored Merkle tree describes.
+/// The metadata saved with a Merkle tree that identifies the data it describes: the partition and the position in that
+/// partition's log of recent writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TreeMetadata {
     /// The partition number.

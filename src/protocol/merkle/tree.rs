@@ -18,22 +18,22 @@ const LISTED_BYTES: usize = 64;
 const _: () = assert!(LEAVES == 1 << LEAF_BITS);
 const _: () = assert!(FANOUT * FANOUT == LEAVES);
 
-/// An entry in a listing of items: a storage key and the hash of its record.
+/// An item's storage key and content hash, as listed for building Merkle trees and comparing replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedItem {
     /// The item key.
     pub key: Bytes,
-    /// See [`item_hash`].
+    /// The hash of the item's storage key and encoded content, computed by [`item_hash`].
     pub hash: u64,
 }
 
 /// The progress of building a Merkle tree from a listing of its partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BuildProgress {
-    /// The sums include all items up to `cursor`, or none if that is `None`. While a page is being read, `written`
-    /// collects the writes above the cursor, which the page may miss.
+    /// The Merkle tree covers all items up to `cursor`, or none if that is `None`. While a page of items is being read,
+    /// `written` collects the writes above the cursor, which the page may miss.
     Building { cursor: Option<Bytes>, written: Option<BTreeMap<Bytes, u64>> },
-    /// Every item is in the sums.
+    /// The Merkle tree is fully built and covers every item of its partition.
     Ready,
 }
 
@@ -120,14 +120,14 @@ impl MerkleTree {
         Self { sums: vec![0; LEAVES], root: 0, progress: BuildProgress::Building { cursor: None, written: None } }
     }
 
-    /// Creates a fully built Merkle tree from its leaf sums.
+    /// Creates a fully built Merkle tree from its leaf hashes.
     pub(super) fn ready(sums: Vec<u64>) -> Self {
         assert_eq!(sums.len(), LEAVES, "expected one sum per leaf");
         let root = sums.iter().fold(0, |root: u64, sum| root.wrapping_add(*sum));
         Self { sums, root, progress: BuildProgress::Ready }
     }
 
-    /// Returns the sums of all leaves.
+    /// Returns the hashes of all leaves of the Merkle tree.
     pub(super) fn all_leaves(&self) -> &[u64] {
         &self.sums
     }
@@ -157,7 +157,8 @@ impl MerkleTree {
         Some(cursor.clone())
     }
 
-    /// Abandons a page that could not be read, so that [`Self::start_page`] can retry it.
+    /// Abandons a page of items that could not be read while building the Merkle tree, so that [`Self::start_page`] can
+    /// retry it.
     pub fn abort_page(&mut self) {
         if let BuildProgress::Building { written, .. } = &mut self.progress {
             *written = None;
@@ -203,13 +204,13 @@ impl MerkleTree {
         self.root
     }
 
-    /// Returns the sums of the inner nodes.
+    /// Returns the hashes of the Merkle tree's inner nodes.
     #[must_use]
     pub fn inner(&self) -> Vec<u64> {
         self.sums.chunks(FANOUT).map(|leaves| leaves.iter().fold(0, |sum: u64, leaf| sum.wrapping_add(*leaf))).collect()
     }
 
-    /// Returns the leaf sums below an inner node, or an empty slice if the index is out of range.
+    /// Returns the Merkle leaf hashes below an inner node, or an empty slice if the index is out of range.
     #[must_use]
     pub fn leaves(&self, inner: usize) -> &[u64] {
         self.sums.get(inner * FANOUT..(inner + 1) * FANOUT).unwrap_or(&[])

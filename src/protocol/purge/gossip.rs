@@ -9,22 +9,23 @@ use crate::types::{Hlc, NodeId, PartitionId, WallTime};
 /// members whenever it changes, and periodically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeGossip {
-    /// The sender's tombstone GC state: its round (epoch), minimum write timestamp (cut) and purge horizon.
+    /// The sender's tombstone GC state: its current round, its minimum timestamp for new writes and the timestamp below
+    /// which it purges tombstones.
     pub state: PurgeState,
-    /// The cuts (minimum write timestamps) of the consecutive undisturbed tombstone GC rounds that precede the sender's
-    /// epoch, oldest first.
+    /// The minimum write timestamps of the consecutive tombstone GC rounds before the sender's current one that had no
+    /// restart, data loss, partition move or membership change, oldest first.
     pub quiet_cuts: Vec<Hlc>,
-    /// Whether the sender's purge epoch (tombstone GC round) is authoritative. It is not while the sender has an empty
-    /// or restored directory and waits to learn the epoch.
+    /// Whether the sender's tombstone GC round number is authoritative. It is not while the sender has an empty or
+    /// restored data directory and waits to learn the cluster's round.
     pub admitted: bool,
     /// Whether the sender's copies are known to include every write that it acknowledged.
     pub verified: bool,
-    /// The sender's report for its purge epoch, or the reason why it has none.
+    /// The sender's report that it has finished its current tombstone GC round, or the reason why it has not.
     pub report: Result<PurgeReport, PurgeBlocker>,
 }
 
-/// A member's confirmation for one round of tombstone GC (purge epoch) that it has repaired its partitions in that
-/// round and holds no older hints or requests to deliver.
+/// A member's announcement that it has finished one round of tombstone GC: it has repaired its partitions in that round
+/// and holds no older hints or requests to deliver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeReport {
     /// A hash of the member list that the report refers to. Reports count only together with those of the same list.
@@ -44,18 +45,18 @@ pub enum PurgeBlocker {
     Pending,
     /// There is no recent gossip from the member.
     Unreachable,
-    /// The member has an empty or restored data directory and has yet to learn the purge epoch.
+    /// The member has an empty or restored data directory and has yet to learn the current tombstone GC round.
     NotAdmitted,
     /// The member's list of members differs from this node's.
     MemberList,
     /// The member may have lost acknowledged writes and has not been repaired yet.
     Unverified,
-    /// This partition is moving.
+    /// The given partition is moving between nodes, which holds up tombstone GC.
     Rebalancing(PartitionId),
-    /// This partition has not completed an exchange with this other owner.
+    /// The given partition has not completed anti-entropy with the given owner in the current tombstone GC round.
     Exchange(PartitionId, NodeId),
-    /// The member holds hints from an earlier purge epoch.
+    /// The member holds undelivered hints from an earlier tombstone GC round.
     Hints,
-    /// The member is coordinating requests from an earlier purge epoch.
+    /// The member is still coordinating requests from an earlier tombstone GC round.
     Requests,
 }

@@ -35,10 +35,11 @@ pub use self::tracker::PurgeBug;
 pub use self::tracker::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeStatus, PurgeTracker, StaleDisk};
 use crate::types::Hlc;
 
-/// The number of consecutive undisturbed purge epochs (tombstone GC rounds) after which the horizon passes a timestamp.
+/// The number of consecutive tombstone GC rounds that must pass without a restart, data loss, partition move or
+/// membership change before older tombstones can be purged.
 ///
 /// An exhaustive model of the rules needs 6 without disk faults, 8 with detected losses, 10 with one undetected loss
-/// and 12 with both. With one less, it finds a deleted value that returns. To purge sooner, shorten the epochs.
+/// and 12 with both. With one less, it finds a deleted value that returns. To purge sooner, shorten the rounds.
 pub const QUIET_EPOCHS: u32 = 12;
 
 /// The number of a purge epoch: a cluster-wide round of tombstone garbage collection that ends when every member has
@@ -47,12 +48,12 @@ pub const QUIET_EPOCHS: u32 = 12;
 pub struct PurgeEpoch(u32);
 
 impl PurgeEpoch {
-    /// The purge epoch of an empty data directory and of a client's frames.
+    /// The placeholder for "no tombstone GC round", used by an empty data directory and in a client's frames.
     pub const NONE: Self = Self(0);
-    /// The purge epoch of a new cluster.
+    /// The tombstone GC round in which a new cluster starts.
     pub const FIRST: Self = Self(1);
 
-    /// Returns the purge epoch with this number.
+    /// Wraps the raw number of a tombstone GC round.
     #[must_use]
     pub const fn new(number: u32) -> Self {
         Self(number)
@@ -64,7 +65,8 @@ impl PurgeEpoch {
         self.0
     }
 
-    /// Returns whether a member in this purge epoch accepts data that is labeled with `label`.
+    /// Returns whether a member in this tombstone GC round accepts data from round `label`, which may be at most one
+    /// round older.
     #[must_use]
     pub fn accepts(self, label: Self) -> bool {
         label.plus(1) >= self
@@ -85,21 +87,22 @@ impl fmt::Display for PurgeEpoch {
 /// the timestamp below which tombstones are purged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PurgeState {
-    /// The node's purge epoch.
+    /// The node's current tombstone GC round.
     pub epoch: PurgeEpoch,
-    /// The lowest timestamp that the node may give a write in this purge epoch.
+    /// The lowest timestamp that the node may give a write in the current tombstone GC round.
     pub cut: Hlc,
-    /// Tombstones, retry deduplication receipts and vector entries with a lower timestamp can be purged. Zero until the
-    /// first [`QUIET_EPOCHS`] have passed.
+    /// The timestamp below which tombstones, retry deduplication receipts and version vector entries can be purged.
+    /// Zero until the first [`QUIET_EPOCHS`] GC rounds have passed.
     pub horizon: Hlc,
 }
 
-/// A shard's progress toward confirming the current purge epoch.
+/// A shard's progress in the current round of tombstone garbage collection, from which its node decides when to report
+/// the round as finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardProgress {
-    /// The purge epoch that the shard is in.
+    /// The tombstone GC round that the shard is in.
     pub epoch: PurgeEpoch,
-    /// The reason why the shard cannot confirm that purge epoch yet, or `None` once it has.
+    /// The reason why the shard cannot finish its tombstone GC round yet, or `None` once it has.
     pub blocker: Option<PurgeBlocker>,
     /// The number of times that the shard has lost data or moved a partition since the process started.
     pub disturbances: u64,

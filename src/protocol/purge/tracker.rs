@@ -11,17 +11,20 @@ use super::{PurgeBlocker, PurgeEpoch, PurgeGossip, PurgeReport, PurgeState, QUIE
 use crate::types::{Hlc, Instant, NodeId, WallTime};
 use crate::wire::{WireError, decode_control, encode_control};
 
-/// Bounds of the interval at which unchanged gossip is sent again. Between them, it is the duration of a purge epoch.
+/// Lower bound of the interval at which unchanged tombstone GC gossip is resent. The interval is the duration of a GC
+/// round, clamped between this and `RESEND_INTERVAL_MAX`.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Age from which a member's gossip is no longer shown as its current state.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for which a stale node listens to the other members before it stops, to tell its operator what is safe to do.
+/// Time for which a node whose data is too old to rejoin the cluster listens to gossip before it stops, so that it can
+/// tell its operator what is safe to do.
 const STALE_LISTEN_TIME: Duration = Duration::from_secs(3);
-/// The number of further purge epochs (tombstone GC rounds) for which a disturbance is reported. A node that lost its
-/// disk does not know which epoch it reported last, and that may be the one after the epoch that it is admitted in.
+/// The number of further tombstone GC rounds in which a node keeps reporting an event that delays GC, such as a restart
+/// or data loss. A node that lost its disk does not know which round it reported last, and that may be the one after
+/// the round in which it rejoins.
 const DISTURBED_EPOCHS: u32 = 2;
-/// The least amount by which the cut (the minimum timestamp for new writes) rises per purge epoch: one millisecond.
+/// The least amount by which the minimum timestamp for new writes rises per tombstone GC round: one millisecond.
 const CUT_STEP: u64 = 1 << 16;
 
 /// The settings of tombstone garbage collection on one node, such as the minimum time to keep a tombstone.
@@ -29,14 +32,15 @@ const CUT_STEP: u64 = 1 << 16;
 pub struct PurgeConfig {
     /// This node.
     pub me: NodeId,
-    /// The least time for which a tombstone is kept. A purge epoch lasts at least `purge_after / QUIET_EPOCHS`.
+    /// The least time for which a tombstone is kept. A tombstone GC round lasts at least `purge_after / QUIET_EPOCHS`.
     pub purge_after: Duration,
-    /// Whether the operator has accepted that this directory may bring back deleted values. It is then admitted
-    /// immediately, regardless of its age.
+    /// Whether the operator has accepted that this data directory may bring back deleted values. It then takes part in
+    /// replication immediately, regardless of its age.
     pub accept_loss: bool,
 }
 
-/// The history of a data directory as known at process start: bootstrapped, resumed or replaced.
+/// The origin of a data directory at process start, used to decide whether the node must learn the cluster's tombstone
+/// GC round before it takes part in replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskOrigin {
     /// The directory belongs to an initial member of a new cluster.
@@ -51,9 +55,9 @@ pub enum DiskOrigin {
 /// bring deleted values back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StaleDisk {
-    /// The directory's purge epoch.
+    /// The last tombstone GC round that the outdated data directory reached.
     pub epoch: PurgeEpoch,
-    /// The purge epoch of another member.
+    /// The cluster's tombstone GC round, as reported by another member.
     pub cluster_epoch: PurgeEpoch,
     /// The members that are known to have complete and current data. Unless these include all other owners of the
     /// node's partitions, the directory may hold the last copy of some items.
@@ -63,28 +67,29 @@ pub struct StaleDisk {
 /// An action requested by the tombstone GC state machine, which the caller must execute in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PurgeOutput {
-    /// Store this record for the next process, and fsync it before executing any later output.
+    /// Store the encoded tombstone GC state for the next process, and fsync it before executing any later output.
     Persist(Bytes),
-    /// Pass this state to all shards. `None` means that they must take no part in replication.
+    /// Pass the new tombstone GC state to all shards. `None` means that they must take no part in replication.
     Apply(Option<PurgeState>),
-    /// Send this gossip to a member. It may be dropped if there is no connection.
+    /// Send this node's tombstone GC progress to a member. The message may be dropped if there is no connection.
     Send(NodeId, PurgeGossip),
-    /// Stop the node.
+    /// Stop the node, because its data directory is so old that it could bring deleted values back.
     Stop(StaleDisk),
 }
 
 /// A summary for operators of the progress of tombstone purging.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PurgeStatus {
-    /// This node's tombstone GC state: its round (epoch), minimum write timestamp (cut) and purge horizon.
+    /// This node's tombstone GC state: its current round, its minimum timestamp for new writes and the timestamp below
+    /// which it purges tombstones.
     pub state: PurgeState,
-    /// The number of undisturbed purge epochs that are still needed for the horizon to advance. One in normal
-    /// operation.
+    /// The number of GC rounds that must still pass without a restart, data loss, partition move or membership change
+    /// before more tombstones can be purged. One in normal operation.
     pub epochs_to_go: u32,
-    /// The members that hold up the next purge epoch, which may include this node.
+    /// The members that hold up the next tombstone GC round, which may include this node.
     pub blocked_by: Vec<(NodeId, PurgeBlocker)>,
-    /// The member whose clock was lowest in the latest reports, and its reading. The cut (the minimum timestamp for new
-    /// writes) cannot pass it.
+    /// The member whose wall clock was lowest in the latest tombstone GC reports, and its reading. The minimum
+    /// timestamp for new writes cannot pass that reading.
     pub slowest_clock: Option<(NodeId, WallTime)>,
 }
 
@@ -92,11 +97,14 @@ pub struct PurgeStatus {
 #[cfg(feature = "fault-injection")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PurgeBug {
-    /// Disk fence: a directory is admitted to replication however old it is.
+    /// An injected bug that lets a data directory take part in replication however many tombstone GC rounds it has
+    /// missed.
     AdmitStaleDisk,
-    /// Admission: an empty or restored directory takes part before it has learned the purge epoch.
+    /// An injected bug that lets an empty or restored data directory take part in replication before it has learned the
+    /// current tombstone GC round.
     SkipAdmission,
-    /// Quiet period: disturbed purge epochs count like any other.
+    /// An injected bug that counts GC rounds with a restart, data loss or similar event toward the wait before
+    /// tombstones are purged.
     IgnoreDisturbances,
 }
 
@@ -106,12 +114,12 @@ struct PurgeRecord {
     state: PurgeState,
     quiet_cuts: Vec<Hlc>,
     admitted: bool,
-    /// The highest purge epoch that the directory may enter by following another member.
+    /// The highest tombstone GC round that this data directory may adopt from another member.
     joinable: PurgeEpoch,
 }
 
-/// One node's state machine for tombstone GC, which collects the members' repair reports, advances the cluster-wide
-/// round (purge epoch) and decides whether the data directory is recent enough to take part in replication.
+/// One node's state machine for deciding when tombstones can safely be removed. It starts the next GC round once all
+/// members have reported their repairs, and rejects a data directory that is old enough to resurrect deleted values.
 ///
 /// Reports and disturbances are not stored. Instead, every process start counts as a disturbance, which also covers a
 /// crash between a repair and the report of it.
@@ -123,17 +131,16 @@ pub struct PurgeTracker {
     peers: BTreeMap<NodeId, Option<(Instant, PurgeGossip)>>,
     members_hash: u64,
     entered_at: Instant,
-    /// The time at which a purge epoch last advanced the horizon, or else the start of the process.
+    /// The time at which the cutoff for purging tombstones last advanced, or else the start of the process.
     advanced_at: Instant,
     report: Result<PurgeReport, PurgeBlocker>,
     verified: bool,
-    /// Reports up to and including this purge epoch are marked as disturbed (for example by a restart), which delays
-    /// tombstone GC.
+    /// The last tombstone GC round for which this node reports an event that delays purging, such as a restart.
     disturbed_until: PurgeEpoch,
-    /// The sum of the shards' disturbances (events that delay tombstone GC, such as data loss) at the last tick.
+    /// The total over all shards, at the last tick, of the data losses and partition moves that delay tombstone GC.
     disturbances: u64,
     slowest_clock: Option<(NodeId, WallTime)>,
-    /// The purge epoch that this directory is too old for, and when that was found out.
+    /// The tombstone GC round that this data directory is too old to join, and the time at which that was detected.
     stale: Option<(PurgeEpoch, Instant)>,
     resend_at: Instant,
     outputs: VecDeque<PurgeOutput>,
@@ -142,10 +149,10 @@ pub struct PurgeTracker {
 }
 
 impl PurgeTracker {
-    /// Creates the tracker of a member. `stored` is the latest [`PurgeOutput::Persist`] of this directory, if any, and
-    /// `peers` are the other members that have not been removed.
+    /// Creates a member's tombstone GC state machine. `stored` is the latest [`PurgeOutput::Persist`] of this data
+    /// directory, if any, and `peers` are the other members that have not been removed.
     ///
-    /// The shards must start without a purge state, and wait for the first [`PurgeOutput::Apply`].
+    /// The shards must start without a tombstone GC state, and wait for the first [`PurgeOutput::Apply`].
     ///
     /// # Errors
     ///
@@ -186,7 +193,8 @@ impl PurgeTracker {
         Ok(tracker)
     }
 
-    /// Injects a bug. Must be called right after [`Self::new`].
+    /// Disables one safety rule of tombstone GC, to test that the simulator detects it. Must be called right after
+    /// [`Self::new`].
     #[cfg(feature = "fault-injection")]
     pub fn inject_bug(&mut self, bug: PurgeBug) {
         self.bug = Some(bug);
@@ -201,8 +209,8 @@ impl PurgeTracker {
         self.record.admitted && self.stale.is_none()
     }
 
-    /// Sets the other members that have not been removed. A change is a disturbance, which delays tombstone GC, and
-    /// withdraws this node's report.
+    /// Sets the other members that have not been removed. A change delays tombstone GC and withdraws this node's report
+    /// that it has finished the current GC round.
     pub fn set_peers(&mut self, now: Instant, peers: impl IntoIterator<Item = NodeId>) {
         let mut previous = std::mem::take(&mut self.peers);
         self.peers = peers.into_iter().map(|node| (node, previous.remove(&node).flatten())).collect();
@@ -219,12 +227,12 @@ impl PurgeTracker {
         }
     }
 
-    /// Handles a new connection to a member, which may be waiting to learn the purge epoch.
+    /// Handles a new connection to a member, which may be waiting to learn the current tombstone GC round.
     pub fn handle_link_up(&mut self, node: NodeId) {
         self.outputs.push_back(PurgeOutput::Send(node, self.gossip()));
     }
 
-    /// Handles gossip that a member sent to this process.
+    /// Handles a member's gossip message about its progress in tombstone GC.
     pub fn handle_gossip(&mut self, now: Instant, from: NodeId, gossip: PurgeGossip) {
         let is_valid = gossip.quiet_cuts.len() < QUIET_EPOCHS as usize && gossip.state.horizon <= gossip.state.cut;
         let Some(latest) = self.peers.get_mut(&from).filter(|_| is_valid) else { return };
@@ -242,8 +250,8 @@ impl PurgeTracker {
         self.advance_if_all_reported(now);
     }
 
-    /// Reports the purge epoch once that is due and all `shards` have confirmed it, and resends gossip. Must be called
-    /// several times per epoch. `verified` is whether the node's replies count toward R.
+    /// Reports the current tombstone GC round as finished once that is due and all `shards` have finished it, and
+    /// resends gossip. Must be called several times per round. `verified` is whether the node's replies count toward R.
     pub fn handle_tick(&mut self, now: Instant, wall_time: WallTime, shards: &[ShardProgress], verified: bool) {
         self.verified = verified;
         if let Some((cluster_epoch, since)) = self.stale {
@@ -281,7 +289,7 @@ impl PurgeTracker {
         self.outputs.drain(..)
     }
 
-    /// Returns the state of the horizon and the members that hold it back.
+    /// Returns the progress of tombstone GC and the members that hold it back.
     #[must_use]
     pub fn status(&self, now: Instant) -> PurgeStatus {
         let state = self.record.state;
@@ -303,8 +311,8 @@ impl PurgeTracker {
         }
     }
 
-    /// Returns the age of the horizon, or `None` if there is none yet. A horizon that wrong clocks have put into the
-    /// future is as old as its last advance, so that a stall is still noticed.
+    /// Returns the age of the cutoff timestamp for purging tombstones, or `None` if there is none yet. If wrong clocks
+    /// have put the cutoff into the future, returns the time since it last advanced, so that a stall is still noticed.
     #[must_use]
     pub fn horizon_age(&self, now: Instant, wall_time: WallTime) -> Option<Duration> {
         let horizon = self.record.state.horizon;
@@ -312,15 +320,16 @@ impl PurgeTracker {
             .then(|| Hlc::at(wall_time).ahead_of(horizon.wall_time()).max(now.since(self.advanced_at)))
     }
 
-    /// Admits the directory to replication in its own purge epoch (tombstone GC round), without asking another member.
+    /// Lets this node take part in replication in the tombstone GC round that its data directory is in, without asking
+    /// another member.
     fn admit_as_is(&mut self, now: Instant) {
         let state = PurgeState { epoch: self.record.state.epoch.max(PurgeEpoch::FIRST), ..self.record.state };
         self.enter(now, state, self.record.quiet_cuts.clone());
         self.disturb();
     }
 
-    /// Admits the directory to replication if every other member is waiting to be admitted too. The newest directory
-    /// sets the epoch.
+    /// Lets this node take part in replication if every other member is also waiting to learn the current tombstone GC
+    /// round. The newest data directory then determines the round.
     fn admit_if_all_wait(&mut self, now: Instant) {
         if self.record.admitted || self.stale.is_some() || self.peers.values().any(Option::is_none) {
             return;
@@ -332,7 +341,8 @@ impl PurgeTracker {
         }
     }
 
-    /// Adopts the state of a member whose purge epoch is authoritative, unless this directory is too old for that.
+    /// Adopts the tombstone GC state of a member whose round number is authoritative, unless this node's data directory
+    /// is too old for that round.
     fn follow(&mut self, now: Instant, theirs: &PurgeGossip) {
         let (ours, was_admitted) = (self.record.state, self.record.admitted);
         let is_fenced = ours.epoch != PurgeEpoch::NONE && !self.config.accept_loss;

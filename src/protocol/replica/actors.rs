@@ -23,25 +23,25 @@ pub struct DotIssuer {
 }
 
 impl DotIssuer {
-    /// Creates an issuer from a random `base`.
+    /// Creates a generator of unique version IDs, whose actor IDs are derived from the random number `base`.
     #[must_use]
     pub const fn new(base: u64) -> Self {
         Self { base, issued: 0 }
     }
 
-    /// Returns whether this issuer issued `dot`, and has issued others since.
+    /// Returns whether this generator issued the version ID `dot`, and has issued others since.
     #[must_use]
     pub fn issued_earlier(&self, dot: Dot) -> bool {
         dot.counter() < self.issued && self.first_counter(dot).is_some()
     }
 
-    /// Returns the first counter of the actor of `dot`, if this issuer issued it.
+    /// Returns the first counter value used with the actor of the version ID `dot`, if this generator issued that ID.
     fn first_counter(&self, dot: Dot) -> Option<u64> {
         let first = dot.actor().as_u64().wrapping_sub(self.base);
         (1 <= first && first <= dot.counter() && dot.counter() <= self.issued).then_some(first)
     }
 
-    /// Returns the dot for a new version of the record `stored`, which must be this node's own copy.
+    /// Issues the unique ID for a new version of the item `stored`, which must be this node's own copy.
     pub fn next_dot(&mut self, stored: Option<&Siblings>) -> Dot {
         let mut newest = stored.into_iter().flat_map(Siblings::dots).filter_map(|dot| self.first_counter(dot)).max();
         loop {

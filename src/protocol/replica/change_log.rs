@@ -27,11 +27,13 @@ type UseIndex = hashbrown::HashTable<u32>;
 
 const FORMAT: u8 = 4;
 const USE_BYTES: usize = 48;
-/// Age at which an entry is trimmed, in milliseconds: 15 minutes.
+/// Age in milliseconds at which a write is dropped from the log used to recognize retries: 15 minutes.
 pub const RETRY_WINDOW_MS: u64 = 15 * 60 * 1000;
-/// Size of one partition's log, in bytes. It holds 8,000 to 11,000 writes, which take 25 MiB per 64 partitions.
+/// Maximum size in bytes of one partition's log of recent writes. It holds 8,000 to 11,000 writes, which take 25 MiB
+/// per 64 partitions.
 pub const LOG_BYTES_MAX: usize = 512 * 1024;
-/// Entries that one event-loop turn trims at most, so that its batch stays small.
+/// Maximum number of old change log entries deleted per event-loop iteration, so that the storage write batch stays
+/// small.
 const TRIM_PER_TURN: usize = 4;
 
 /// A write that the replica has stored, remembered by its write ID so that a retry is recognized.
@@ -40,11 +42,11 @@ struct WriteIdUse {
     write_id: WriteId,
     dot: Dot,
     fingerprint: RequestFingerprint,
-    /// A hash, because the keys themselves would take most of a node's memory.
+    /// The hash of the written item's key. The keys themselves would take most of a node's memory.
     key_hash: u64,
 }
 
-/// The metadata of one change log entry, which holds the writes of one commit.
+/// The metadata of one commit in the log of recent writes that a replica keeps to recognize retries.
 #[derive(Debug)]
 struct LogEntry {
     sequence: u64,
@@ -65,9 +67,10 @@ pub struct ChangeLog {
     /// The writes of all entries in order, followed by the `unflushed` writes of the current event-loop turn.
     uses: VecDeque<WriteIdUse>,
     unflushed: usize,
-    /// The number of the first element of `uses`. Numbers wrap around.
+    /// The serial number of the oldest logged write in `uses`. Serial numbers wrap around.
     first_use: u32,
-    /// The numbers of `uses` by write ID and key. An element takes five bytes, so a lookup rarely misses the CPU cache.
+    /// An index from write ID and item key to the serial numbers of the logged writes in `uses`. An element takes five
+    /// bytes, so a lookup rarely misses the CPU cache.
     use_index: UseIndex,
 }
 

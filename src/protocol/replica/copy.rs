@@ -9,10 +9,10 @@ use crate::version::{ItemHeader, RecordError, Siblings};
 /// The reason why a replica's copy of an item cannot be read. It must never be treated as "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnreadableCopy {
-    /// The record does not match its checksums. Reading it again will not help.
+    /// The stored item does not match its checksums. Reading it again will not help.
     #[error("{0}")]
     Corrupt(String),
-    /// The record could not be read. A later read may succeed.
+    /// The item could not be read from storage. A later read may succeed.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -29,7 +29,7 @@ pub fn decode_verified_row(address: &Address, record: &[u8]) -> Result<Siblings,
     verify_checksums(address, Siblings::decode_copied(record))
 }
 
-/// Returns the item header of a stored record, or `None` if the key or the record is corrupt.
+/// Returns a stored item's version metadata without its values, or `None` if the key or the item is corrupt.
 #[must_use]
 pub fn verified_header(key: &[u8], record: &Bytes) -> Option<Bytes> {
     let (_, address) = ItemKey::parse(key)?;

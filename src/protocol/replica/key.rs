@@ -31,7 +31,7 @@ use crate::version::DueTimes;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum KeyKind {
-    /// An item.
+    /// An item of user data, with all of its versions.
     Item = 1,
     /// An entry of the change log.
     Change = 3,
@@ -49,9 +49,9 @@ pub enum KeyKind {
     ReplicaConfig = 9,
     /// The last item key that a partition transfer has copied.
     TransferProgress = 10,
-    /// A row of [`DueIndex::Expiry`].
+    /// An entry in [`DueIndex::Expiry`], the index of items by the time at which their TTL ends.
     ExpiryIndex = 11,
-    /// A row of [`DueIndex::Purge`].
+    /// An entry in [`DueIndex::Purge`], the index of items that await tombstone garbage collection.
     PurgeIndex = 12,
 }
 
@@ -61,15 +61,17 @@ pub enum KeyKind {
 pub enum DueIndex {
     /// Items with a value that expires, by milliseconds since 1970.
     Expiry,
-    /// Items with something to purge, by the bits of a timestamp.
+    /// The index of items with tombstones or other metadata to garbage-collect, ordered by raw hybrid logical clock
+    /// timestamp.
     Purge,
 }
 
 impl DueIndex {
-    /// Both indexes.
+    /// The TTL expiry index and the tombstone purge index, for iterating over both.
     pub const ALL: [Self; 2] = [Self::Expiry, Self::Purge];
 
-    /// Returns an item's position in this index, or `None` if it has no row.
+    /// Returns the raw due time under which this expiry or purge index lists an item, or `None` if the item is not
+    /// listed.
     #[must_use]
     pub fn position(self, due: DueTimes) -> Option<u64> {
         match self {
@@ -78,7 +80,8 @@ impl DueIndex {
         }
     }
 
-    /// Returns the storage key of a row. With an empty `item_key`, it is a lower bound of the rows at `position`.
+    /// Returns the storage key of an item's entry in the expiry or purge index. With an empty `item_key`, it is a lower
+    /// bound of the entries due at `position`.
     #[must_use]
     pub fn row_key(self, position: u64, item_key: &[u8]) -> Bytes {
         let kind = match self {
@@ -88,7 +91,8 @@ impl DueIndex {
         [&[kind as u8][..], &position.to_be_bytes(), item_key].concat().into()
     }
 
-    /// Returns the position and the item key of a row, or `None` if the row is malformed.
+    /// Decodes the due time and the item key from an entry of the expiry or purge index, or returns `None` if the entry
+    /// is malformed.
     #[must_use]
     pub fn parse_row(row_key: &Bytes) -> Option<(u64, ItemKey)> {
         let position = u64::from_be_bytes(*row_key.get(1..)?.first_chunk()?);
@@ -111,8 +115,8 @@ pub struct HintId {
 
 /// The [`KeyKind::TransferProgress`] value of a fully copied partition. It sorts after every item key.
 pub const TRANSFER_COMPLETE: &[u8] = &[u8::MAX];
-/// The [`KeyKind::TransferProgress`] value of a partition that peers report this node to own, although it has no record
-/// of that. The local copy has not yet been compared with all other owners.
+/// The [`KeyKind::TransferProgress`] value of a partition that this node owns according to its peers, but not according
+/// to its own disk. The local copy has not yet been compared with all other owners.
 pub const TRANSFER_UNVERIFIED: &[u8] = &[u8::MAX, 0];
 
 /// Returns whether a storage key belongs in the column family `hints`, which holds data for partitions that this node
@@ -288,7 +292,7 @@ pub fn hint_prefix(target: NodeId, partition: PartitionId) -> Vec<u8> {
     out
 }
 
-/// The length of the key kind and a [`HintId`].
+/// The length in bytes of the prefix of a hint's storage key: the key type byte and a [`HintId`].
 const HINT_PREFIX_BYTES: usize = 1 + 16 + 2 + 4;
 
 fn escape(bytes: &[u8], out: &mut Vec<u8>) {

@@ -104,7 +104,7 @@ impl Listing {
         ListingStep::End
     }
 
-    /// Adds the reply to a [`ListingStep::Fetch`].
+    /// Adds a page of item keys to the listing, received in reply to a [`ListingStep::Fetch`].
     pub fn add_page(&mut self, page: ScanReply) {
         // An empty page with `more` set would be requested forever.
         self.more = page.more && !page.keys.is_empty();

@@ -23,7 +23,7 @@ pub struct RangeRow<'a> {
     pub record: &'a [u8],
 }
 
-/// A page of the stored items that share one key, in the requested sort key order.
+/// One page of the result of a range read: stored items that share a partition key, in the requested sort key order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangePage {
     bytes: Vec<u8>,
@@ -32,7 +32,7 @@ pub struct RangePage {
     pub more: bool,
 }
 
-/// The offsets and hash of one item in the buffer of a [`RangePage`].
+/// The offsets and hash of one item in the buffer that holds a page of range read results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RowSpan {
     start: usize,
@@ -41,7 +41,8 @@ struct RowSpan {
     hash: u64,
 }
 
-/// Enough for a hundred small items. Growing from zero would reallocate about a dozen times.
+/// The initial buffer size for a page of range read results, enough for a hundred small items. Growing from zero would
+/// reallocate about a dozen times.
 const INITIAL_CAPACITY: usize = 32 * 1024;
 /// The size of the length prefix of each key in a page's buffer.
 const LENGTH_BYTES: usize = 8;

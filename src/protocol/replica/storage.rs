@@ -46,7 +46,8 @@ pub enum Lookup {
 /// costs about as much as its header.
 pub const HEADER_THRESHOLD_BYTES: usize = 256;
 
-/// The hash and length of an item record, kept when only its header is cached.
+/// The hash and length of a full encoded item, kept so that both remain available when the cache holds only the item's
+/// metadata and not its values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordDigest {
     /// The record's [`item_hash`].
@@ -107,8 +108,8 @@ pub struct HintPage {
     pub more: bool,
 }
 
-/// A range of items to list, with the hashes of their records. It may also select the rows of a
-/// [`DueIndex`](super::DueIndex).
+/// The parameters for listing one page of a partition's items with their content hashes. They may also select the
+/// entries of an expiry or purge index ([`DueIndex`](super::DueIndex)).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemRange {
     /// The partition to list.
@@ -125,8 +126,8 @@ pub struct ItemRange {
     pub record_bytes: usize,
 }
 
-/// A page of items in key order. A corrupt record is listed with the hash of its raw bytes, so that it does not appear
-/// absent.
+/// One page of a storage listing of a partition's items and their hashes, in key order. A corrupt item is listed with
+/// the hash of its raw bytes, so that it does not appear absent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ItemPage {
     /// The key and hash of each item.
@@ -184,7 +185,7 @@ pub struct Mutation {
     pub value: Option<Bytes>,
 }
 
-/// The storage writes of one shard event-loop turn, which are committed atomically.
+/// The storage writes of one iteration of a shard's event loop, which are committed atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Batch {
     /// The mutations in order. The last one for a key wins.

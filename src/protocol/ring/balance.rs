@@ -36,13 +36,14 @@ pub(super) struct Balancer<R> {
     pairs: Vec<u32>,
     /// The number of reassignments applied so far.
     steps: usize,
-    /// The node at the end of the current chain, which has received a partition and may have to pass one on.
+    /// The last node in the current chain of partition reassignments, which has received a partition and may have to
+    /// pass one on.
     forwarding_node: Option<usize>,
     /// The target load of each node. It is first the maximum share, so that every replica finds an owner, and then the
     /// minimum share.
     goals: Vec<u32>,
-    /// The cost of the cheapest path from each node to one below its goal. Costs only increase, so a stale value is a
-    /// lower bound.
+    /// The cost of the cheapest chain of partition reassignments from each node to one below its target load. Costs
+    /// only increase, so a stale value is a lower bound.
     distances: Vec<u64>,
 }
 
@@ -56,7 +57,7 @@ struct Reassignment {
 
 /// The cost of moving one replica. Each step also costs 1, so the shortest of the paths with the fewest moves wins.
 const MOVE_COST: u64 = 1 << 32;
-/// The distance of a node that has no path to any node below its goal.
+/// The path cost of a node from which no chain of partition reassignments leads to a node below its target load.
 const UNREACHABLE: u64 = u64::MAX / 2;
 /// Maximum number of candidate partitions per step, each with up to `NODES_COMPARED_MAX` candidate nodes. More
 /// candidates would barely improve the balance between pairs of nodes.
@@ -137,7 +138,8 @@ impl<R: PlacementRule> Balancer<R> {
         self.is_below_goal(node) || self.distances[node] == self.swap_distance(node, self.nearest_donor())
     }
 
-    /// Returns the distance of `node` if it keeps an incoming partition and `donor` gives one up instead.
+    /// Returns the remaining rebalancing cost from `node` if it keeps an incoming partition and `donor` gives one up
+    /// instead.
     fn swap_distance(&self, node: usize, donor: Option<usize>) -> u64 {
         let donor = donor.filter(|_| self.load(node) < self.shares[node].max);
         donor.map_or(UNREACHABLE, |donor| (self.distances[donor] + 1).min(UNREACHABLE))
@@ -166,7 +168,7 @@ impl<R: PlacementRule> Balancer<R> {
         self.compute_distances();
     }
 
-    /// Returns the step that `find` selects, recomputing the distances if it finds none at first.
+    /// Returns the rebalancing step that `find` selects, recomputing the cached path costs if it finds none at first.
     fn cheapest<T>(&mut self, find: impl Fn(&Self) -> Option<T>) -> T {
         if let Some(step) = find(self) {
             return step;
@@ -197,7 +199,8 @@ impl<R: PlacementRule> Balancer<R> {
         owned.insert(owned.partition_point(|other| *other < number), number);
     }
 
-    /// Returns the cost and the refund of `step`. A move is refunded if the leaving node was not a previous owner.
+    /// Returns the cost of the replica reassignment `step` and the cost that it saves. It saves one move if the node
+    /// that gives up the partition did not own it in the old layout.
     fn cost(&self, step: Reassignment) -> (u64, u64) {
         let price = |node: u16| if self.previous_owners[step.partition].contains(&node) { 0 } else { MOVE_COST };
         (1 + price(step.joining), step.leaving.map_or(0, price))
@@ -208,13 +211,13 @@ impl<R: PlacementRule> Balancer<R> {
         !owners.contains(&joining) && self.rule.allows(partition, owners, leaving, joining)
     }
 
-    /// Returns whether `node` can receive a partition. A node at distance 0 may have reached its goal since the
-    /// distances were computed.
+    /// Returns whether `node` can receive a partition. A node with a cached path cost of 0 may have reached its target
+    /// load since that cost was computed.
     fn can_accept(&self, node: usize) -> bool {
         self.distances[node] > 0 || self.is_below_goal(node)
     }
 
-    /// Returns a step on a cheapest path that adds a missing owner to `partition`.
+    /// Returns a reassignment that adds a missing owner to `partition` at the lowest rebalancing cost.
     fn fill_step(&self, partition: usize) -> Option<Reassignment> {
         let steps =
             (0..self.shares.len()).map(|node| Reassignment { partition, leaving: None, joining: number_of(node) });
@@ -225,7 +228,7 @@ impl<R: PlacementRule> Balancer<R> {
         cheapest.filter(|step| self.can_accept(usize::from(step.joining))).min_by_key(|step| self.preference(*step))
     }
 
-    /// Returns a step on a cheapest path that passes one partition of `node` to another node.
+    /// Returns a reassignment that passes one partition of `node` to another node at the lowest rebalancing cost.
     fn handover_step(&self, node: usize) -> Option<Reassignment> {
         let distance = Some(self.distances[node]).filter(|distance| *distance < UNREACHABLE)?;
         // A step to a more distant node cannot be on a cheapest path, for any partition.
@@ -283,7 +286,8 @@ impl<R: PlacementRule> Balancer<R> {
             .sum()
     }
 
-    /// Recomputes all distances, working backward from the nodes below their goals.
+    /// Recomputes each node's lowest cost of passing on a partition, working backward from the nodes below their target
+    /// load.
     fn compute_distances(&mut self) {
         let below = |node: usize| if self.is_below_goal(node) { 0 } else { UNREACHABLE };
         self.distances = (0..self.shares.len()).map(below).collect();
@@ -315,7 +319,8 @@ impl<R: PlacementRule> Balancer<R> {
         }
     }
 
-    /// Returns the distance of `leaving` if it passes on `partition`. `nearest` lists all nodes by ascending distance.
+    /// Returns the cost of the cheapest chain of reassignments in which `leaving` passes on `partition`. `nearest`
+    /// lists all nodes by ascending path cost.
     fn distance_via(&self, partition: usize, leaving: u16, nearest: &[u16]) -> u64 {
         let step = |joining: u16| Reassignment { partition, leaving: Some(leaving), joining };
         let path_cost = |joining: u16| {

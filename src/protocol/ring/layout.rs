@@ -33,7 +33,8 @@ impl Layout {
         }))
     }
 
-    /// Plans layout number 1 for a caller that knows only its ID. Fails if the resulting ID is not `claimed`.
+    /// Recomputes a cluster's first partition layout for a caller that knows only its ID. Fails if the resulting ID is
+    /// not `claimed`.
     pub fn verified(roster: &Roster, parameters: RingParameters, claimed: LayoutId) -> Result<Self, LayoutError> {
         let computed = Self::initial(roster, parameters)?;
         if computed.id == claimed {
@@ -43,7 +44,7 @@ impl Layout {
         }
     }
 
-    /// Decodes a layout's record, and checks it against the ID, roster and parameters that came with it.
+    /// Decodes a partition layout, and checks it against the ID, member list and ring parameters that came with it.
     pub fn resolve(
         claimed: LayoutId,
         record: &[u8],
@@ -100,7 +101,7 @@ impl Layout {
         Ok(Self::from(record))
     }
 
-    /// Encodes the complete layout.
+    /// Encodes the complete partition layout for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
         self.record.to_record(self.id)

@@ -37,12 +37,12 @@ const AUTHOR_BYTES_MAX: usize = 64;
 /// The format version, stored in the first byte of an encoded layout.
 const FORMAT: u8 = 1;
 
-/// Upper bound on the size of an encoded layout, with 19 bytes per node ID and 3 per owner. A control frame must hold
-/// the largest layout plus a roster.
+/// Upper bound on the size of an encoded partition layout, with 19 bytes per node ID and 3 per owner. A control frame
+/// must hold the largest layout plus a member list.
 const RECORD_BYTES_MAX: usize = NODES_MAX * (2 * 19 + 1 + ZONE_BYTES_MAX + 3) + PARTITIONS_MAX * REPLICAS_MAX * 3;
 const _: () = assert!(RECORD_BYTES_MAX + NODES_MAX * 256 < CONTROL_FRAME_BYTES_MAX);
 
-/// The serialized fields of a partition layout.
+/// The form in which an assignment of partitions to nodes is stored on disk and sent over the network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LayoutRecord {
     pub(super) number: u32,
@@ -228,7 +228,7 @@ impl RingParameters {
     }
 }
 
-/// An error from creating, decoding or validating a layout. The layout is not adopted.
+/// An error from creating, decoding or validating an assignment of partitions to nodes. The assignment is not adopted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
     /// The partition count is not a power of two, or is too large.

@@ -12,7 +12,7 @@ use crate::types::NodeId;
 pub struct ClusterMetadata {
     registry: MemberRegistry,
     layout: Layout,
-    /// The parent of `layout`, used to report the progress of a change and to undo it.
+    /// The partition layout that `layout` replaced, used to report the progress of a change and to undo it.
     previous_layout: Option<Layout>,
     tables: Tables,
 }

@@ -38,8 +38,8 @@ use std::collections::BTreeSet;
 use super::{MemberRegistry, RemovedBy, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
-/// Maximum number of distinct owners across all replica sets of a partition. An operation has one slot for each
-/// (`coordinator::SLOTS_MAX`).
+/// Maximum number of distinct owners across all replica sets of a partition. A coordinator can track the replies of
+/// that many replicas per request (`coordinator::SLOTS_MAX`).
 const OWNERS_MAX: usize = 32;
 
 /// A node's role in one partition: owner, not an owner, or an intermediate stage of rebalancing.
@@ -47,7 +47,8 @@ const OWNERS_MAX: usize = 32;
 pub enum ReplicaRole {
     /// The node has a complete copy of the partition and coordinates requests.
     Owner,
-    /// The node counts toward the quorum of its pending replica set, but forwards requests to the current owners.
+    /// The node is becoming an owner of the partition. It counts toward the quorum of the new replica set, but forwards
+    /// requests to the current owners.
     Joining,
     /// The node is copying the partition and counts toward no quorum.
     Learner,
@@ -60,7 +61,8 @@ pub enum ReplicaRole {
 /// The progress that a node announces while it takes over a partition. It is valid for one replica configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CatchUpStatus {
-    /// The learner has completed its exchanges with the current owners.
+    /// The node is copying the partition without counting toward a quorum, and has completed anti-entropy with the
+    /// current owners.
     Warm,
     /// The new owner has every write that was acknowledged under an earlier configuration.
     Ready,
@@ -69,10 +71,11 @@ pub enum CatchUpStatus {
 /// A step of a partition move that the [`Ownership`] state machine requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Persist this configuration and call [`Ownership::adopt`] once it is fsynced. Then send it to all of its owners.
+    /// Persist the partition's new replica configuration and call [`Ownership::adopt`] once it is fsynced. Then send it
+    /// to all owners that it lists.
     Adopt(ReplicaConfig),
-    /// Run a new exchange with this node, under the same configuration ID on both sides. Then fsync and call
-    /// [`Ownership::handle_compared`].
+    /// Run a new anti-entropy round with the given node, under the same replica configuration ID on both sides. Then
+    /// fsync and call [`Ownership::handle_compared`].
     Compare(NodeId),
     /// Send this node's catch-up status to the listed nodes.
     Announce(CatchUpStatus, Vec<NodeId>),
@@ -98,7 +101,7 @@ pub struct Ownership {
     me: NodeId,
     /// The default read and write quorum within one replica set.
     quorum: u8,
-    /// The configuration in effect, which is persisted.
+    /// The partition's current and incoming replica sets, as persisted and in effect on this node.
     config: ReplicaConfig,
     /// The merge of `config` and all configurations received since it was adopted.
     latest_config: ReplicaConfig,
@@ -161,8 +164,8 @@ impl Ownership {
 
     /// Sets the replica set that the newest layout assigns to the partition. A set from an older layout is ignored.
     ///
-    /// If a learner becomes a leaving node, or the reverse, earlier exchanges no longer count: a learner must receive
-    /// everything, whereas a leaving node must hand everything over.
+    /// If this node switches from acquiring the partition to giving it up, or the reverse, earlier anti-entropy rounds
+    /// no longer count: in one role it must receive everything, and in the other it must hand everything over.
     pub fn handle_layout(&mut self, desired: ReplicaSet) {
         let before = self.role();
         if desired > self.desired {
@@ -180,8 +183,8 @@ impl Ownership {
         self.latest_config != *theirs
     }
 
-    /// Records that `from` is warm (caught up as a learner) or ready (synced as a joining owner). The caller must
-    /// ignore announcements whose configuration ID differs from this node's.
+    /// Records the progress that node `from` has announced in catching up on a partition that it is taking over. The
+    /// caller must ignore announcements whose replica configuration ID differs from this node's.
     pub fn handle_catch_up(&mut self, from: NodeId, status: CatchUpStatus) {
         match status {
             CatchUpStatus::Warm => self.warm.insert(from),
@@ -189,14 +192,15 @@ impl Ownership {
         };
     }
 
-    /// Records a completed exchange with `peer`. The exchange must have started under the present configuration, its
-    /// results must be fsynced, and `peer` must not be unverified.
+    /// Records a completed anti-entropy round with `peer`. The round must have started under the present replica
+    /// configuration, its results must be fsynced, and `peer` must be known to hold all writes that it acknowledged.
     pub fn handle_compared(&mut self, peer: NodeId) {
         self.has_copy = true;
         self.compared.insert(peer);
     }
 
-    /// Discards the announcements of `node` and the exchanges with it, because it may have lost data.
+    /// Forgets the catch-up progress that `node` announced and the anti-entropy rounds completed with it, because it
+    /// may have lost data.
     pub fn handle_loss(&mut self, node: NodeId) {
         if node == self.me {
             self.compared.clear();
@@ -212,8 +216,8 @@ impl Ownership {
         self.unverified = unverified;
     }
 
-    /// Pauses or resumes rebalancing. A move that already has a pending set continues, because every operation depends
-    /// on that set.
+    /// Pauses or resumes rebalancing. A partition move whose new replica set already takes part in quorums continues,
+    /// because every operation depends on that set.
     pub fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
     }
@@ -291,7 +295,7 @@ impl Ownership {
         next.into_iter().chain(announcement).chain(uncompared.into_iter().map(Action::Compare)).collect()
     }
 
-    /// Returns the nodes with which this node must complete an exchange in its current role.
+    /// Returns the nodes with which this node must complete anti-entropy, given its current role in the partition.
     fn partners(&self, peers: PeerView<'_>) -> Vec<NodeId> {
         match self.role() {
             ReplicaRole::Learner if self.paused => Vec::new(),
@@ -304,7 +308,7 @@ impl Ownership {
         }
     }
 
-    /// Returns the `partners` that still need an exchange, excluding this node and removed nodes.
+    /// Returns the `partners` with which anti-entropy has yet to complete, excluding this node and removed nodes.
     fn uncompared(&self, partners: &[NodeId], peers: PeerView<'_>) -> Vec<NodeId> {
         let is_due = |node: &NodeId| {
             *node != self.me && !self.compared.contains(node) && peers.registry.removal(*node).is_none()
@@ -312,8 +316,9 @@ impl Ownership {
         partners.iter().copied().filter(is_due).collect()
     }
 
-    /// Returns the nodes that the move is waiting for, as seen from this node: exchange partners, or nodes that have
-    /// not announced that they caught up. The list is empty if the partition is not moving.
+    /// Returns the nodes that the partition's move is waiting for, as seen from this node: those with which
+    /// anti-entropy has yet to complete, or those that have not announced that they caught up. The list is empty if the
+    /// partition is not moving.
     #[must_use]
     pub fn waits_for(&self, peers: PeerView<'_>) -> Vec<NodeId> {
         let uncompared = self.uncompared(&self.partners(peers), peers);
@@ -329,8 +334,8 @@ impl Ownership {
         }
     }
 
-    /// Returns the next configuration to adopt, if any: one learned from peers, a promotion, or one with a new pending
-    /// set.
+    /// Returns the partition's next replica configuration, if any: one learned from peers, one that makes an incoming
+    /// replica set current, or one that adds an incoming set.
     fn next_config(&self, peers: PeerView<'_>) -> Option<ReplicaConfig> {
         if self.latest_config != self.config {
             return Some(self.latest_config.clone());
@@ -380,21 +385,22 @@ impl Ownership {
         self.config.pending().last().unwrap_or(self.config.current())
     }
 
-    /// Returns the nodes of the newest pending set that must run exchanges with all replica sets: those that may lack
-    /// writes, or all of its nodes if none does.
+    /// Returns the nodes of the partition's newest incoming replica set that must run anti-entropy with all replica
+    /// sets: those that may lack writes, or all of them if none does.
     fn new_owners(&self, peers: PeerView<'_>) -> Vec<NodeId> {
         let lagging: Vec<NodeId> = self.incoming_owners(peers).filter(|node| self.needs_catch_up(*node)).collect();
         if lagging.is_empty() { self.incoming_owners(peers).collect() } else { lagging }
     }
 
-    /// Returns the nodes of the newest pending set that have not been removed.
+    /// Returns the nodes of the partition's newest incoming replica set that have not been removed from the cluster.
     fn incoming_owners(&self, peers: PeerView<'_>) -> impl Iterator<Item = NodeId> {
         let owners = self.config.pending().last().into_iter().flat_map(ReplicaSet::owners);
         owners.copied().filter(move |node| peers.registry.removal(*node).is_none())
     }
 
-    /// Returns whether `node` of the newest set may lack writes because it is missing from another set. If the newest
-    /// set is smaller than another, all of its nodes must catch up, because fewer of them form a quorum.
+    /// Returns whether `node` of the partition's newest replica set may lack writes because it is missing from another
+    /// set. If the newest set is smaller than another, all of its nodes must catch up, because fewer of them form a
+    /// quorum.
     fn needs_catch_up(&self, node: NodeId) -> bool {
         let size = self.newest().owners().len();
         self.config
@@ -402,10 +408,11 @@ impl Ownership {
             .any(|replica_set| replica_set.owners().len() > size || !replica_set.owners().contains(&node))
     }
 
-    /// Returns whether the desired set could form a quorum once this learner joins it.
+    /// Returns whether the partition's target replica set could form a quorum once this node, which is still copying
+    /// the partition, joins it.
     ///
-    /// An unverified learner does not count. If too few other nodes do, the pending set could neither serve requests
-    /// nor be promoted until the learner is verified.
+    /// This node does not count while it may have lost acknowledged writes. If too few other nodes count, the new set
+    /// could neither serve requests nor become current until this node is known to hold those writes.
     fn can_count(&self, peers: PeerView<'_>) -> bool {
         !self.unverified || self.has_compared_enough(&self.desired, peers)
     }
@@ -440,8 +447,8 @@ impl Ownership {
             && self.config.replica_sets().all(has_survivors)
     }
 
-    /// Returns whether this node has completed exchanges with so many owners of `replica_set` that the rest cannot form
-    /// a quorum. This node counts itself unless it is unverified.
+    /// Returns whether this node has completed anti-entropy with so many owners of `replica_set` that the rest cannot
+    /// form a quorum. This node counts itself unless it may have lost acknowledged writes.
     fn has_compared_enough(&self, replica_set: &ReplicaSet, peers: PeerView<'_>) -> bool {
         let has_all = |node: &NodeId| if *node == self.me { !self.unverified } else { self.compared.contains(node) };
         let was_compared = |node: &&NodeId| has_all(node) && peers.registry.removal(**node).is_none();

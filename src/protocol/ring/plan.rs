@@ -10,8 +10,8 @@ use super::{RingParameters, Roster};
 
 /// Assigns the partitions of a new cluster to its members, deterministically.
 ///
-/// Returns the concatenated owners of all partitions, as indices into the roster. Each partition has `replicas` owners,
-/// or all members if there are fewer.
+/// Returns the concatenated owners of all partitions, as indices into the member list. Each partition has `replicas`
+/// owners, or all members if there are fewer.
 #[must_use]
 pub fn plan(roster: &Roster, parameters: RingParameters) -> Vec<u16> {
     let members = roster.members();

@@ -21,7 +21,7 @@ use super::{Layout, LayoutId, MemberRegistry, RemovedBy};
 use crate::types::limits::REPLICAS_MAX;
 use crate::types::{NodeId, PartitionId};
 
-/// The ordered list of nodes to which one layout assigns a partition.
+/// The ordered list of nodes that replicate a partition under one version of the cluster's partition assignment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaSet {
     pub(super) layout: LayoutId,
@@ -70,7 +70,8 @@ impl ReplicaSet {
     }
 }
 
-/// A partition's actual owners: its current replica set and, while it moves, the pending sets.
+/// The nodes that actually serve a partition: its current replica set and, during rebalancing, the pending replica sets
+/// that are taking it over.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaConfig {
     current: ReplicaSet,
@@ -95,8 +96,8 @@ pub enum ReplicaConfigError {
     Order,
 }
 
-/// Maximum number of pending sets that `with_pending` allows. A merge can exceed it, because each side of a network
-/// partition may add a set.
+/// Maximum number of incoming replica sets per partition that `with_pending` allows. A merge can exceed it, because
+/// each side of a network partition may add a set.
 const PENDING_MAX: usize = 2;
 /// The format version, stored in the first byte of an encoded replica configuration.
 const FORMAT: u8 = 1;

@@ -28,10 +28,10 @@ pub struct Member {
 /// An error in the list of members that an administrator supplied. No state has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RosterError {
-    /// The roster has no members.
+    /// The member list is empty.
     #[error("the member list is empty; specify at least one node")]
     Empty,
-    /// The roster has more members than are supported.
+    /// The member list has more nodes than are supported.
     #[error("the member list has {0} nodes; the limit is {NODES_MAX}")]
     TooManyNodes(usize),
     /// Two members have the same node ID.
@@ -88,8 +88,8 @@ impl Roster {
         Ok(Self { members })
     }
 
-    /// Creates a roster from members sorted by ID, appending part of the node ID to each duplicate name. Duplicates can
-    /// result from concurrent changes by two administrators.
+    /// Creates the member list from members sorted by ID, appending part of the node ID to each duplicate name.
+    /// Duplicates can result from concurrent changes by two administrators.
     pub(super) fn with_unique_names(mut members: Vec<Member>) -> Self {
         let mut names = BTreeSet::new();
         for member in &mut members {

@@ -11,7 +11,8 @@ use super::limits::{HLC_AHEAD_MAX, TTL_MAX};
 /// The first Unix time in milliseconds that does not fit in an item record (in the year 10889).
 const MILLIS_END: u64 = 1 << 48;
 
-/// Marks a TTL in milliseconds, as opposed to a point in time. Only requests may have it.
+/// The flag bit that marks an encoded expiry as a TTL in milliseconds, as opposed to a point in time. Only requests may
+/// have it.
 const RELATIVE: u64 = 1 << 63;
 
 const _: () = assert!(TTL_MAX.as_millis() < MILLIS_END as u128 / 2);

@@ -82,7 +82,8 @@ id128!(
 );
 
 impl WriteId {
-    /// Marks the IDs of [`WriteId::generate`]. An arbitrary ID has these bits with a probability of 1 in 65,536.
+    /// The bit pattern that identifies a write ID as a time-ordered one from [`WriteId::generate`]. An arbitrary ID has
+    /// these bits with a probability of 1 in 65,536.
     const TIME_ORDERED_MARKER: u128 = 0x7a3c;
 
     /// Creates a time-ordered ID: 48 bits of milliseconds since 1970, a 16-bit marker and `unique`, which must be

@@ -37,16 +37,16 @@ pub const MERGED_VERSIONS_MAX: usize = 4096;
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The maximum size in bytes of a frame from a client. It fits the largest value, address and context.
 pub const CLIENT_FRAME_BYTES_MAX: usize = VALUE_BYTES_MAX + 128 * 1024;
-/// The maximum size in bytes of a control frame (hello, roster, layout, status). It fits 65,536 partitions with 5
-/// owners each and a roster of 1,000 nodes.
+/// The maximum size in bytes of a frame that carries a handshake, member list, partition layout or status. It fits
+/// 65,536 partitions with 5 owners each and a list of 1,000 members.
 pub const CONTROL_FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum replication factor N.
 pub const REPLICAS_MAX: usize = 7;
 /// The maximum number of partitions, given that a partition ID is a `u16`.
 pub const PARTITIONS_MAX: usize = 65_536;
-/// The maximum number of nodes in a roster.
+/// The maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 4096;
-/// The size in bytes above which values use the bulk stream, so that they do not delay small requests.
+/// The size in bytes above which values are sent on a separate QUIC stream, so that they do not delay small requests.
 pub const BULK_FRAME_BYTES: usize = 64 * 1024;
 /// The maximum time budget of a request in milliseconds.
 pub const BUDGET_MS_MAX: u32 = 60_000;

@@ -14,9 +14,9 @@ pub struct CausalContext {
     pub own: Option<Dot>,
     /// The highest timestamp that the client has seen.
     pub hlc: Hlc,
-    /// Whether the context covers a retried write whose deduplication receipt is open (not yet covered by a later
-    /// write). A put with this context reads a quorum first, because it has to find that receipt to replace all
-    /// attempts of the write.
+    /// Whether the client has seen a retried write whose deduplication receipt no later write has covered yet. A put
+    /// with this causal context reads a quorum first, because it has to find that receipt to replace all attempts of
+    /// the write.
     pub has_open_receipt: bool,
 }
 

@@ -30,14 +30,15 @@ use crate::types::{Address, Hlc};
 
 const FORMAT: u8 = 2;
 const FIXED_BYTES: usize = 1 + 1 + 16 + 8 + 16 + 2 + 16;
-/// The bit of the entry count that stands for [`CausalContext::has_open_receipt`].
+/// The bit of a causal context token's version vector length field that encodes [`CausalContext::has_open_receipt`].
 const OPEN_RECEIPT: u16 = 1 << 15;
-/// The byte range of the client's own dot in a context token.
+/// The byte range in a causal context token that holds the version ID of the client's own last write.
 const OWN_DOT: std::ops::Range<usize> = 26..42;
 /// The maximum length of a context token in bytes.
 const TOKEN_BYTES_MAX: usize = FIXED_BYTES + VECTOR_ENTRIES_MAX * ENTRY_BYTES;
 
-/// An invalid context token. Nothing was changed; the client should read the item again and use the new context.
+/// The reason why a causal context token from a client was rejected. Nothing was changed; the client should read the
+/// item again and use the new context.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
     /// The token is not valid base64url.
@@ -60,7 +61,7 @@ pub enum ContextError {
     Address,
 }
 
-/// A secret key that authenticates context tokens, with its key ID.
+/// A secret key, with its ID, that authenticates the causal context tokens given to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenKey {
     id: u8,
@@ -98,7 +99,8 @@ impl fmt::Debug for TokenKey {
     }
 }
 
-/// The keys for context tokens: one that signs, and an optional second one that is also accepted.
+/// The keys that authenticate the causal context tokens given to clients: one that signs, and an optional second one
+/// that is also accepted to allow key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenKeys {
     /// The key that signs new tokens.
@@ -115,7 +117,7 @@ impl TokenKeys {
 }
 
 impl CausalContext {
-    /// Returns the context of a client that has read `item`.
+    /// Returns the causal context of a client that has read `item`.
     #[must_use]
     pub fn of(item: &Siblings) -> Self {
         item.causal_context()
@@ -200,7 +202,8 @@ impl CausalContext {
     }
 }
 
-/// A signer of context tokens for the items under one key, which hashes the table and key only once.
+/// A signer of causal context tokens for many items that differ only in their sort key. It saves work by hashing their
+/// common table and key only once.
 pub struct TokenSigner {
     key: TokenKey,
     /// The hasher state after the table and key.

@@ -1,6 +1,7 @@
 //! Request fingerprints, which distinguish the retry of a write from another request that reuses its write ID.
 
-/// A hash of the request that a write came from: 48 bits of its value's checksum and 16 bits of its client's context.
+/// A hash that distinguishes a retry of a write from a different request that reuses its write ID. It has 48 bits of
+/// the value's checksum and 16 bits of a hash of the client's causal context.
 ///
 /// It is only compared between writes of one item that have the same write ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

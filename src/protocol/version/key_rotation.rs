@@ -15,7 +15,7 @@
 
 use super::{TokenKey, TokenKeys};
 
-/// A two-phase plan for rotating the context token key on all members.
+/// A two-phase plan for replacing, on all members, the secret key that signs clients' causal context tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyRotation {
     /// The keys to use until all members accept the new key.

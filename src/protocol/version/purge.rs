@@ -14,7 +14,8 @@ use crate::types::{Hlc, WallTime};
 pub struct DueTimes {
     /// The earliest expiry time of a value.
     pub expiry: Option<WallTime>,
-    /// The lowest timestamp that [`Siblings::purge`] removes once the horizon is above it.
+    /// The lowest timestamp among the item's tombstones and other metadata that [`Siblings::purge`] removes once the GC
+    /// cutoff has passed them.
     pub purge: Option<Hlc>,
 }
 
@@ -26,11 +27,12 @@ impl Siblings {
         expired.map(|version| (version.tombstone, version.value) = (true, Bytes::new())).count()
     }
 
-    /// Removes the tombstones, retry deduplication receipts and vector entries that are stamped below `horizon`. Never
-    /// removes a value.
+    /// Garbage-collects the item's tombstones, retry deduplication receipts and version vector entries with timestamps
+    /// below `horizon`. Never removes a value.
     ///
-    /// Everything that these replace must be extinct, which the purge horizon guarantees (see [`crate::purge`]). A
-    /// vector of up to [`VECTOR_ENTRIES_KEPT`] entries stays as long as the item has a version.
+    /// No version that the removed metadata supersedes may still exist anywhere in the cluster, which the tombstone GC
+    /// protocol guarantees for `horizon` (see [`crate::purge`]). A version vector of up to [`VECTOR_ENTRIES_KEPT`]
+    /// entries stays as long as the item has a version.
     pub fn purge(&mut self, horizon: Hlc) {
         self.versions.retain(|version| purge_stamp(version).is_none_or(|stamp| stamp >= horizon));
         self.receipts.purge(horizon, |receipt| has_other_attempt(&self.versions, receipt));
@@ -58,7 +60,8 @@ impl Siblings {
     }
 }
 
-/// Returns the timestamp that the horizon has to pass before a tombstone is purged, or `None` for a value.
+/// Returns the timestamp that the GC cutoff must pass before the tombstone `version` is purged, or `None` if `version`
+/// is a value.
 fn purge_stamp(version: &Version) -> Option<Hlc> {
     let expired_at = version.expires_at.time().map_or(Hlc::ZERO, Hlc::at);
     version.tombstone.then(|| version.hlc.max(expired_at))

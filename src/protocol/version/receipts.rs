@@ -19,15 +19,15 @@ use super::{CausalContext, Dot, RequestFingerprint};
 use crate::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use crate::types::{Hlc, WriteId};
 
-/// An entry in an item record showing that a retried write took effect, and under which dot (version ID), so that its
-/// other attempts are ignored.
+/// A marker stored with an item to deduplicate a retried write. It records that the write took effect and which version
+/// it created, so that its other attempts are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receipt {
     /// The ID that all attempts of the write share.
     pub write_id: WriteId,
     /// Distinguishes a retry from another request that reuses the ID.
     pub fingerprint: RequestFingerprint,
-    /// The dot that the write was given.
+    /// The ID of the version that the retried write created.
     pub dot: Dot,
     /// The timestamp of the latest retry of the write, which decides when its deduplication receipt is evicted or
     /// purged.
@@ -47,26 +47,29 @@ impl Receipt {
     }
 }
 
-/// A summary of the retry deduplication receipts with time-ordered write IDs that an item has evicted, used to
-/// recognize retries that are too old to check.
+/// A summary used to recognize write retries that are too old to deduplicate. It covers the time-ordered write IDs that
+/// an item has evicted from its list of retried writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvictedReceipts {
-    /// The highest of their IDs.
+    /// The highest time-ordered write ID among the item's evicted retry deduplication receipts.
     pub write_id: WriteId,
-    /// The highest of their timestamps.
+    /// The highest timestamp among the item's evicted retry deduplication receipts with time-ordered write IDs.
     pub stamp: Hlc,
 }
 
-/// The receipts that deduplicate an item's retried writes, sorted by write ID, dot and fingerprint.
+/// An item's list of retried writes that have taken effect, kept so that their other attempts are ignored. It is sorted
+/// by write ID, dot and fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Receipts {
     entries: Vec<Receipt>,
-    /// Boxed because it is almost always absent, and items are moved often.
+    /// A summary of the evicted retry deduplication receipts. It is boxed because it is almost always absent, and items
+    /// are moved often.
     evicted: Option<Box<EvictedReceipts>>,
 }
 
 impl Receipts {
-    /// Creates the set from decoded parts. Returns `None` unless the entries are strictly ascending.
+    /// Creates an item's set of retry deduplication receipts from decoded parts. Returns `None` unless `entries` is
+    /// strictly ascending.
     pub(super) fn from_sorted(entries: Vec<Receipt>, evicted: Option<EvictedReceipts>) -> Option<Self> {
         entries
             .is_sorted_by(|a, b| a.identity() < b.identity())
@@ -109,7 +112,8 @@ impl Receipts {
         self.evict_oldest();
     }
 
-    /// Returns whether `context` covers the dot of an open retry deduplication receipt.
+    /// Returns whether the causal context includes a retried write whose deduplication receipt no later write has
+    /// marked as covered yet.
     pub(super) fn has_open(&self, context: &CausalContext) -> bool {
         self.entries.iter().any(|receipt| receipt.covered_at.is_none() && context.covers(receipt.dot))
     }
@@ -127,7 +131,8 @@ impl Receipts {
         self.evict_oldest();
     }
 
-    /// Removes what is stamped below `horizon`, except for the retry deduplication receipts that `is_needed` selects.
+    /// Removes the retry deduplication receipts with timestamps below `horizon`, except those that `is_needed` selects.
+    /// Also drops the summary of evicted receipts if it is that old.
     pub(super) fn purge(&mut self, horizon: Hlc, is_needed: impl Fn(&Receipt) -> bool) {
         self.entries.retain(|receipt| receipt.stamp >= horizon || is_needed(receipt));
         self.evicted.take_if(|evicted| evicted.stamp < horizon);

@@ -49,21 +49,21 @@ const EXPIRES_BITS: u32 = 48;
 /// A failure to decode an item record. The copy must be treated as unreadable, never as "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The record is shorter than its length fields indicate.
+    /// The encoded item is shorter than its length fields indicate.
     #[error("the item record is truncated")]
     Truncated,
-    /// The record is this many bytes longer than its length fields indicate.
+    /// The encoded item is this many bytes longer than its length fields indicate.
     #[error("the item record has trailing data of length {0}")]
     Trailing(usize),
-    /// The record has an unknown format version.
+    /// The encoded item has an unknown format version.
     #[error("item record format {0} is not supported (expected {FORMAT})")]
     Format(u8),
-    /// A count in the record exceeds its limit.
+    /// An element count in the encoded item exceeds its limit.
     #[error("the item record declares {found} {what}; the limit is {bound}")]
     Bound {
         /// The name of the counted elements.
         what: &'static str,
-        /// The count in the record.
+        /// The element count that the encoded item declares.
         found: usize,
         /// The highest allowed count.
         bound: usize,
@@ -71,7 +71,7 @@ pub enum RecordError {
     /// The item header does not match its checksum.
     #[error("the item record's header does not match its checksum")]
     Checksum,
-    /// The record has unsorted entries, an unknown flag, a zero counter or a tombstone with a value.
+    /// The encoded item has unsorted entries, an unknown flag, a zero counter or a tombstone with a value.
     #[error("invalid item record: {0}")]
     Canonical(&'static str),
 }
@@ -243,8 +243,8 @@ impl ItemHeader {
     }
 }
 
-/// Returns whether a record has no value that is live at `now`. Does not verify the record, and returns `false` for a
-/// malformed one.
+/// Returns whether an encoded item has no value that is live at `now`. Does not verify checksums, and returns `false`
+/// for a malformed item.
 #[must_use]
 pub fn has_no_live_value(record: &[u8], now: WallTime) -> bool {
     let nothing = || {
@@ -315,7 +315,7 @@ impl VectorEntry {
         out.put_u64(self.stamp.to_bits());
     }
 
-    /// Decodes an entry. The caller has checked that `bytes` has at least `ENTRY_BYTES`.
+    /// Decodes a version vector entry. The caller has checked that `bytes` has at least `ENTRY_BYTES`.
     pub(super) fn decode(bytes: &mut &[u8]) -> Self {
         Self { dot: Dot::from_bits(bytes.get_u128()), stamp: Hlc::from_bits(bytes.get_u64()) }
     }

@@ -10,7 +10,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::{CausalContext, Dot, Receipt, Receipts, RequestFingerprint, VectorEntry, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 
-/// The value or tombstone of one write, with its metadata.
+/// One version of a stored item: the value or tombstone that a single write produced, with the metadata needed to
+/// resolve conflicts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
     /// The dot that uniquely identifies this version.
@@ -128,7 +129,8 @@ pub struct Siblings {
     pub(super) receipts: Receipts,
 }
 
-/// An item as a client sees it.
+/// The result of reading an item as a client sees it: the values that are neither deleted nor expired, and the causal
+/// context for the next write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VisibleItem {
     /// The concurrent live versions, one per write, in dot order. Empty if the item is absent or deleted.
@@ -138,9 +140,11 @@ pub struct VisibleItem {
 }
 
 impl VisibleItem {
-    /// Applies the table's current conflict policy, keeping only the latest version under last-writer-wins.
+    /// Applies the table's current conflict policy to a read result, keeping only the latest version under
+    /// last-writer-wins.
     ///
-    /// Siblings from before a policy change remain stored until the next write, and the context still covers them.
+    /// Siblings from before a policy change remain stored until the next write, and the result's causal context still
+    /// covers them.
     #[must_use]
     pub fn with_policy(mut self, policy: ConflictPolicy) -> Self {
         if policy == ConflictPolicy::LastWriterWins && self.live.len() > 1 {
@@ -171,18 +175,18 @@ impl Siblings {
         &self.versions
     }
 
-    /// Returns the retry deduplication receipts of writes that were attempted more than once.
+    /// Returns the receipts with which the item remembers retried writes, so that their other attempts take no effect.
     #[must_use]
     pub fn receipts(&self) -> &Receipts {
         &self.receipts
     }
 
-    /// Returns the dots of all vector entries and versions.
+    /// Returns the dots (actor and counter) of the item's version vector entries and of its current versions.
     pub fn dots(&self) -> impl Iterator<Item = Dot> {
         self.vector.iter().chain(self.versions.iter().map(|version| version.dot))
     }
 
-    /// Returns whether the item has no state at all, so that it needs no record.
+    /// Returns whether the item has no state at all, so that nothing needs to be stored for it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.versions.is_empty() && self.vector.is_empty() && self.receipts.is_empty()
@@ -198,7 +202,7 @@ impl Siblings {
         vector
     }
 
-    /// Returns the highest counter of `actor` in [`context`](Self::context).
+    /// Returns the highest write counter of `actor` among the item's current and replaced versions.
     #[must_use]
     pub fn counter(&self, actor: ActorId) -> u64 {
         let stored = self.versions.iter().filter(|version| version.dot.actor() == actor);
@@ -224,7 +228,7 @@ impl Siblings {
         self.versions.get(self.versions.binary_search_by_key(&dot, |version| version.dot).ok()?)
     }
 
-    /// Returns the context of a client that has read this item.
+    /// Returns the causal context that a client receives when it reads this item.
     pub(super) fn causal_context(&self) -> CausalContext {
         let context = CausalContext { vector: self.context(), hlc: self.hlc(), ..CausalContext::default() };
         CausalContext { has_open_receipt: self.receipts.has_open(&context), ..context }
@@ -273,8 +277,8 @@ impl Siblings {
         }
     }
 
-    /// Returns only the versions with the given dots, for sending their values. The result has no vector and is not a
-    /// valid copy of the item.
+    /// Extracts the versions with the given dots, so that only their values need to be sent. The result has no version
+    /// vector and is not a valid copy of the item.
     #[must_use]
     pub fn select(&self, dots: &[Dot]) -> Self {
         let versions = self.versions.iter().filter(|version| dots.contains(&version.dot)).cloned().collect();
@@ -395,11 +399,14 @@ impl Siblings {
         VisibleItem { live: self.versions, context }
     }
 
-    /// Removes the siblings whose write has been replaced under the dot of one of its retry deduplication receipts. The
-    /// last version always stays, because nothing is left that could have replaced it.
+    /// Removes the siblings that are leftover attempts of a retried write that has since been overwritten.
     ///
-    /// The new vector entry also covers the earlier dots of the same actor. That is safe, because records are always
-    /// replicated whole: each of those dots is a version here, which stays, or was replaced.
+    /// Such a write is recognized by its retry deduplication receipt, whose dot has been replaced. The item's last
+    /// version always stays, because nothing is left that could have replaced it.
+    ///
+    /// A removed sibling's dot enters the version vector, where it also covers the earlier dots of the same actor. That
+    /// is safe, because items are always replicated whole: each of those dots is a version here, which stays, or was
+    /// replaced.
     ///
     /// Last-writer-wins versions are exempt. There, the receipt's dot may have lost to another attempt of the same
     /// write, and the write would erase itself.
@@ -420,15 +427,16 @@ impl Siblings {
         }
     }
 
-    /// Returns the timestamp at which the write of `version` was replaced under the dot of a retry deduplication
-    /// receipt, if it was.
+    /// Returns when another attempt of the write that produced `version` was overwritten, or `None` if the item's retry
+    /// deduplication receipts show no such attempt.
     fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
         let receipts = self.receipts.of(version.write_id);
         let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));
         replaced.filter_map(|receipt| receipt.covered_at).max()
     }
 
-    /// Adds a version. If its dot is present already, the expired form takes precedence over the value.
+    /// Adds a version to the item. If the item already has a version with that dot, a tombstone left by expiry takes
+    /// precedence over the value.
     fn insert(&mut self, version: Version) {
         match self.versions.binary_search_by_key(&version.dot, |stored| stored.dot) {
             Ok(at) if version.tombstone => self.versions[at] = version,
@@ -437,10 +445,10 @@ impl Siblings {
         }
     }
 
-    /// Keeps only the latest of the last-writer-wins versions. Siblings are not affected.
+    /// Keeps only the latest of the item's last-writer-wins versions. Siblings are not affected.
     ///
-    /// A loser's dot enters the vector with its own timestamp, or with `stamp` if that is higher. The winner's
-    /// timestamp would make the join depend on the order of its inputs.
+    /// Each discarded version's dot enters the version vector with its own timestamp, or with `stamp` if that is
+    /// higher. Using the winner's timestamp would make a merge depend on the order of its inputs.
     fn resolve_lww(&mut self, initial_policy: ConflictPolicy, stamp: Hlc) {
         if self.versions.len() < 2 {
             return;

@@ -11,19 +11,20 @@ use super::record::{ENTRY_BYTES, VERSION_BYTES, decode_version, header_of, paylo
 use super::{VectorEntry, Version};
 use crate::types::Expiry;
 
-/// A zero-copy view of an item record that has exactly one value and no expiry.
+/// A zero-copy view of an encoded item that has exactly one value and no expiry, which lets range reads skip full
+/// decoding.
 #[derive(Debug)]
 pub struct SingleValue<'a> {
     /// The encoded version vector entries.
     vector: &'a [u8],
     /// The version's metadata. Its `value` field is empty.
     pub version: Version,
-    /// The value, borrowed from the record.
+    /// The value, borrowed from the encoded item.
     pub value: &'a [u8],
 }
 
 impl<'a> SingleValue<'a> {
-    /// Parses a record with exactly one value and no expiry. Returns `None` for any other record, which needs
+    /// Parses an encoded item that has exactly one value and no expiry. Returns `None` for any other item, which needs
     /// [`Siblings::decode`](super::Siblings::decode).
     #[must_use]
     pub fn parse(record: &'a [u8]) -> Option<Self> {
@@ -45,7 +46,8 @@ impl<'a> SingleValue<'a> {
         entries.map(|mut entry| VectorEntry::decode(&mut entry))
     }
 
-    /// Returns the entries of [`Siblings::context`](super::Siblings::context) for this item.
+    /// Returns the version vector entries that cover the item's current and replaced versions, as
+    /// [`Siblings::context`](super::Siblings::context) would.
     pub fn context_entries(&self) -> impl Iterator<Item = VectorEntry> {
         let own = self.version.dot;
         let before = self.vector().take_while(move |entry| entry.dot.actor() < own.actor());

@@ -8,65 +8,68 @@ use crate::types::{ActorId, Hlc};
 /// An entry of a [`VersionVector`]: the highest known write counter of one actor (writer).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct VectorEntry {
-    /// Covers this dot and every earlier dot that the same actor issued for the item.
+    /// The actor and its highest known write counter. The entry covers that write and all of the actor's earlier writes
+    /// to the item.
     pub dot: Dot,
-    /// The timestamp of the latest write that replaced a version of this actor. Once it is below the purge horizon, the
-    /// replaced versions are extinct and the entry can be pruned: I13 (pruning needs proof).
+    /// The timestamp of the latest write that replaced a version of this actor. Once it is below the tombstone GC
+    /// horizon, no replica still holds the replaced versions, and the version vector entry can be pruned: I13 (pruning
+    /// needs proof).
     pub stamp: Hlc,
 }
 
 impl VectorEntry {
-    /// The `stamp` of a context entry that covers a version that the client has read and no write has replaced yet. The
-    /// write that uses the context substitutes its own timestamp.
+    /// The placeholder timestamp of a causal context entry whose version the client has read and no write has replaced
+    /// yet. The write that uses the context substitutes its own timestamp.
     pub const UNREPLACED: Hlc = Hlc::MAX;
 }
 
-/// The highest counter per actor that is known for one item. Entries are sorted by actor, and no counter is zero.
+/// A summary of the writes that one item has seen, kept as the highest write counter of each actor (writer). Entries
+/// are sorted by actor, and no counter is zero.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct VersionVector {
     entries: Vec<VectorEntry>,
 }
 
 impl VersionVector {
-    /// Creates an empty vector.
+    /// Creates an empty version vector.
     #[must_use]
     pub const fn new() -> Self {
         Self { entries: Vec::new() }
     }
 
-    /// Creates a vector from decoded entries. Returns `None` unless the actors are strictly ascending and all counters
-    /// are positive.
+    /// Creates a version vector from decoded entries. Returns `None` unless the actors are strictly ascending and all
+    /// counters are positive.
     #[must_use]
     pub fn from_sorted(entries: Vec<VectorEntry>) -> Option<Self> {
         let is_sorted = entries.is_sorted_by(|a, b| a.dot.actor() < b.dot.actor());
         (is_sorted && entries.iter().all(|entry| entry.dot.counter() > 0)).then_some(Self { entries })
     }
 
-    /// Returns the entry of `actor`.
+    /// Returns the version vector's entry for `actor`, if it has one.
     #[must_use]
     pub fn entry(&self, actor: ActorId) -> Option<&VectorEntry> {
         self.entries.get(self.position(actor).ok()?)
     }
 
-    /// Returns the highest known counter of `actor`, or zero if it has no entry.
+    /// Returns the highest known write counter of `actor`, or zero if the version vector has no entry for it.
     #[must_use]
     pub fn counter(&self, actor: ActorId) -> u64 {
         self.entry(actor).map_or(0, |entry| entry.dot.counter())
     }
 
-    /// Returns whether an entry covers `dot`.
+    /// Returns whether the version vector has seen the write that `dot` identifies.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.counter(dot.actor()) >= dot.counter()
     }
 
-    /// Returns whether this vector covers every dot that `other` covers. Timestamps are ignored.
+    /// Returns whether this version vector has seen every write that `other` has seen. Timestamps are ignored.
     #[must_use]
     pub fn descends(&self, other: &Self) -> bool {
         other.iter().all(|dot| self.covers(dot))
     }
 
-    /// Returns whether joining `other` would leave this vector unchanged, including its timestamps.
+    /// Returns whether merging `other` would leave this version vector unchanged, including its timestamps.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         other.entries.iter().all(|theirs| {
@@ -74,7 +77,8 @@ impl VersionVector {
         })
     }
 
-    /// Covers `dot` and all earlier dots of its actor. Counter and timestamp are each raised to their maximum.
+    /// Extends the version vector to cover `dot` and all earlier writes of its actor. An existing entry keeps the
+    /// higher counter and the higher timestamp.
     pub fn add(&mut self, dot: Dot, stamp: Hlc) {
         match self.position(dot.actor()) {
             Ok(at) => {
@@ -85,37 +89,37 @@ impl VersionVector {
         }
     }
 
-    /// Adds all entries of `other`.
+    /// Merges `other` into this version vector, keeping each actor's highest counter and timestamp.
     pub fn join(&mut self, other: &Self) {
         for entry in &other.entries {
             self.add(entry.dot, entry.stamp);
         }
     }
 
-    /// Removes the entries whose timestamps are below `horizon`.
+    /// Removes the version vector entries whose timestamps are below `horizon`.
     pub fn prune(&mut self, horizon: Hlc) {
         self.entries.retain(|entry| entry.stamp >= horizon);
     }
 
-    /// Returns the entries in ascending order of actor.
+    /// Returns the version vector's entries in ascending order of actor.
     #[must_use]
     pub fn entries(&self) -> &[VectorEntry] {
         &self.entries
     }
 
-    /// Returns the dot of each entry, in ascending order of actor.
+    /// Returns the actor and counter of each version vector entry as a dot, in ascending order of actor.
     #[must_use]
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Dot> + '_ {
         self.entries.iter().map(|entry| entry.dot)
     }
 
-    /// Returns the number of entries.
+    /// Returns the number of actors in the version vector.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Returns whether the vector has no entries.
+    /// Returns whether the version vector has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()

@@ -43,10 +43,10 @@ pub enum WireError {
     /// The frame contains an invalid item record.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// The frame contains an invalid replica configuration.
+    /// The frame contains an invalid description of a partition's current and pending replica sets.
     #[error(transparent)]
     ReplicaConfig(#[from] ReplicaConfigError),
-    /// The named control message is not valid postcard.
+    /// The named control message cannot be deserialized from the `postcard` format.
     #[error("the {0} message is malformed")]
     Control(&'static str),
 }

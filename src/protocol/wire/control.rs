@@ -53,7 +53,7 @@ impl Hello {
     }
 }
 
-/// A table's name and conflict policy at cluster creation.
+/// An entry in a cluster's initial definition that sets the conflict policy with which one table starts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TableRecord {
     /// The table name.
@@ -83,20 +83,21 @@ pub struct ClusterSpec {
     pub roster: Roster,
     /// The partition count, replication factor and hash seed.
     pub parameters: RingParameters,
-    /// The ID of the first layout. The layout itself follows the spec in a `Create` frame and is stored under a
-    /// separate key.
+    /// The ID of the cluster's first partition layout. The layout itself follows the cluster definition in a `Create`
+    /// frame and is stored under a separate key.
     pub layout: LayoutId,
-    /// The secret keys of context tokens, which nodes send only to administrators.
+    /// The secret keys that authenticate causal context tokens. Nodes send the keys only to administrators.
     pub token_keys: TokenKeys,
     /// The tables that start with an explicit conflict policy.
     pub tables: Vec<TableRecord>,
 }
 
 impl ClusterSpec {
-    /// Creates the spec of a new cluster. `secret` becomes the first context token key.
+    /// Creates the initial definition of a new cluster. `secret` becomes the first key that authenticates causal
+    /// context tokens.
     ///
     /// # Errors
-    /// Fails if no layout can be computed for the roster and parameters.
+    /// Fails if no partition layout can be computed for the members and parameters.
     pub fn initial(
         cluster: ClusterId,
         roster: Roster,
@@ -109,19 +110,20 @@ impl ClusterSpec {
     }
 }
 
-/// A node's identity and its cluster spec, if it has joined a cluster.
+/// The reply that tells an administrator a node's identity and, if the node has joined a cluster, that cluster's
+/// definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeState {
     /// The node's ID.
     pub node: NodeId,
     /// The name in the node's configuration.
     pub name: String,
-    /// The spec of the node's cluster, or `None` if the node is waiting to join one.
+    /// The definition of the node's cluster, or `None` if the node is waiting to join one.
     pub spec: Option<ClusterSpec>,
 }
 
-/// A compare-and-set request that replaces a member's context token keys, so that concurrent rotations cannot undo each
-/// other.
+/// A request to rotate the keys with which a member authenticates causal context tokens. It is a compare-and-set, so
+/// that concurrent rotations cannot undo each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RekeyRequest {
     /// The keys that the member must currently have.
@@ -157,14 +159,14 @@ pub struct DiskEpoch {
     pub counter: u32,
 }
 
-/// A request that a peer check whether the sender's data directory was rolled back or replaced, by comparing disk
-/// epochs (write progress markers).
+/// A request that a peer check whether the sender's data directory was rolled back or replaced, by comparing the
+/// directory's write progress with what the peer saw earlier.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochCheck {
-    /// The current disk epoch (write progress marker) of the sender's data directory.
+    /// The marker of the current write progress in the sender's data directory.
     pub current: DiskEpoch,
-    /// The disk epochs (write progress markers) that the peer may now forget: the directory's earlier epochs, and those
-    /// that the sender has already recorded as missing.
+    /// The write progress markers that the peer may now forget: the earlier ones of the sender's data directory, and
+    /// those that the sender has already recorded as missing.
     pub previous: Vec<DiskEpoch>,
 }
 
@@ -172,23 +174,24 @@ pub struct EpochCheck {
 /// requester earlier and that the requester's disk no longer has.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EpochCheckReply {
-    /// The requester's disk epochs (write progress markers) that the peer remembers but the request did not include.
-    /// Empty if the check passed.
+    /// The markers of the requester's write progress that the peer remembers but the request did not include. Empty if
+    /// no disk rollback was detected.
     pub unknown: Vec<DiskEpoch>,
-    /// The members that the peer cannot reach, with the disk epochs (write progress markers for rollback detection)
-    /// that it remembers for them.
+    /// The members that the peer cannot reach, each with the write progress that the peer remembers for it in order to
+    /// detect a disk rollback.
     pub absent: Vec<AbsentMember>,
 }
 
-/// An unreachable member and its last known disk epochs, as reported by a peer.
+/// An entry in the reply to a disk rollback check that names a member the replying peer cannot reach, with that
+/// member's last known write progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbsentMember {
     /// The ID of the unreachable member.
     pub node: NodeId,
-    /// Whether the member has been unreachable for so long that epoch checks (disk rollback checks) need not wait for
-    /// it.
+    /// Whether the member has been unreachable for so long that a node checking its own disk for a rollback need not
+    /// wait for it.
     pub timed_out: bool,
-    /// The last known disk epochs (write progress markers) of the member's data directory.
+    /// The last known write progress markers of the member's data directory, used to detect a rollback.
     pub epochs: Vec<DiskEpoch>,
 }
 
@@ -205,7 +208,7 @@ pub struct PartitionCopy {
     pub unverified: bool,
     /// Whether the partition is moving to other owners.
     pub is_moving: bool,
-    /// The nodes that the move is waiting for, as far as this node knows.
+    /// The nodes that the partition's move to new owners is waiting for, as far as this node knows.
     pub waits_for: Vec<NodeId>,
 }
 
@@ -214,7 +217,7 @@ pub struct PartitionCopy {
 pub struct NodeMoves {
     /// The node's current layout.
     pub layout: LayoutId,
-    /// The node's copies, in partition order.
+    /// The status of each partition that the node stores, in partition order.
     pub copies: Vec<PartitionCopy>,
 }
 
@@ -229,7 +232,8 @@ pub struct PeerStatus {
     pub address: SocketAddr,
     /// Whether this node is connected to the peer.
     pub connected: bool,
-    /// The last connection error or, for a connected peer, a description of a roster or layout mismatch.
+    /// The last connection error or, for a connected peer, a description of how its member list or partition layout
+    /// differs from this node's.
     pub error: Option<String>,
     /// The failure detector's verdict on the peer: `alive`, `suspect` or `unreachable`.
     pub liveness: String,
@@ -291,16 +295,17 @@ pub struct NodeStatus {
     pub purge: Option<PurgeSummary>,
 }
 
-/// The state of a member's purge horizon, the timestamp below which tombstones are garbage collected.
+/// A member's tombstone garbage collection progress, as shown in its status report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeSummary {
-    /// Whether the node has learned the purge epoch (tombstone GC round) and takes part in replication.
+    /// Whether the node has learned the cluster's current tombstone GC round and therefore takes part in replication.
     pub admitted: bool,
     /// The node's `purge_after` setting.
     pub purge_after: Duration,
-    /// The age of the horizon by the node's clock, or `None` until the cluster has one.
+    /// The age, by the node's clock, of the timestamp below which tombstones are purged, or `None` until the cluster
+    /// has established one.
     pub horizon_age: Option<Duration>,
-    /// The purge epoch (tombstone GC round), and the members that hold it up.
+    /// The current tombstone GC round, and the members that keep it from ending.
     pub status: PurgeStatus,
 }
 
@@ -309,7 +314,7 @@ pub fn encode_control<T: Serialize>(message: &T) -> Bytes {
     postcard::to_allocvec(message).expect("control messages are serializable with postcard").into()
 }
 
-/// Encodes a message that names a layout, followed by the layout's record.
+/// Encodes a control message that refers to a partition layout by ID, and appends the encoded layout itself.
 pub fn encode_with_layout<T: Serialize>(message: &T, layout: &Layout) -> Bytes {
     [encode_control(message), layout.to_record().into()].concat().into()
 }
@@ -320,7 +325,8 @@ pub fn decode_control<T: DeserializeOwned>(body: &[u8], what: &'static str) -> R
     if rest.is_empty() { Ok(message) } else { Err(WireError::Trailing(rest.len())) }
 }
 
-/// Decodes a message and returns the bytes after it, such as the record for [`Layout::resolve`].
+/// Decodes a control message and also returns the bytes after it, such as an encoded partition layout for
+/// [`Layout::resolve`].
 pub fn decode_with_layout<'a, T: DeserializeOwned>(
     body: &'a [u8],
     what: &'static str,

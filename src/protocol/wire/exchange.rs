@@ -19,27 +19,28 @@ use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
 use crate::types::PartitionId;
 
-/// An anti-entropy request for sums from a replica's Merkle tree.
+/// An anti-entropy request for a replica's Merkle tree hashes, with which the sender finds where their copies of a
+/// partition differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CompareRequest {
     /// The partition to compare.
     pub partition: PartitionId,
     /// The root of the sender's Merkle tree.
     pub root: u64,
-    /// The inner nodes whose leaf sums are requested, or empty to request the inner sums.
+    /// The inner Merkle tree nodes whose leaf hashes are requested, or empty to request the hashes of all inner nodes.
     pub inner: Vec<u8>,
 }
 
-/// The Merkle tree sums that a [`CompareRequest`] requested, in request order.
+/// A replica's anti-entropy reply with the Merkle tree hashes that a [`CompareRequest`] asked for, in request order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CompareReply {
-    /// Whether the replica's tree is fully built. If not, `sums` is empty.
+    /// Whether the replica's Merkle tree is fully built. If not, the reply contains no hashes.
     pub ready: bool,
     /// Whether the replica may lack acknowledged writes.
     pub unverified: bool,
     /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
     pub incarnation: u64,
-    /// The requested sums, or empty if the roots are equal.
+    /// The requested Merkle tree hashes, or empty if both replicas have the same root hash.
     pub sums: Vec<u64>,
 }
 
@@ -50,9 +51,9 @@ pub struct KeysRequest {
     pub partition: PartitionId,
     /// The index of the Merkle leaf.
     pub leaf: u16,
-    /// The exclusive lower bound, or empty for the start of the leaf.
+    /// The exclusive lower bound of the item keys to list, or empty for the start of the Merkle leaf.
     pub after: Bytes,
-    /// The inclusive upper bound, or empty for the end of the leaf.
+    /// The inclusive upper bound of the item keys to list, or empty for the end of the Merkle leaf.
     pub until: Bytes,
     /// The running hash of the sender's items in the range. The reply omits the items if the replica's hash is equal.
     pub hash: u64,
@@ -61,7 +62,7 @@ pub struct KeysRequest {
 /// A page of item keys and hashes, with which two replicas find the items that differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysReply {
-    /// Whether the listing is complete, partial or omitted.
+    /// Whether the key listing is complete, partial, or omitted because both replicas' hashes match.
     pub status: PageStatus,
     /// The key and hash of each item, in key order.
     pub items: Vec<(Bytes, u64)>,
@@ -76,12 +77,12 @@ pub struct PageRequest {
     pub after: Bytes,
 }
 
-/// A page of full item records in a partition transfer, in key order.
+/// A reply that carries the next batch of complete items, in key order, to a node that is copying a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageReply {
     /// Whether more items may follow this page.
     pub more: bool,
-    /// The key and record of each item.
+    /// The key and encoded contents of each item.
     pub items: Vec<(Bytes, Bytes)>,
 }
 

@@ -32,15 +32,16 @@ pub enum FailureCode {
     Stopping,
     /// The node does not support the frame's kind or one of its critical flags.
     Unsupported,
-    /// The request conflicts with existing state, such as a second `Create` with a different spec.
+    /// The request conflicts with existing state, such as a second request to create the cluster with a different
+    /// definition.
     Conflict,
     /// The node's disk is too full for new values. Nothing was applied; another node may accept the write.
     DiskFull,
     /// The item no longer remembers whether this write was executed, so it was not executed again. An earlier attempt
     /// may have been applied. Read the item, and write it with a new ID if necessary.
     OutcomeUnknown,
-    /// The item's siblings are too many or too large for another one. This attempt was not applied. Read the item, and
-    /// write with the context of that read.
+    /// The write would exceed the limit on the number or size of the item's siblings. This attempt was not applied.
+    /// Read the item, and write with the causal context of that read.
     TooManySiblings,
 }
 

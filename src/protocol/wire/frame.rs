@@ -20,12 +20,13 @@ const FLAGS_CRITICAL: u16 = 0xff00;
 const FLAG_FORWARDED: u16 = 1;
 /// The receiver must fsync before it acknowledges, regardless of its durability setting.
 const FLAG_FSYNC: u16 = 2;
-/// On a `Put`: an earlier attempt of the write may have been sent. On a `PutReply`: the write has left a retry
-/// deduplication receipt.
+/// The frame flag for retried writes. On a `Put`, an earlier attempt may have been sent. On a `PutReply`, the item now
+/// remembers the write's ID, so that other attempts take no effect.
 const FLAG_REPEAT: u16 = 4;
-/// The replica may return only the header of a large item, because the coordinator gets the values elsewhere.
+/// The frame flag that lets a replica return only the causal metadata of a large item, because the coordinator gets the
+/// values elsewhere.
 const FLAG_HEADER_ONLY: u16 = 8;
-/// The write comes from a data model and may modify that model's internal tables.
+/// The frame flag that lets a higher-level data model, such as the object store, write to its reserved internal tables.
 const FLAG_MODEL: u16 = 16;
 /// The sender of a `Merge` accepts one reply that acknowledges several merges.
 const FLAG_BATCHED_ACKS: u16 = 64;
@@ -41,16 +42,17 @@ pub struct Header {
     pub correlation: u64,
     /// The time that the sender will wait for the reply, in milliseconds from sending.
     pub budget_ms: u32,
-    /// The number of the sender's layout, or 0 for none. Replicas send their replica configuration's ID instead.
+    /// The version number of the sender's partition layout, or 0 for none. Requests between replicas carry the ID of
+    /// the partition's replica configuration instead.
     pub layout_number: u32,
     /// The first 64 bits of the hash of the sender's layout.
     pub layout_hash: u64,
-    /// Between nodes, the purge epoch (tombstone GC round) that the frame's data comes from. Zero in the frames of
-    /// clients.
+    /// The tombstone GC round that the frame's data comes from. It is set only between nodes, and is zero in the frames
+    /// of clients.
     pub purge_epoch: PurgeEpoch,
 }
 
-/// A frame with its body still encoded.
+/// One message of the wire protocol, with its header decoded and its body still encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     /// The decoded frame header.
@@ -60,7 +62,7 @@ pub struct Frame {
 }
 
 impl Header {
-    /// Creates a header without flags or a purge epoch.
+    /// Creates a frame header with no flags and no tombstone GC round set.
     #[must_use]
     pub const fn new(kind: Kind, correlation: u64, budget_ms: u32, layout: LayoutId) -> Self {
         Self {
@@ -74,7 +76,7 @@ impl Header {
         }
     }
 
-    /// Labels the frame with the purge epoch that its data comes from.
+    /// Labels the frame with the tombstone GC round that its data comes from.
     #[must_use]
     pub const fn with_purge_epoch(mut self, epoch: PurgeEpoch) -> Self {
         self.purge_epoch = epoch;
@@ -113,34 +115,37 @@ impl Header {
         self.flags & FLAG_REPEAT != 0
     }
 
-    /// Marks a `Put` as a repeat (a possible retry). Every attempt but the first must be marked, and once one has been
-    /// sent, a `PutReply` without the mark must not be taken as an acknowledgment.
+    /// Marks a `Put` as a possible retry. Every attempt but the first must be marked, and once a marked attempt has
+    /// been sent, a `PutReply` without the mark must not be taken as an acknowledgment.
     #[must_use]
     pub const fn as_repeat(mut self) -> Self {
         self.flags |= FLAG_REPEAT;
         self
     }
 
-    /// Returns whether a read of a large item may return only the item header.
+    /// Returns whether a replica may answer this read with only the causal metadata of a large item, omitting the
+    /// values.
     #[must_use]
     pub const fn wants_header_only(&self) -> bool {
         self.flags & FLAG_HEADER_ONLY != 0
     }
 
-    /// Allows a read of a large item to return only the item header.
+    /// Allows a replica to answer this read with only the causal metadata of a large item, omitting the values.
     #[must_use]
     pub const fn with_header_only(mut self) -> Self {
         self.flags |= FLAG_HEADER_ONLY;
         self
     }
 
-    /// Returns whether the write comes from a data model and may modify internal tables.
+    /// Returns whether the write comes from a higher-level data model, such as the object store, and may therefore
+    /// modify internal tables.
     #[must_use]
     pub const fn is_model_write(&self) -> bool {
         self.flags & FLAG_MODEL != 0
     }
 
-    /// Marks the write as coming from a data model, which allows it to modify internal tables.
+    /// Marks the write as coming from a higher-level data model, such as the object store, which allows it to modify
+    /// internal tables.
     #[must_use]
     pub const fn as_model_write(mut self) -> Self {
         self.flags |= FLAG_MODEL;
@@ -166,7 +171,7 @@ impl Header {
         self.flags & FLAGS_CRITICAL
     }
 
-    /// Returns whether the frame was sent under `layout`.
+    /// Returns whether the frame's sender was using the given partition layout.
     #[must_use]
     pub const fn has_layout(&self, layout: LayoutId) -> bool {
         self.layout_number == layout.number() && self.layout_hash == layout.hash_prefix()

@@ -33,7 +33,7 @@ pub struct InspectRequest {
 /// The state of an inspected copy of an item: present, absent or unreadable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InspectResult {
-    /// The encoded header of the item record.
+    /// The node has a copy of the item. Holds its encoded causal metadata, without the values.
     Header(Bytes),
     /// The node has no copy of the item.
     Absent,
@@ -81,7 +81,8 @@ impl Body for InspectReply {
 }
 
 impl InspectReply {
-    /// Returns the payload that follows the flags. Long error text is truncated at a character boundary.
+    /// Returns the payload of an item inspection reply, which follows its flags. Long error text is truncated at a
+    /// character boundary.
     fn rest(&self) -> &[u8] {
         match &self.result {
             InspectResult::Header(item_header) => item_header,

@@ -3,11 +3,11 @@
 /// The role of the remote end of a connection, as given by its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SenderRole {
-    /// A member of the roster.
+    /// A server node that is a member of the cluster.
     Node,
-    /// A client.
+    /// An application that connects with a client certificate.
     Client,
-    /// An administrator.
+    /// An operator or tool that connects with an administrator certificate.
     Admin,
 }
 
@@ -45,13 +45,14 @@ kinds! {
     Ping = 3,
     /// The reply to a `Ping`.
     Pong = 4,
-    /// Requests that a peer compare the sender's disk epochs (write progress markers) with those it remembers, to
+    /// Asks a peer to compare the write progress of the sender's data directory with what the peer saw earlier, to
     /// detect lost data.
     EpochCheck = 5,
-    /// The disk epochs (write progress markers for rollback detection) that the peer remembers and the requester lacks.
+    /// The reply to a disk rollback check, listing the write progress that the peer remembers and the requester's disk
+    /// lacks.
     EpochCheckReply = 6,
-    /// Announces the sender's purge epoch (tombstone GC round) and report: a [`crate::purge::PurgeGossip`]. There is no
-    /// reply.
+    /// Announces the sender's current tombstone GC round and its progress in that round: a
+    /// [`crate::purge::PurgeGossip`]. There is no reply.
     PurgeGossip = 7,
     /// Requests a member's failure detector state for all members.
     Members = 8,
@@ -71,7 +72,7 @@ kinds! {
     Create = 16,
     /// Confirms that the node has become a member.
     Created = 17,
-    /// Requests the node's cluster spec, including its secrets.
+    /// Requests the definition of the node's cluster, including its secret keys.
     State = 18,
     /// The node's identity and cluster spec: a [`super::NodeState`].
     StateReply = 19,
@@ -79,15 +80,15 @@ kinds! {
     Status = 20,
     /// The status of a node and its peers: a [`super::NodeStatus`].
     StatusReply = 21,
-    /// Requests the roster, layout and default quorums.
+    /// Requests the cluster's member list, partition layout and default quorums.
     View = 22,
-    /// The roster, layout and default quorums: a [`super::ViewReply`].
+    /// The cluster's member list, partition layout and default quorums: a [`super::ViewReply`].
     ViewReply = 23,
     /// Requests a node's request counters and latency histograms.
     Stats = 24,
     /// The node's counters and histograms: a [`super::NodeStatsReply`].
     StatsReply = 25,
-    /// Replaces a member's context token keys. The reply is a [`Kind::StateReply`].
+    /// Replaces the keys with which a member authenticates causal context tokens. The reply is a [`Kind::StateReply`].
     Rekey = 26,
     /// Changes the cluster's members or layout. The reply contains the cluster metadata.
     Change = 27,
@@ -105,7 +106,7 @@ kinds! {
     Put = 34,
     /// The acknowledgment of a write, with the nodes that store it.
     PutReply = 35,
-    /// Lists the addresses of a partition.
+    /// Lists the keys of the items in a partition.
     Scan = 36,
     /// A page of a partition's item keys.
     ScanReply = 37,
@@ -113,9 +114,9 @@ kinds! {
     Inspect = 38,
     /// The metadata of the node's copy of an item.
     InspectReply = 39,
-    /// Reads the items of one key in order.
+    /// Reads the items that share a partition key, in sort key order.
     Range = 40,
-    /// A page of the items under one key.
+    /// One page of the result of a range read over the items that share a partition key.
     RangeReply = 41,
     /// Sends S3 access key updates to a member and requests its keys.
     AccessKeys = 44,
@@ -127,7 +128,7 @@ kinds! {
     ReadReply = 49,
     /// Sends a replica an item to merge into its copy.
     Merge = 50,
-    /// Acknowledges one or more merges.
+    /// Acknowledges that a replica has merged one or more replicated items into its own copies.
     MergeReply = 51,
     /// Sends a fallback an item to store for an unreachable owner.
     Hint = 52,
@@ -137,9 +138,10 @@ kinds! {
     RangeDigest = 54,
     /// Confirms that the range matches, or lists the replica's item keys and hashes.
     RangeDigestReply = 55,
-    /// Requests sums from a replica's Merkle tree.
+    /// Requests hashes from a replica's Merkle tree, so that anti-entropy can find where two copies of a partition
+    /// differ.
     Compare = 56,
-    /// The requested Merkle tree sums.
+    /// The Merkle tree hashes that another replica requested for anti-entropy.
     CompareReply = 57,
     /// Requests the keys and hashes of a replica's items in one Merkle leaf.
     Keys = 58,
@@ -147,16 +149,17 @@ kinds! {
     KeysReply = 59,
     /// Requests a replica's copy of an item and any earlier attempts of the write that will replace it.
     PreRead = 62,
-    /// The replica's copy of an item and the earlier uses of a write ID.
+    /// The reply to the read that precedes a write: the replica's copy of the item and any earlier writes with the same
+    /// write ID.
     PreReadReply = 63,
-    /// Announces the sender's replica configuration for a partition.
+    /// Announces a partition's current and pending replica sets, as the sender knows them.
     ReplicaConfig = 68,
-    /// The receiver's replica configuration for a partition. It also rejects any request that was sent under a
-    /// different configuration, in which case nothing was applied.
+    /// A partition's current and pending replica sets, as the replying node knows them. This reply also rejects any
+    /// request that assumed different replica sets, in which case nothing was applied.
     ReplicaConfigReply = 69,
     /// Requests a page of full item records for a partition transfer.
     Page = 70,
-    /// A page of full item records.
+    /// The next batch of complete items for a node that is copying a partition.
     PageReply = 71,
 }
 

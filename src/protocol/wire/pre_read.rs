@@ -15,8 +15,8 @@ use super::replication::{ReadReply, ReadRequest};
 use crate::types::WriteId;
 use crate::version::{Dot, RequestFingerprint};
 
-/// The maximum number of uses of one write ID in a pre-read reply. A write has one dot per owner that coordinated it,
-/// and N is at most 7.
+/// The maximum number of earlier attempts of a write that a replica reports in the read preceding that write. A write
+/// has one version per owner that coordinated it, and N is at most 7.
 pub const USES_MAX: usize = 64;
 const USE_BYTES: usize = 24;
 
@@ -29,7 +29,8 @@ pub struct PreReadRequest {
     pub read: ReadRequest,
 }
 
-/// A replica's reply to the read before a write: its copy of the item and the earlier uses of the write ID.
+/// A replica's reply to the read that precedes a write. It has the replica's copy of the item and any earlier writes
+/// with the same ID, so that the coordinator can recognize a retry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreReadReply {
     /// The dot and fingerprint of each logged write to the item with the requested write ID.
@@ -55,7 +56,8 @@ impl PreReadRequest {
 }
 
 impl PreReadReply {
-    /// Encodes a complete reply frame with at most [`USES_MAX`] of `uses`.
+    /// Encodes the complete reply frame for the read that precedes a write, listing at most [`USES_MAX`] earlier writes
+    /// with the same ID.
     #[must_use]
     pub fn encode_frame(header: Header, uses: &[(Dot, RequestFingerprint)], read: &ReadReply) -> Bytes {
         Frame::encode(header, &PreReadReplyRef { uses: uses.get(..USES_MAX).unwrap_or(uses), read })

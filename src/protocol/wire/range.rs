@@ -33,7 +33,8 @@ use crate::version::{SingleValue, TokenSigner};
 
 /// The maximum number of items in a page of a range read.
 pub const RANGE_ITEMS_MAX: u16 = 1_000;
-/// The maximum total size in bytes of the records in a range page. The first item is returned regardless of its size.
+/// The maximum total size in bytes of the encoded items in one page of a range read. The first item is returned
+/// regardless of its size.
 pub const RANGE_BYTES_MAX: u32 = 4 * 1024 * 1024;
 /// The default number of items per range page.
 const ITEMS_DEFAULT: u16 = 100;
@@ -55,7 +56,7 @@ pub struct RangeRequest {
     pub until: Bytes,
     /// Whether to read in descending order.
     pub reverse: bool,
-    /// Whether to return only dots, timestamps and contexts.
+    /// Whether to omit the values and return only version IDs, timestamps and causal contexts.
     pub without_values: bool,
     /// The maximum number of items in the page.
     pub limit: u16,
@@ -78,7 +79,7 @@ pub struct RangeReply {
     pub items: Vec<(Bytes, Option<GetReply>)>,
 }
 
-/// A buffer that accumulates the items of a range page in their wire encoding.
+/// A buffer that accumulates the items for one reply to a range read, already in their wire encoding.
 #[derive(Debug, Default)]
 pub struct EncodedItems {
     bytes: Vec<u8>,
@@ -111,12 +112,14 @@ pub struct RangeDigestRequest {
     pub hash: u64,
 }
 
-/// A replica's confirmation that a sort key range matches, or its own item keys and hashes in that range.
+/// A replica's reply to the digest check of a range read: either that its items match the coordinator's hash, or its
+/// own item keys and hashes in that range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeDigestReply {
     /// Whether the replica may have lost acknowledged writes, so that its reply does not count toward R.
     pub unverified: bool,
-    /// A confirmation of the hash, or the replica's items in the requested order.
+    /// The replica's item keys and hashes in the requested order, or only a status if they match the coordinator's
+    /// hash.
     pub keys: KeysReply,
 }
 
@@ -308,7 +311,7 @@ impl EncodedItems {
         }
     }
 
-    /// Appends an item with a single value directly from its record, without decoding it fully.
+    /// Appends a single-valued item to a range read reply directly from its stored bytes, without decoding it fully.
     pub fn push_single(&mut self, sort: &[u8], single: &SingleValue<'_>, signer: &TokenSigner) {
         self.start_item(sort, false);
         let length_at = self.bytes.len();

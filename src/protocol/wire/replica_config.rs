@@ -25,7 +25,7 @@ pub struct ReplicaConfigRequest {
     pub from: NodeId,
     /// The sender's progress in copying the partition under this configuration.
     pub catch_up: Option<CatchUpStatus>,
-    /// The sender's replica configuration.
+    /// The partition's current and pending replica sets, as the sender knows them.
     pub config: ReplicaConfig,
 }
 
@@ -34,7 +34,7 @@ pub struct ReplicaConfigRequest {
 pub struct ReplicaConfigReply {
     /// The partition that the configuration describes.
     pub partition: PartitionId,
-    /// The replying node's replica configuration.
+    /// The partition's current and pending replica sets, as the replying node knows them.
     pub config: ReplicaConfig,
 }
 

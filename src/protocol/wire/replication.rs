@@ -43,7 +43,7 @@ pub struct ReadRequest {
 /// The outcome of reading an item on one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadResult {
-    /// The full item record.
+    /// The replica's complete copy of the item, still encoded.
     Found(Bytes),
     /// The replica has no copy of the item.
     Absent,
@@ -51,9 +51,10 @@ pub enum ReadResult {
     Unreadable,
     /// Like `Unreadable`, but permanent: the copy does not match its checksums.
     Corrupt,
-    /// The header of the item record. The replica has verified the omitted values.
+    /// The item's causal metadata without its values. The replica has checked the omitted values against their
+    /// checksums.
     Header(Bytes),
-    /// A record with only the requested versions and no version vector.
+    /// An encoded item with only the requested versions and no version vector.
     Partial(Bytes),
 }
 
@@ -93,7 +94,7 @@ pub struct MergeReply {
     pub fsynced: bool,
 }
 
-/// A batched acknowledgment of several merge requests.
+/// A replica's acknowledgment of several replicated writes in a single message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeReplies {
     /// The acknowledgment that applies to every merge in the batch.

@@ -45,17 +45,18 @@ pub struct GetReply {
     pub token: Bytes,
     /// The concurrent live versions in dot order.
     pub versions: Vec<Version>,
-    /// The purge horizon, if the read is known to include every write below it. Otherwise zero, as in a range.
+    /// The timestamp below which tombstones are purged, if the read is known to include every write below it. Otherwise
+    /// zero, as it is in range reads.
     pub horizon: Hlc,
 }
 
-/// The choice of whether a write stores a value or a tombstone, and whether it replaces the versions that the client
-/// has read (its causal context) or those that a quorum read finds first.
+/// The kind of a client write: a put or a delete, which replaces either the versions that the client has read or those
+/// that a preceding quorum read finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteMode {
-    /// Replace the versions that the context covers with the value.
+    /// Store the value, replacing the versions that the client's causal context covers.
     Put,
-    /// Replace the versions that the context covers with a tombstone.
+    /// Store a tombstone, replacing the versions that the client's causal context covers.
     Delete,
     /// Read a quorum first, and replace the versions found with a tombstone.
     DeleteCurrent,
@@ -115,7 +116,7 @@ pub struct StoredCopy {
     pub fsynced: bool,
 }
 
-/// The acknowledged copies of a write.
+/// The list of nodes that acknowledged a write, which tells the client where and how durably the write is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StoredCopies {
     /// The copies, in order of acknowledgment.
@@ -173,7 +174,7 @@ pub struct ScanRequest {
     pub use_quorum: bool,
 }
 
-/// A page of item keys.
+/// The reply to a partition scan, with one page of the partition's item keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanReply {
     /// Whether more keys may follow this page.
@@ -202,7 +203,8 @@ fn expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     Expiry::from_millis(found).ok_or(WireError::Field { what: "expiry", found })
 }
 
-/// Reads the expiry of a put. A zero is only valid before a preserved time, so that a request has a single encoding.
+/// Decodes the expiry field of a put request. A zero is valid only if the optional original write time follows it, so
+/// that a request has a single encoding.
 fn explicit_expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     let found = reader.u64("expiry")?;
     match Expiry::from_request(found).ok_or(WireError::Field { what: "expiry", found })? {

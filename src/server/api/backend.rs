@@ -42,10 +42,12 @@ pub(crate) struct NodeBackend {
 /// [`PUBLISH_INTERVAL`](crate::shard::status::PUBLISH_INTERVAL).
 const CACHE_TTL: Duration = Duration::from_millis(250);
 
-/// The node state whose change invalidates cached status and metrics immediately.
+/// The node state whose change invalidates cached status and metrics immediately: the cluster's members, layout and
+/// settings, and whether the node may have lost writes.
 type CacheValidator = (Option<Arc<View>>, Verification);
 
-/// A single cached value that expires after [`CACHE_TTL`] or when its validator changes.
+/// A cache for one status report or metrics page, which expires after [`CACHE_TTL`] or as soon as the node state that
+/// it depends on changes.
 #[derive(Debug)]
 struct TtlCache<T>(Mutex<Option<(Instant, CacheValidator, T)>>);
 
@@ -150,7 +152,7 @@ impl NodeBackend {
         moves.map(|movement| (role_name(movement.role), movement.waits_for.iter().map(name).collect())).collect()
     }
 
-    /// Returns the peer name and round-trip time of each connected control link.
+    /// Returns the name and round-trip time of each peer to which this node has an open gossip connection.
     fn round_trips(&self, view: Option<&View>) -> Vec<(String, Duration)> {
         let links = self.shared.links();
         let peers = links.iter().filter_map(|(node, link)| Some((*node, link.peer()?)));
@@ -180,7 +182,7 @@ impl Backend for NodeBackend {
 
     fn readiness(&self) -> Result<(), String> {
         let Some(view) = self.shared.view() else {
-            return Err("waiting to join a cluster; run `quorate cluster create`".to_owned());
+            return Err("waiting to join a cluster; run `quorate cluster create` or `cluster change --add`".to_owned());
         };
         if !self.shared.is_admitted() {
             return Err("this node has an empty or restored data directory and is waiting to learn the purge epoch \

@@ -22,9 +22,9 @@ use crate::state::NodeShared;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit of one attempt, so that a request to a failed owner can be retried on the other owners.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum delay between attempts. The shard can request a longer one.
+/// Minimum delay before a failed item request is retried. The shard that rejected it can ask for a longer one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-/// Maximum delay between attempts, even if the shard requests a longer one.
+/// Maximum delay before a failed item request is retried, even if the shard that rejected it asks for a longer one.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Requests above this size, mainly object chunks, queue for admission instead of being rejected under load.
 const SMALL_REQUEST_BYTES: usize = 64 * 1024;
@@ -137,7 +137,7 @@ impl ItemStore for NodeItemStore {
     }
 }
 
-/// Encodes a put request and releases its value.
+/// Encodes a put request and drops it, so that a large value is not in memory twice until the reply arrives.
 fn encode_put(request: PutRequest) -> Bytes {
     let body = request.to_body();
     // Otherwise, an object chunk would be in memory twice until the reply arrives.

@@ -16,8 +16,8 @@ use crate::state::NodeShared;
 
 /// The interval between garbage collection passes over a bucket.
 const GC_INTERVAL: Duration = Duration::from_secs(20);
-/// The pause after a check of the deleted buckets, as a multiple of its duration. The check passes over the tombstones
-/// of all their objects until those are purged.
+/// The pause between garbage collection checks of deleted S3 buckets, as a multiple of the last check's duration. A
+/// check has to skip the tombstones of all their objects until those are purged.
 const DELETED_BUCKETS_PAUSE_FACTOR: u32 = 100;
 
 /// Runs object garbage collection until the node stops.
@@ -68,8 +68,8 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
     }
 }
 
-/// Returns whether this node is a member whose clock can be trusted. A fast clock would cut the grace periods short,
-/// and delete chunks that are still being written or read.
+/// Returns whether this node may garbage collect objects, which requires it to be a member with a trustworthy clock. A
+/// fast clock would cut the grace periods short, and delete chunks that are still being written or read.
 fn can_collect(shared: &NodeShared) -> bool {
     shared.view().is_some_and(|view| view.others().next().is_none() || shared.peer_clocks.confirm(shared.clock.now()))
 }

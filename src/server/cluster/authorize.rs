@@ -20,7 +20,8 @@ use quorate_transport::{AuthPolicy, Peer};
 /// The datagram that tests whether a connection is still alive. Receivers do not pass it to gossip.
 pub(crate) const LIVENESS_PROBE: &[u8] = b"alive?";
 
-/// The currently accepted process of a member, with its incoming connections.
+/// The server process that is currently accepted as a given cluster member, tracked with its incoming connections to
+/// detect a second process with the same node ID.
 #[derive(Debug)]
 struct PeerProcess {
     id: ProcessId,
@@ -60,8 +61,8 @@ impl RosterAuthorizer {
         Self { me, state: Arc::default() }
     }
 
-    /// Replaces the roster and closes the sessions of forcibly removed members. A member that left gracefully closes
-    /// its own sessions once its departure is confirmed.
+    /// Replaces the list of members that may connect, and closes the connections of forcibly removed members. A member
+    /// that left gracefully closes its own connections once its departure is acknowledged.
     pub(crate) fn set_roster(&self, roster: Roster, registry: MemberRegistry) {
         let mut state = self.lock();
         state.processes.retain(|node, process| {
@@ -76,7 +77,7 @@ impl RosterAuthorizer {
         (state.roster, state.registry) = (Some(roster), registry);
     }
 
-    /// Records an accepted session, so that a second process of the same member can be detected.
+    /// Records an accepted connection, so that a second process claiming to be the same member can be detected.
     pub(crate) fn register_session(&self, peer: &Peer) {
         let Some(node) = peer.node() else { return };
         let hello = peer.hello();

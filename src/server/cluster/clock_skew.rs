@@ -16,7 +16,8 @@ use crate::state::NodeShared;
 /// The interval between clock polls of each member. It bounds the time to detect a clock step, and drift within it is
 /// negligible.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// The correlation ID of pings on a control link. Epoch checks use 1, and member table requests use 2.
+/// The correlation ID of clock pings on a gossip connection. Disk rollback checks use 1, and requests for member states
+/// use 2.
 const CORRELATION: u64 = 3;
 
 /// Requests a member's wall-clock time.

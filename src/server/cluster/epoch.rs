@@ -15,7 +15,8 @@ use quorate_transport::StreamClass;
 use crate::error::NodeError;
 use crate::state::NodeShared;
 
-/// Returns the key under which a disk epoch record is stored. The keys are part of the disk format.
+/// Returns the storage key for one part of the disk rollback detector's persistent state. The keys are part of the disk
+/// format.
 pub(crate) const fn record_name(record: EpochRecordKind) -> &'static str {
     match record {
         EpochRecordKind::Verification => "verification",
@@ -24,8 +25,8 @@ pub(crate) const fn record_name(record: EpochRecordKind) -> &'static str {
     }
 }
 
-/// Loads the disk epoch records (for rollback detection), determines whether the data directory may have lost writes,
-/// and persists the result. Must run before the node acknowledges any write.
+/// Loads the disk rollback detector's state, determines whether the data directory may have lost writes, and persists
+/// the result. Must run before the node acknowledges any write.
 pub(crate) fn open(
     (store, boot): (&Store, BootInfo),
     (now, process): (Instant, u64),
@@ -75,8 +76,8 @@ pub(crate) fn open(
     Ok(epochs)
 }
 
-/// Executes the outputs of the disk epoch tracker (the rollback detector) in order. Records are fsynced on a blocking
-/// thread, because a slow disk must not delay this thread's replies to failure detector probes.
+/// Executes the actions that the disk rollback detector requested, in order. Its state is fsynced on a blocking thread,
+/// because a slow disk must not delay this thread's replies to failure detector probes.
 pub(crate) async fn handle_outputs(
     epochs: &mut EpochTracker,
     store: &Store,
@@ -123,8 +124,8 @@ fn log_verification(verification: Verification, reason: Option<&UnverifiedReason
     }
 }
 
-/// Sends an epoch check, which makes a member compare this node's disk epochs (write progress markers for rollback
-/// detection) with those that it last saw. The tracker resends unanswered checks.
+/// Asks a member to compare the write progress of this node's disk with what it last saw, to detect a rollback. The
+/// rollback detector resends unanswered requests.
 fn send_epoch_check(shared: &NodeShared, node: NodeId, check: &EpochCheck) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), encode_control(check)).to_bytes();

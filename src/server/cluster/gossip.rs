@@ -54,7 +54,8 @@ pub(crate) fn send_metadata(shared: &NodeShared, member: NodeId) {
     send_request(shared, member, (Kind::Metadata, 4), record);
 }
 
-/// Sends a frame on the control link to a member, or drops it if the link is down. The caller repeats it as needed.
+/// Sends a frame on the gossip connection to a member, or drops the frame if the connection is down. The caller resends
+/// it as needed.
 pub(crate) fn send_request(shared: &NodeShared, from: NodeId, (kind, correlation): (Kind, u64), body: Bytes) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(kind, correlation, 5_000, layout), body).to_bytes();

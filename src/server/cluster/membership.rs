@@ -40,7 +40,7 @@ impl Gossip {
         self.0.notify.notify_one();
     }
 
-    /// Records that the control link to a member went up or down.
+    /// Tells the failure detector that the gossip connection to a member went up or down.
     pub(crate) fn handle_link(&self, node: NodeId, up: bool) {
         let now = self.0.clock.now().instant;
         self.lock().handle_link(now, node, up);
@@ -71,7 +71,8 @@ impl Gossip {
         self.lock().state(node)
     }
 
-    /// Describes how a member's roster and layout digests differ from this node's. Returns `None` if they match.
+    /// Describes how the digests of a peer's member list and partition layout differ from this node's. Returns `None`
+    /// if they match.
     pub(crate) fn describe_mismatch(&self, node: NodeId) -> Option<String> {
         let membership = self.lock();
         let (_, theirs) = membership.differing().find(|(member, _)| *member == node)?;

@@ -24,7 +24,8 @@ impl PeerClocks {
         self.bounds().error(now.instant, now.wall_time)
     }
 
-    /// Returns [`Self::offset_ms`] if it is beyond the limit, so that this node's clock is known to be wrong.
+    /// Returns this node's clock skew in milliseconds ([`Self::offset_ms`]) if it exceeds the tolerated skew, which
+    /// means that the clock is known to be wrong.
     pub(crate) fn excessive_offset_ms(&self, now: Now) -> Option<i64> {
         Some(self.offset_ms(now)).filter(|offset| u128::from(offset.unsigned_abs()) > HLC_AHEAD_MAX.as_millis())
     }
@@ -36,7 +37,8 @@ impl PeerClocks {
         )
     }
 
-    /// Returns whether other members confirm this node's clock.
+    /// Returns whether this node's wall clock has been compared with other members' clocks and agrees with them within
+    /// the tolerated skew.
     pub(crate) fn confirm(&self, now: Now) -> bool {
         self.bounds().confirms(now.instant, now.wall_time, HLC_AHEAD_MAX)
     }
@@ -46,7 +48,8 @@ impl PeerClocks {
         self.lock().pings.insert(node, now);
     }
 
-    /// Records a member's clock reading and returns the updated clock bounds, or `None` if no ping was outstanding.
+    /// Records the clock reading in a member's reply to a ping. Returns the updated range of times that agree with most
+    /// members' clocks, or `None` if no ping was outstanding.
     pub(crate) fn record_pong(&self, node: NodeId, wall_time: WallTime, now: Instant) -> Option<ClockBounds> {
         let mut state = self.lock();
         let sent_at = state.pings.remove(&node)?;
@@ -55,7 +58,8 @@ impl PeerClocks {
         Some(state.bounds)
     }
 
-    /// Drops the samples and outstanding pings of former members. Returns the clock bounds if they changed.
+    /// Drops the clock readings and outstanding pings of former members. Returns the range of times that agree with
+    /// most members' clocks, if it changed.
     pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) -> Option<ClockBounds> {
         let mut state = self.lock();
         state.pings.retain(|node, _| is_member(*node));
@@ -73,11 +77,12 @@ impl PeerClocks {
     }
 }
 
-/// The clock samples from other members and the pings that await a reply.
+/// The state from which a node estimates its clock skew: the other members' clock readings, and the pings that await a
+/// reply.
 #[derive(Debug, Default)]
 struct PeerClockState {
     skew: ClockSkew,
-    /// The bounds of `skew`, cached because computing them allocates.
+    /// The range of times that agree with most members' clocks, cached because computing it from `skew` allocates.
     bounds: ClockBounds,
     /// The send time of each member's outstanding ping.
     pings: BTreeMap<NodeId, Instant>,

@@ -29,18 +29,19 @@ use crate::shard::driver::send_reply;
 use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
-/// A command that connection tasks send to the main loop of the control thread.
+/// A command that a connection task sends to the node's control thread, which handles administration and cluster
+/// membership.
 #[derive(Debug)]
 pub(crate) enum ControlCommand {
     /// Create or join a cluster. The reply is the node's resulting state.
     Create(Box<Bootstrap>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Change the keys that authenticate context tokens.
     Rekey(Box<RekeyRequest>, oneshot::Sender<Result<NodeState, Failure>>),
-    /// Return the node's bootstrap state.
+    /// Return the node's identity and, if it has joined a cluster, that cluster's definition.
     State(oneshot::Sender<NodeState>),
-    /// Check a peer's disk epochs against the latest ones that this node saw, to detect a rollback.
+    /// Compare the write progress of a peer's disk with the latest that this node saw, to detect a rollback.
     EpochCheck(NodeId, EpochCheck, oneshot::Sender<EpochCheckReply>),
-    /// Handle a peer's reply to this node's disk epoch check (rollback check).
+    /// Handle a peer's reply on whether this node's disk has been rolled back.
     EpochCheckReply(NodeId, EpochCheckReply),
     /// Apply new members or a new layout, provided that the current layout has the given ID. The reply is the resulting
     /// cluster metadata.
@@ -51,11 +52,11 @@ pub(crate) enum ControlCommand {
     Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
     /// Merge and persist S3 access keys. The optional reply has all keys.
     AccessKeys(AccessKeys, Option<oneshot::Sender<Result<AccessKeys, Failure>>>),
-    /// Pass a member's gossip to the purge tracker.
+    /// Record the tombstone GC progress that another member announced.
     PurgeGossip(NodeId, PurgeGossip),
-    /// Send the purge state to a member whose control link has come up.
+    /// Send this node's tombstone GC state to a member whose gossip connection has come up.
     LinkUp(NodeId),
-    /// Recheck the control links (gossip connections to other members), because one went up or down.
+    /// Recheck the gossip connections to other members, because one went up or down.
     LinksChanged,
 }
 
@@ -92,7 +93,8 @@ impl SessionHandler for ControlContext {
     }
 }
 
-/// The request handler of one connection to the control port.
+/// The handler of the administration, status and gossip requests that arrive on one connection to a node's control
+/// port.
 struct ControlHandler(ControlContext);
 
 impl RequestHandler for ControlHandler {
@@ -203,10 +205,7 @@ impl ControlHandler {
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
             Some(Kind::EpochCheck) => {
                 let node = peer.node().ok_or_else(|| {
-                    Failure::new(
-                        FailureCode::NotAllowed,
-                        "only nodes can send disk epoch checks (data directory rollback checks)",
-                    )
+                    Failure::new(FailureCode::NotAllowed, "only nodes can request a disk rollback check")
                 })?;
                 let request: EpochCheck = decode_control(&frame.body, "epoch check").map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
@@ -271,7 +270,8 @@ fn bad_input(error: impl std::fmt::Display) -> Failure {
     Failure::new(FailureCode::BadInput, error.to_string())
 }
 
-/// Opens, updates and closes control links so that there is one to the current address of every other member.
+/// Opens, updates and closes outgoing gossip connections so that there is one to the current address of every other
+/// member.
 pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
     cx.shared.retain_links(|node| view.roster.member(node).is_some());
     let links = cx.shared.links();
@@ -298,7 +298,7 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
     }
 }
 
-/// The event handler for the outgoing control link (the gossip connection) to one member.
+/// The event handler for this node's outgoing gossip connection to one member.
 struct ControlLink {
     cx: ControlContext,
     node: NodeId,
@@ -381,7 +381,8 @@ impl LinkOwner for ControlLink {
 }
 
 impl ControlLink {
-    /// Notifies the control loop of a link state change. If its queue is full, it notices the change on its next tick.
+    /// Notifies the control thread that a gossip connection went up or down. If the thread's queue is full, it notices
+    /// the change on its next tick.
     fn links_changed(&self) {
         drop(self.cx.commands.try_send(ControlCommand::LinksChanged));
     }

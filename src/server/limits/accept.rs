@@ -20,12 +20,12 @@ use super::rejection_log::RejectionLog;
 use super::sessions::{SessionLimit, SessionPermit};
 use crate::cluster::authorize::RosterAuthorizer;
 
-/// A handler for the sessions (authenticated connections) that a QUIC port accepts.
+/// A handler that serves the authenticated connections accepted on a QUIC port.
 pub(crate) trait SessionHandler: Clone + Send + Sync + 'static {
     /// Returns the `Hello` that this node sends during the handshake.
     fn hello(&self) -> Hello;
 
-    /// Serves a session until it ends, and returns the reason.
+    /// Serves an authenticated QUIC connection until it closes, and returns why it closed.
     fn serve(self, session: Session) -> impl Future<Output = SessionError> + Send;
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct AcceptPolicy {
     pub(crate) rejections: RejectionLog,
 }
 
-/// The accept loop and session limit of one QUIC port.
+/// The listener that accepts incoming connections on one QUIC port, authenticates them and limits how many are open.
 #[derive(Debug)]
 pub(crate) struct Acceptor {
     endpoint: quinn::Endpoint,
@@ -111,14 +111,15 @@ impl Acceptor {
     }
 }
 
-/// The authorization policy for one connection. It acquires a session permit and holds it until the connection closes.
+/// The authorization check for one incoming QUIC connection. It also counts the connection toward the port's limit
+/// until the connection closes.
 struct ConnectionPolicy<'a> {
     acceptor: &'a Acceptor,
     permit: OnceLock<SessionPermit>,
 }
 
 impl ConnectionPolicy<'_> {
-    /// Applies the memory budgets and flow control windows for the session's peer.
+    /// Sets the memory budgets and flow control windows of a QUIC connection according to the peer's identity.
     fn apply_limits(&self, session: Session) -> Session {
         if session.peer().node().is_some() {
             // Members are bounded by their own queues, and must not be affected when clients exhaust the budgets.

@@ -29,7 +29,7 @@ pub(crate) const NODE_REQUESTS_MAX: usize = 16_384;
 /// Maximum total size of client requests in flight: 128 values of the default maximum size. The last admitted frame may
 /// exceed the limit.
 pub(crate) const NODE_REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// The factor by which the admission limits for members exceed those for clients.
+/// The factor by which the limits on in-flight requests from other cluster members exceed those for clients.
 const MEMBER_LIMIT_FACTOR: usize = 2;
 /// Maximum total size of the replies that a node's clients have not yet read (see `transport::memory_budget`).
 pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
@@ -37,9 +37,11 @@ pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
 pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
 /// The retry delay suggested to a rejected client. Requests in flight typically finish within milliseconds.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Queued requests stop waiting once none of the requester's queue has been admitted for this long.
+/// The time after which a client's queued large requests stop waiting for capacity, if none of them has been admitted
+/// in the meantime.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval at which the head of the admission queue checks for capacity. Writing a chunk takes longer than this.
+/// The interval at which the first request in the admission queue checks for capacity. Writing one chunk of an object
+/// takes longer than this.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The node-wide limiter of requests in flight. Clones share the same counters.
@@ -47,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) struct Admission {
     node: Arc<InFlightUsage>,
     by_role: ClientUsage<InFlightUsage>,
-    /// Usage of the HTTP clients that have no client or administrator certificate.
+    /// The in-flight requests and bytes of each HTTP client that has no client or administrator certificate.
     http_clients: ClientUsage<InFlightUsage, ClientIdentity>,
     rejected: Arc<AtomicU64>,
 }
@@ -80,7 +82,7 @@ pub(crate) struct RequesterAdmission {
     requester: Requester,
 }
 
-/// The capacity held by an admitted request, released on drop.
+/// A guard that counts one request toward the node's limits on in-flight requests and bytes until it is dropped.
 #[derive(Debug)]
 pub(crate) struct AdmissionPermit {
     node: Arc<InFlightUsage>,

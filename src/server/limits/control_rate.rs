@@ -21,7 +21,8 @@ use tokio::time::Instant;
 
 use super::token_bucket::{Rate, TokenBucket};
 
-/// The control request rate allowed per session. For comparison, `quorate top` sends two requests per second.
+/// The rate of status and administration requests allowed per connection. For comparison, `quorate top` sends two
+/// requests per second.
 const SESSION_RATE: Rate = Rate { per_second: 50, burst: 100 };
 /// The control request rate allowed per certificate name: half of the rate for all clients, to leave some for others.
 const IDENTITY_RATE: Rate = Rate { per_second: 1_000, burst: 2_000 };
@@ -31,10 +32,11 @@ const CLIENTS_RATE: Rate = Rate { per_second: 2_000, burst: 4_000 };
 /// The control request rate allowed for all administrators together. Clients cannot use up this separate limit.
 const ADMINS_RATE: Rate = Rate { per_second: 1_000, burst: 2_000 };
 
-/// The time for which a rate-limited session is not read. Even rejections cost about 1 ms per thousand requests.
+/// The time for which the node stops reading from a connection that exceeded its rate limit. Even rejections cost about
+/// 1 ms per thousand requests.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The token buckets that all control sessions of a node share.
+/// The token buckets that limit the rate of status and administration requests across all connections to a node.
 #[derive(Debug, Default)]
 struct NodeBuckets {
     clients: TokenBucket,
@@ -42,12 +44,13 @@ struct NodeBuckets {
     by_role: ClientUsage<TokenBucket>,
 }
 
-/// The node-wide rate limiter for control requests. Clones share the same token buckets.
+/// The node-wide rate limiter for status and administration requests. Clones share the same token buckets.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RateLimiter(Arc<NodeBuckets>);
 
 impl RateLimiter {
-    /// Adds rate limiting to a session's request handler. `gate` must be the gate that controls reads of that session.
+    /// Adds rate limiting to a connection's request handler. `gate` must be the one that pauses reading from that same
+    /// connection.
     pub(crate) fn wrap<H: RequestHandler>(&self, handler: H, gate: ReadGate, role: &Role) -> RateLimitedHandler<H> {
         RateLimitedHandler {
             handler,
@@ -92,7 +95,7 @@ impl<H> RateLimitedHandler<H> {
         Err(Failure::overloaded(text, PAUSE))
     }
 
-    /// Stops reading from the session for [`PAUSE`]. Frames that were already read are cheap to reject.
+    /// Stops reading from a rate-limited connection for [`PAUSE`]. Frames that were already read are cheap to reject.
     fn pause(&self) {
         if self.gate.is_open() {
             self.gate.close();

@@ -36,7 +36,8 @@ const VALIDATED_RATE: Rate = Rate { per_second: 250, burst: 1_024 };
 /// Maximum number of addresses with a tracked token bucket. An attacker with more addresses has easier attacks.
 const ADDRESSES_MAX: usize = 4_096;
 
-/// The limiter of pending handshakes on one port. Clones share the same state.
+/// A limiter that protects one QUIC port from connection floods by bounding the number and rate of handshakes. Clones
+/// share the same state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PendingHandshakes(Arc<Mutex<HandshakeTable>>);
 
@@ -90,7 +91,7 @@ impl PendingHandshakes {
         }
     }
 
-    /// Registers a new handshake, evicting the oldest one if all slots are in use.
+    /// Registers a new QUIC handshake, evicting the oldest pending one if the port is at its limit.
     pub(crate) fn start(&self) -> HandshakePermit {
         let (evict_tx, evicted) = oneshot::channel();
         let mut table = self.lock();

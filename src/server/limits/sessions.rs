@@ -13,18 +13,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorate_pki::Role;
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 
-/// Maximum number of client sessions per port. Each session can pin unread data, so this also bounds memory use.
+/// Maximum number of client connections per QUIC port. Each connection can pin unread data, so this also bounds memory
+/// use.
 const CLIENTS_MAX: usize = 2_048;
-/// Maximum number of administrator sessions per port, enough for operators and a few monitoring tools.
+/// Maximum number of administrator connections per QUIC port, enough for operators and a few monitoring tools.
 const ADMINISTRATORS_MAX: usize = 128;
-/// Maximum number of sessions of one member per port: one for each of 64 shards, doubled for certificate renewal, and
-/// doubled again for a previous process whose sessions have not timed out yet.
+/// Maximum number of connections from one member per QUIC port: one for each of 64 shards, doubled for certificate
+/// renewal, and doubled again for a previous process whose connections have not timed out yet.
 const MEMBER_MAX: usize = 256;
 
-/// The number of sessions per certificate name that get 1 MiB flow control windows. Further sessions get 128 KiB.
+/// The number of QUIC connections per certificate name that get 1 MiB flow control windows. Further connections get 128
+/// KiB.
 const LARGE_WINDOW_SESSIONS_MAX: usize = 64;
 
-/// The limiter of open sessions (authenticated QUIC connections) on one port. Clones share the same counters.
+/// A limiter of the number of authenticated QUIC connections that are open on one port. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SessionLimit {
     clients: Arc<AtomicUsize>,
@@ -35,20 +37,21 @@ pub(crate) struct SessionLimit {
 /// A permit that counts one open QUIC session toward its port's connection limit, released on drop.
 #[derive(Debug)]
 pub(crate) struct SessionPermit {
-    /// The number of open sessions with the same certificate name.
+    /// The number of open connections with the same certificate name.
     own: Arc<AtomicUsize>,
-    /// The number of open sessions of all clients or of all administrators. `None` for members, which share no limit.
+    /// The number of open connections of all clients or of all administrators. `None` for cluster members, which share
+    /// no limit.
     total: Option<Arc<AtomicUsize>>,
-    /// The number of sessions that the same certificate name already had when this one opened.
+    /// The number of connections that the same certificate name already had when this one opened.
     index: usize,
 }
 
 impl SessionLimit {
-    /// Acquires a session permit for an authenticated peer.
+    /// Acquires a permit for an authenticated peer to keep one more connection open on this port.
     ///
     /// # Errors
     ///
-    /// Returns a message for the peer if it has reached its session limit.
+    /// Returns a message for the peer if it has reached its connection limit.
     pub(crate) fn try_acquire(&self, role: &Role) -> Result<SessionPermit, String> {
         let own = self.by_role.get_or_create(role);
         let open = own.load(Ordering::Relaxed);
@@ -85,7 +88,8 @@ impl SessionPermit {
         permit
     }
 
-    /// Returns whether the session is among the first of its certificate name, which get large flow control windows.
+    /// Returns whether the connection gets large flow control windows, as only the first few with each certificate name
+    /// do.
     pub(crate) const fn has_large_window(&self) -> bool {
         self.index < LARGE_WINDOW_SESSIONS_MAX
     }

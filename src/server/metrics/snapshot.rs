@@ -23,7 +23,7 @@ pub struct NodeStats {
     pub commit: &'static str,
     /// The statistics of each shard that has published a report.
     pub shards: Vec<ShardStats>,
-    /// The names of the nodes in the view, in peer index order.
+    /// The names of all known nodes, in peer index order.
     pub node_names: Vec<String>,
     /// 1 if this node has loaded a layout, otherwise 0.
     pub layout_loaded: u64,
@@ -39,8 +39,8 @@ pub struct NodeStats {
     pub request_bytes: u64,
     /// Statistics of RocksDB, its write-ahead log and the disk.
     pub storage: StorageStats,
-    /// The number of times that this process has advanced the counter of its disk epoch (write progress marker for
-    /// rollback detection).
+    /// The number of times that this process has advanced the write progress counter with which peers detect a rollback
+    /// of its disk.
     pub disk_epoch_updates: u64,
     /// Statistics of the QUIC connections with nodes and clients.
     pub quic: QuicStats,

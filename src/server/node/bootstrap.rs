@@ -15,7 +15,7 @@ use quorate_storage::{MetaError, Store};
 
 use crate::error::NodeError;
 
-/// The cluster spec and metadata with which a node creates or joins a cluster.
+/// The cluster definition, members and partition layout that a node needs to create or join a cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Bootstrap {
     pub(crate) spec: ClusterSpec,
@@ -54,8 +54,8 @@ impl Bootstrap {
         Ok(Self::joining(spec, metadata))
     }
 
-    /// Writes the replica configurations, then the cluster spec and metadata. In the opposite order, a crash in between
-    /// would leave a member that has to learn its partitions' owners from its peers.
+    /// Stores each partition's replica sets, then the cluster's definition and metadata. In the opposite order, a crash
+    /// in between would leave a member that has to learn its partitions' owners from its peers.
     pub(crate) fn persist(&self, store: &Store, me: NodeId) -> Result<(), MetaError> {
         let layout = self.metadata.layout();
         store.put_replica_configs(layout.partitions().map(|partition| {
@@ -69,19 +69,19 @@ impl Bootstrap {
     }
 }
 
-/// Returns the records that must be written atomically when the cluster metadata changes.
+/// Returns the key-value entries that must be stored atomically when the cluster metadata changes.
 pub(crate) fn records(spec: &ClusterSpec, metadata: &ClusterMetadata) -> Vec<(&'static str, bytes::Bytes)> {
     vec![(METADATA_RECORD, metadata.to_record().into()), (SPEC_RECORD, encode_control(spec))]
 }
 
-/// Returns `spec` updated with the current roster and layout from `metadata`.
+/// Returns the cluster definition `spec`, updated with the current member list and partition layout from `metadata`.
 pub(crate) fn current_spec(spec: &ClusterSpec, metadata: &ClusterMetadata) -> ClusterSpec {
     ClusterSpec { roster: metadata.roster(), layout: metadata.layout().id(), ..spec.clone() }
 }
 
-/// The name of the record that stores the cluster metadata. It is part of the disk format.
+/// The key under which a node stores the cluster metadata. It is part of the disk format.
 const METADATA_RECORD: &str = "cluster-metadata";
-/// The name of the record that stores the cluster spec. It must match `MetaStore::cluster_spec`.
+/// The key under which a node stores the cluster's initial definition. It must match `MetaStore::cluster_spec`.
 const SPEC_RECORD: &str = "cluster-spec";
 
 #[cfg(test)]

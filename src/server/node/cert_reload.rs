@@ -49,13 +49,13 @@ impl CertReloadHandle {
 /// The result of checking the certificate files for changes.
 #[derive(Debug)]
 enum CertPollResult {
-    /// The files match the credentials in use.
+    /// The certificate files match the credentials in use.
     Unchanged,
-    /// The files changed since the previous poll and may still be being written.
+    /// The certificate files changed since the previous poll and may still be being written.
     Changing,
-    /// The files contain new, valid credentials.
+    /// The certificate files contain new, valid credentials.
     New(Credentials),
-    /// The files changed but cannot be loaded.
+    /// The certificate files changed but cannot be loaded.
     Invalid(CredentialsError),
 }
 

@@ -63,16 +63,18 @@ pub struct NodeOptions {
 /// The name of the record that stores the secret for QUIC stateless resets.
 const RESET_SECRET: &str = "reset-secret";
 
-/// The state of the control thread, which owns the store and manages the node's other threads.
+/// The state of a node's control thread, which handles administration and gossip, owns the database and manages the
+/// node's other threads.
 pub(super) struct ControlPlane {
     pub(super) shared: Arc<NodeShared>,
     pub(super) cx: ControlContext,
     pub(super) store: Option<Store>,
     pub(super) shards: Vec<ShardThread>,
     pub(super) epochs: EpochTracker,
-    /// The tracker of tombstone purge epochs, or `None` until the node is a member.
+    /// The state machine that tracks the cluster's tombstone GC rounds, or `None` until the node is a member.
     pub(super) purge: Option<PurgeTracker>,
-    /// The origin of the data directory, if it already belongs to a member.
+    /// Whether the data directory belongs to a new cluster, was resumed or was replaced. `None` unless it already
+    /// belongs to a member.
     disk_origin: DiskOrigin,
     pub(super) spec: Option<ClusterSpec>,
     open_http: bool,
@@ -235,8 +237,8 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Marks an unverified node as verified once anti-entropy has compared all its partitions with all other owners.
-    /// See I4 (unknown is not absent).
+    /// Lets a node that may have lost writes count toward read quorums again, once anti-entropy has compared all its
+    /// partitions with all other owners. See I4 (unknown is not absent).
     pub(super) async fn poll_verification(&mut self) -> Result<(), NodeError> {
         if self.shared.verification() == Verification::Verified || self.shared.view().is_none() {
             return Ok(());
@@ -249,8 +251,8 @@ impl ControlPlane {
         self.flush_epoch_outputs().await
     }
 
-    /// Passes the cluster's members to the disk epoch tracker (the rollback detector). `created` means that this data
-    /// directory has just joined.
+    /// Tells the disk rollback detector who the cluster's members are. `created` means that this data directory has
+    /// just joined the cluster.
     pub(super) async fn join(&mut self, roster: &Roster, created: bool) -> Result<(), NodeError> {
         let others = roster.members().iter().map(|member| member.id).filter(|id| *id != self.shared.node);
         self.epochs.join(self.shared.clock.instant(), others, created);
@@ -372,14 +374,15 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Passes the time and the latest write sequence number to the disk epoch tracker, and executes its outputs.
+    /// Passes the time and the latest write sequence number to the disk rollback detector, and executes the actions
+    /// that it requests.
     pub(super) async fn tick_disk_epoch(&mut self) -> Result<(), NodeError> {
         let Some(store) = self.store.as_ref().filter(|_| self.shared.view().is_some()) else { return Ok(()) };
         self.epochs.handle_tick(self.shared.clock.instant(), store.latest_sequence());
         self.flush_epoch_outputs().await
     }
 
-    /// Stops the HTTP thread, the shards and the control links, and then closes the store.
+    /// Stops the HTTP thread, the shards and the gossip connections, and then closes the database.
     pub(super) async fn shutdown(&mut self) -> Result<(), NodeError> {
         if let Some(http) = self.http.take() {
             http.shutdown().await;
@@ -408,8 +411,8 @@ impl ControlPlane {
     }
 }
 
-/// Logs the column families that were rebuilt after corruption, and marks the node as unverified if a partition lost
-/// data.
+/// Logs the column families that were rebuilt after corruption. If a partition lost data, marks the node as possibly
+/// missing acknowledged writes.
 fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
     let rebuilt = store.rebuild_reports()?;
     if rebuilt.is_empty() {

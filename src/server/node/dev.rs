@@ -32,7 +32,7 @@ use crate::cluster::key_sync::generate_key;
 pub const NODES_MAX: u16 = 16;
 /// The file in the certificate directory that stores the next unused node number.
 const NEXT_NODE_FILE: &str = "next-node";
-/// The extension of the certificate of a node whose files are being deleted.
+/// The file extension given to the certificate of a removed development node, to mark that its files are being deleted.
 const REMOVED_EXTENSION: &str = "removed";
 /// The distance between the control ports of consecutive nodes. Shard ports follow each control port.
 const PORT_STEP: u16 = 10;
@@ -95,7 +95,7 @@ pub enum DevError {
     #[error("cannot add n{0}: a development cluster is limited to {NODES_MAX} nodes")]
     Full(u16),
     /// A file or directory operation failed.
-    #[error("{}: {source}", path.display())]
+    #[error("cannot access {}: {source}", path.display())]
     File { path: PathBuf, source: std::io::Error },
     /// Certificates cannot be created or loaded.
     #[error(transparent)]
@@ -104,7 +104,7 @@ pub enum DevError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A node failed to start or stopped with an error.
-    #[error("node {name}: {source}")]
+    #[error("failed to run node {name}: {source}")]
     Node { name: String, source: Box<NodeError> },
     /// The nodes do not form a valid member list.
     #[error(transparent)]

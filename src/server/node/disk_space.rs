@@ -31,7 +31,8 @@ pub(crate) struct DiskSpaceMonitor {
 }
 
 impl DiskSpaceMonitor {
-    /// Creates a monitor without taking a measurement. `configured` overrides the default reserve.
+    /// Creates a disk space monitor without taking a measurement. `configured` overrides the default amount of space to
+    /// keep free.
     pub(crate) fn new(path: &Path, configured: Option<ByteSize>) -> Self {
         Self { path: path.to_owned(), configured, last: Mutex::default() }
     }
@@ -115,7 +116,7 @@ pub(crate) fn map_disk_full(error: NodeError, data_dir: &Path) -> NodeError {
     NodeError::DiskFull { path: data_dir.to_owned(), free, text }
 }
 
-/// Returns the default reserve in bytes for a disk of `total` bytes.
+/// Returns the default number of bytes to keep free on a disk of `total` bytes.
 fn default_reserve(total: u64) -> u64 {
     (total / RESERVE_DIVISOR).max(RESERVE_MIN).min(total / RESERVE_CAP_DIVISOR)
 }

@@ -105,8 +105,8 @@ impl ControlPlane {
         Ok(self.shared.view().map(|view| view.tables().to_record()).unwrap_or_default())
     }
 
-    /// Merges cluster metadata into the local copy, persists the result, and then applies it to shards, links and
-    /// gossip.
+    /// Merges cluster metadata into the local copy, persists the result, and then applies it to the shards, the peer
+    /// connections and the failure detector.
     pub(super) async fn merge_metadata(&mut self, theirs: ClusterMetadata) -> Result<(), MetaError> {
         let Some(ours) = self.shared.metadata() else { return Ok(()) };
         let next = ClusterMetadata::clone(&ours).join(theirs);

@@ -81,13 +81,13 @@ impl Node {
         self.shared.view().is_some()
     }
 
-    /// Returns whether the node has learned the purge epoch (tombstone GC round). Until then, it rejects requests.
+    /// Returns whether the node has learned the cluster's current tombstone GC round. Until then, it rejects requests.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
         self.shared.is_admitted()
     }
 
-    /// Returns whether the links to all other members are up.
+    /// Returns whether this node's connections to all other members are up.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.shared.status().peers.iter().all(|peer| peer.connected)

@@ -17,7 +17,7 @@ use super::operations::is_supported;
 use super::signature::{self, QueryPairs};
 use crate::state::NodeShared;
 
-/// The `s3s` hook that looks up access keys and checks their permissions.
+/// The hook through which the `s3s` library looks up the access key of an S3 request and checks its permissions.
 #[derive(Debug, Clone)]
 pub(super) struct S3Authorizer(pub(super) Arc<NodeShared>);
 

@@ -110,7 +110,8 @@ impl AwsChunkedDecoder {
         }
     }
 
-    /// Queues reframed output. Does nothing for signed bodies, which pass through unchanged.
+    /// Queues re-chunked bytes of an unsigned `aws-chunked` body as output. Does nothing for signed bodies, which pass
+    /// through unchanged.
     fn emit(&mut self, parts: &[Bytes]) {
         if !self.is_signed {
             self.output.extend(parts.iter().cloned());

@@ -13,7 +13,7 @@ use s3s::dto::{CompleteMultipartUploadInput, CompletedPart};
 
 use super::checksum::{BodyHasher, ChecksumError, ExpectedChecksums, checksum_header, checksum_name};
 
-/// Verifies the size and checksums in a completion request against the stored parts that it selects.
+/// Verifies the size and checksums in a `CompleteMultipartUpload` request against the uploaded parts that it selects.
 pub(super) fn check(
     headers: &HeaderMap,
     input: &CompleteMultipartUploadInput,

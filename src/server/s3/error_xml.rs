@@ -37,7 +37,8 @@ pub(super) fn error_message(error: &S3Error) -> Option<String> {
     error.message().map(|message| message.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Converts the detail lines in an XML error body to elements. Returns `None` if the body needs no change.
+/// Moves the extra detail lines of an S3 error message into separate elements of the XML response body. Returns `None`
+/// if the body needs no change.
 pub(super) fn expand_details(body: &str) -> Option<String> {
     let Some((before, message)) = body.split_once("<Message>") else {
         // `s3s` sends `SignatureDoesNotMatch` without a message, so add one.

@@ -30,13 +30,13 @@ use super::signature::QueryPairs;
 use super::{presigned_v2, signature};
 use crate::state::NodeShared;
 
-/// The memory reserved per transfer: four chunks in flight, one being received and one being split off. A single client
-/// can run 64 transfers concurrently.
+/// The memory reserved per S3 upload or download: four object chunks in flight, one being received and one being split
+/// off. A single client can run 64 transfers concurrently.
 const TRANSFER_BYTES: usize = 6 << 20;
 /// The memory budget of all S3 transfers on a node, in bytes.
 const TRANSFER_BYTES_TOTAL_MAX: usize = 768 << 20;
 const _: () = assert!(TRANSFER_BYTES_TOTAL_MAX / 2 >= 64 * TRANSFER_BYTES);
-/// Bodies up to this size reserve their actual length instead of [`TRANSFER_BYTES`].
+/// The size up to which an S3 body reserves only its actual length in memory, instead of [`TRANSFER_BYTES`].
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
 /// Maximum time that a transfer waits for memory before it fails with `SlowDown`.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,8 +9,8 @@ use quorate_transport::FrameSender;
 pub(crate) struct AckBatch(Vec<(FrameSender, Header, MergeReplies)>);
 
 impl AckBatch {
-    /// Buffers a reply for a peer that accepts batched acknowledgments. If the frame is not a merge acknowledgment,
-    /// returns it for the caller to send.
+    /// Buffers the acknowledgment of a replica write for a peer that accepts several in one frame. Any other reply is
+    /// returned for the caller to send.
     pub(crate) fn push(&mut self, sender: &FrameSender, encoded: Bytes) -> Option<Bytes> {
         let frame = Frame::from_trusted(encoded.clone());
         let reply = (frame.kind() == Some(Kind::MergeReply)).then(|| MergeReply::decode(frame.body));
@@ -23,7 +23,7 @@ impl AckBatch {
         None
     }
 
-    /// Empties the batch and returns each encoded frame with its destination stream.
+    /// Removes all buffered write acknowledgments and returns them as encoded frames, each with its destination stream.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = (FrameSender, Bytes)> {
         self.0.drain(..).map(|(sender, header, replies)| (sender, Frame::encode(header, &replies)))
     }

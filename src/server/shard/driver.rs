@@ -33,12 +33,12 @@ use super::status::{PUBLISH_INTERVAL, ShardReport};
 use crate::clock::Clock;
 use crate::metrics::TurnStats;
 
-/// Maximum number of inputs per shard event-loop turn. With small requests, this limits the delay of replies to a few
-/// milliseconds.
+/// Maximum number of inputs that a shard handles per event loop iteration. With small requests, this limits the delay
+/// of replies to a few milliseconds.
 const INPUTS_PER_TURN: usize = 512;
 
-/// Approximate limit of the bytes that one shard event-loop turn writes and sends, equal to the stream buffers for one
-/// peer. Without it, a turn of maximum-size values could reach 512 MiB.
+/// Approximate limit of the bytes that a shard writes and sends per event loop iteration, equal to the stream buffers
+/// for one peer. Without it, an iteration with maximum-size values could reach 512 MiB.
 const TURN_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The reason that a shard's event loop exited.
@@ -52,7 +52,8 @@ pub(crate) enum ShardExit {
     Panicked,
 }
 
-/// The event loop that connects a shard state machine to its inbox, storage and peer links.
+/// The event loop that runs one shard: it feeds queued inputs to the shard's state machine, commits its writes and
+/// sends its messages.
 pub(crate) struct ShardDriver<'db> {
     shard: Shard,
     storage: ShardStorage<'db>,
@@ -71,12 +72,12 @@ pub(crate) struct ShardDriver<'db> {
     turns: TurnStats,
     /// The time at which the shard last published a status report.
     published_at: Instant,
-    /// Whether the published report lists an unverified partition. Removal plans depend on it, so a change is published
-    /// immediately.
+    /// Whether the shard's published status lists a partition that may lack acknowledged writes. Plans to remove a
+    /// member depend on this, so a change is published immediately.
     published_unverified: bool,
     /// Whether the shard has done any work since its last published report.
     report_stale: bool,
-    /// The purge progress that was published last.
+    /// The tombstone GC progress that the shard last published to the other threads.
     purge_progress: Option<ShardProgress>,
     failed_sends: Vec<(PeerIndex, u64)>,
 }
@@ -84,7 +85,7 @@ pub(crate) struct ShardDriver<'db> {
 /// The reply destination of a request that a shard is processing.
 struct PendingReply {
     reply_to: ReplyTo,
-    /// Whether the requester accepts one frame that acknowledges several merges.
+    /// Whether the requester accepts one frame that acknowledges several replica writes.
     accepts_batched_acks: bool,
 }
 
@@ -288,7 +289,7 @@ impl<'db> ShardDriver<'db> {
         Ok(())
     }
 
-    /// Runs the shard's timers, then commits its batches and sends its outputs until no work remains.
+    /// Runs the shard's timers, then commits its write batches and sends its outgoing messages until no work remains.
     fn run_turn(&mut self, mut now: Now) -> Result<(), CommitError> {
         self.shard.handle_tick(now, &mut self.storage);
         while self.shard.has_turn() {
@@ -321,7 +322,8 @@ impl<'db> ShardDriver<'db> {
         Ok(())
     }
 
-    /// Persists the Merkle trees after the last event-loop turn, so that the next start need not rebuild them.
+    /// Persists the shard's Merkle trees at shutdown, after its last write, so that the next start need not rebuild
+    /// them.
     fn store_trees(&mut self) -> Result<(), CommitError> {
         loop {
             let batch = self.shard.store_trees();

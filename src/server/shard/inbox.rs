@@ -16,7 +16,8 @@ use tokio::sync::{Notify, oneshot};
 use super::status::{ShardReport, StatusCache};
 use crate::limits::admission::AdmissionPermit;
 
-/// The inbox size in bytes above which stream readers are paused. It is eight times the queue limit of one stream.
+/// The size in bytes of a shard's input queue above which reading from the network is paused. It is eight times the
+/// queue limit of one QUIC stream.
 const INBOX_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The estimated memory use of a queued input, excluding its frame body.
@@ -43,7 +44,7 @@ pub(crate) enum ShardInput {
     },
     /// A peer's reply to a request from this shard.
     Reply { peer: PeerIndex, frame: Frame },
-    /// A link to one shard of a peer came up or went down.
+    /// The outgoing connection to one shard of a peer came up or went down.
     Link {
         peer: PeerIndex,
         /// The index of the peer's shard.
@@ -52,7 +53,7 @@ pub(crate) enum ShardInput {
     },
     /// The failure detector changed its verdict on whether a peer is reachable.
     Reachable { peer: PeerIndex, reachable: bool },
-    /// The control link to a peer came up and reported the peer's shard ports.
+    /// The gossip connection to a peer came up and reported the UDP ports of the peer's shards.
     Ports {
         peer: PeerIndex,
         /// The UDP ports, indexed by the peer's shard number.
@@ -68,9 +69,9 @@ pub(crate) enum ShardInput {
     Failed(String),
     /// A new measurement of free disk space.
     DiskLevel(DiskLevel, DiskSpace),
-    /// Whether this node is unverified and therefore does not count toward read quorums.
+    /// Whether this node may have lost acknowledged writes and therefore does not count toward read quorums.
     Unverified(bool),
-    /// The node's purge state, or `None` if the shard must take no part in replication.
+    /// The node's tombstone GC state, or `None` if the shard must take no part in replication.
     PurgeState(Option<PurgeState>),
     /// The range in which this node's wall clock agrees with most members' clocks.
     ClockBounds(ClockBounds),

@@ -18,7 +18,7 @@ use quorate_transport::{
 use super::inbox::{Inbox, ShardInput};
 use super::reachability::Reachability;
 
-/// The endpoint, credentials and inbox that all outgoing links (connections to peers) of a shard share.
+/// The QUIC endpoint, credentials and input queue that all of a shard's outgoing connections to peers share.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkContext {
     pub(crate) endpoint: quinn::Endpoint,
@@ -26,12 +26,12 @@ pub(crate) struct LinkContext {
     pub(crate) hello: Hello,
     pub(crate) stats: Arc<TransportStats>,
     pub(crate) inbox: Arc<Inbox>,
-    /// The index of the local shard that owns the links.
+    /// The index of the local shard that owns the outgoing connections.
     pub(crate) shard: usize,
     pub(crate) reachability: Arc<Reachability>,
 }
 
-/// The links (reconnecting QUIC connections) from one local shard to each shard of one peer.
+/// The reconnecting QUIC connections from one local shard to each shard of one peer.
 #[derive(Debug)]
 struct PeerLinks {
     id: NodeId,
@@ -41,7 +41,8 @@ struct PeerLinks {
     was_up: bool,
 }
 
-/// The outgoing connections of one shard to all peers. A peer counts as up only if the links to all its shards are up.
+/// The outgoing connections of one shard to all peers. A peer counts as up only if the connections to all its shards
+/// are up.
 #[derive(Debug)]
 pub(crate) struct ShardLinks {
     cx: LinkContext,
@@ -55,8 +56,8 @@ impl ShardLinks {
         links
     }
 
-    /// Updates the peer list and stops the links to removed members. New or moved members are connected later, when
-    /// their control link reports their ports.
+    /// Updates the shard's peer list and closes its connections to removed members. Members that are new or changed
+    /// address are connected later, when their gossip connection reports their ports.
     pub(crate) fn update_view(&mut self, view: &View) {
         for (index, id) in view.nodes().iter().enumerate() {
             let ip = view.roster.member(*id).map(|member| member.address.ip());
@@ -72,8 +73,8 @@ impl ShardLinks {
         }
     }
 
-    /// Opens a link to each shard of a peer, keeping existing connections to the same process and port. Requires a
-    /// Tokio runtime.
+    /// Opens a reconnecting QUIC connection to each shard of a peer, keeping existing connections to the same process
+    /// and port. Requires a Tokio runtime.
     pub(crate) fn open(&mut self, peer: PeerIndex, ports: &[u16], process: ProcessId) {
         let cx = self.cx.clone();
         let Some(state) = self.peers.get_mut(peer.as_index()) else { return };
@@ -93,7 +94,8 @@ impl ShardLinks {
         }
     }
 
-    /// Records that one link went up or down. Returns the peer's overall state if the shard must be notified.
+    /// Records that the connection to one shard of a peer went up or down. Returns the peer's overall state if the
+    /// local shard must be notified.
     pub(crate) fn set_link_state(&mut self, peer: PeerIndex, shard: usize, up: bool) -> Option<bool> {
         let state = self.peers.get_mut(peer.as_index())?;
         *state.link_up.get_mut(shard)? = up;

@@ -8,8 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_protocol::types::NodeId;
 
-/// The set of `(member, local shard)` pairs for which the links (outgoing connections) to all of the member's shards
-/// are up.
+/// A node-wide table of which local shards are fully connected to which members, meaning that the connections to all of
+/// the member's shards are up.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability(Mutex<BTreeSet<(NodeId, usize)>>);
 

@@ -30,7 +30,8 @@ pub(crate) struct ShardReport {
     pub(crate) turns: TurnStats,
     /// Statistics of the shard's item cache.
     pub(crate) item_cache: ItemCacheStats,
-    /// Whether any partition is unverified and therefore does not count toward read quorums.
+    /// Whether any of the shard's partitions may lack acknowledged writes and therefore does not count toward read
+    /// quorums.
     pub(crate) unverified: bool,
     /// The partitions whose copies may lack acknowledged writes.
     pub(crate) unverified_partitions: Vec<PartitionId>,
@@ -51,7 +52,8 @@ pub(crate) struct ShardReport {
 }
 
 impl ShardReport {
-    /// Converts the report to statistics for metrics. Ages are advanced to `now`, and all other values are unchanged.
+    /// Converts a shard's status report to statistics for metrics. Ages are advanced to `now`, and all other values are
+    /// unchanged.
     pub(crate) fn stats(&self, now: Instant) -> ShardStats {
         let (hints, hint_bytes) = self.hints;
         let elapsed = if hints == 0 { Duration::ZERO } else { now.since(self.at) };
@@ -71,7 +73,7 @@ impl ShardReport {
         }
     }
 
-    /// Converts the report to the wire format for live monitoring with `quorate top`.
+    /// Converts a shard's status report to the wire format for live monitoring with `quorate top`.
     pub(crate) fn counts(&self, shard: u16) -> ShardStatsReply {
         let verb = |started: u64, request_stats: &VerbStats| OperationCounts {
             started,
@@ -94,8 +96,8 @@ impl ShardReport {
 #[derive(Debug, Default)]
 pub(crate) struct StatusCache {
     report: Mutex<Option<Arc<ShardReport>>>,
-    /// The shard's tombstone GC progress. It is published on every change, so that the node's report does not miss a
-    /// recent disturbance, such as data loss.
+    /// The shard's tombstone GC progress. It is published on every change, so that the node's report to other members
+    /// does not miss a recent event that must delay GC, such as data loss.
     purge_progress: Mutex<Option<ShardProgress>>,
 }
 
@@ -114,7 +116,7 @@ impl StatusCache {
         *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress);
     }
 
-    /// Returns the shard's tombstone GC progress, or `None` before its first event-loop turn.
+    /// Returns the shard's tombstone GC progress, or `None` before the first iteration of its event loop.
     pub(crate) fn purge_progress(&self) -> Option<ShardProgress> {
         *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -188,7 +188,7 @@ pub(crate) async fn reload_server_config(
     }
 }
 
-/// The handler that passes requests from incoming QUIC sessions to a shard's inbox.
+/// The handler that passes requests from incoming QUIC connections to a shard's input queue.
 #[derive(Debug, Clone)]
 struct ShardSessionHandler {
     inbox: Arc<Inbox>,
@@ -204,7 +204,8 @@ impl SessionHandler for ShardSessionHandler {
         self.hello.clone()
     }
 
-    /// Serves a session, applying admission control to each request before it is queued.
+    /// Serves an incoming QUIC connection, applying admission control to each request before it is queued for the
+    /// shard.
     async fn serve(self, session: Session) -> SessionError {
         let admission = self.admission.for_role(&session.peer().identity().role);
         let Self { inbox, stats, clock, credentials, .. } = self;

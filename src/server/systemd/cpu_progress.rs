@@ -8,7 +8,7 @@ use procfs::process::Process;
 /// Minimum CPU time that counts as progress, in 10 ms ticks. It exceeds the cost of the check itself.
 const TICKS_MIN: u64 = 2;
 
-/// A detector that treats growth of the process's CPU time as evidence of progress.
+/// A detector that tells a slow process from a hung one for systemd, by checking whether its CPU time is still growing.
 #[derive(Debug, Default)]
 pub(crate) struct CpuProgress {
     ticks: u64,

@@ -136,7 +136,8 @@ struct SupervisorWorker {
     started: Instant,
     phase: NodePhase,
     phase_started: Instant,
-    /// CPU progress for timeout extensions. The watchdog has a separate detector because it checks at other times.
+    /// The CPU usage check that decides whether to extend systemd's start or stop timeout. The watchdog has its own
+    /// because it checks at other times.
     extend_progress: CpuProgress,
     watchdog_progress: CpuProgress,
     /// The interval between health check rounds, or `None` if the watchdog is disabled.

@@ -87,7 +87,7 @@ impl Watchdog {
         self.pending.keys().copied().collect()
     }
 
-    /// Returns the verdict of the current round, which is healthy if no probe is outstanding.
+    /// Returns the verdict of the current health check round, which is healthy if no probe is outstanding.
     pub(crate) fn finish_round(&self, now: Duration) -> WatchdogVerdict {
         if self.pending.is_empty() {
             return WatchdogVerdict::Healthy;

@@ -25,7 +25,7 @@ pub(crate) enum Correlation {
     Range(u64),
     /// A request sent for a partition scan, with the scan ID.
     Scan(u64),
-    /// A background request, such as that of an exchange or a repair, with its RPC ID.
+    /// A background request, such as one for anti-entropy or for repairing a corrupt item, with its RPC ID.
     Rpc(u64),
     /// A hint delivery, with its ID. ID 0 marks a request whose response is ignored.
     Handoff(u64),

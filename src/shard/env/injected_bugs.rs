@@ -8,17 +8,20 @@
 pub enum InjectedBug {
     /// A node merges items by the table's current conflict policy instead of its initial policy.
     MergeByCurrentPolicy,
-    /// I1 (dots are unique): a fallback keeps issuing dots with an actor whose hint was delivered and removed.
+    /// Deliberately violates I1 (dots are unique): a fallback keeps issuing dots with an actor whose hint was delivered
+    /// and removed.
     KeepActorAfterHandoff,
-    /// I1 (dots are unique): a node keeps issuing dots with the same actor after its partition lost a record.
+    /// Deliberately violates I1 (dots are unique): a node keeps issuing dots with the same actor after its partition
+    /// lost a record.
     KeepActorAfterRecordLoss,
     /// A write without a context replaces only the versions in the coordinator's copy, instead of those in a read
     /// quorum.
     OverwriteWithoutQuorum,
-    /// I3 (retries are idempotent): replicas do not report earlier attempts of a write in their reply to a pre-read.
+    /// Violates I3 (retries are idempotent): replicas do not report a write's earlier attempts in the quorum read that
+    /// precedes the write.
     OmitEarlierAttempts,
-    /// I3 (retries are idempotent): a coordinator relies on a pre-read although the item was overwritten in the
-    /// meantime.
+    /// Violates I3 (retries are idempotent): a coordinator relies on the quorum read that preceded a write although the
+    /// item was overwritten in the meantime.
     UseStalePreRead,
     /// A range read returns the coordinator's local items without comparing them with other owners.
     RangeWithoutQuorum,
@@ -26,63 +29,76 @@ pub enum InjectedBug {
     ScanWithoutQuorum,
     /// I4 and I5: a read treats an item header, which has no values, as the complete item.
     TreatHeaderAsItem,
-    /// I5 (checksums are end to end): a write reads only the header of the local copy, and so loses the values of the
-    /// siblings that it keeps.
+    /// Deliberately violates I5 (checksums are end to end): a write reads only the header of the local copy, and so
+    /// loses the values of the siblings that it keeps.
     DropSiblingValues,
-    /// I4 (unknown is not absent): an exchange counts toward verifying a replica before the received items are fsynced.
+    /// Violates I4 (unknown is not absent): an anti-entropy exchange counts toward a replica's recovery from possible
+    /// data loss before the received items are fsynced.
     VerifyBeforeFsync,
-    /// I7 (acknowledgments are accurate): a replica's acknowledgment counts although its connection broke before the
-    /// quorum was met.
+    /// Deliberately violates I7 (acknowledgments are accurate): a replica's acknowledgment counts although its
+    /// connection broke before the quorum was met.
     CountDisconnectedAcks,
     /// Operations that waited for a disk read of an item continue although another read of that item has started.
     BypassLatch,
-    /// I3 (retries are idempotent): a retried write leaves no deduplication receipt in the item record.
+    /// Deliberately violates I3 (retries are idempotent): a retried write leaves no deduplication receipt in the item
+    /// record.
     OmitReceipts,
-    /// I3 (retries are idempotent): a forwarding node returns the reply to a write's first attempt although it has sent
-    /// a retry.
+    /// Deliberately violates I3 (retries are idempotent): a forwarding node returns the reply to a write's first
+    /// attempt although it has sent a retry.
     AcceptFirstAttemptReply,
-    /// I8 (deletes are permanent): a coordinator timestamps writes by its wall clock alone, ignoring the purge epoch's
-    /// minimum timestamp.
+    /// Violates I8 (deletes are permanent): a coordinator timestamps writes by its wall clock alone, ignoring the
+    /// minimum timestamp of the current tombstone GC round.
     StampBelowCut,
-    /// I8 (deletes are permanent): a node reports a purge epoch as complete without an anti-entropy exchange with the
-    /// other owners.
+    /// Violates I8 (deletes are permanent): a node reports a tombstone GC round as complete without running
+    /// anti-entropy with the other owners.
     ReportUnrepaired,
-    /// I8 (deletes are permanent): a node reports a purge epoch (tombstone GC round) as complete while it has hints or
-    /// requests from earlier epochs.
+    /// Deliberately violates I8 (deletes are permanent): a node reports a purge epoch (tombstone GC round) as complete
+    /// while it has hints or requests from earlier epochs.
     ReportUndrained,
-    /// I8 (deletes are permanent): a hint is labeled with the current purge epoch, regardless of the age of its data.
+    /// Violates I8 (deletes are permanent): a hint is labeled with the current tombstone GC round, regardless of the
+    /// age of its data.
     ResetHintEpoch,
-    /// I8 (deletes are permanent): frames from outdated purge epochs are accepted.
+    /// Violates I8 (deletes are permanent): a node accepts frames that peers sent in outdated tombstone GC rounds.
     AcceptOldFrames,
-    /// I13 (pruning needs proof): a write does not renew the timestamps of the version vector entries from its context.
+    /// Deliberately violates I13 (pruning needs proof): a write does not renew the timestamps of the version vector
+    /// entries from its context.
     KeepContextStamps,
-    /// H1 (configurations must match): a replica serves requests from peers with a different replica configuration.
+    /// Deliberately violates H1 (configurations must match): a replica serves requests from peers with a different
+    /// replica configuration.
     IgnoreConfigMismatch,
-    /// H2 (quorums are joint): a read requires a quorum only in the current replica set, ignoring pending sets.
+    /// Deliberately violates H2 (quorums are joint): a read requires a quorum only in the current replica set, ignoring
+    /// pending sets.
     ReadCurrentSetOnly,
-    /// H2 (quorums are joint): a write requires a quorum only in the current replica set, ignoring pending sets.
+    /// Deliberately violates H2 (quorums are joint): a write requires a quorum only in the current replica set,
+    /// ignoring pending sets.
     WriteCurrentSetOnly,
-    /// H2 (quorums are joint): the write-back of a strict read requires a quorum only in the current replica set.
+    /// Deliberately violates H2 (quorums are joint): the write-back of a strict read requires a quorum only in the
+    /// current replica set.
     WriteBackCurrentSetOnly,
     /// A node adopts a replica configuration without persisting it.
     SkipConfigPersist,
-    /// H5 (new owners sync with a quorum): a joining owner becomes ready without any exchange.
+    /// Violates H5 (new owners sync with a quorum): a partition's new owner declares that it has caught up without
+    /// running anti-entropy.
     ReadyWithoutExchange,
-    /// H5 (new owners sync with a quorum): a joining owner skips the exchanges with the owners in other pending sets.
+    /// Violates H5 (new owners sync with a quorum): a partition's new owner skips anti-entropy with the owners in other
+    /// pending replica sets.
     SyncCurrentSetOnly,
-    /// H7 (joining owners defer): an owner coordinates requests before it has caught up.
+    /// Deliberately violates H7 (joining owners defer): an owner coordinates requests before it has caught up.
     CoordinateWhileJoining,
-    /// H8 (partners are rechecked): an anti-entropy exchange counts without a check that earlier partners still have
-    /// their data.
+    /// Deliberately violates H8 (partners are rechecked): an anti-entropy exchange counts without a check that earlier
+    /// partners still have their data.
     SkipRecheck,
-    /// H9 (old owners hand over first): a former owner drops a partition before the owners have received its data.
+    /// Deliberately violates H9 (old owners hand over first): a former owner drops a partition before the owners have
+    /// received its data.
     DropBeforeLastExchange,
-    /// H10 (hints follow ownership): hints for a former owner are kept instead of being redirected.
+    /// Deliberately violates H10 (hints follow ownership): hints for a former owner are kept instead of being
+    /// redirected.
     KeepHintsOfFormerOwners,
-    /// H11 (removal needs a drain or consent): a node leaves the cluster before it has handed over its data.
+    /// Deliberately violates H11 (removal needs a drain or consent): a node leaves the cluster before it has handed
+    /// over its data.
     LeaveWithoutDrain,
-    /// H13 (moves rotate actors): a node keeps issuing dots with the same actor after the replica configuration
-    /// changed.
+    /// Deliberately violates H13 (moves rotate actors): a node keeps issuing dots with the same actor after the replica
+    /// configuration changed.
     KeepActorOnMove,
 }
 

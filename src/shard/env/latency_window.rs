@@ -12,7 +12,7 @@ use core::time::Duration;
 
 use quorate_protocol::types::Instant;
 
-/// Length of one histogram window.
+/// Time for which latency samples are collected in one histogram before a new one is started.
 const WINDOW: Duration = Duration::from_secs(2);
 /// Number of histogram buckets per power of two.
 const BUCKETS_PER_OCTAVE: u32 = 4;

@@ -50,8 +50,8 @@ use self::peers::Peers;
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bounds of the delay before a condition for confirming a purge epoch (tombstone GC round) is tried again. Between
-/// them, the delay is half the time that the epoch has lasted.
+/// Minimum and maximum delay before a shard retries a step that keeps it from completing a tombstone GC round. Within
+/// these bounds, the delay is half the time that the round has lasted.
 const PURGE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 
 /// The settings with which a shard is created.
@@ -84,7 +84,8 @@ pub struct ShardConfig {
     pub skew_max: Duration,
 }
 
-/// The shard state that does not concern stored items: cluster view, partition owners, peers, outbox and counters.
+/// The state that a shard's state machines share in order to route requests and communicate with other nodes: the
+/// member list, partition owners, peer health, queued outputs and counters. It holds no stored items.
 #[derive(Debug)]
 pub(crate) struct ShardEnv {
     pub(crate) config: ShardConfig,
@@ -100,11 +101,12 @@ pub(crate) struct ShardEnv {
     pub(crate) injected_bug: Option<InjectedBug>,
     /// Whether the shard is shutting down and rejects new client requests.
     pub(crate) stopping: bool,
-    /// The last ID assigned to a background request or an exchange.
+    /// The last ID assigned to a background request to a peer or to an anti-entropy exchange.
     pub(crate) last_rpc_id: u64,
     pub(crate) purge: PurgeState,
     pub(crate) purge_epoch_entered_at: Instant,
-    /// Whether `purge` is valid. Until then, the shard takes no part in replication.
+    /// Whether the shard has learned the cluster's current tombstone GC round, which makes `purge` valid. Until then,
+    /// it takes no part in replication.
     pub(crate) admitted: bool,
     /// The range in which this node's wall clock agrees with those of most members.
     pub(crate) clock_bounds: ClockBounds,
@@ -173,14 +175,14 @@ impl ShardEnv {
         }
     }
 
-    /// Returns whether data from the purge epoch (tombstone GC round) `label` is recent enough to use: the frame fence
-    /// of I8 (deletes are permanent).
+    /// Returns whether data sent in the tombstone GC round `label` is recent enough to use. Older data could resurrect
+    /// deleted values: I8 (deletes are permanent).
     pub(crate) fn accepts_epoch(&self, label: PurgeEpoch) -> bool {
         self.admitted && (self.purge.epoch.accepts(label) || self.has_bug(InjectedBug::AcceptOldFrames))
     }
 
-    /// Rejects a request while the shard is not admitted, and a request of another member if its purge epoch (tombstone
-    /// GC round) is too old.
+    /// Rejects a request if the shard has yet to learn the current tombstone GC round, or if another member sent the
+    /// request in a round that is too old.
     pub(crate) fn check_purge_epoch(&mut self, header: &Header) -> Result<(), Failure> {
         let kind = Kind::from_u8(header.kind);
         if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {
@@ -202,7 +204,7 @@ impl ShardEnv {
         Err(Failure::new(FailureCode::Stale, message))
     }
 
-    /// Returns the time at which to retry something that the purge report is waiting for.
+    /// Returns the time at which to retry a step that keeps this shard from completing the current tombstone GC round.
     pub(crate) fn purge_retry_at(&self, now: Instant) -> Instant {
         now.after((now.since(self.purge_epoch_entered_at) / 2).clamp(PURGE_RETRY_DELAY.0, PURGE_RETRY_DELAY.1))
     }
@@ -252,7 +254,7 @@ impl ShardEnv {
             .with_purge_epoch(self.purge.epoch)
     }
 
-    /// Returns the header for a response, which carries this node's layout ID and purge epoch.
+    /// Returns the frame header for a response, which identifies this node's partition layout and tombstone GC round.
     pub(crate) fn response_header(&self, kind: Kind, correlation: u64) -> Header {
         Header::new(kind, correlation, 0, self.view.layout.id()).with_purge_epoch(self.purge.epoch)
     }
@@ -456,7 +458,8 @@ impl ShardEnv {
         self.owners(partition).peers().filter(|peer| *peer != me).map(PeerIndex::as_u16).collect()
     }
 
-    /// Returns the other owners of `partition`, excluding removed members, which can never verify the local copy.
+    /// Returns the other owners of `partition`, excluding those removed from the cluster, with which the local copy can
+    /// never be compared again.
     pub(crate) fn remaining_owners(&self, partition: PartitionId) -> impl Iterator<Item = u16> {
         self.other_owners(partition).into_iter().filter(|peer| !self.is_removed(PeerIndex::new(*peer)))
     }

@@ -87,7 +87,8 @@ pub enum Output {
     Drop(PartitionId),
 }
 
-/// A running total of the bytes that the current event-loop turn writes and sends.
+/// A running total of the bytes that one iteration of a shard's event loop writes and sends, used to end a large
+/// iteration early.
 #[derive(Debug, Default)]
 pub(crate) struct TurnSize {
     mutations: usize,

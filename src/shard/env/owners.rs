@@ -60,7 +60,8 @@ impl Owners {
         self.over_limit
     }
 
-    /// Assigns a slot to each owner in `replica_set` that has none, and returns the slots of the set.
+    /// Assigns a position for quorum counting to each owner in `replica_set` that has none, and returns the positions
+    /// of all owners in that set.
     fn assign_slots(&mut self, replica_set: &ReplicaSet, view: &View) -> SlotSet {
         let mut slots = SlotSet::default();
         for peer in replica_set.owners().iter().filter_map(|node| view.peer_of(*node)) {
@@ -94,17 +95,17 @@ impl Owners {
         self.peers.iter().take(self.count()).map(|peer| PeerIndex::new(*peer))
     }
 
-    /// Returns the owner in `slot`.
+    /// Returns the node at position `slot` in the partition's list of owners.
     pub(crate) fn peer(&self, slot: Slot) -> PeerIndex {
         PeerIndex::new(self.peers.get(slot.as_index()).copied().unwrap_or(u16::MAX))
     }
 
-    /// Returns the slot of `peer`, or `None` if it is not an owner.
+    /// Returns the position of `peer` in the partition's list of owners, or `None` if it is not an owner.
     pub(crate) fn slot_of(&self, peer: PeerIndex) -> Option<Slot> {
         self.slots().find(|slot| self.peer(*slot) == peer)
     }
 
-    /// Returns the slots of the current replica set, whose owners have all of the partition's data.
+    /// Returns the positions of the owners in the current replica set, which have all of the partition's data.
     pub(crate) fn current(&self) -> SlotSet {
         self.current
     }
@@ -116,7 +117,8 @@ impl Owners {
     }
 }
 
-/// One partition's replica configuration, with the owners, role and fallbacks derived from it.
+/// The information that a shard needs to route requests for one partition: its current and pending replica sets, and
+/// the owners, local role and fallback nodes derived from them.
 #[derive(Debug)]
 struct PartitionEntry {
     config: ReplicaConfig,

@@ -65,7 +65,7 @@ impl Peers {
         Self { states: vec![PeerState::default(); count], hedge_tokens: HEDGE_BURST * HEDGE_COST }
     }
 
-    /// Extends the table to `count` peers after members were added.
+    /// Extends the table of peer availability and latency to `count` peers after members were added to the cluster.
     pub(crate) fn grow(&mut self, count: usize) {
         self.states.resize(count.max(self.states.len()), PeerState::default());
     }
@@ -84,7 +84,8 @@ impl Peers {
         }
     }
 
-    /// Returns whether requests can be sent to `peer`: its link is up and it has not been declared unreachable.
+    /// Returns whether requests can be sent to `peer`: it is connected and the failure detector has not declared it
+    /// unreachable.
     pub(crate) fn is_up(&self, peer: PeerIndex) -> bool {
         self.states.get(peer.as_index()).is_some_and(|state| state.up && !state.unreachable)
     }
@@ -163,7 +164,7 @@ impl Peers {
         delay.min(HEDGE_MAX)
     }
 
-    /// Adds the hedge token that each read earns.
+    /// Credits one read to the token bucket that limits the fraction of reads that may be hedged.
     pub(crate) fn add_hedge_token(&mut self) {
         self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGE_BURST * HEDGE_COST);
     }

@@ -33,7 +33,8 @@ use super::transfer_rate::TransferRate;
 const TARGET_P99: Duration = Duration::from_millis(20);
 /// Interval at which the share of background work is adjusted.
 const WINDOW: Duration = Duration::from_secs(1);
-/// Minimum number of requests for a window to count. With fewer, a single outlier would dominate the percentile.
+/// Minimum number of client requests in a measurement window for its latency to affect throttling. With fewer, a single
+/// outlier would dominate the percentile.
 const SAMPLES_MIN: u32 = 50;
 /// The unthrottled share of background work, in sixteenths.
 const SHARE_MAX: u32 = 16;
@@ -50,7 +51,7 @@ const BUCKETS: usize = 84;
 /// The controller that slows down background work while client latency is high.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    /// The share of background work, in sixteenths.
+    /// The rate at which background work may run, in sixteenths of its full rate.
     share: u32,
     /// The normal 99th percentile of client latency. It starts at half the target, so that a node that starts during an
     /// overload does not take that latency as normal.
@@ -86,7 +87,8 @@ impl Throttle {
         }
     }
 
-    /// Adjusts the background share and starts a new window if the current one has ended.
+    /// Adjusts the allowed rate of background work and starts a new latency measurement window, if the current window
+    /// has ended.
     pub(crate) fn advance(&mut self, now: Instant) {
         if now < self.window_end {
             return;
@@ -116,7 +118,7 @@ impl Throttle {
         (self.counts, self.samples) = ([0; BUCKETS], 0);
     }
 
-    /// Returns the share of background work, in thousandths (62 to 1,000).
+    /// Returns the rate at which background work may run, in thousandths of its full rate (62 to 1,000).
     pub(crate) fn share_permille(&self) -> u32 {
         self.share * 1_000 / SHARE_MAX
     }
@@ -132,7 +134,7 @@ impl Throttle {
         (max * share / share_max).max(1)
     }
 
-    /// Returns whether background work has less than its full share.
+    /// Returns whether background work is being slowed down to protect client latency.
     pub(crate) fn is_throttled(&self) -> bool {
         self.share < SHARE_MAX
     }

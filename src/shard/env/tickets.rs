@@ -23,9 +23,9 @@ pub(crate) enum Ticket {
     ReplicaWrite(u64),
     /// A local read for an anti-entropy exchange.
     Exchange(u64),
-    /// A record that the purger is reading.
+    /// A read of an item whose expired values or old tombstones are due for removal.
     Purge(u64),
-    /// The fsync that completes the confirmation of this purge epoch (tombstone GC round).
+    /// Identifies a wait for the fsync that lets the shard report the given tombstone GC round as complete.
     PurgeEpoch(PurgeEpoch),
     /// A read of the item or hint into which an orphaned hint is to be merged.
     OrphanHint(u64),
@@ -41,8 +41,8 @@ pub(crate) enum Ticket {
     Rebalance(u64),
 }
 
-/// The state of operations that are waiting for storage, by the ID (ticket) that their completion will carry.
-/// Operations that complete immediately are never inserted.
+/// A table that holds the state of suspended operations until their disk read or fsync completes, keyed by an ID that
+/// the completion carries. Operations that complete immediately are never inserted.
 #[derive(Debug)]
 pub(crate) struct TicketTable<T> {
     pending: BTreeMap<u64, T>,

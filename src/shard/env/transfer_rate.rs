@@ -39,7 +39,8 @@ impl TransferRate {
         (self.rate, self.bytes_sent) = (None, 0);
     }
 
-    /// Adjusts the rate at the end of a second. `p99` is the client latency, or `None` if there were too few requests.
+    /// Adjusts the rate limit for partition transfers at the end of each second. `p99` is the client latency in that
+    /// second, or `None` if there were too few requests.
     pub(super) fn adjust(&mut self, p99: Option<Duration>) {
         let bytes_sent = std::mem::take(&mut self.bytes_sent);
         let Some(p99) = p99 else {
@@ -66,8 +67,8 @@ impl TransferRate {
         self.rate.is_some()
     }
 
-    /// Records a sent page of `bytes`, and returns the minimum time from the start of that page to the start of the
-    /// next.
+    /// Records that a partition transfer sent a page of items of size `bytes`, and returns the minimum time from the
+    /// start of that page to the start of the next.
     pub(crate) fn record_sent(&mut self, bytes: usize) -> Duration {
         self.bytes_sent += bytes as u64;
         self.rate.map_or(Duration::ZERO, |rate| Duration::from_micros(bytes as u64 * 1_000_000 / rate))

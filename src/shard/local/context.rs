@@ -44,7 +44,7 @@ impl<'a> ShardContext<'a> {
         self.local.hints.targets.get_mut(&peer)
     }
 
-    /// Queues an event, which the dispatcher delivers before the current input ends.
+    /// Queues an event for the shard's other state machines, which receive it before the shard handles its next input.
     pub(crate) fn notify(&mut self, event: ShardEvent) {
         self.local.events.push(event);
     }
@@ -59,12 +59,13 @@ impl<'a> ShardContext<'a> {
         self.env.send_rpc(self.now, pair, kind, body)
     }
 
-    /// See [`ShardEnv::check_deadline`].
+    /// Fails with `TimedOut` if a request's deadline passed before the shard could start it. See
+    /// [`ShardEnv::check_deadline`].
     pub(crate) fn check_deadline(&mut self, source: Source, header: &Header) -> Result<(), Failure> {
         self.env.check_deadline(self.now, source, header)
     }
 
-    /// Adds a write to the current turn. Items and hints must go through `store` instead.
+    /// Adds a metadata write to the shard's next commit. Items and hints must go through `store` instead.
     pub(crate) fn write_metadata(&mut self, mutation: Mutation) {
         self.local.batch.mutations.push(mutation);
     }
@@ -99,27 +100,31 @@ impl<'a> ShardContext<'a> {
         self.storage.invalidate_cache();
     }
 
-    /// Starts the next page of a tree build or scrub, if one is due. Returns the partition and the key to read after.
+    /// Starts the next page of items for a Merkle tree build or scrub, if one is due. Returns the partition and the key
+    /// to read after.
     pub(crate) fn start_tree_page(&mut self) -> Option<(PartitionId, Option<Bytes>)> {
         self.local.trees.start_page(self.now, |partition| self.local.items.uncommitted_items(partition, &self.env.view))
     }
 
-    /// Adds a page of items to the tree being built or scrubbed. `page` is `None` if the read failed.
+    /// Adds a page of items to the Merkle tree being built or scrubbed. `page` is `None` if the read failed.
     pub(crate) fn finish_tree_page(&mut self, page: Option<ItemPage>) -> TreePageResult {
         self.local.trees.finish_page(self.now, page, self.env.view.layout.partition_bits(), &self.env.throttle)
     }
 
-    /// See [`LocalState::handle_config_change`].
+    /// Updates hints, actor IDs and data loss recovery after a partition's replica sets changed. See
+    /// [`LocalState::handle_config_change`].
     pub(crate) fn handle_config_change(&mut self, partition: PartitionId) {
         self.local.handle_config_change(self.now, self.env, partition);
     }
 
-    /// See [`LocalState::mark_lost`].
+    /// Marks a partition as possibly lacking acknowledged writes, because the disk had no record that this node owns
+    /// it. See [`LocalState::mark_lost`].
     pub(crate) fn mark_lost(&mut self, partition: PartitionId) {
         self.local.mark_lost(self.env, partition);
     }
 
-    /// See [`LocalState::verify_if_complete`].
+    /// Lets a partition count toward read quorums again if its recovery from possible data loss is complete. See
+    /// [`LocalState::verify_if_complete`].
     pub(crate) fn verify_if_complete(&mut self, partition: PartitionId) {
         self.local.verify_if_complete(self.env, partition);
     }

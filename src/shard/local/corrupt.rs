@@ -36,7 +36,8 @@ pub(crate) struct CorruptItem {
     pub(crate) record: Bytes,
     /// The owners that have not replied yet.
     waiting: BTreeSet<u16>,
-    /// The number of owners that could not read their copies, and of those whose copies are corrupt too.
+    /// The number of owners that could not read their copies of the item. `also_corrupt` counts the owners whose copies
+    /// are corrupt too.
     unavailable: u8,
     also_corrupt: u8,
     /// The merge of the copies received so far.
@@ -48,7 +49,8 @@ pub(crate) struct CorruptItem {
 }
 
 impl CorruptItem {
-    /// Returns the number of copies that `merged` lacks, including this node's.
+    /// Returns the number of replicas, including this node, that have contributed no copy to the repair of a corrupt
+    /// item.
     pub(crate) const fn missing_copies(&self) -> u8 {
         1 + self.unavailable + self.also_corrupt
     }

@@ -9,25 +9,30 @@ use quorate_protocol::version::{DueTimes, Siblings};
 
 use super::{ShardContext, ShardEvent, StoredItem};
 
-/// Time for which exchanges wait for a partition to be purged to a new horizon. Without the wait, they would compare
-/// every tombstone that only one side has purged so far. Without the limit, a backlog could hold up repair.
+/// Maximum time that anti-entropy waits for a partition's old tombstones to be removed after the tombstone GC cutoff
+/// advances. Without the wait, it would compare every tombstone that only one replica has removed so far. Without the
+/// limit, a backlog could hold up repair.
 const PURGE_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// An in-memory summary of the expiry and purge indexes, which shows the partitions that may have data to remove.
+/// Tracks which partitions may have expired values or old tombstones to remove, so that their on-disk expiry and
+/// tombstone GC indexes are read only when needed.
 #[derive(Debug, Default)]
 pub(crate) struct DueRows {
-    /// A lower bound on the positions of each index's rows. An index without a bound has no rows left to list.
+    /// A lower bound on the timestamps in each partition's expiry index and tombstone GC index. An index without a
+    /// bound has no rows left to list.
     bounds: BTreeMap<(DueIndex, PartitionId), u64>,
     /// The expiry and purge index rows written in the current event-loop turn. A listing cannot see them before they
     /// are committed.
     uncommitted: Vec<(PartitionId, DueIndex, u64)>,
-    /// The partitions that have yet to be purged to the current horizon, and the end of the wait for them.
+    /// The partitions that may still have tombstones older than the current GC cutoff. Anti-entropy waits for them
+    /// until `purge_deadline`.
     purging: BTreeSet<PartitionId>,
     purge_deadline: Instant,
 }
 
 impl DueRows {
-    /// Adds a partition whose index rows are unknown, so that both of its indexes are scanned.
+    /// Starts tracking a partition whose contents are unknown, so that both its expiry index and its tombstone GC index
+    /// are scanned.
     pub(super) fn add_partition(&mut self, partition: PartitionId) {
         self.bounds.extend(DueIndex::ALL.map(|index| ((index, partition), 0)));
     }
@@ -37,18 +42,20 @@ impl DueRows {
         self.uncommitted.retain(|(written, ..)| *written != partition);
     }
 
-    /// Records that an index has a row at `position`.
+    /// Records that a partition's expiry or tombstone GC index has a row at the timestamp `position`, so that a later
+    /// scan covers it.
     pub(crate) fn lower_bound(&mut self, partition: PartitionId, index: DueIndex, position: u64) {
         let bound = self.bounds.entry((index, partition)).or_insert(position);
         *bound = position.min(*bound);
     }
 
-    /// Removes and returns the bound of an index that is about to be scanned.
+    /// Removes and returns the timestamp at which to start scanning a partition's expiry or tombstone GC index.
     pub(crate) fn take_bound(&mut self, partition: PartitionId, index: DueIndex) -> Option<u64> {
         self.bounds.remove(&(index, partition))
     }
 
-    /// Returns the partitions that may have a row below `limit` in `index`.
+    /// Returns the partitions that may have a row older than the timestamp `limit` in the given expiry or tombstone GC
+    /// index.
     pub(crate) fn partitions_below(&self, index: DueIndex, limit: u64) -> impl Iterator<Item = PartitionId> {
         let is_due = move |(key, bound): &(&(DueIndex, PartitionId), &u64)| key.0 == index && **bound < limit;
         self.bounds.iter().filter(is_due).map(|((_, partition), _)| *partition)
@@ -65,14 +72,14 @@ impl DueRows {
         self.purge_deadline = now.after(PURGE_WAIT_MAX);
     }
 
-    /// Returns whether exchanges of `partition` should wait for its purge.
+    /// Returns whether anti-entropy for `partition` should wait because its old tombstones are still being removed.
     pub(crate) fn is_purging(&self, now: Instant, partition: PartitionId) -> bool {
         now < self.purge_deadline && self.purging.contains(&partition)
     }
 }
 
 impl ShardContext<'_> {
-    /// Returns the position in `index` below which rows are due.
+    /// Returns the timestamp below which the data listed in the given expiry or tombstone GC index may be removed.
     pub(crate) fn due_limit(&self, index: DueIndex) -> u64 {
         match index {
             DueIndex::Expiry => self.expiry_cutoff().map_or(0, |cutoff| cutoff.as_millis() + 1),
@@ -98,15 +105,16 @@ impl ShardContext<'_> {
         DueIndex::ALL.into_iter().any(|index| index.position(due).is_some_and(|at| at < self.due_limit(index)))
     }
 
-    /// Stores this node's copy of an item again if part of it has expired or is below the horizon.
+    /// Rewrites this node's copy of an item if it has expired values or metadata older than the tombstone GC cutoff, in
+    /// order to remove them.
     pub(crate) fn store_if_due(&mut self, partition: PartitionId, key: &ItemKey, stored: &StoredItem) {
         if self.is_due(stored.item.due_times()) {
             self.store(partition, key, Some(stored), stored.clone());
         }
     }
 
-    /// Removes expired values and everything below the purge horizon from an item that is about to be stored. Returns
-    /// whether anything was due.
+    /// Removes expired values from an item that is about to be stored, along with tombstones and other metadata older
+    /// than the tombstone GC cutoff. Returns whether anything was due for removal.
     pub(super) fn shrink(&mut self, stored: &mut StoredItem) -> bool {
         if !self.is_due(stored.item.due_times()) {
             return false;
@@ -121,7 +129,7 @@ impl ShardContext<'_> {
         true
     }
 
-    /// Moves an item's index rows, in the same batch as the item.
+    /// Updates an item's rows in the expiry and tombstone GC indexes, in the same atomic write batch as the item.
     pub(super) fn update_indexes(&mut self, partition: PartitionId, key: &ItemKey, before: DueTimes, after: DueTimes) {
         for index in DueIndex::ALL {
             let (before, after) = (index.position(before), index.position(after));
@@ -135,7 +143,7 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Lets the exchanges of a partition go ahead once its purge index has been scanned.
+    /// Lets anti-entropy resume for a partition once the scan that removes its old tombstones has finished.
     pub(crate) fn finish_purge_scan(&mut self, partition: PartitionId, index: DueIndex) {
         if index == DueIndex::Purge && self.local.due_rows.purging.remove(&partition) {
             self.notify(ShardEvent::Purged);

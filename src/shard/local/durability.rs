@@ -26,7 +26,8 @@ pub(crate) enum Waiter {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CompletedExchange {
     pub(crate) pair: ExchangePair,
-    /// The replica configuration under which the exchange counts toward a move.
+    /// The ID of the partition's replica configuration under which the anti-entropy exchange counts toward moving the
+    /// partition to new owners.
     pub(crate) config_id: LayoutId,
     /// The other replica's incarnation (a number that changes on possible data loss) during the anti-entropy exchange.
     pub(crate) incarnation: u64,
@@ -137,7 +138,8 @@ impl DurabilityQueue {
         Some(waiters)
     }
 
-    /// Discards the waiting exchanges of `partition`, so that they never count toward a move or a verification.
+    /// Discards the anti-entropy exchanges of `partition` that are waiting to become durable, so that they never count
+    /// as evidence that this replica has caught up.
     pub(super) fn cancel_exchanges(&mut self, partition: PartitionId) {
         let committed = self.unsynced_commits.iter_mut().map(|(_, waiters, _)| waiters);
         for waiters in committed.chain([&mut self.turn_waiters, &mut self.fsync_waiters]) {

@@ -15,7 +15,8 @@ pub(crate) enum ShardEvent {
     /// A completed anti-entropy exchange now counts under this replica configuration, because the replicas that this
     /// node synced with have confirmed that they lost no data since.
     ExchangeConfirmed(ExchangePair, LayoutId),
-    /// An earlier exchange no longer counts toward a move, because the partner may have lost data since.
+    /// An earlier anti-entropy exchange no longer counts toward a partition move, because the other replica may have
+    /// lost data since.
     ExchangeVoided(ExchangePair),
     /// This node cannot execute a request and must forward it to an owner.
     ForwardToOwner { source: Source, frame: Frame, partition: PartitionId },
@@ -23,6 +24,6 @@ pub(crate) enum ShardEvent {
     OwnershipChanged(PartitionId),
     /// A peer that had an outdated replica configuration for the partition has adopted the current one.
     PeerConfigUpdated(PartitionId),
-    /// A partition has been purged to the horizon, so its exchanges can start.
+    /// A partition's old tombstones have been removed, so anti-entropy can resume for it.
     Purged,
 }

@@ -42,7 +42,7 @@ impl ReadDetail {
         matches!(self, Self::HeaderIfLarge | Self::PreRead { allows_header: true, .. })
     }
 
-    /// Derives the detail from a read request's header flags and the dots that it lists.
+    /// Determines which parts of an item to return, from a read request's header flags and the dots that it lists.
     pub(crate) fn from_request(header: &Header, wanted: Vec<Dot>) -> Self {
         match (wanted.is_empty(), header.wants_header_only()) {
             (false, _) => Self::Versions(wanted),

@@ -22,7 +22,7 @@ pub(crate) struct HintRead<A> {
     /// Whether any of the hints was unreadable.
     pub(crate) unreadable: bool,
     pub(crate) item: Siblings,
-    /// The oldest purge epoch (tombstone GC round) among the hints that were found, and that in which the read began.
+    /// The oldest tombstone GC round of any hint found so far, or the round in which the read began if that is older.
     pub(crate) epoch: PurgeEpoch,
     pub(crate) keys: Vec<ItemKey>,
 }

@@ -48,9 +48,10 @@ pub(crate) struct HintTarget {
     pub(super) queue: VecDeque<(ItemKey, Bytes)>,
     /// The partition and key that the current delivery pass has reached.
     cursor: Option<(PartitionId, Option<ItemKey>)>,
-    /// The outstanding hint listing.
+    /// The ID of the outstanding disk read that lists the target node's next hints.
     page: Option<ReadId>,
-    /// The hints that changed since the current pass began. Copies that were already read or sent may be incomplete.
+    /// The hints that changed since the current handoff attempt began. Copies that were already read or sent may be
+    /// incomplete.
     pub(super) changed: BTreeSet<ItemKey>,
     /// The time at which the next delivery pass starts or the current one times out.
     pub(crate) wake_at: Option<Instant>,
@@ -97,17 +98,19 @@ impl HintTarget {
         self.in_flight.len() >= throttle.concurrency(self.window)
     }
 
-    /// Returns whether a hint has changed since the current pass began.
+    /// Returns whether a hint has changed since the current handoff attempt began.
     pub(crate) fn has_changed(&self, key: &ItemKey) -> bool {
         self.changed.contains(key)
     }
 
-    /// Returns the partition and key at which the next listing starts, or `None` if a listing is outstanding.
+    /// Returns the partition and key from which to read the target node's next hints, or `None` if such a read is
+    /// outstanding.
     pub(crate) fn next_position(&self) -> Option<(PartitionId, Option<ItemKey>)> {
         self.page.is_none().then(|| self.cursor.clone().unwrap_or((PartitionId::new(0), None)))
     }
 
-    /// Records an outstanding listing, which may return outdated copies of the `uncommitted` hints.
+    /// Records that a page of hints is being read from disk. The read may return outdated copies of the `uncommitted`
+    /// hints.
     pub(crate) fn start_page(
         &mut self,
         id: ReadId,
@@ -123,7 +126,8 @@ impl HintTarget {
         self.cursor = Some((partition, after));
     }
 
-    /// Queues the hints of a listing and advances the cursor. `page` is `None` if the read failed.
+    /// Queues a page of hints from disk for delivery and advances the handoff cursor. `page` is `None` if the read
+    /// failed.
     fn finish_page(&mut self, page: Option<HintPage>) {
         self.page = None;
         // Skip an unreadable partition so that it does not block the others. The next pass retries it.
@@ -156,7 +160,7 @@ impl HintTarget {
         Some(hint)
     }
 
-    /// Resets the backoff and widens the window after the target fsynced a hint.
+    /// Resets the retry backoff and allows more hints in flight, after the target node fsynced a hint.
     pub(crate) fn record_success(&mut self) {
         self.failures = 0;
         self.window = (self.window + 1).min(WINDOW_MAX);
@@ -166,13 +170,13 @@ impl HintTarget {
         self.window = (self.window / 2).max(1);
     }
 
-    /// Ends the current pass, which counts as a failure if hints remain.
+    /// Ends the current attempt to deliver a target node's hints, which counts as a failure if hints remain.
     pub(crate) fn finish_pass(&mut self) {
         self.cursor = None;
         self.failures += u32::from(self.has_hints());
     }
 
-    /// Abandons the current pass, and schedules another if hints remain.
+    /// Abandons the current attempt to deliver a target node's hints, and schedules another if hints remain.
     pub(crate) fn abort_pass(&mut self, retry_at: Instant) {
         self.in_flight.clear();
         self.queue.clear();
@@ -196,7 +200,8 @@ impl Hints {
         self.targets.get(&peer)
     }
 
-    /// Returns the targets that have a timer, with the time at which it fires.
+    /// Returns each node for which a hinted handoff is scheduled or running, with the time at which it starts or times
+    /// out.
     pub(crate) fn timers(&self) -> impl Iterator<Item = (PeerIndex, Instant)> {
         self.targets.iter().filter_map(|(peer, target)| Some((*peer, target.wake_at?)))
     }
@@ -206,14 +211,14 @@ impl Hints {
         self.targets.values().filter(|target| target.has_hints()).map(|target| target.oldest_since).min()
     }
 
-    /// Passes the result of the listing `id` to the target that is waiting for it, and returns that target.
+    /// Passes the hints from the disk read `id` to the handoff that is waiting for them, and returns its target node.
     pub(crate) fn finish_page(&mut self, id: ReadId, page: Option<HintPage>) -> Option<PeerIndex> {
         let (peer, target) = self.targets.iter_mut().find(|(_, target)| target.page == Some(id))?;
         target.finish_page(page);
         Some(*peer)
     }
 
-    /// Returns the purge epochs for which hints are stored.
+    /// Returns the tombstone GC rounds with which the stored hints are labeled.
     pub(crate) fn epochs(&self) -> impl Iterator<Item = PurgeEpoch> {
         self.by_epoch.keys().copied()
     }
@@ -321,12 +326,13 @@ impl Hints {
         self.usage.range((target, from)..=(target, last)).next().map(|((_, partition), _)| *partition)
     }
 
-    /// Returns the total number of hints, including orphans.
+    /// Returns the total number of stored hints, including those whose target node does not own their partition.
     pub(crate) fn count(&self) -> u64 {
         self.targets.values().map(|target| target.count).sum::<u64>() + self.orphans.count()
     }
 
-    /// Returns the total size of the hints in bytes, excluding orphans.
+    /// Returns the total size of the stored hints in bytes, excluding those whose target node does not own their
+    /// partition.
     pub(crate) fn bytes(&self) -> u64 {
         self.targets.values().map(|target| target.bytes).sum()
     }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::types::PartitionId;
 
-/// A number per partition that changes when the process restarts, the partition is created or a record is lost.
+/// Per-partition numbers by which peers detect that this node's copy may have lost data since they last ran
+/// anti-entropy with it. A number changes when the process restarts, the partition is created or a stored item is lost.
 #[derive(Debug, Default)]
 pub(crate) struct Incarnations {
     initial: u64,
@@ -12,8 +13,8 @@ pub(crate) struct Incarnations {
 }
 
 impl Incarnations {
-    /// Creates the incarnations (per-partition numbers that change on possible data loss) of a process from a random
-    /// number.
+    /// Starts every partition at the random number `initial`, so that peers notice the process restart and the possible
+    /// loss of data.
     pub(super) const fn new(initial: u64) -> Self {
         Self { initial, renewed: BTreeMap::new() }
     }

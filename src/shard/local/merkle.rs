@@ -52,7 +52,7 @@ pub(crate) struct MerkleTrees {
     scrub_queue: VecDeque<PartitionId>,
     /// The tree for which a page of items is being read.
     reading: Option<(PartitionId, TreeKind)>,
-    /// Whether the page being read belongs to a canceled build.
+    /// Whether the page of items being read belongs to a canceled Merkle tree build.
     stale: bool,
     not_before: Option<Instant>,
     /// The time at which each live tree was last built from disk.
@@ -85,7 +85,7 @@ impl MerkleTrees {
         self.live.get(&partition).is_some_and(MerkleTree::is_ready)
     }
 
-    /// Updates the trees of `partition` after an item's hash changed from `before` to `after`.
+    /// Updates the Merkle trees of `partition` after an item's hash changed from `before` to `after`.
     pub(super) fn update(&mut self, partition: PartitionId, key: &Bytes, bits: u32, before: Option<u64>, after: u64) {
         for trees in [&mut self.live, &mut self.scrubbing] {
             if let Some(tree) = trees.get_mut(&partition) {
@@ -146,7 +146,8 @@ impl MerkleTrees {
         true
     }
 
-    /// Adds to `batch` the deletion of the persisted tree of each partition that the batch changes.
+    /// Adds to the write batch a deletion of the persisted Merkle tree of each partition that the batch changes,
+    /// because that tree becomes outdated.
     pub(super) fn invalidate_stored(&mut self, batch: &mut Batch) {
         if self.stored.is_empty() {
             return;
@@ -163,7 +164,8 @@ impl MerkleTrees {
         batch.mutations.extend(outdated.into_iter().map(delete));
     }
 
-    /// Returns a batch that persists up to `TREES_PER_BATCH` trees, or an empty batch if all ready trees are persisted.
+    /// Returns a write batch that persists up to `TREES_PER_BATCH` Merkle trees, or an empty batch if all fully built
+    /// trees are persisted.
     pub(super) fn store_batch(&mut self, bits: u32, sequence: impl Fn(PartitionId) -> u64) -> Batch {
         let mut batch = Batch::default();
         for (partition, tree) in &self.live {
@@ -220,8 +222,8 @@ impl MerkleTrees {
         waits.then(|| self.not_before.unwrap_or(Instant::from_nanos(0)))
     }
 
-    /// Starts the next page of a tree build or scrub, if one is due. Returns the partition and the key after which to
-    /// read.
+    /// Starts the next page of items for a Merkle tree build or scrub, if one is due. Returns the partition and the key
+    /// after which to read.
     pub(super) fn start_page<I: IntoIterator<Item = (Bytes, u64)>>(
         &mut self,
         now: Now,
@@ -246,7 +248,7 @@ impl MerkleTrees {
         Some((partition, after))
     }
 
-    /// Adds a page of items to the tree being built or scrubbed. `page` is `None` if the read failed.
+    /// Adds a page of items to the Merkle tree being built or scrubbed. `page` is `None` if the read failed.
     pub(super) fn finish_page(
         &mut self,
         now: Now,

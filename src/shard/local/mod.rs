@@ -67,8 +67,7 @@ use crate::env::{InjectedBug, Now, Output, ShardEnv, Source, Ticket};
 /// large.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
 
-/// The result of an asynchronous disk read of an item, with the tickets (completion tags) of the operations that waited
-/// for it.
+/// The result of an asynchronous disk read of an item, together with the waiting operations that must now be resumed.
 #[derive(Debug)]
 pub(crate) struct CompletedRead {
     pub(crate) partition: PartitionId,
@@ -198,11 +197,11 @@ impl ShardContext<'_> {
         })
     }
 
-    /// Replaces the record `before` with `stored` in this event-loop turn, and updates the change log, the indexes and
-    /// the tree.
+    /// Replaces the local item `before` with `stored` in the next commit, and updates the log of recent writes, the
+    /// expiry and tombstone GC indexes, and the Merkle tree.
     ///
-    /// Expired values and everything below the purge horizon are removed first. An item that is then empty has no
-    /// record.
+    /// Expired values are removed first, as are tombstones and other metadata older than the tombstone GC cutoff. An
+    /// item that is then empty is not kept on disk.
     pub(crate) fn store(
         &mut self,
         partition: PartitionId,
@@ -328,7 +327,7 @@ impl ShardContext<'_> {
         self.remove_hint(key, corrupt.len());
     }
 
-    /// Returns the join of this node's copy and `theirs`, or `None` if the copy would not change.
+    /// Returns the merge of this node's copy of an item with `theirs`, or `None` if the local copy would not change.
     pub(crate) fn joined(
         &self,
         address: &Address,
@@ -413,8 +412,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Counts a completed exchange once the items that it received are durable. Otherwise a power loss could remove
-    /// them from a replica that is already considered verified.
+    /// Counts a completed anti-entropy exchange toward this replica's catch-up once the received items are durable.
+    /// Otherwise a power loss could remove them from a replica that is already trusted to have them.
     pub(crate) fn verify_when_durable(&mut self, pair: ExchangePair, incarnation: u64, peer_unverified: bool) {
         if self.env.has_bug(InjectedBug::VerifyBeforeFsync) {
             return self.mark_compared(pair);
@@ -509,7 +508,8 @@ impl ShardContext<'_> {
         self.local.readiness.is_unverified(partition)
     }
 
-    /// Returns whether a verification or a partition move is waiting for an anti-entropy exchange of `pair`.
+    /// Returns whether recovery from possible data loss or a partition move is waiting for anti-entropy on the given
+    /// partition with the given peer.
     pub(crate) fn awaits_exchange(&self, pair: ExchangePair) -> bool {
         self.is_unverified(pair.partition) || self.local.readiness.move_awaits(pair)
     }
@@ -528,8 +528,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Records that an unverified partition (one that may have lost writes) has durably received everything that the
-    /// peer of `pair` could read, and marks it verified if that was the last required exchange.
+    /// Records that a partition that may have lost writes has durably received everything that the given peer could
+    /// read. If that was the last required anti-entropy exchange, the partition counts toward read quorums again.
     pub(crate) fn mark_compared(&mut self, pair: ExchangePair) {
         self.local.readiness.mark_compared(pair);
         self.local.verify_if_complete(self.env, pair.partition);

@@ -74,7 +74,7 @@ pub(crate) enum LocalRead {
     Ready(LocalCopy),
     /// The read is waiting for the disk. Its result will be delivered with the ticket (completion tag).
     Pending,
-    /// Too many operations are waiting for this item. The ticket was not queued.
+    /// Too many operations are waiting for a disk read of the item, so the new read was not queued.
     QueueFull,
 }
 

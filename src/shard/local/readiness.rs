@@ -31,20 +31,23 @@ use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::{TRANSFER_COMPLETE, TRANSFER_UNVERIFIED};
 use quorate_protocol::types::PartitionId;
 
-/// The verification state, transfer progress and awaited exchanges of a shard's partitions.
+/// Tracks what each of a shard's partitions still needs in order to catch up after possible data loss or during a move:
+/// a bulk transfer, or anti-entropy with other owners.
 #[derive(Debug, Default)]
 pub(crate) struct PartitionReadiness {
     /// Partitions whose copies may lack acknowledged writes, and the owners that each has yet to be compared with.
     unverified: BTreeMap<PartitionId, BTreeSet<u16>>,
-    /// The unverified partitions whose ownership this node relearned from peers, because its disk had lost that record
-    /// and possibly acknowledged writes. They stay unverified after a successful epoch check or a restart.
+    /// The partitions whose ownership this node relearned from peers, because its disk had lost that fact and possibly
+    /// acknowledged writes. They stay excluded from read quorums even after a restart or a successful check for disk
+    /// rollback.
     lost: BTreeSet<PartitionId>,
-    /// The partitions that become `lost` once their marker is fsynced. They must not be marked complete in the
-    /// meantime.
+    /// The partitions that enter `lost` once the on-disk marker of their possible data loss is fsynced. They must not
+    /// be marked complete in the meantime.
     pending_lost: BTreeSet<PartitionId>,
-    /// Pairs whose other owner was unverified during their latest awaited exchange.
+    /// The peers, per partition, that may themselves have lacked acknowledged writes during the latest anti-entropy
+    /// exchange that this node needed to catch up.
     unverified_partners: BTreeSet<ExchangePair>,
-    /// The pairs whose next exchange a partition move is waiting for.
+    /// The peers, per partition, with which anti-entropy must complete before the partition's move can continue.
     awaited_exchanges: BTreeSet<ExchangePair>,
     /// The last item key received for each partition with an unfinished transfer. Exchanges wait for the transfer to
     /// end.
@@ -52,7 +55,8 @@ pub(crate) struct PartitionReadiness {
 }
 
 impl PartitionReadiness {
-    /// Returns whether the copy of `partition` is unverified or lost.
+    /// Returns whether this node's copy of `partition` may lack acknowledged writes, so that it must not count toward
+    /// read quorums.
     pub(crate) fn is_unverified(&self, partition: PartitionId) -> bool {
         self.unverified.contains_key(&partition)
     }
@@ -61,12 +65,14 @@ impl PartitionReadiness {
         self.unverified.keys().copied()
     }
 
-    /// Returns whether the verification of a partition is waiting for an exchange of `pair`.
+    /// Returns whether the given partition still needs anti-entropy with the given peer to recover from possible data
+    /// loss.
     pub(crate) fn verification_awaits(&self, pair: ExchangePair) -> bool {
         self.unverified.get(&pair.partition).is_some_and(|waiting| waiting.contains(&pair.peer))
     }
 
-    /// Returns whether `partition` is unverified and has no owner left to be compared with.
+    /// Returns whether `partition` is recovering from possible data loss and has completed anti-entropy with every
+    /// owner that it was waiting for.
     pub(super) fn is_fully_compared(&self, partition: PartitionId) -> bool {
         self.unverified.get(&partition).is_some_and(BTreeSet::is_empty)
     }
@@ -75,18 +81,20 @@ impl PartitionReadiness {
         self.unverified_partners.contains(&pair)
     }
 
-    /// Starts verification anew for all local partitions, each of which is given with its other owners.
+    /// Marks all local partitions as possibly lacking acknowledged writes. Each is given with the other owners with
+    /// which it must run anti-entropy anew.
     pub(super) fn mark_all_unverified(&mut self, partitions: impl IntoIterator<Item = (PartitionId, BTreeSet<u16>)>) {
         self.unverified = partitions.into_iter().collect();
     }
 
-    /// Marks all partitions except the `lost` ones as verified, after the disk was confirmed to be as the last process
-    /// left it.
+    /// Lets all partitions except those in `lost` count toward read quorums again, after the disk was found to be as
+    /// the last process left it.
     pub(crate) fn mark_disk_verified(&mut self) {
         self.unverified.retain(|partition, _| self.lost.contains(partition));
     }
 
-    /// Marks `partition` as verified. Calls `persist` for each formerly lost partition that needs a completion marker.
+    /// Lets `partition` count toward read quorums again. Calls `persist` for each recovered partition whose on-disk
+    /// marker of data loss must be replaced with a completion marker.
     pub(super) fn mark_verified(&mut self, partition: PartitionId, mut persist: impl FnMut(PartitionId)) {
         self.unverified.remove(&partition);
         self.lost.retain(|partition| {
@@ -98,43 +106,48 @@ impl PartitionReadiness {
         });
     }
 
-    /// Records that the marker of a lost partition is being persisted.
+    /// Records that a marker is being persisted to show that `partition` may have lost acknowledged writes.
     pub(crate) fn begin_loss(&mut self, partition: PartitionId) {
         self.pending_lost.insert(partition);
     }
 
-    /// Ends a pending loss without verification, because an administrator has accepted the loss.
+    /// Cancels the pending marking of `partition` as having lost data, without any recovery, because an administrator
+    /// has accepted the loss.
     pub(super) fn accept_loss(&mut self, partition: PartitionId) {
         self.pending_lost.remove(&partition);
     }
 
-    /// Marks `partition` as lost until it has been compared with `owners`.
+    /// Marks `partition` as possibly lacking acknowledged writes until it has completed anti-entropy with `owners`.
     pub(super) fn mark_lost(&mut self, partition: PartitionId, owners: impl IntoIterator<Item = u16>) {
         self.pending_lost.remove(&partition);
         self.lost.insert(partition);
         self.unverified.entry(partition).or_default().extend(owners);
     }
 
-    /// Counts an exchange of `pair` toward the verification of its partition.
+    /// Counts a completed anti-entropy exchange with the given peer toward the partition's recovery from possible data
+    /// loss.
     pub(super) fn mark_compared(&mut self, pair: ExchangePair) {
         if let Some(waiting) = self.unverified.get_mut(&pair.partition) {
             waiting.remove(&pair.peer);
         }
     }
 
-    /// Requires another exchange of `pair` if its partition is still unverified.
+    /// Requires another anti-entropy exchange with the given peer if the partition is still recovering from possible
+    /// data loss.
     pub(crate) fn void_comparison(&mut self, pair: ExchangePair) {
         if let Some(waiting) = self.unverified.get_mut(&pair.partition) {
             waiting.insert(pair.peer);
         }
     }
 
-    /// Records that the other owner of `pair` was unverified during an exchange.
+    /// Records that the given peer's copy of the partition may have lacked acknowledged writes during an anti-entropy
+    /// exchange.
     pub(super) fn mark_partner_unverified(&mut self, pair: ExchangePair) {
         self.unverified_partners.insert(pair);
     }
 
-    /// Records that the other owner of `pair` was verified during an exchange.
+    /// Records that the given peer's copy of the partition was not suspected of data loss during an anti-entropy
+    /// exchange.
     pub(super) fn mark_partner_verified(&mut self, pair: ExchangePair) {
         if self.unverified_partners.remove(&pair) {
             // The partner counts as verified only once the results of this exchange are durable.
@@ -142,14 +155,16 @@ impl PartitionReadiness {
         }
     }
 
-    /// Stops all verifications from waiting for removed members.
+    /// Stops the partitions that are recovering from possible data loss from waiting for members that were removed from
+    /// the cluster.
     pub(super) fn forget_peers(&mut self, is_removed: impl Fn(u16) -> bool) {
         for waiting in self.unverified.values_mut() {
             waiting.retain(|peer| !is_removed(*peer));
         }
     }
 
-    /// Cancels the exchanges that a move awaits, and restarts any verification with the new `owners`.
+    /// Cancels the anti-entropy exchanges that the move of `partition` awaits, and restarts any recovery from possible
+    /// data loss with the new `owners`.
     pub(super) fn change_owners(&mut self, partition: PartitionId, owners: impl IntoIterator<Item = u16>) {
         self.cancel_awaited(partition);
         if let Some(waiting) = self.unverified.get_mut(&partition) {
@@ -157,24 +172,25 @@ impl PartitionReadiness {
         }
     }
 
-    /// Ends the verification and the transfer of a partition whose storage is being deleted.
+    /// Ends the data loss recovery and the incoming transfer of a partition whose storage is being deleted.
     pub(super) fn drop_partition(&mut self, partition: PartitionId) {
         self.unverified.remove(&partition);
         self.lost.remove(&partition);
         self.transfer_cursors.remove(&partition);
     }
 
-    /// Returns whether a partition move is waiting for an exchange of `pair`.
+    /// Returns whether the given partition's move is waiting for anti-entropy with the given peer.
     pub(crate) fn move_awaits(&self, pair: ExchangePair) -> bool {
         self.awaited_exchanges.contains(&pair)
     }
 
-    /// Makes a move wait for the next exchange of `pair`. Returns `false` if it was already waiting.
+    /// Makes a partition's move wait for the next anti-entropy exchange with the given peer. Returns `false` if it was
+    /// already waiting.
     pub(crate) fn await_exchange(&mut self, pair: ExchangePair) -> bool {
         self.awaited_exchanges.insert(pair)
     }
 
-    /// Ends a move's wait for an exchange of `pair`. Returns `false` if no move was waiting.
+    /// Ends a partition move's wait for anti-entropy with the given peer. Returns `false` if no move was waiting.
     pub(crate) fn finish_awaited(&mut self, pair: ExchangePair) -> bool {
         self.awaited_exchanges.remove(&pair)
     }
@@ -191,7 +207,7 @@ impl PartitionReadiness {
         !self.transfer_cursors.is_empty()
     }
 
-    /// Returns each unfinished transfer with the key after which it resumes.
+    /// Returns each partition whose bulk transfer to this node is unfinished, with the item key after which it resumes.
     pub(crate) fn transfers(&self) -> Vec<(PartitionId, Bytes)> {
         self.transfer_cursors.iter().map(|(partition, after)| (*partition, after.clone())).collect()
     }

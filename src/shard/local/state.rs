@@ -31,15 +31,15 @@ use crate::env::{InjectedBug, Now, ShardEnv};
 pub(crate) struct LocalState {
     /// The partitions that are stored here, with their change logs.
     pub(super) partitions: BTreeMap<PartitionId, ChangeLog>,
-    /// The sources of dots for each partition's records (`None`) and for its hints of each purge epoch (tombstone GC
-    /// round). Two hints for one item are separate records, so they must not share an actor.
+    /// The generators of dots for new versions: per partition, one for items, keyed by `None`, and one for the hints of
+    /// each tombstone GC round. Two hints for one item are stored separately, so they must not share an actor ID.
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
     pub(super) items: PendingItems,
     pub(super) trees: MerkleTrees,
     pub(super) incarnations: Incarnations,
     pub(super) readiness: PartitionReadiness,
-    /// The partition-peer pairs that have completed an anti-entropy exchange with both sides in the current purge
-    /// epoch.
+    /// The peers, per partition, with which an anti-entropy exchange has completed while both nodes were in the current
+    /// tombstone GC round.
     pub(super) repaired_in_epoch: BTreeSet<ExchangePair>,
     pub(super) due_rows: DueRows,
     pub(super) hints: Hints,
@@ -211,8 +211,8 @@ impl LocalState {
         self.items.dirty_partitions.remove(&partition);
     }
 
-    /// Updates hints, actors and pending verification after this node adopted a new replica configuration for
-    /// `partition`.
+    /// Updates hints, version vector actor IDs and any recovery from data loss after this node adopted new replica sets
+    /// for `partition`.
     pub(super) fn handle_config_change(&mut self, now: Now, env: &ShardEnv, partition: PartitionId) {
         if !env.has_bug(InjectedBug::KeepHintsOfFormerOwners) {
             self.hints.reclassify(env, partition, now.instant);
@@ -226,7 +226,7 @@ impl LocalState {
         self.readiness.change_owners(partition, env.remaining_owners(partition));
     }
 
-    /// Discards the dot issuers of `partition`, so that its future dots use new actors.
+    /// Makes future writes to `partition` use new actor IDs in version vectors, by discarding its dot generators.
     pub(super) fn rotate_actors(&mut self, partition: PartitionId) {
         self.issuers.retain(|(issued_for, _), _| *issued_for != partition);
     }
@@ -258,8 +258,8 @@ impl LocalState {
             || env.config.unverified && env.partitions().any(is_owner_unknown)
     }
 
-    /// Marks as unverified a partition that this node owns although its disk had no record of that. If no other owner
-    /// remains, only `--accept-loss` clears the state.
+    /// Excludes a partition from read quorums because this node owns it although its disk had no record of that, so
+    /// writes may be lost. If no other owner remains, only `--accept-loss` clears the state.
     pub(super) fn mark_lost(&mut self, env: &ShardEnv, partition: PartitionId) {
         if env.config.accept_loss && env.remaining_owners(partition).next().is_none() {
             self.readiness.accept_loss(partition);
@@ -271,14 +271,14 @@ impl LocalState {
         self.readiness.mark_lost(partition, env.remaining_owners(partition));
     }
 
-    /// Marks every local partition as unverified until it has completed an exchange with every other owner.
+    /// Excludes every local partition from read quorums until it has completed anti-entropy with every other owner.
     pub(crate) fn mark_all_unverified(&mut self, env: &ShardEnv) {
         // A partition without other owners stays unverified, because no node can supply the missing writes.
         let with_owners = |&partition| (partition, env.remaining_owners(partition).collect());
         self.readiness.mark_all_unverified(self.partitions.keys().map(with_owners));
     }
 
-    /// Stops waiting for exchanges with removed members.
+    /// Stops waiting for anti-entropy exchanges with members that were removed from the cluster.
     pub(crate) fn forget_removed_peers(&mut self, env: &ShardEnv) {
         self.readiness.forget_peers(|peer| env.is_removed(PeerIndex::new(peer)));
         for partition in self.readiness.unverified_partitions().collect::<Vec<_>>() {
@@ -286,8 +286,8 @@ impl LocalState {
         }
     }
 
-    /// Marks a partition as verified if no exchange is outstanding, and no acknowledged write can be missing other than
-    /// by a loss that an administrator has accepted.
+    /// Lets a partition count toward read quorums again if it awaits no more anti-entropy exchanges and can lack no
+    /// acknowledged write, other than by a loss that an administrator has accepted.
     pub(super) fn verify_if_complete(&mut self, env: &ShardEnv, partition: PartitionId) {
         if !self.readiness.is_fully_compared(partition) {
             return;
@@ -314,13 +314,15 @@ impl LocalState {
         self.partitions.keys().flat_map(|partition| pairs_of(env, *partition)).collect()
     }
 
-    /// Stops the awaited and the not yet durable exchanges of `partition` from counting.
+    /// Cancels the anti-entropy exchanges that the move of `partition` awaits, and those whose results are not durable
+    /// yet, so that none counts as evidence that this replica has caught up.
     pub(crate) fn cancel_exchanges(&mut self, partition: PartitionId) {
         self.readiness.cancel_awaited(partition);
         self.durability.cancel_exchanges(partition);
     }
 
-    /// Returns whether `pair` has completed an exchange with both sides in the current purge epoch.
+    /// Returns whether the given partition has completed anti-entropy with the given peer while both nodes were in the
+    /// current tombstone GC round.
     pub(crate) fn is_repaired(&self, pair: ExchangePair) -> bool {
         self.repaired_in_epoch.contains(&pair)
     }
@@ -350,17 +352,17 @@ impl LocalState {
         self.trees.store_batch(env.view.layout.partition_bits(), sequence)
     }
 
-    /// Returns the mutations of the current turn, which do not include its change log entries yet.
+    /// Returns the mutations queued for the shard's next commit, which do not include its change log entries yet.
     pub(crate) fn mutations(&self) -> &[Mutation] {
         &self.batch.mutations
     }
 
-    /// Returns whether the current turn has mutations or change log entries to commit.
+    /// Returns whether the shard has mutations or change log entries to commit.
     pub(crate) fn has_writes(&self) -> bool {
         !self.batch.mutations.is_empty() || !self.items.dirty_partitions.is_empty()
     }
 
-    /// Removes and returns the writes of the current turn, including its change log entries.
+    /// Removes and returns the write batch for the shard's next commit, including its change log entries.
     pub(crate) fn take_batch(&mut self, now: Now) -> Batch {
         for partition in std::mem::take(&mut self.items.dirty_partitions) {
             if let Some(log) = self.partitions.get_mut(&partition) {
@@ -372,7 +374,8 @@ impl LocalState {
         batch
     }
 
-    /// Records that the current turn was committed as `sequence`. Returns two groups of waiters to resume, in order.
+    /// Records that the shard's pending writes were committed as `sequence`. Returns two groups of waiting operations
+    /// and replies to resume, in order.
     pub(crate) fn finish_commit(&mut self, sequence: u64) -> [Vec<Waiter>; 2] {
         self.due_rows.finish_commit();
         self.durability.commit(sequence, self.items.finish_commit())

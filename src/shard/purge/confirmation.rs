@@ -10,11 +10,12 @@ use crate::local::ShardContext;
 use crate::rebalance::Rebalancer;
 use crate::requests::RequestCoordinator;
 
-/// The state machine that confirms a purge epoch (tombstone GC round) once the shard has repaired its partitions,
-/// drained older hints and requests, and fsynced the result.
+/// The state machine that decides when a shard has finished its part of a cluster-wide tombstone GC round. The shard
+/// must have repaired its partitions, drained the hints and requests of earlier rounds, and fsynced the result.
 #[derive(Debug)]
 pub(crate) struct EpochConfirmation {
-    /// The condition that the confirmation is waiting for, or `None` once the shard's purge epoch is confirmed.
+    /// The condition that keeps the shard from completing the current tombstone GC round, or `None` once it has
+    /// completed the round.
     pub(crate) blocker: Option<PurgeBlocker>,
     check_at: Option<Instant>,
 }
@@ -24,7 +25,7 @@ impl EpochConfirmation {
         Self { blocker: Some(PurgeBlocker::NotAdmitted), check_at: None }
     }
 
-    /// Restarts the confirmation for the purge epoch that the shard has just entered.
+    /// Restarts the completion checks for the tombstone GC round that the shard has just entered.
     pub(crate) fn handle_new_epoch(&mut self, now: Instant) {
         *self = Self { blocker: Some(PurgeBlocker::Pending), check_at: Some(now) };
     }
@@ -50,7 +51,8 @@ impl EpochConfirmation {
         }
     }
 
-    /// Confirms `epoch`, now that the results of its anti-entropy exchanges and the removal of its hints are fsynced.
+    /// Marks the tombstone GC round `epoch` as complete on this shard, unless another round has begun. Called once the
+    /// anti-entropy repairs and hint deletions that the round requires are fsynced.
     pub(crate) fn handle_durable(&mut self, cx: &ShardContext<'_>, epoch: PurgeEpoch) {
         if epoch == cx.env().purge.epoch {
             self.blocker = None;

@@ -17,17 +17,18 @@ use quorate_protocol::types::{Instant, PartitionId};
 use crate::env::{Ticket, TicketTable};
 use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, latch_full_error};
 
-/// Maximum number of index rows processed per tick. An event-loop turn has at most as many inputs, so the purger keeps
-/// up with a saturated shard.
+/// Maximum number of expiry or tombstone GC index rows processed per tick. An event-loop iteration has at most as many
+/// inputs, so the cleanup keeps up with a saturated shard.
 const ROWS_PER_TICK: usize = 512;
 /// Maximum number of concurrent disk reads by the purger. The storage's read queue is shared with client requests.
 const READS_MAX: usize = 64;
-/// The number of passes per `ShardConfig::skew_max`, the time for which an expired value is kept anyway. Listing an
-/// index sorts the partition's memtable, so it should not happen often.
+/// The number of scans for expired values and old tombstones per `ShardConfig::skew_max`, the time for which an expired
+/// value is kept anyway. Listing an index sorts the partition's memtable, so it should not happen often.
 const PASSES_PER_SKEW: u32 = 10;
 const PASS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// An entry of the expiry or purge index: an item key and the time at which part of the item can be removed.
+/// An index entry that schedules an item for cleanup: its key and the time at which an expired value, a tombstone or
+/// other metadata can be removed.
 #[derive(Debug)]
 struct Row {
     index: DueIndex,
@@ -35,7 +36,7 @@ struct Row {
     key: ItemKey,
 }
 
-/// The progress of a scan of one partition's expiry or purge index.
+/// The progress of an index scan that finds one partition's expired values or removable tombstones.
 #[derive(Debug)]
 struct IndexScan {
     partition: PartitionId,
@@ -51,7 +52,7 @@ struct IndexScan {
 /// The background state machine that removes a shard's expired values and purgeable tombstones.
 #[derive(Debug, Default)]
 pub(crate) struct Purger {
-    /// The indexes that the current pass has yet to scan.
+    /// The expiry and tombstone GC indexes that the current cleanup pass has yet to scan.
     queue: VecDeque<(PartitionId, DueIndex)>,
     scan: Option<IndexScan>,
     reads: TicketTable<Row>,
@@ -59,7 +60,8 @@ pub(crate) struct Purger {
 }
 
 impl Purger {
-    /// Schedules a purge pass to start as soon as the current one ends.
+    /// Handles an advance of the tombstone GC cutoff by scheduling a cleanup pass to start as soon as the current one
+    /// ends.
     pub(crate) fn handle_new_horizon(&mut self) {
         self.next_pass_at = Instant::default();
     }
@@ -94,7 +96,8 @@ impl Purger {
         self.continue_scan(cx);
     }
 
-    /// Processes some listed rows. When none is left, lists the next page or ends the scan.
+    /// Processes some of the rows read from an expiry or tombstone GC index. When none is left, reads more rows or ends
+    /// the scan.
     fn continue_scan(&mut self, cx: &mut ShardContext<'_>) {
         let Some(scan) = &mut self.scan else { return };
         let (partition, index) = (scan.partition, scan.index);
@@ -159,7 +162,8 @@ impl Purger {
     }
 }
 
-/// Shrinks the record that `row` refers to. A row that cannot be processed now is left for the next pass.
+/// Removes expired values and old tombstones from the item that the index entry `row` refers to. An entry that cannot
+/// be processed now is left for the next cleanup pass.
 fn process_row(cx: &mut ShardContext<'_>, partition: PartitionId, row: &Row, copy: LocalCopy) {
     let Ok(stored) = copy else { return cx.local_mut().due_rows_mut().lower_bound(partition, row.index, row.position) };
     match stored.filter(|stored| row.index.position(stored.item.due_times()) == Some(row.position)) {

@@ -26,7 +26,7 @@ const PAGE_RECORD_BYTES: usize = 256 * 1024;
 /// served within 2.4 s, before it times out.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// A peer's request for a page of keys or records that is waiting for the disk.
+/// A peer's anti-entropy or partition transfer request that is waiting for keys or items to be read from disk.
 #[derive(Debug)]
 struct PendingListing {
     source: Source,
@@ -50,7 +50,8 @@ pub(crate) struct AntiEntropyServer {
     /// The transfer pages that are waiting for the rate limit. The next one may start at `not_before`.
     queued_pages: VecDeque<(ReadId, ItemRange)>,
     not_before: Instant,
-    /// The rate-limited page being read, and its start time. Its size determines the next `not_before`.
+    /// The disk read in progress for a rate-limited partition transfer, and its start time. The size of its result
+    /// determines the next `not_before`.
     metered_page: Option<(ReadId, Instant)>,
 }
 

@@ -113,8 +113,8 @@ impl ReplicaWriter {
         Ok(())
     }
 
-    /// Resumes a merge whose disk read has finished, unless its deadline, purge epoch (tombstone GC round) or
-    /// configuration is no longer valid.
+    /// Resumes merging a peer's item once the local copy has been read from disk, unless the request's deadline has
+    /// passed or its tombstone GC round or replica configuration is outdated.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,

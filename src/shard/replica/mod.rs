@@ -262,7 +262,8 @@ impl ReplicaReader {
         }
     }
 
-    /// Handles the pre-read that a peer sends before it coordinates a write.
+    /// Handles the read that a peer sends before it coordinates a write, to find the versions to replace and any
+    /// earlier attempt of that write.
     pub(crate) fn accept_pre_read(
         &mut self,
         cx: &mut ShardContext<'_>,

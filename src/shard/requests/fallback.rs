@@ -43,7 +43,7 @@ pub(super) fn hint_failed_owners(cx: &mut ShardContext<'_>, operation: &mut Oper
     }
 }
 
-/// Sends the operation's record to the next fallback, as a hint for the owner in `slot`.
+/// Sends the item being written to the next fallback node, as a hint for the owner at position `slot`.
 ///
 /// If no fallback is left, records that in the write quorum so that the operation does not wait for one.
 pub(super) fn send_hint(cx: &mut ShardContext<'_>, operation: &mut Operation, slot: Slot) {

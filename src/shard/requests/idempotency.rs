@@ -52,7 +52,7 @@ use crate::local::{ShardContext, StoredItem};
 enum WriteIdStatus {
     /// The ID has no known use, so the put is a new write.
     Unused,
-    /// The ID has no known use, but the item may have evicted its retry deduplication receipt.
+    /// The write ID has no known use, but the item may have evicted the entry that would identify the put as a retry.
     Forgotten,
     /// The put is a retry of the write with this dot.
     Retry(Dot),
@@ -133,7 +133,8 @@ pub(super) fn try_handle_retry(
     true
 }
 
-/// Classifies a put by the uses of its write ID that appear in the item, the change log and the pre-read.
+/// Determines whether a put is new or a retry, from the uses of its write ID in the item, the log of recent writes and
+/// the replicas' replies to the preceding read.
 fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> WriteIdStatus {
     let ClientRequest::Put(put) = &operation.request else { return WriteIdStatus::Unused };
     let write_id = put.request.write_id;

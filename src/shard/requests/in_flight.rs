@@ -54,11 +54,11 @@ pub(crate) struct InFlightRequests {
     operations: Slab<Operation>,
     forwards: Slab<ForwardedRequest>,
     timers: RequestTimers,
-    /// The counter from which `allocate_tag` draws tags.
+    /// The counter that distinguishes the IDs of successive requests that use the same slab entry.
     next_tag: u32,
     /// The number of operations whose clients have already been answered.
     acked: usize,
-    /// The total bytes charged by all operations and forwarded requests.
+    /// The bytes of the shard's memory budget that all coordinated and forwarded requests use.
     bytes: usize,
     bytes_max: usize,
 }
@@ -70,7 +70,7 @@ impl InFlightRequests {
         Self { operations, forwards, timers, next_tag: 0, acked: 0, bytes: 0, bytes_max }
     }
 
-    /// Returns the total bytes charged by all requests.
+    /// Returns the bytes of the shard's memory budget that the requests in flight use.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -85,7 +85,8 @@ impl InFlightRequests {
         if self.bytes >= self.bytes_max { Err(self.memory_limit_error(self.bytes_max)) } else { Ok(()) }
     }
 
-    /// Charges an operation for a copy that it has read, or fails as overloaded if that would exceed twice the budget.
+    /// Charges a replica's read reply to the shard's memory budget on behalf of a get or put, or fails as overloaded if
+    /// usage would exceed twice the budget.
     pub(super) fn charge_reply(&mut self, id: u64, bytes: usize) -> Result<(), Failure> {
         let limit = 2 * self.bytes_max;
         if self.try_charge(id, bytes, limit) { Ok(()) } else { Err(self.memory_limit_error(limit)) }
@@ -98,7 +99,7 @@ impl InFlightRequests {
         Failure::overloaded(message, RETRY_AFTER)
     }
 
-    /// Charges `bytes` to an operation regardless of the budget.
+    /// Charges `bytes` of memory to a get or put, even if that exceeds the shard's memory budget.
     pub(super) fn charge(&mut self, id: u64, bytes: usize) {
         self.try_charge(id, bytes, usize::MAX);
     }
@@ -270,7 +271,7 @@ impl InFlightRequests {
         })
     }
 
-    /// Returns the tag for a new ID.
+    /// Returns the tag that distinguishes a new request ID from earlier IDs with the same slab index.
     ///
     /// A tag is never zero, so no ID is zero. It has 29 bits, which makes reuse rare and leaves bits 61 to 63 of the ID
     /// free for the flags of `Correlation`.

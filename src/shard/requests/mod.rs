@@ -300,7 +300,8 @@ impl RequestCoordinator {
         Ok(())
     }
 
-    /// Starts the pre-read of a put that needs one. Any other put proceeds directly to reading the local copy.
+    /// Starts the quorum read with which some puts must first find the versions to replace. Any other put proceeds
+    /// directly to reading the local copy.
     ///
     /// The put is forwarded to another owner instead if this node's clock is too skewed to timestamp it.
     fn prepare_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {

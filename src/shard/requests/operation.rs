@@ -41,7 +41,7 @@ pub(crate) struct Operation {
     pub(crate) partition: PartitionId,
     /// The partition's owners at the time the operation was started or last restarted.
     pub(crate) owners: Owners,
-    /// The slot that the local copy counts for.
+    /// The position in the partition's owner list for which the coordinator's own copy counts in a quorum.
     pub(crate) local_slot: Slot,
     pub(crate) role: CoordinatorRole,
     pub(crate) strictness: Strictness,
@@ -116,12 +116,13 @@ impl Operation {
         }
     }
 
-    /// Returns the purge epoch for the hints that this operation creates.
+    /// Returns the tombstone GC round with which to label the hints that this request creates.
     pub(super) fn hint_epoch(&self, env: &ShardEnv) -> PurgeEpoch {
         if env.has_bug(InjectedBug::ResetHintEpoch) { env.purge.epoch } else { self.purge_epoch }
     }
 
-    /// Recomputes `local_slot` and `key` after a change of `role`, the owners or `purge_epoch`.
+    /// Recomputes the quorum position and storage key of the coordinator's own copy of the item, after a change of
+    /// `role`, the owners or `purge_epoch`.
     pub(super) fn relocate_local_copy(&mut self, env: &ShardEnv) {
         let key = self.key.hint_parts().map_or_else(|| self.key.clone(), |(_, item_key)| item_key);
         (self.local_slot, self.key) = local_slot_and_key(env, key, (self.partition, self.role), self.hint_epoch(env));
@@ -140,7 +141,7 @@ impl Operation {
         put.remote_item.is_none() && !is_retry && local_item.versions().iter().all(is_superseded)
     }
 
-    /// Returns all slots except the local one.
+    /// Returns the positions in the partition's owner list, except the one that the coordinator fills.
     pub(super) fn remote_slots(&self) -> impl Iterator<Item = Slot> + use<> {
         let local_slot = self.local_slot;
         self.owners.slots().filter(move |slot| *slot != local_slot)
@@ -187,7 +188,7 @@ pub(crate) enum OperationStage {
     AwaitingHints,
 }
 
-/// The part of an operation that is specific to a get or a put.
+/// The kind of client request that a coordinator is executing, with the state specific to a get or a put.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
     /// A read from `r` replicas. `w` is the quorum for a write-back.
@@ -216,7 +217,8 @@ pub(crate) struct PutState {
     /// The read quorum for the pre-read.
     pub(crate) r: u8,
     pub(crate) w: u8,
-    /// The merged result of the pre-read or the context fetch. `None` until one of them has finished.
+    /// The merge of the item's copies that the put read from replicas before writing. `None` until such a read has
+    /// finished.
     pub(super) remote_item: Option<Siblings>,
     /// The earlier uses of the write ID that peers reported.
     pub(crate) prior_writes: Vec<(Dot, RequestFingerprint)>,
@@ -224,7 +226,7 @@ pub(crate) struct PutState {
     ///
     /// `is_pre_read_stale` checks these. The list is empty if no check is needed.
     pub(super) pre_read_vectors: Vec<VersionVector>,
-    /// The node's purge epoch when the latest pre-read began.
+    /// The node's tombstone GC round when the put began its latest quorum read of the versions to replace.
     pub(super) pre_read_epoch: PurgeEpoch,
     /// Whether the put has tried to fetch the versions that its context covers.
     pub(super) fetched_context: bool,
@@ -258,7 +260,7 @@ pub(crate) enum LocalReadPurpose {
     ReadRepair { address: Address, merged: Box<StoredItem>, purge_epoch: PurgeEpoch },
 }
 
-/// The reason for a quorum read.
+/// The reason that a coordinator reads from a quorum: to serve a get, or to prepare a put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadPurpose {
     /// The read answers a client's get.
@@ -269,18 +271,18 @@ pub(crate) enum ReadPurpose {
     FetchContext,
 }
 
-/// The state of an operation's quorum read.
+/// The coordinator's state for reading an item from a quorum of replicas.
 #[derive(Debug)]
 pub(crate) struct ReadState {
     pub(crate) quorum: ReadQuorum,
     pub(super) purpose: ReadPurpose,
-    /// The slots that have been queried or skipped as unreachable, including the local one.
+    /// The positions of the owners that have been queried or skipped as unreachable, including the coordinator's own.
     pub(crate) contacted: SlotSet,
     /// The number of fallbacks that have been queried and have not replied.
     pub(super) fallbacks_pending: u8,
     /// The time at which a sloppy put stops waiting for the replicas that its pre-read has contacted.
     pub(super) pre_read_deadline: Option<Instant>,
-    /// Whether the pre-read has timed out once and has contacted all remaining replicas.
+    /// Whether the quorum read that precedes a put has timed out once and has contacted all remaining replicas.
     pub(super) contacted_all: bool,
     /// Whether a hedge timer has fired, which means that the read is taking longer than usual.
     pub(super) is_slow: bool,
@@ -295,7 +297,8 @@ pub(crate) struct ReadState {
 }
 
 impl ReadState {
-    /// Creates the state for a new read. The local slot starts as contacted, because the local copy is always read.
+    /// Creates the state for a new quorum read. The coordinator starts as contacted, because its own copy is always
+    /// read.
     pub(crate) fn new(quorum: ReadQuorum, purpose: ReadPurpose, local_slot: Slot) -> Self {
         let sent_at = [None; REPLICAS_MAX];
         let contacted = [local_slot].into_iter().collect();
@@ -335,7 +338,7 @@ pub(crate) enum CoordinatorRole {
     Fallback,
 }
 
-/// Returns the purge epoch that a request comes from: that of the node which forwarded it, or else this node's.
+/// Returns the tombstone GC round that a request comes from: that of the node which forwarded it, or else this node's.
 fn request_epoch(env: &ShardEnv, header: &Header) -> PurgeEpoch {
     if header.forwarded() { header.purge_epoch.min(env.purge.epoch) } else { env.purge.epoch }
 }
@@ -386,12 +389,12 @@ pub(crate) struct ForwardedRequest {
     pub(crate) deadline: Instant,
     /// If `Sloppy`, this node may coordinate the request itself when no owner answers.
     pub(crate) strictness: Strictness,
-    /// The purge epoch in which the request reached this node.
+    /// The tombstone GC round in which the request reached this node.
     pub(super) purge_epoch: PurgeEpoch,
-    /// Whether an attempt has been sent, by this node or by the client. Any further attempt of a put is a repeat
-    /// (flagged as a possible retry).
+    /// Whether the request has been sent before, by this node or by the client. Any further attempt of a put is flagged
+    /// as a possible retry.
     pub(super) attempted: bool,
-    /// Whether a repeat (an attempt flagged as a possible retry) has been sent, so that only a reply to a repeat
+    /// Whether an attempt flagged as a possible retry has been sent. From then on, only a reply to such an attempt
     /// acknowledges the put.
     pub(super) repeated: bool,
     /// Whether an owner replied with a different replica configuration. The request restarts once the two nodes
@@ -421,7 +424,8 @@ impl ForwardedRequest {
         if self.attempted && self.kind == Kind::Put { header.as_repeat() } else { header }
     }
 
-    /// Creates a request that has not been registered or sent yet. It starts as strict.
+    /// Creates a request to forward to an owner, not yet registered or sent. It starts with a strict quorum, which
+    /// excludes fallback nodes.
     pub(crate) fn new(
         source: Source,
         correlation: u64,

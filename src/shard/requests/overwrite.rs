@@ -63,12 +63,13 @@ use super::validate::validate_item_limits;
 use crate::env::remaining_ms;
 use crate::local::ShardContext;
 
-/// The pre-read timeout as a multiple of the timeout for a replica write. A pre-read may have to wait for a disk read.
+/// The timeout of the quorum read that precedes a put, as a multiple of the timeout for a replica write. The read may
+/// have to wait for the disk.
 const PRE_READ_TIMEOUT_FACTOR: u32 = 2;
-/// Caps the pre-read timeout at a quarter of the remaining time. A pre-read can wait twice, and half of the time is
-/// reserved for replication.
+/// Caps the timeout of the quorum read that precedes a put at a quarter of the remaining time. The read can wait twice,
+/// and half of the time is reserved for replication.
 const PRE_READ_BUDGET_DIVISOR: u32 = 4;
-/// The lower bound of the pre-read timeout.
+/// Minimum timeout of the quorum read that precedes a put.
 const PRE_READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 /// Sets the time at which a sloppy put stops waiting for the owners that its pre-read has contacted.
@@ -111,7 +112,8 @@ pub(super) fn encode_read_request(
     }
 }
 
-/// Returns whether the operation is a put that may continue if its pre-read does not reach a quorum.
+/// Returns whether the operation is a put that may continue if its preceding read of the versions to replace does not
+/// reach a quorum.
 pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
     operation.strictness == Strictness::Sloppy
         && matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)

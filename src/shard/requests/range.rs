@@ -55,11 +55,12 @@ use crate::local::{ShardContext, ShardEvent};
 /// Limit on a shard's range queries plus its pending range reads from storage, including reads for peers. Each one
 /// holds a page in memory.
 const RANGES_MAX: usize = 256;
-/// Maximum number of point reads that one page may require of the client. The page ends early at this limit.
+/// Maximum number of items in one page of range results that the client must fetch with individual gets. The page ends
+/// early at this limit.
 const POINT_READS_MAX: usize = 256;
 
-/// Returns whether this node is unverified and can forward a range read instead. Its own page may lack most items, and
-/// the client would have to read each of them separately.
+/// Returns whether to forward a range read because this node may have lost writes and can pass the request to another
+/// owner. Its own results may lack most items, and the client would have to read each of them separately.
 fn prefers_verified_owner(cx: &ShardContext<'_>, partition: PartitionId, header: &Header) -> bool {
     let is_other_owner_up = || cx.env().coordinators(partition).any(|peer| cx.env().peers.is_up(peer));
     cx.is_unverified(partition) && !header.forwarded() && is_other_owner_up()
@@ -76,10 +77,12 @@ pub(crate) struct RangeCoordinator {
     last_id: u64,
 }
 
-/// The recipient of a page that is being read from storage.
+/// The recipient of the rows that a range read is fetching from storage: a query that this shard coordinates, or a
+/// peer.
 ///
-/// The page may reflect the state at the time when the read was issued. `was_unverified` records whether the partition
-/// was unverified at that time, in which case the page does not count even if verification has since finished.
+/// The rows may reflect the state at the time when the read was issued. `was_unverified` records whether the partition
+/// may have lacked acknowledged writes at that time, in which case the rows do not count toward the quorum even if the
+/// partition has since recovered.
 #[derive(Debug)]
 enum RangeReader {
     /// A query that this shard coordinates.
@@ -102,7 +105,7 @@ struct RangeQuery {
     deadline: Instant,
     /// The storage keys and limits that the request translates to.
     range: KeyRange,
-    /// The local page. Empty until storage delivers it.
+    /// The rows of the range in this node's own copy, up to one page. Empty until storage delivers them.
     page: RangePage,
     /// Owners that were asked or were skipped because they are down, including this node.
     contacted: SlotSet,
@@ -111,10 +114,10 @@ struct RangeQuery {
     /// Contacted owners that took much longer than usual. Others are asked in their place, but a late reply still
     /// counts.
     timed_out: SlotSet,
-    /// Owners that count toward R: this node, unless it is unverified, and each verified peer that confirmed the page
-    /// or listed its own keys.
+    /// The owners that count toward R: this node and each peer that matched the local rows or listed its own keys,
+    /// excluding any that may have lost acknowledged writes.
     counted: SlotSet,
-    /// Item keys at which a counted peer differs from the local page.
+    /// The item keys at which a peer in the read quorum differs from this node's rows.
     mismatched_keys: BTreeSet<Bytes>,
     /// The last key that every counted peer has covered, if any of them truncated its list. The client's page must not
     /// extend beyond this key.
@@ -170,7 +173,8 @@ impl RangeCoordinator {
         }
     }
 
-    /// Registers a query and starts reading the local page. Peers are contacted once the page has been read.
+    /// Registers a range read and starts reading a page of local rows. Peers are contacted once those rows have been
+    /// read.
     fn start_range(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -213,7 +217,8 @@ impl RangeCoordinator {
         Ok(())
     }
 
-    /// Handles a page from storage, by answering the peer or continuing the query that was waiting for it.
+    /// Handles the rows that storage has read for a range, by answering the peer or continuing the query that was
+    /// waiting for them.
     pub(crate) fn handle_page(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -249,7 +254,7 @@ impl RangeCoordinator {
         }
     }
 
-    /// Forwards a query to another owner because the local page is unreadable. Fails the query instead if it was
+    /// Forwards a range read to another owner because the local rows are unreadable. Fails the read instead if it was
     /// already forwarded once.
     fn forward_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64, error: &ReadError) {
         let Some(query) = self.queries.remove(&query_id) else { return };
@@ -402,7 +407,7 @@ impl RangeCoordinator {
         }
     }
 
-    /// Ends a query with `QuorumNotMet`.
+    /// Fails a range read with `QuorumNotMet`.
     fn fail_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let Some(query) = self.queries.remove(&query_id) else { return };
         let elapsed_ms = cx.now().instant.since(query.started_at).as_millis();
@@ -420,7 +425,7 @@ impl RangeCoordinator {
         cx.env_mut().reply_failure(query.source, query.frame.header.correlation, &failure);
     }
 
-    /// Ends a query whose quorum is met, and sends the page to the client.
+    /// Ends a range read whose quorum is met, and sends the page of results to the client.
     fn finish_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let Some(query) = self.queries.remove(&query_id) else { return };
         let ClientPage { items, point_reads, last_sort_key, is_last } = Self::encode_page(cx, &query);
@@ -494,7 +499,7 @@ impl RangeCoordinator {
     }
 }
 
-/// A page of results, encoded for the client.
+/// One page of the results of a range read, encoded for the reply to the client.
 struct ClientPage {
     items: EncodedItems,
     /// Number of entries in `items` that the client must read with a get.
@@ -506,8 +511,8 @@ struct ClientPage {
 }
 
 impl RangeQuery {
-    /// Returns the item keys that this node or a counted peer has, in the order of the range. Each key comes with its
-    /// local row, if there is one.
+    /// Returns the item keys that this node or a peer in the read quorum has, in the order of the range. Each key comes
+    /// with its local row, if there is one.
     fn merged_keys(&self) -> Vec<(&[u8], Option<RangeRow<'_>>)> {
         let mut keys: Vec<_> = self.page.rows().map(|row| (row.key, Some(row))).collect();
         if self.mismatched_keys.is_empty() {
@@ -524,8 +529,8 @@ impl RangeQuery {
         keys
     }
 
-    /// Decodes a row on which the counted owners agree. Returns `None` if the row is corrupt or is too large to be sent
-    /// in a page.
+    /// Decodes a stored item on which the owners in a range read's quorum agree. Returns `None` if it is corrupt or too
+    /// large for a page of results.
     fn decode_item(&self, sort_key: &[u8], row: RangeRow<'_>) -> Option<Siblings> {
         if row.record.len() > RANGE_BYTES_MAX as usize {
             return None;
@@ -545,7 +550,8 @@ impl RangeQuery {
         can_inline.then(|| SingleValue::parse(row.record)).flatten()
     }
 
-    /// Returns whether a peer was counted, in which case rows that match need no checksum verification.
+    /// Returns whether the range read's quorum includes a peer, in which case local rows that match the peer's need no
+    /// checksum verification.
     ///
     /// Every replica verifies a value's checksum before storing it. If a peer has a bit-identical record, the local one
     /// cannot have been corrupted since.

@@ -71,7 +71,8 @@ pub(super) struct ReadCoordinator {
     hint_reads: HintReads<u64>,
 }
 
-/// The action that the caller must take after a read has made progress.
+/// The action that the request coordinator must take after a quorum read has made progress: wait, continue a put or
+/// forward a get.
 #[must_use]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
@@ -497,7 +498,8 @@ impl ReadCoordinator {
         self.poll_read(replicator, cx, id)
     }
 
-    /// Requests the values that the merged item lacks from the replicas whose headers listed them.
+    /// Requests the values that a quorum read still lacks from the replicas that listed those versions but returned
+    /// only metadata.
     fn fetch_values(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let now = cx.now().instant;
         while let Some(operation) = replicator.operation(id)
@@ -641,7 +643,7 @@ fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
     matches!(&operation.request, ClientRequest::Put(put) if read.quorum.merged().knows_all(&put.context))
 }
 
-/// Ends a pre-read or a context fetch and saves its result in the put's state.
+/// Ends the read of other replicas that precedes a put, and saves the merged item in the put's state.
 fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation) -> NextStep {
     let (Some(mut read), ClientRequest::Put(put)) = (operation.read.take(), &mut operation.request) else {
         return NextStep::Wait;

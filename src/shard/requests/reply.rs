@@ -150,7 +150,8 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
     Failure::new(FailureCode::QuorumNotMet, message)
 }
 
-/// Returns the names of the owners in `slots` as a comma-separated list, for error messages.
+/// Returns a comma-separated list of node names for an error message. `slots` selects the nodes by their position among
+/// the partition's owners.
 fn node_names(cx: &ShardContext<'_>, operation: &Operation, slots: impl Iterator<Item = Slot>) -> String {
     let names: Vec<String> = slots.map(|slot| cx.env().view.name_of(operation.owners.peer(slot))).collect();
     names.join(", ")

@@ -27,7 +27,8 @@ use crate::local::ShardContext;
 pub(crate) struct RequestRestarter<'a>(pub(crate) &'a mut RequestCoordinator);
 
 impl RequestRestarter<'_> {
-    /// Restarts the operations and forwarded requests of `partition` under its present replica configuration.
+    /// Restarts the in-flight gets, puts and forwarded requests of `partition`, so that they use its latest set of
+    /// owners.
     pub(crate) fn restart_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         for id in self.0.replicator.in_flight.ids_in_partition(partition) {
             self.restart_operation(cx, id);
@@ -37,7 +38,11 @@ impl RequestRestarter<'_> {
         }
     }
 
-    /// Gives an operation a new ID, and then restarts, forwards or ends it as described in the module documentation.
+    /// Restarts an in-flight get or put after its partition's owners changed, under a new ID so that late replies are
+    /// ignored.
+    ///
+    /// The request ends instead if its client already has a reply, and is forwarded if another node must now coordinate
+    /// it.
     fn restart_operation(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, reads, forwarder } = &mut *self.0;
         let Some(id) = replicator.in_flight.reassign_id(id) else { return };

@@ -35,9 +35,10 @@ use super::stats::Verb;
 use crate::env::{Now, Source};
 use crate::local::ShardContext;
 
-/// Maximum number of entries that a shard may log in a burst.
+/// Maximum number of slow requests that a shard may log in a burst.
 const BURST: u32 = 10;
-/// Interval at which one more entry is allowed after a burst. This limits the log to a few hundred bytes per second.
+/// Interval at which one more slow request may be logged after a burst. This limits the log to a few hundred bytes per
+/// second.
 const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An entry in the slow-request log. Durations are measured from the request's arrival at this node, unless a field
@@ -75,14 +76,15 @@ pub struct SlowRequest {
     pub suppressed: u64,
 }
 
-/// The timing of one peer in a [`SlowRequest`], measured from the request's arrival at this node.
+/// The times at which a peer was contacted and replied, logged to show which replica delayed a [`SlowRequest`]. Both
+/// are measured from the request's arrival at this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerTiming {
     /// The peer that these times refer to.
     pub peer: PeerIndex,
     /// Time until the latest request was sent to the peer, or `None` if the peer was not contacted.
     pub sent: Option<Duration>,
-    /// Time until the peer replied to that request, or `None` if it had not replied.
+    /// Time until the peer replied to the latest request sent to it, or `None` if it had not replied.
     pub replied: Option<Duration>,
 }
 
@@ -91,13 +93,13 @@ pub struct PeerTiming {
 pub(crate) struct SlowLog {
     /// The latency at which a request counts as slow. `None` disables the log.
     pub(crate) threshold: Option<Duration>,
-    /// Number of tokens taken from the bucket, at most [`BURST`].
+    /// Number of tokens taken from the token bucket that rate-limits the slow-request log, at most [`BURST`].
     tokens_used: u32,
-    /// The time at which the bucket was last refilled.
+    /// The time at which the rate limiter's token bucket was last refilled.
     refilled_at: Instant,
     /// Number of slow requests that were not logged since the last entry.
     suppressed: u64,
-    /// Entries that the driver has not yet collected.
+    /// Slow-request entries that the shard's event loop has not yet collected for logging.
     pub(crate) entries: Vec<SlowRequest>,
 }
 
@@ -199,7 +201,8 @@ impl SlowLog {
         self.record_uncoordinated(cx, source, request, cx.now().instant, None, Some(failure));
     }
 
-    /// Logs a slow request that has no `Operation`, taking the details from its encoded body.
+    /// Logs a get or put that this shard did not coordinate, if it was slow. The details are decoded from the request
+    /// body.
     fn record_uncoordinated(
         &mut self,
         cx: &ShardContext<'_>,

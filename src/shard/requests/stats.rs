@@ -27,8 +27,8 @@ use quorate_protocol::types::{Histogram, Seconds, SiblingCounts, TableName};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{FailureCode, Kind};
 
-/// Maximum number of tables that a shard counts by name. Tables are admitted in the order of their first request, and
-/// the rest share [`RequestStats::other_tables`].
+/// Maximum number of tables for which a shard keeps separate request counts. The first tables to receive a request get
+/// their own counts, and the rest share [`RequestStats::other_tables`].
 pub const TABLES_MAX: usize = 32;
 /// Maximum number of round-trip histograms. Peers whose index is beyond the limit share the last histogram.
 pub const PEERS_MAX: usize = 64;
@@ -106,7 +106,7 @@ pub struct RequestStats {
     pub round_trips: Vec<Histogram<Seconds>>,
     /// Request counts for the first [`TABLES_MAX`] tables.
     pub tables: BTreeMap<TableName, TableRequestStats>,
-    /// Combined request counts for all other tables.
+    /// Combined request counts for the tables that exceed the limit on individually counted tables.
     pub other_tables: TableRequestStats,
 }
 

@@ -17,7 +17,8 @@ use quorate_protocol::types::Instant;
 pub(super) enum TimerKind {
     /// The request's deadline has passed.
     Deadline,
-    /// A read is slow: a hedge is due, or a read before a write has used up its time.
+    /// A read is slow: a speculative read to another replica is due, or the quorum read that precedes a write has used
+    /// up its time.
     Hedge,
     /// An owner has taken much longer than usual to answer a replicated write or a forwarded request.
     ReplicaTimeout,

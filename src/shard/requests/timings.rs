@@ -19,7 +19,7 @@ pub(super) struct RequestTimings {
     /// The time of each owner's reply, indexed by slot (replica position). Slots from `REPLICAS_MAX` up exist only
     /// while a partition moves, and are not timed.
     pub(crate) replied_at: [Instant; REPLICAS_MAX],
-    /// The slots to which a request was sent.
+    /// The replicas to which a request was sent, by their position among the partition's owners.
     pub(crate) contacted: SlotSet,
 }
 
@@ -36,7 +36,8 @@ impl RequestTimings {
         self.stored_at = now.instant;
     }
 
-    /// Records that a request was sent to `slot`, and clears the time of its reply to any earlier request.
+    /// Records that a request was sent to the replica at position `slot`, and clears the time of that replica's reply
+    /// to any earlier request.
     pub(crate) fn record_sent(&mut self, slot: Slot) {
         self.contacted.insert(slot);
         self.set_replied_at(slot, Instant::default());

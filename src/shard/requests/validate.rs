@@ -54,7 +54,7 @@ pub(super) fn validate_context(
 
 /// Rejects a put to an item whose version vector is about to become too large to decode.
 ///
-/// Entries are pruned as the purge horizon advances, so this happens only if the horizon has been stuck for long.
+/// Tombstone GC also prunes old version vector entries, so this happens only if it has been stalled for a long time.
 pub(super) fn validate_vector_size(item: &Siblings) -> Result<(), Failure> {
     let entries = item.vector().len();
     if entries < VECTOR_ENTRIES_WRITABLE {

@@ -161,7 +161,8 @@ pub(super) fn apply_write(
     Ok(())
 }
 
-/// Adds the deduplication receipt for the write `dot` to `item`, if the put may be a retry.
+/// Records the write ID and `dot` of a put in `item` if the put may be a retry, so that its other attempts take no
+/// effect.
 pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item: &mut Siblings) {
     if put.is_repeat && !cx.env().has_bug(InjectedBug::OmitReceipts) {
         let stamp = Hlc::at(above_cut(cx, cx.env().corrected_wall_time(cx.now())));
@@ -171,22 +172,23 @@ pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item:
     }
 }
 
-/// Raises the time of a write to the minimum timestamp (cut) of the current tombstone GC round, so that the purge
-/// horizon cannot pass the write early: I8 (deletes are permanent). A cut is always a whole millisecond.
+/// Raises a write's timestamp to the minimum that the current tombstone GC round allows, so that the GC cutoff cannot
+/// pass the write early: I8 (deletes are permanent). That minimum is always a whole millisecond.
 fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
     if cx.env().has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env().purge.cut.wall_time()) }
 }
 
-/// Returns whether the coordinator's copy includes every write below the purge horizon that has not been replaced.
+/// Returns whether the coordinator's copy of an item includes every write that is older than the tombstone GC cutoff
+/// and has not been replaced.
 pub(super) fn has_all_history(cx: &ShardContext<'_>, operation: &Operation) -> bool {
     let partition = operation.partition;
     operation.role == CoordinatorRole::Owner && !cx.is_unverified(partition) && !cx.env().is_catching_up(partition)
 }
 
-/// Returns whether `item` knows every version in `context`, or has purged it.
+/// Returns whether `item` holds, has replaced or has garbage-collected every version in a put's causal `context`.
 ///
-/// An unknown `context.own` never counts as purged. This node may have lost it, and the put can replace it only after
-/// fetching its siblings.
+/// The client's own previous write, `context.own`, is never assumed to be garbage-collected. This node may have lost
+/// it, and the put can replace it only after fetching its siblings.
 pub(super) fn covers_context(
     cx: &ShardContext<'_>,
     operation: &Operation,

@@ -34,7 +34,8 @@ pub(crate) fn is_within_tolerance(sim: &SimCluster) -> bool {
         && sim.stats.accepted_losses == 0
 }
 
-/// Returns the policy of an item, or `None` if it can be last-writer-wins and the clocks disagree.
+/// Returns the conflict policy against which an item's client-visible history is checked. Returns `None` if the item
+/// cannot be checked, because it can be last-writer-wins and the nodes' clocks disagree.
 fn item_policy(options: &SimOptions, address: &Address) -> Option<Policy> {
     let table = TABLES.iter().position(|table| *table == address.table().as_str());
     let policy = match table {
@@ -45,7 +46,7 @@ fn item_policy(options: &SimOptions, address: &Address) -> Option<Policy> {
     (options.nemesis.clock_skew_ms_max == 0).then_some(policy)
 }
 
-/// The requests and replies of all clients.
+/// The requests and replies of all simulated clients, recorded to check consistency without inspecting the nodes.
 #[derive(Debug, Default)]
 pub(crate) struct ClientHistory {
     items: BTreeMap<Address, TrackedItem>,
@@ -59,7 +60,7 @@ struct TrackedItem {
     history: ItemHistory,
     /// The operation that first sent each write, by the checksum of its write ID and value.
     operations: BTreeMap<u64, u64>,
-    /// The latest reply that gave each token to each session.
+    /// The latest reply in which each simulated client received each causal context token.
     contexts: BTreeMap<(usize, Bytes), Context>,
 }
 

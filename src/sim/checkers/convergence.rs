@@ -94,7 +94,8 @@ pub(crate) fn pending_rebalance(sim: &SimCluster) -> Option<String> {
     None
 }
 
-/// Returns a record that should have been purged, with the members that hold the horizon back.
+/// Describes a stored item that tombstone GC should already have cleaned up, and the members that are delaying GC.
+/// Returns `None` if there is no such item.
 fn unpurged_item(sim: &SimCluster) -> Option<String> {
     sim.oracle.items.iter().find_map(|item| {
         item.owners.iter().find_map(|owner| {
@@ -115,8 +116,8 @@ pub(crate) fn check_convergence(sim: &mut SimCluster) {
     sim.report_violation(Checker::Convergence, message);
 }
 
-/// Describes a node with an unfinished move, such as one still looking for the successors of a partition's removed
-/// owners.
+/// Describes a node that has not finished moving a partition, for example because it is still looking for the
+/// successors of the partition's removed owners.
 fn outdated_node(sim: &SimCluster) -> Option<String> {
     sim.nodes.iter().zip(1..).find_map(|(node, number)| {
         let status = node.shards.iter().find_map(|it| it.shard.as_ref()?.moves().pop())?;

@@ -5,7 +5,7 @@
 
 use super::violation::Checker;
 
-/// The status of one checker: whether it is enabled and what it covers.
+/// A description of one of the simulator's correctness checkers, which documents whether it runs and what it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckerCoverage {
     /// The checker that this entry describes.

@@ -20,7 +20,8 @@ use super::violation::{Checker, Violation};
 use crate::cluster::{RunPhase, SimCluster};
 use crate::node::{SimNode, shard_of};
 
-/// Checks a committed change of an item record or a hint. `before` is the record that it replaces.
+/// Checks that a committed change to a stored item or hint respects causality and does not resurrect deleted data.
+/// `before` is the encoded item that it replaces.
 pub(crate) fn check_commit(
     sim: &mut SimCluster,
     node_idx: u16,
@@ -77,8 +78,8 @@ pub(crate) fn check_commit(
     sim.oracle.check_duplicates_replaced(at, &before, &after)
 }
 
-/// Checks a node's disk when the node is admitted to replication, and all disks when the purge horizon (tombstone GC
-/// cutoff) passes a write.
+/// Checks for versions that could reappear after a delete: on one node's disk when that node is allowed to start
+/// replicating, and on all disks when the tombstone GC cutoff passes a write.
 pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: PurgeState) {
     let node = &mut sim.nodes[usize::from(node_idx)];
     let previous = std::mem::replace(&mut node.purge_epoch, state.epoch);
@@ -99,7 +100,7 @@ pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: Pur
     }
 }
 
-/// Records what the replicas of an item may forget under the current horizon.
+/// Records which versions of an item its replicas may forget under the current tombstone GC cutoff.
 fn apply_horizon(sim: &mut SimCluster, at: usize) {
     let (copies, horizon) = (copies_of(sim, &sim.oracle.items[at]), sim.purge.horizon);
     let item = &mut sim.oracle.items[at];
@@ -109,7 +110,8 @@ fn apply_horizon(sim: &mut SimCluster, at: usize) {
     }
 }
 
-/// Returns the readable records and hints of an item on the nodes that are not fenced, each with its node.
+/// Returns the readable copies of an item, including hints, each with its node. Skips nodes that are too far behind in
+/// tombstone GC to replicate.
 fn copies_of(sim: &SimCluster, item: &ItemHistory) -> Vec<(u16, Siblings)> {
     let nodes = (0..).zip(&sim.nodes).filter(|(_, node)| !is_fenced(sim, node));
     let copies = nodes.flat_map(|(node_idx, node)| {
@@ -120,8 +122,8 @@ fn copies_of(sim: &SimCluster, item: &ItemHistory) -> Vec<(u16, Siblings)> {
     copies.collect()
 }
 
-/// Returns whether a node is too many tombstone GC rounds behind to pass data on. It is checked again if it is
-/// admitted.
+/// Returns whether a node is too many tombstone GC rounds behind to pass data on. Its disk is checked again if it is
+/// later allowed to replicate.
 fn is_fenced(sim: &SimCluster, node: &SimNode) -> bool {
     !sim.purge.epoch.accepts(node.purge_epoch)
 }

@@ -39,12 +39,12 @@ pub(crate) fn check_owners(sim: &mut SimCluster) {
     }
 }
 
-/// Marks a partition as unsafe if a promotion leaves enough owners on an old replica configuration to form a quorum.
+/// Records that reads of a partition may miss writes, if a completed move leaves enough owners on the old replica
+/// configuration to form a quorum.
 ///
 /// H5 (new owners sync with a quorum) leaves fewer than half of a replica set behind, so those owners cannot form a
 /// majority. But if R or W is that small, they can serve requests under the old configuration ID, and cannot know that
-/// it is outdated. Reads of the partition may then miss writes (`src/docs/rebalancing.md`, seed 9310036233). The check
-/// for lost writes still applies.
+/// it is outdated (`src/docs/rebalancing.md`, seed 9310036233). The check for lost writes still applies.
 pub(crate) fn record_unsafe_partition(
     sim: &mut SimCluster,
     node_idx: u16,
@@ -157,8 +157,9 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
     }
 }
 
-/// Checks that a node that has just been verified durably stores every write that it once reported as fsynced (checker
-/// 10). This is required because a power loss at this point would not make the node unverified again.
+/// Checks that a node that has just rejoined read quorums after possible data loss durably stores every write that it
+/// once reported as fsynced (checker 10). This is required because a power loss at this point would not exclude the
+/// node from read quorums again.
 pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
     let node = &sim.nodes[usize::from(node_idx)];
     // An exchange partner supplies only the items that it can read, and only for partitions that it owns.
@@ -188,7 +189,8 @@ pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
 /// Checks that a put reply lists no copy that was lost so long ago that the coordinator must have noticed the replica's
 /// exit: checker 10, I7 (acknowledgments are accurate).
 ///
-/// This runs when the reply is sent. The check that runs when the client receives it skips degraded nodes.
+/// This runs when the reply is sent. The check that runs when the client receives it skips nodes that may have lost
+/// data.
 pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operation: u64, response: &Frame) {
     // With rebalancing, a node may also lack its copy because it has handed over the partition.
     if response.kind() != Some(Kind::PutReply) || sim.options.has_rebalancing() {
@@ -224,9 +226,10 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
     sim.report_violation(Checker::Durability, message);
 }
 
-/// Checker 7: H7 (joining owners defer). A node that has just issued a dot for `partition` must not be joining it.
+/// Checks that a node that has just coordinated a write to `partition` is not a new owner that is still catching up:
+/// checker 7, H7 (joining owners defer).
 ///
-/// The rule applies only while a current owner is reachable, which is known here if nothing ever fails.
+/// The rule applies only while a current owner is reachable, so it is checked only in simulation runs without failures.
 pub(crate) fn check_coordinator(sim: &mut SimCluster, node_idx: u16, partition: PartitionId) {
     let has_failures = sim.options.nemesis.kinds != [Fault::ChangeLayout]
         || sim.options.network.garbage > 0

@@ -41,7 +41,8 @@ impl WriteContext {
 }
 
 #[derive(Debug)]
-/// A version that the oracle has seen in a commit, with its causal relations to other versions.
+/// A version of an item that a simulated node has committed, with its causal relations to other versions, against which
+/// later commits and reads are checked.
 pub(crate) struct ObservedVersion {
     pub(crate) dot: Dot,
     pub(crate) write_id: WriteId,
@@ -57,15 +58,17 @@ pub(crate) struct ObservedVersion {
     /// The indices of the versions that replace this one. A version whose context covers one already listed is omitted
     /// as redundant.
     pub(crate) replaced_by: Vec<usize>,
-    /// Whether the purge horizon allows a replica to keep no trace of this version.
+    /// Whether tombstone GC has advanced far enough that a replica may keep no trace of this version.
     forgotten: bool,
-    /// The timestamp from which this version has no value.
+    /// The timestamp from which this version counts as deleted or expired, or `Hlc::MAX` if it never does.
     end: Hlc,
-    /// The time from which no node may hold this version, because the record of its replacement can be purged.
+    /// The time from which no node may hold this version, because tombstone GC may erase the evidence that it was
+    /// replaced.
     extinct_at: Option<u64>,
 }
 
-/// The oracle's record of one item: its placement, all of its versions, and the writes that reads must reflect.
+/// The history of one item, against which the simulator checks replicas and replies: its owners, all of its versions,
+/// and the writes that reads must reflect.
 #[derive(Debug)]
 pub(crate) struct ItemHistory {
     pub(crate) address: Address,
@@ -84,7 +87,7 @@ pub(crate) struct ItemHistory {
     pub(crate) acked: VersionVector,
     /// The nodes that have lost this item's record without any error, and so could not take themselves out of quorums.
     pub(crate) vanished_on: Vec<u16>,
-    /// The lowest timestamp in any copy that the purge horizon has yet to pass.
+    /// The lowest timestamp in any copy of the item that the tombstone GC cutoff has not passed yet.
     pub(crate) oldest_stamp: Hlc,
     /// For each version that has so far been stored only in hints, the purge epoch (tombstone GC round) in which it was
     /// written.
@@ -136,8 +139,8 @@ impl ItemHistory {
         });
     }
 
-    /// Returns a dot in `required` whose value every read must return, if there is one. The value must be live, not
-    /// replaced, and without a duplicate dot under which it could have been replaced.
+    /// Returns the dot of a write in `required` whose value every read must return, if there is one. The value must be
+    /// live and not replaced, and no retry may have given it a second dot under which it could have been replaced.
     pub(crate) fn required_dot(&self, required: &VersionVector, clock_range: ClockRange) -> Option<Dot> {
         let has_one_dot = |of: &ObservedVersion| {
             self.versions.iter().filter(|observed| observed.write_id == of.write_id).count() == 1
@@ -164,8 +167,8 @@ impl ItemHistory {
         self.version(dot).and_then(|observed| observed.extinct_at).is_some_and(|since| since < time)
     }
 
-    /// Marks the versions that a replica with this `copy` may forget under `horizon`, and those that must be extinct.
-    /// Returns whether any has become extinct.
+    /// Marks the versions that a replica holding `copy` may forget under the tombstone GC cutoff `horizon`, and those
+    /// that no node may hold any longer. Returns whether any version has just entered the second group.
     pub(crate) fn apply_horizon(&mut self, copy: &Siblings, horizon: Hlc, now: u64) -> bool {
         let mut has_changed = false;
         // A last-writer-wins version keeps replacing earlier ones by its timestamp, without a vector entry.
@@ -324,14 +327,14 @@ pub(crate) fn is_delete(version: &Version) -> bool {
     version.tombstone && version.expires_at == Expiry::NEVER
 }
 
-/// Returns the lowest timestamp in `copy` that the horizon has yet to pass.
+/// Returns the lowest timestamp in a replica's `copy` of an item that is not below the tombstone GC cutoff `horizon`.
 pub(crate) fn oldest_stamp(copy: &Siblings, horizon: Hlc) -> Hlc {
     let entries = copy.vector().entries().iter().map(|entry| entry.stamp);
     let versions = copy.versions().iter().flat_map(|version| [version.hlc, end_of(version)]);
     entries.chain(versions).filter(|stamp| *stamp >= horizon).min().unwrap_or(Hlc::MAX)
 }
 
-/// Returns the timestamp from which a version has no value.
+/// Returns the timestamp from which a version counts as deleted or expired, or `Hlc::MAX` if it never does.
 fn end_of(version: &Version) -> Hlc {
     if is_delete(version) { version.hlc } else { version.expires_at.time().map_or(Hlc::MAX, Hlc::at).max(version.hlc) }
 }

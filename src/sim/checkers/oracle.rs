@@ -50,25 +50,26 @@ use crate::node::owners_of;
 pub(crate) enum ContextSource {
     /// The context that the client sent with the write.
     Client(CausalContext),
-    /// The versions that the coordinator found in its pre-read.
+    /// The versions that the coordinator found in its quorum read before the write.
     Coordinator,
 }
 
-/// The content of a write request, as the client sent it.
+/// A write as a simulated client sent it, kept to check the versions that nodes store for it.
 #[derive(Debug)]
 pub(crate) struct SentWrite {
     pub(crate) tombstone: bool,
     pub(crate) checksum: u64,
-    /// The fingerprint of the context that was sent.
+    /// A short hash of the causal context that the client sent with the write.
     pub(crate) context_fingerprint: u16,
     pub(crate) expires_at: Expiry,
     pub(crate) context: ContextSource,
-    /// For a strict overwrite, the writes that were visible when it was sent. The coordinator's pre-read must find them
-    /// all.
+    /// For a strict-quorum overwrite, the writes that were visible when it was sent. The coordinator's quorum read
+    /// before the write must find them all.
     pub(crate) must_replace: Option<VersionVector>,
 }
 
-/// The requests, coordinators and acknowledgments recorded for one write ID.
+/// The history of one write ID, which the simulator uses to check retries and durability: its requests, coordinators
+/// and acknowledgments.
 #[derive(Debug)]
 pub(crate) struct WriteHistory {
     pub(crate) item: usize,
@@ -83,19 +84,20 @@ pub(crate) struct WriteHistory {
     pub(crate) acked_after: (usize, usize),
 }
 
-/// The history of all client writes and disk commits in a run, against which records and replies are checked.
+/// The simulator's source of truth for checking stored items and replies: the history of all client writes and disk
+/// commits.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
     pub(crate) items: Vec<ItemHistory>,
     by_address: BTreeMap<Address, usize>,
     by_key: BTreeMap<Bytes, usize>,
     pub(crate) writes: BTreeMap<WriteId, WriteHistory>,
-    /// The largest number of versions seen in any one record.
+    /// The largest number of siblings seen in any stored copy of an item.
     pub(crate) versions_max: usize,
     /// The dots that first appeared in the latest commit.
     pub(crate) newest: Vec<Dot>,
-    /// The number of owner acknowledgments after which a pre-read is sure to recognize a write. `None` unless R owners
-    /// always reply and remember their writes.
+    /// The number of owners that must acknowledge a write so that the quorum read before a retry is sure to recognize
+    /// it. `None` unless R owners always reply and remember their writes.
     remembered_quorum: Option<usize>,
     /// Whether partition ownership can change during the run.
     rebalancing: bool,
@@ -111,7 +113,7 @@ pub(crate) struct Oracle {
 /// The form in which a node stores an item: as an owner's copy or as a hint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyKind {
-    /// An owner's copy.
+    /// A regular replica of the item, stored by an owner of its partition.
     Owner,
     /// A hint that a fallback stores for an owner.
     Hint {
@@ -167,8 +169,8 @@ impl Oracle {
         self.by_key.get(key).copied()
     }
 
-    /// Validates a record that a node has committed and records its new versions. Called for every state of every
-    /// replica.
+    /// Validates a copy of an item that a node has committed, and adds its new versions to the item's history. Called
+    /// for every state of every replica.
     pub(crate) fn check_commit(
         &mut self,
         (node_idx, copy_kind): (u16, CopyKind),
@@ -542,10 +544,11 @@ impl Oracle {
 }
 
 impl WriteHistory {
-    /// Returns the request with this write ID that matches `version`.
+    /// Returns the client request that produced `version`, among those sent with its write ID.
     ///
-    /// If the ID was reused, a delete with an empty context is indistinguishable from a delete with a pre-read. The
-    /// latter is preferred, because its context is inferred from the stored record, which is correct for both.
+    /// If the ID was reused, a delete with an empty causal context is indistinguishable from a delete whose coordinator
+    /// obtained the context by a quorum read. The latter is preferred, because its context is inferred from the stored
+    /// item, which is correct for both.
     fn find_sent(&self, version: &Version) -> Option<&SentWrite> {
         let of = |sent: &&SentWrite| {
             let (of, is) = (

@@ -62,7 +62,7 @@ pub trait Detector: Sized {
     type Shared;
     /// Creates the data that the detectors share in a cluster of `members` nodes.
     fn shared(members: u32) -> Self::Shared;
-    /// Creates the detector of a member that has just started, with all of its links down.
+    /// Creates the failure detector of a member that has just started and is not connected to any peer yet.
     fn start(shared: &Self::Shared, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self;
     /// Handles a datagram received from member `from`.
     fn handle_datagram(&mut self, now: Instant, from: u32, bytes: &Bytes);
@@ -72,7 +72,7 @@ pub trait Detector: Sized {
     fn next_deadline(&self) -> Instant;
     /// Returns the outputs produced since the previous call, in order.
     fn drain(&mut self) -> Vec<DetectorOutput>;
-    /// Handles a link to another member going up or down.
+    /// Notifies the failure detector that its connection to another member was established or lost.
     fn handle_link(&mut self, _now: Instant, _node: u32, _up: bool) {}
     /// Returns the full encoded membership table, for a member that fetches it.
     fn table(&self) -> Bytes {

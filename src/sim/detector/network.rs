@@ -15,7 +15,7 @@ use crate::rng::SimRng;
 /// The maximum number of datagrams queued at an overloaded node. It models a socket buffer: further datagrams are
 /// dropped.
 const INBOX_MAX: usize = 1_024;
-/// The time that links take to come up after a restart. It models a handshake under load.
+/// The time that a restarted node takes to reconnect to its peers. It models a handshake under load.
 const HANDSHAKE_NS: u64 = 200_000_000;
 
 /// The cluster size, network quality and overload parameters of a failure detector simulation.
@@ -97,7 +97,7 @@ struct DetectorNode<D> {
     generation: u64,
     /// The time of the currently scheduled tick. Tick events for other times are stale and are ignored.
     next_tick: u64,
-    /// Whether the node's links are up. Datagrams to or from the node are dropped while they are down.
+    /// Whether the node is connected to its peers. Datagrams to or from a disconnected node are dropped.
     linked: bool,
     /// The time until which an overloaded node is stalled or busy with a datagram.
     busy_until: u64,
@@ -141,7 +141,7 @@ impl<D: Detector> fmt::Debug for DetectorNetwork<D> {
 }
 
 impl<D: Detector> DetectorNetwork<D> {
-    /// Creates a cluster in which all members start simultaneously, with all links up.
+    /// Creates a simulated cluster in which all members start simultaneously, already connected to each other.
     ///
     /// # Panics
     ///
@@ -211,7 +211,7 @@ impl<D: Detector> DetectorNetwork<D> {
         Duration::from_nanos(self.now)
     }
 
-    /// Stops a member without notifying its peers. Its links stay up, as they do when a machine dies.
+    /// Stops a member without notifying its peers. Its connections still appear open, as they do when a machine dies.
     pub fn kill(&mut self, node: u32) {
         let sim_node = self.node_mut(node);
         sim_node.detector = None;
@@ -220,7 +220,8 @@ impl<D: Detector> DetectorNetwork<D> {
         sim_node.inbox.clear();
     }
 
-    /// Restarts a member with the next boot generation. Its links go down and come back after a handshake delay.
+    /// Restarts a member and increments its boot counter. Its connections close and are reestablished after a handshake
+    /// delay.
     pub fn restart(&mut self, node: u32) {
         self.kill(node);
         self.start(node);
@@ -237,7 +238,8 @@ impl<D: Detector> DetectorNetwork<D> {
         self.events.push(self.now + HANDSHAKE_NS, DetectorEvent::LinksUp { node, incarnation });
     }
 
-    /// Moves a member to the isolated side of a network partition, or back if `cut` is false. Links stay up.
+    /// Moves a member to the isolated side of a network partition, or back if `cut` is false. Its connections stay
+    /// open.
     pub fn cut(&mut self, node: u32, cut: bool) {
         if cut {
             self.cut.insert(node)
@@ -454,7 +456,7 @@ impl<D: Detector> DetectorNetwork<D> {
         self.tracker = Some(PropagationTracker { subject, generation, since: self.now, informed, times: Vec::new() });
     }
 
-    /// Records the current time if `node` has just learned the tracked boot generation.
+    /// Records the current time if `node` has just learned of the member restart whose propagation is being measured.
     fn poll_generation(&mut self, node: u32) {
         let Some(tracker) = &mut self.tracker else { return };
         let Some(generation) = tracker.generation else { return };
@@ -479,7 +481,7 @@ impl<D: Detector> DetectorNetwork<D> {
         sim_node.detector = Some(detector);
     }
 
-    /// Brings up the links between `node` and all other running members, at both ends.
+    /// Connects `node` to all other running members, and notifies the failure detectors at both ends.
     fn link_to_all(&mut self, node: u32) {
         let now = self.instant();
         self.node_mut(node).linked = true;

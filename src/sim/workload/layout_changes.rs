@@ -217,8 +217,8 @@ impl AdminWorkload {
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
-    /// Switches a table's conflict policy, based on the view of the given node. Sometimes drops the table's settings
-    /// instead, which resets it to keeping siblings.
+    /// Switches a table's conflict policy, starting from the settings that the given node knows. Sometimes drops the
+    /// table's settings instead, which resets it to keeping siblings.
     pub(crate) fn change_table(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let name = self.table_rng.pick(&[TABLES[0], TABLES[LWW_TABLE]]);
         let node = &sim.nodes[usize::from(node_idx)];
@@ -255,7 +255,8 @@ fn remove_node(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     sim.nodes[usize::from(node_idx)].removed = true;
 }
 
-/// Merges cluster metadata into a node's own and passes the new view to its shards.
+/// Merges received cluster metadata into a node's own, and passes the resulting members, layout and settings to its
+/// shards.
 pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
     let Some(node) = sim.nodes.get_mut(usize::from(node_idx)) else { return };
     let next = node.metadata.clone().join(ClusterMetadata::clone(metadata));

@@ -35,10 +35,10 @@ use crate::cluster::{RunPhase, SimCluster, TOKEN_KEYS};
 use crate::event::SimEvent;
 use crate::rng::SimRng;
 
-/// Object GC grace periods scaled to a short run, so that an idle writer is soon presumed dead.
+/// Object GC grace periods scaled to a short simulation run, so that an idle writer is soon presumed dead.
 ///
-/// No request stays in flight for longer than `readers_ms` or `in_flight_ms`: both cover the sum of time budgets,
-/// clogged links and process pauses.
+/// No request stays in flight for longer than `readers_ms` or `in_flight_ms`: both cover the sum of request timeouts,
+/// network delays and process pauses.
 const GC_GRACE_PERIODS: GcGracePeriods = GcGracePeriods {
     readers_ms: 15_000,
     idle_writer_ms: 1_000,
@@ -56,7 +56,7 @@ const OBJECT_NAMES: u64 = 60;
 const HOT_OBJECT_NAMES: u64 = 5;
 /// The size of every simulated object. It is too large to be stored inline in a manifest.
 const OBJECT_BYTES: usize = 5_000;
-/// The maximum pause between two tasks of an object session, in microseconds.
+/// The maximum pause between two tasks of a simulated object store client or garbage collector, in microseconds.
 const PAUSE_US_MAX: u64 = 300_000;
 /// The maximum number of attempts to read an object in the final audit. Running out of attempts is not a violation,
 /// because another checker tests that items are readable.
@@ -88,7 +88,7 @@ enum ItemRequest {
 #[derive(Debug, Clone)]
 struct SimItemStore(Arc<Mutex<RequestQueue>>);
 
-/// The state of a [`SimItemStore`]: the requests and responses passed between an object task and the simulator.
+/// The requests and responses in transit between the async object store code and the simulated cluster.
 #[derive(Debug)]
 struct RequestQueue {
     /// The requests that have not been sent yet, with their IDs.
@@ -192,7 +192,7 @@ impl ItemStore for SimItemStore {
 /// A running object operation. It yields the number of chunks collected, or a violation message.
 type ObjectTask = Pin<Box<dyn Future<Output = Result<u64, String>> + Send>>;
 
-/// The state of one simulated object client or garbage collector.
+/// A simulated client or garbage collector of the S3-style object store, which runs one async task at a time.
 struct ObjectSession {
     store: SimItemStore,
     task: Option<ObjectTask>,
@@ -215,7 +215,7 @@ enum ObjectAction {
     Read,
 }
 
-/// The simulated object clients and garbage collectors of a run.
+/// The simulator's workload for testing the S3-style object store, made up of clients and garbage collectors.
 #[derive(Debug)]
 pub(crate) struct ObjectWorkload {
     rng: SimRng,
@@ -228,8 +228,8 @@ impl ObjectWorkload {
         Self { rng: SimRng::new(seed, "errands with objects"), sessions: BTreeMap::new() }
     }
 
-    /// Runs an object session until its task finishes or issues a request, and sends that request. Starts a new task if
-    /// there is none.
+    /// Runs a simulated object store client or garbage collector until its task finishes or issues a request, and sends
+    /// that request. Starts a new task if there is none.
     pub(crate) fn poll_session(&mut self, sim: &mut SimCluster, session_idx: usize) {
         if sim.workload.sessions[session_idx].busy || !matches!(sim.phase, RunPhase::Load | RunPhase::Check) {
             return;
@@ -274,7 +274,8 @@ impl ObjectWorkload {
         requests::start_operation(sim, session_idx, op_kind, node);
     }
 
-    /// Passes a response to a session's object task. Does nothing if the session does not use objects.
+    /// Passes a response to a simulated client's running object store task. Does nothing if the client does not use
+    /// objects.
     pub(crate) fn deliver_response(&self, session: usize, response: impl FnOnce() -> ItemResponse) {
         if let Some(session_state) = self.sessions.get(&session) {
             session_state.store.complete(response());
@@ -313,7 +314,7 @@ impl ObjectWorkload {
         Box::pin(run_action(objects, self.rng.below(names), action, self.rng.next_u64()))
     }
 
-    /// Starts the final audit, in which a new session reads every object.
+    /// Starts the final check of the object store, in which a new simulated client reads every object.
     pub(crate) fn start_audit(&mut self, sim: &mut SimCluster) {
         self.sessions.clear();
         if sim.options.load.object_clients == 0 {
@@ -333,7 +334,7 @@ impl ObjectWorkload {
     }
 }
 
-/// Returns whether object sessions may still start new tasks.
+/// Returns whether the simulated object store clients and garbage collectors may still start new tasks.
 pub(crate) fn is_object_load_active(sim: &SimCluster) -> bool {
     sim.options.load.object_clients > 0 && sim.now < OBJECT_LOAD_NS
 }

@@ -15,7 +15,8 @@ use crate::checkers::violation::Checker;
 use crate::cloned_node;
 use crate::cluster::SimCluster;
 
-/// Checks the order, items and completeness of a range page, then schedules the session's next step.
+/// Checks the order, items and completeness of the reply to a range read, then schedules the simulated client's next
+/// operation.
 pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: RangeReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Range { first, reverse, expected, .. } = operation.kind else { return };
@@ -65,7 +66,7 @@ pub(crate) fn handle_scan_reply(sim: &mut SimCluster, id: u64, reply: &ScanReply
     let is_sorted = reply.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
     let follows = reply.keys.first().is_none_or(|first| *first > after);
     if !is_sorted || !follows {
-        let message = format!("operation {id} listed {partition} out of order");
+        let message = format!("scan {id} returned the keys of partition {partition} out of order");
         sim.report_violation(Checker::Siblings, message);
     }
     let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };

@@ -23,13 +23,14 @@ use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 const TIMEOUT_SLACK_NS: u64 = 200 * MS;
 /// The maximum delay between the completion of a write and its late retry, in milliseconds.
 const LATE_RETRY_MS_MAX: u64 = 5_000;
-/// Clients do not retry for longer than `purge_after`. An attempt may take two more purge epochs (tombstone GC rounds)
-/// to execute.
+/// The age, in tombstone GC rounds, at which a simulated client's request is no longer delivered. It models that
+/// clients do not retry for longer than `purge_after`, and leaves two more rounds for an attempt to execute.
 const RETRY_EPOCHS_MAX: u32 = QUIET_EPOCHS - 2;
 /// The attempt number that marks a late retry, whose response the client ignores.
 const LATE_ATTEMPT: u32 = u32::MAX;
 
-/// Starts a session's next operation or batch, unless the session is busy or the load has ended.
+/// Starts a simulated client's next operation or batch of operations, unless the client is busy or the workload has
+/// ended.
 pub(crate) fn step_session(sim: &mut SimCluster, session_idx: usize) {
     if sim.workload.sessions[session_idx].busy {
         return;
@@ -153,7 +154,7 @@ fn new_put(sim: &mut SimCluster, session_idx: usize, item: usize, mode: WriteMod
     new_write(sim, item, mode, write_id, token, value, expires_at)
 }
 
-/// Creates a write operation and registers it with the oracle.
+/// Creates a simulated client's write, and records it in the history against which results are checked.
 pub(crate) fn new_write(
     sim: &mut SimCluster,
     item: usize,
@@ -374,7 +375,8 @@ fn shard_for(sim: &SimCluster, operation: u64, shards: usize) -> usize {
     }
 }
 
-/// Schedules a session's next operation after a random think time, once its entire batch has completed.
+/// Schedules a simulated client's next operation after a random think time, once all of its concurrent requests have
+/// completed.
 pub(crate) fn schedule_next_step(sim: &mut SimCluster, session_idx: usize) {
     if sim.workload.operations.values().any(|operation| operation.session == session_idx) {
         return;

@@ -20,33 +20,36 @@ use crate::rng::SimRng;
 /// The access pattern of a simulated client session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionKind {
-    /// A session that reads single items.
+    /// A simulated client that reads single items.
     Reader,
-    /// A session that writes without a context, either overwriting the current versions or adding a sibling.
+    /// A simulated client that writes without a causal context, either overwriting the current versions or adding a
+    /// sibling.
     BlindWriter,
-    /// A session that writes with the context returned by its own previous write of the item.
+    /// A simulated client that writes with the causal context returned by its own previous write of the item.
     ChainWriter,
-    /// A session that reads an item, then writes it with the context of that read.
+    /// A simulated client that reads an item, then writes it with the causal context of that read.
     ReadModifyWriter,
-    /// A session that deletes items, using either the context of a read or the coordinator's pre-read.
+    /// A simulated client that deletes the versions of an item found either by its own read or by the coordinator's
+    /// quorum read.
     Deleter,
-    /// A session that lists the item keys of partitions.
+    /// A simulated client that lists the item keys of partitions.
     Scanner,
-    /// A session that reads ranges of the items under one key.
+    /// A simulated client that reads ranges of the items under one key.
     RangeReader,
-    /// A session that puts, reads and deletes objects.
+    /// A simulated client that puts, reads and deletes S3-style objects.
     ObjectClient,
-    /// A session that runs object garbage collection.
+    /// A simulated client that garbage-collects the chunks of replaced objects and abandoned uploads.
     ObjectGc,
-    /// A session that reads every item through several nodes at the end of the run.
+    /// A simulated client that reads every item through several nodes as the simulation's final check.
     Auditor,
 }
 
-/// The state of one simulated client.
+/// A simulated client that generates requests in one access pattern and remembers the causal contexts that it receives.
 #[derive(Debug)]
 pub(crate) struct WorkloadSession {
     pub(crate) kind: SessionKind,
-    /// The node that receives most of the session's first attempts. Auditors store their attempt count here instead.
+    /// The node that receives most of the simulated client's first attempts. The clients that perform the final check
+    /// store their attempt count here instead.
     pub(crate) preferred_node: u16,
     /// The latest context token that the session received for each item, by item index.
     pub(crate) tokens: BTreeMap<usize, Bytes>,
@@ -121,7 +124,8 @@ pub(crate) struct Operation {
     pub(crate) required: VersionVector,
     /// The time of the first attempt.
     pub(crate) started_at: u64,
-    /// Whether the caller supplied the write ID, and will send it again later. Every attempt is then a repeat.
+    /// Whether the caller supplied the write ID, and will send it again later. Every attempt is then flagged as a
+    /// possible retry.
     pub(crate) has_supplied_id: bool,
     /// The range of the nodes' wall clocks when the operation started.
     pub(crate) clock_range: ClockRange,
@@ -198,7 +202,8 @@ impl Workload {
         }
     }
 
-    /// Returns whether at least `operations` operations have started, not counting those of object sessions.
+    /// Returns whether at least `operations` simulated client operations have started, not counting those of the object
+    /// store workload.
     pub(crate) const fn has_started(&self, operations: u64) -> bool {
         self.started - self.started_for_objects >= operations
     }
@@ -229,7 +234,8 @@ impl Workload {
         (table, key)
     }
 
-    /// Returns the current name of a key index, which changes each time the key is rotated.
+    /// Returns the key that the workload currently uses for a key index. It is replaced periodically to keep each
+    /// item's history short.
     pub(crate) fn key_name(&self, table: usize, key: u64) -> String {
         let generation = self.generations.get(&(u8::try_from(table).unwrap_or(0), key)).copied().unwrap_or(0);
         format!("key-{key}-{generation}")

@@ -217,7 +217,7 @@ fn loss_check_uses_previous_owners_of_unsettled_partitions() {
     let error = data_loss::check_data_loss(&first, second.registry(), &BTreeSet::new(), &BTreeMap::new())
         .unwrap_err()
         .to_string();
-    assert!(error.contains("(n1 and n2) held 2 of 3 replicas of 64 partitions"), "{error}");
+    assert!(error.contains("in 64 partitions: dead members (n1 and n2) held 2 of 3 replicas"), "{error}");
     assert!(error.contains("--accept-loss"), "{error}");
     data_loss::check_data_loss(&first, second.registry(), &first.layout().partitions().collect(), &BTreeMap::new())
         .unwrap();

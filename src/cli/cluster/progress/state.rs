@@ -20,7 +20,8 @@ pub(super) struct PendingTransfer {
     pub(super) waits_for: BTreeSet<NodeId>,
 }
 
-/// A member that is draining, with the number of replicas and hints that it still stores.
+/// A member that is handing off its data before it leaves the cluster, with the number of partition replicas and hints
+/// that it still stores.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LeavingMember {
     pub(super) node: NodeId,
@@ -28,7 +29,8 @@ pub(super) struct LeavingMember {
     pub(super) hints: u64,
 }
 
-/// The reason why a node in the roster responds but does not take part in the cluster.
+/// The reason why a reachable node on the cluster's member list is not acting as a member: its data directory is empty,
+/// or it belongs to another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NonMemberReason {
     /// The node's data directory is empty: it never joined, or it lost its disk.
@@ -40,19 +42,21 @@ pub(super) enum NonMemberReason {
 /// The cluster-wide progress of a rebalance.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ChangeProgress {
-    /// The number of replicas that the change moves, plus any others that an owner is missing.
+    /// The number of partition replicas that the rebalance moves, plus any other replicas that their assigned nodes do
+    /// not have yet.
     pub(super) copies: usize,
     pub(super) pending: Vec<PendingTransfer>,
     pub(super) bytes: u64,
     pub(super) bytes_transferred: u64,
-    /// The number of partitions that have no pending transfer but whose owners have not confirmed the move.
+    /// The number of partitions that have no data left to transfer but whose owners have not yet reported the move as
+    /// complete.
     pub(super) unsettled: usize,
     /// The number of partitions that are blocked until an administrator passes `--accept-loss`.
     pub(super) awaiting_loss_approval: usize,
     /// The number of replicas that are still stored on former owners.
     pub(super) draining: usize,
     pub(super) leaving: Vec<LeavingMember>,
-    /// The members that the newest layout removes and that have finished draining.
+    /// The members that the latest membership change removes and that have finished handing off their data.
     pub(super) left: Vec<NodeId>,
     pub(super) unresponsive: Vec<NodeId>,
     pub(super) non_members: Vec<(NodeId, NonMemberReason)>,
@@ -108,7 +112,8 @@ impl ChangeProgress {
         progress
     }
 
-    /// Adds one partition to the totals. `replicas` holds the copies of it that members reported.
+    /// Adds one partition to the rebalance progress totals. `replicas` holds the state that each member reported for
+    /// its replica of the partition.
     fn add_partition(
         &mut self,
         metadata: &ClusterMetadata,
@@ -144,7 +149,8 @@ impl ChangeProgress {
         self.draining += replicas.keys().filter(|node| !metadata.layout().is_owner(partition, **node)).count();
     }
 
-    /// Returns whether an unsettled partition is blocked until the loss of dead members is accepted.
+    /// Returns whether a partition's move is blocked until an administrator accepts that writes stored on dead members
+    /// may be lost.
     fn needs_loss_approval(
         &self,
         metadata: &ClusterMetadata,
@@ -209,7 +215,8 @@ impl ChangeProgress {
     }
 }
 
-/// Returns the partitions that an owner on `layout` reports as not moving.
+/// Returns the partitions that have finished rebalancing, according to at least one owner that already uses the
+/// partition assignment `layout`.
 pub(in crate::cli::cluster) fn settled_partitions(
     layout: &Layout,
     reports: &BTreeMap<NodeId, MemberReport>,

@@ -12,7 +12,7 @@ use super::super::data_loss;
 use super::super::label::{label_of, labels_of};
 use super::state::{ChangeProgress, NonMemberReason, PendingTransfer};
 
-/// The maximum number of pending transfers that are listed individually.
+/// The maximum number of unfinished partition transfers that `cluster progress` lists individually.
 const LISTED_PARTITIONS_MAX: usize = 8;
 
 /// Rebalance measurements that need repeated polling: throughput and the duration of outages.
@@ -70,7 +70,7 @@ impl ChangeProgress {
         parts.concat()
     }
 
-    /// Returns lines that describe the pending transfers and what blocks them.
+    /// Returns lines that describe the unfinished partition transfers of a rebalance and what blocks them.
     fn transfer_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
         let (registry, layout) = (metadata.registry(), metadata.layout());
         let removed = layout.nodes().iter().filter(|node| registry.removal(**node).is_some());
@@ -159,7 +159,8 @@ impl ChangeProgress {
     }
 }
 
-/// Returns instructions for a node in the roster that responds but has not joined this cluster.
+/// Returns advice for the operator about a node that is on the member list and responds, but has not joined this
+/// cluster.
 fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberReason) -> String {
     let (name, layout) = (label_of(metadata.registry(), node), metadata.layout().id());
     let address = metadata.registry().member(node).map(|member| member.address.to_string()).unwrap_or_default();
