@@ -45,8 +45,8 @@ mod error;
 mod frames;
 mod plan;
 
-/// Measures the CPU cost of QUIC and RocksDB alone. Each combination of operation, value size and concurrency in `plan`
-/// is one step, after which `on_step` is called.
+/// Measures the CPU cost of QUIC and RocksDB alone, as a baseline for benchmark results. Each combination of operation,
+/// value size and concurrency in `plan` is one step, and `on_step` receives the result of each step.
 ///
 /// A step measures QUIC round trips and storage accesses, which take 1.5 times `plan.time` each. The process must be
 /// otherwise idle, because all of its CPU time is attributed to the step. Setting `stop` cancels between measurements.
@@ -94,7 +94,8 @@ fn operations() -> impl Iterator<Item = BaselineOp> {
 }
 
 impl Baseline {
-    /// Returns the baseline measurement for exactly this operation, value size and concurrency, if there is one.
+    /// Returns the measured CPU cost of QUIC and RocksDB alone for exactly this operation, value size and concurrency,
+    /// if there is one.
     #[must_use]
     pub fn step(&self, operation: &str, value_bytes: usize, in_flight: usize) -> Option<&BaselineStep> {
         let fits = |step: &&BaselineStep| {
@@ -127,8 +128,8 @@ impl Baseline {
         (needed > 0.0).then_some(needed)
     }
 
-    /// Returns the baseline CPU measurement with the closest value size and then the closest concurrency, both compared
-    /// by ratio.
+    /// Returns the measurement of QUIC and RocksDB alone that best matches a workload. The closest value size wins, and
+    /// the closest concurrency breaks ties. Closeness is a ratio rather than a difference.
     fn nearest(&self, operation: BaselineOp, bytes: f64, in_flight: f64) -> Option<&BaselineStep> {
         let log_ratio = |measured: usize, wanted: f64| ((measured as f64).max(1.0) / wanted.max(1.0)).ln().abs();
         let distance = |step: &BaselineStep| (log_ratio(step.value_bytes, bytes), log_ratio(step.in_flight, in_flight));

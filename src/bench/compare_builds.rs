@@ -22,7 +22,8 @@ use crate::versus::{ComparisonConfig, StoreRequest};
 /// excluded because early builds stored them as siblings.
 const REQUESTS: [StoreRequest; 2] = [StoreRequest::Put, StoreRequest::Get];
 
-/// Loads two clusters, runs the same workloads on them alternately, and returns pairs of runs in cluster order.
+/// Benchmarks two clusters against each other: writes the initial data to both, then runs the same workloads on them
+/// alternately. Each returned pair holds one report per cluster, in the order of `clusters`.
 ///
 /// Must be awaited on the clients' `current_thread` runtime. `on_progress` receives the number of completed rounds.
 ///

@@ -76,8 +76,8 @@ impl ContextCache {
         self.bytes = self.bytes - replaced + token.len();
     }
 
-    /// Caches a causal context token only if its cache entry is vacant, so that contexts returned by reads do not evict
-    /// those returned by writes.
+    /// Caches the causal context token of `key`, unless that would replace a cached token. Reads use this method so
+    /// that they do not evict the tokens that writes returned.
     pub(crate) fn insert_if_vacant(&mut self, key: u64, token: &[u8]) {
         if self.slots.get(Self::slot_index(key)).is_none_or(|slot| slot.key == EMPTY_KEY) {
             self.insert(key, token);

@@ -32,9 +32,9 @@ use crate::values::{Arena, ValueGenerator};
 use crate::verify::{AckedSequence, ObservedVersion, Verifier, WriteKind};
 use crate::worker_share::WorkerShare;
 
-/// Maximum number of random draws to find a key that is assigned to this load generator process and has no write in
-/// flight. After that, the next such key in numeric order is used. With a Zipf distribution and four processes, one in
-/// 100 million samples needs this fallback.
+/// Maximum number of random draws when a load generator process picks a key to write. The key must be assigned to the
+/// process and have no write in flight. If all draws fail, the process takes the next suitable key in numeric order.
+/// With a Zipf distribution and four processes, that happens once in 100 million picks.
 const DRAWS_MAX: u32 = 64;
 
 /// A handle to the load generator's per-item state, such as cached causal contexts.
@@ -53,11 +53,11 @@ pub(crate) struct ItemState {
     loaded: u64,
     /// Number of items (sort keys) per key.
     per_key: u64,
-    /// Number of inserts that this load generator process has started, plus the items that it found inserted by earlier
-    /// benchmark runs.
+    /// Number of inserts that this load generator process has started. Items that earlier benchmark runs inserted count
+    /// too, so that their keys are not reused.
     inserts_started: u64,
-    /// Number of inserts that have completed without a gap, counting from the first. Benchmark reads may pick the keys
-    /// of those inserts.
+    /// Number of inserted keys that the benchmark may read. A key counts once its insert and all earlier inserts have
+    /// completed.
     inserted: u64,
     /// Inserts that completed while an earlier insert was still in flight.
     inserted_out_of_order: BTreeSet<u64>,
@@ -93,8 +93,8 @@ impl ItemState {
         })
     }
 
-    /// Checks that `settings` are compatible with the benchmark settings under which the keys were loaded or first
-    /// read.
+    /// Checks that a benchmark run with `settings` can reuse the keys that are already loaded. The table, key count,
+    /// items per key and `verify` setting must be unchanged.
     pub(crate) fn check(&self, settings: &RunSettings) -> Result<(), SettingsError> {
         let invalid = |field, reason: String| Err(SettingsError::field(field, reason));
         if settings.table != self.table.as_str() {
@@ -119,7 +119,8 @@ impl ItemState {
         &self.table
     }
 
-    /// Returns the key number of this process's first insert, which is above all loaded keys.
+    /// Returns the number of the first new key that this load generator process inserts. New keys are numbered after
+    /// the keys of the initial data set.
     fn first_insert(&self) -> u64 {
         self.share.key(self.loaded.div_ceil(self.share.count()))
     }
@@ -145,8 +146,8 @@ impl ItemState {
         if index < self.loaded { index } else { self.insert_key(index - self.loaded) }
     }
 
-    /// Samples a key to read. With `--verify`, the key is owned by this process, because only the writer of a key knows
-    /// its expected value.
+    /// Picks a random key for a benchmark read. With `--verify`, it picks only keys that this process writes, because
+    /// only the writer of a key knows the expected value.
     pub(crate) fn sample(&self, sampler: &KeySampler, rng: &mut WorkloadRng) -> u64 {
         let key = self.key_at(sampler.sample(rng));
         if self.verifier.is_none() || self.share.owns(key) {
@@ -200,7 +201,8 @@ impl ItemState {
         (number, key)
     }
 
-    /// Records that an insert has completed, and returns the number of keys that have become readable.
+    /// Records that a benchmark insert has completed, and returns how many more keys the benchmark may now read. An
+    /// inserted key may be read once all earlier inserts have completed too.
     pub(crate) fn end_insert(&mut self, number: u64) -> u64 {
         self.inserted_out_of_order.insert(number);
         let before = self.inserted;
@@ -236,8 +238,8 @@ impl ItemState {
             .expect("the table name was validated and the keys are short")
     }
 
-    /// Returns the last acknowledged write of each of this process's items that a range read from `first` may cover, so
-    /// that the read can be checked for stale values. The result is empty without `--verify`.
+    /// Prepares to check a range read for stale values. Returns the last acknowledged write of each item that a read
+    /// starting at `first` may cover. Only items that this process writes are included, and none without `--verify`.
     pub(crate) fn begin_range(&self, first: u64) -> Vec<(u64, Option<AckedSequence>)> {
         let end = (first / self.per_key + 1) * self.per_key;
         // Loaded and inserted keys have different prefixes, so no range spans both.
@@ -285,8 +287,9 @@ impl ItemState {
         Some(Context::from_token(self.arena.alloc(token.len(), |out| out.put_slice(token))))
     }
 
-    /// Caches the causal context returned by a write. If the item has siblings, which that context does not cover,
-    /// evicts the cache entry instead so that the next write reads and replaces them.
+    /// Caches the causal context returned by a write, for the next write of `key`. If the item has siblings, the
+    /// context does not cover them, so the key is evicted from the cache instead. The next write then reads the
+    /// siblings and replaces them.
     pub(crate) fn store_context(&mut self, key: u64, context: &Context, versions: usize) {
         let index = self.share.local_index(key);
         match versions {
@@ -317,7 +320,8 @@ impl ItemState {
         ContextCache::can_hold(self.readable_count().div_ceil(self.share.count()))
     }
 
-    /// Registers a write with the verifier and returns its sequence number, or `None` without `--verify`.
+    /// Records the start of a benchmark write, so that later reads can be checked against it. Returns the write's
+    /// sequence number, or `None` without `--verify`.
     pub(crate) fn begin_write(&mut self, key: u64, change: WriteKind) -> Option<u64> {
         self.verifier.as_mut().map(|verifier| verifier.begin_write(key, change))
     }
@@ -332,7 +336,8 @@ impl ItemState {
         }
     }
 
-    /// Returns the oldest write that a read of `key` starting now may return, or `None` without `--verify`.
+    /// Returns the last acknowledged write of `key`, or `None` without `--verify`. A read that starts now is stale if
+    /// it returns an older write.
     pub(crate) fn begin_read(&self, key: u64) -> Option<AckedSequence> {
         Some(self.verifier.as_ref()?.begin_read(key))
     }

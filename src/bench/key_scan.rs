@@ -38,13 +38,14 @@ pub(crate) struct KeyScan {
 }
 
 impl KeyScan {
-    /// Writes an initial value to every key owned by this process.
+    /// Writes an initial value to every benchmark key assigned to this load generator process.
     pub(crate) async fn load(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<(), LoadError> {
         let (keys, scan) = (self.items.borrow().owned_keys(), self.clone());
         for_each_key(RunPhase::Loading, keys, async move |key| scan.load_key(key).await, observer).await
     }
 
-    /// Reads every key owned by this process to cache its causal context.
+    /// Reads the existing benchmark keys assigned to this load generator process, and caches their causal contexts for
+    /// later writes.
     pub(crate) async fn adopt(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<(), LoadError> {
         let (keys, scan) = (self.items.borrow().owned_keys(), self.clone());
         for_each_key(RunPhase::Reading, keys, async move |key| scan.adopt_key(key).await.map(drop), observer).await

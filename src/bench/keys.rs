@@ -84,8 +84,8 @@ fn scramble(rank: u64, step: u64, count: u64) -> u64 {
     u64::try_from(product).expect("a remainder is below its divisor")
 }
 
-/// Returns a multiplier that scatters popular keys over `count` keys. It is coprime to `count` and close to its golden
-/// section, which spreads the most popular keys most evenly.
+/// Returns a multiplier that scatters popular keys over `count` keys. The multiplier is coprime to `count` and close to
+/// `count` divided by the golden ratio, which spreads the most popular keys most evenly.
 fn coprime(count: u64) -> u64 {
     let first = truncate_to_u64(count as f64 * 0.618_033_988_749_895).max(1);
     let mut steps = first..=first + count;
@@ -104,8 +104,9 @@ fn gcd(mut a: u64, mut b: u64) -> u64 {
 struct Zipf {
     count: f64,
     exponent: f64,
-    /// Lower bound of the interval from which the rejection-inversion Zipf sampler draws: the integral of its envelope
-    /// function at 1.5, minus the weight of the first rank. The upper bound, `last`, is the integral at `count + 0.5`.
+    /// Lower bound of the uniform random numbers that rejection-inversion sampling turns into Zipf ranks. With `H` as
+    /// the integral of the envelope function, this bound is `H(1.5)` minus the weight of the first rank. The upper
+    /// bound, `last`, is `H(count + 0.5)`.
     first: f64,
     last: f64,
     /// Threshold of the Zipf sampler's fast path: a sample at most this far below an integer rank is accepted without

@@ -23,8 +23,8 @@ pub struct Slo {
     pub p99_max: Duration,
     /// Maximum fraction of operations that may fail.
     pub errors_max: f64,
-    /// Maximum fraction of requests that may be sent late. It applies only if the longest send delay exceeds half of
-    /// `p99_max`: send delays are part of the latencies but must not dominate them.
+    /// Maximum fraction of requests that the load generator may send behind schedule. Send delays count toward latency
+    /// and must not dominate it, so this limit applies only if the longest delay exceeds half of `p99_max`.
     pub late_max: f64,
 }
 

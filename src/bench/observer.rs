@@ -41,8 +41,8 @@ pub struct RunProgress {
     pub done: u64,
     /// Total number of seconds or keys in the phase.
     pub total: u64,
-    /// Statistics of the last complete second, during warmup and measurement. Its `at` is relative to the phase's
-    /// start.
+    /// Throughput and latency in the last complete second of a benchmark's warmup or measurement phase. Seconds are
+    /// numbered from the start of the current phase.
     pub second: Option<SecondStats>,
 }
 

@@ -58,7 +58,8 @@ struct OpHistograms {
 }
 
 impl Recorder {
-    /// Creates a recorder for a warmup from `started_at`, followed by `seconds` of measurement from `measured_from`.
+    /// Creates a recorder of benchmark latencies and errors. The warmup begins at `started_at`. The measurement begins
+    /// at `measured_from` and lasts for `seconds`.
     pub(crate) fn new(
         loop_kind: LoopKind,
         detail: LatencyDetail,
@@ -113,7 +114,8 @@ impl Recorder {
         if is_measured { self.measured.last(now) } else { self.warmup.last(now) }
     }
 
-    /// Returns the statistics per operation type, the statistics per second, and the per-second histograms if kept.
+    /// Ends the recording of a benchmark run. Returns the statistics per operation type, the statistics per second and,
+    /// if they were requested, the latency histograms of each second.
     pub(crate) fn finish(self) -> (BTreeMap<String, OpStats>, Vec<SecondStats>, Vec<LatencyDistribution>) {
         let operations = OpKind::ALL.into_iter().zip(self.kinds).filter_map(|(kind, counts)| {
             let OpHistograms { latency, service, errors } = counts?;

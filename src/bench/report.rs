@@ -162,7 +162,8 @@ pub struct FaultEvent {
 /// Statistics on the number of versions (siblings) per item in the replies of a benchmark run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionStats {
-    /// Number of times that a reply contained an item with at least one version.
+    /// Number of samples in the statistics on versions per item. Each item in a reply is one sample, unless it has no
+    /// versions.
     pub samples: u64,
     /// Total number of versions over all observed items.
     pub sum: u64,
@@ -212,7 +213,7 @@ pub struct BaselineStep {
     pub value_bytes: usize,
     /// Number of requests in flight across the cluster.
     pub in_flight: usize,
-    /// Number of messages in flight per QUIC stream if all nodes coordinate equal shares of the requests.
+    /// Number of messages in flight per QUIC stream: the cluster's concurrent requests divided evenly among the nodes.
     pub stream_frames: usize,
     /// CPU time of one QUIC round trip, summed over both ends, in microseconds.
     pub echo_us: f64,

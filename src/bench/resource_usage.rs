@@ -38,7 +38,7 @@ struct TrackedProcess {
 struct UsageSample {
     /// CPU time of the process in microseconds, with the resolution of a clock tick.
     ticks_us: u64,
-    /// CPU time in nanoseconds by thread ID. Empty in samples from `read_summary`.
+    /// CPU time in nanoseconds by thread ID. Empty if only the totals of the process were sampled.
     threads: BTreeMap<i32, u64>,
     memory_bytes: u64,
     memory_peak_bytes: u64,

@@ -11,8 +11,8 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 pub(crate) struct WorkloadRng(Xoshiro256PlusPlus);
 
 impl WorkloadRng {
-    /// Creates one of several independent random number generators derived from `seed`. Each process and purpose has
-    /// its own, so that consuming numbers from one does not affect another.
+    /// Creates a random number generator from `seed`. Each value of `stream` gives an independent sequence. The
+    /// benchmark uses one sequence per process and purpose, so that drawing from one does not affect the others.
     pub(crate) fn new(seed: u64, stream: u64) -> Self {
         // The odd multiplier separates adjacent seeds and streams. `seed_from_u64` does the remaining mixing.
         Self(Xoshiro256PlusPlus::seed_from_u64(seed ^ stream.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15)))

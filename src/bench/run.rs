@@ -127,7 +127,7 @@ fn stream_rng(settings: &RunSettings, share: WorkerShare, stream: RngStream) -> 
     WorkloadRng::new(settings.seed, u64::from(share.index) * 4 + stream)
 }
 
-/// Executes one client process's share of a run and returns its results.
+/// Generates this process's part of the load in a benchmark run, and returns the raw measurements.
 pub(crate) async fn measure(
     client: &Client,
     settings: &RunSettings,

@@ -92,8 +92,8 @@ struct SchedulerState {
     /// The end of the warmup. Requests due from this instant on are measured.
     measured_from: Instant,
     until: Instant,
-    /// Stack of the worker tasks that are waiting for a request to become due. A worker that claimed a request after a
-    /// spurious poll stays on the stack without a waker.
+    /// Stack of the worker tasks that are waiting until the next benchmark request is due. An entry can be outdated: a
+    /// worker that is polled spuriously may claim a request, which clears the worker's waker but leaves the entry here.
     idle: Vec<usize>,
     /// The waker of each idle worker, indexed by worker number.
     wakers: Vec<Option<Waker>>,
@@ -168,8 +168,8 @@ impl Scheduler {
         is_finished
     }
 
-    /// Returns the statistics on late and unsent benchmark requests, counting all requests that are still scheduled as
-    /// unsent. Returns `None` for a closed loop.
+    /// Ends a benchmark's send schedule and returns the counts of late and unsent requests. A request is unsent if it
+    /// was due during the measurement but no worker claimed it. Returns `None` for a closed-loop benchmark.
     pub(crate) fn finish(self) -> Option<ScheduleStats> {
         let mut state = self.0.into_inner();
         while state.next()? < state.until {

@@ -31,7 +31,7 @@ pub struct Suite {
     pub duration: Duration,
     /// Duration of the warmup before each run.
     pub warmup: Duration,
-    /// Duration of each transport or storage measurement of the baseline.
+    /// Duration of each measurement when benchmarking QUIC and RocksDB alone.
     pub baseline_time: Duration,
 }
 
@@ -79,7 +79,8 @@ impl Suite {
         puts.chain(gets).collect()
     }
 
-    /// Returns the names and settings of the open-loop runs, at half the highest throughput in `runs` for `size`.
+    /// Returns the names and settings of the open-loop benchmarks for values of `size` bytes. Their request rate is
+    /// half the highest throughput that `runs` reached with that value size.
     #[must_use]
     pub fn open_loop_runs(&self, size: usize, runs: &[RunReport]) -> Vec<(String, RunSettings)> {
         let best = |mix: OpMix| {

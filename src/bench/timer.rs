@@ -11,8 +11,9 @@ pub(super) use kernel::PreciseTimer;
 #[cfg(not(target_os = "linux"))]
 pub(super) use runtime::PreciseTimer;
 
-/// Minimum interval between timer wakeups; requests due within it are sent together. A wakeup costs up to 40 us on a
-/// virtual machine, and at 20,000 requests per second each sends about five requests.
+/// Minimum interval between wakeups of the load generator's timer, because a wakeup costs up to 40 us on a virtual
+/// machine. Requests that become due between wakeups are sent together: about five at a time at 20,000 requests per
+/// second.
 pub(crate) const WAKE_INTERVAL_MIN: Duration = Duration::from_micros(200);
 
 /// Returns the time remaining until `until`, but at least 1 ns, because a zero timeout disarms a `timerfd`.

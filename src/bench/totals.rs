@@ -22,8 +22,9 @@ const LATE_FRACTION_MAX: f64 = 0.01;
 const CLIENT_CPU_FRACTION_MAX: f64 = 0.3;
 /// Fraction of one core above which the report warns that a single-threaded load generator is the bottleneck.
 const CORE_FRACTION_MAX: f64 = 0.9;
-/// Fraction of benchmark writes that may switch keys to avoid a concurrent write, or need an extra read for their
-/// causal context, before the report shows a warning.
+/// Fraction of writes that may deviate from the configured workload before the benchmark report shows a warning. A
+/// write deviates if it switches keys to avoid a concurrent write, or if it needs an extra read to obtain a causal
+/// context.
 const WRITES_FRACTION_MAX: f64 = 0.01;
 
 /// The raw benchmark results of one client process, which can be merged with those of other processes.
@@ -41,7 +42,8 @@ pub(crate) struct RunTotals {
     pub(crate) schedule: Option<ScheduleStats>,
     /// Resource usage of this client process and of any servers that it monitors.
     pub(crate) processes: Vec<ProcessStats>,
-    /// Busy CPU time of the machine during the measurement, in microseconds. Only the parent's value is used.
+    /// Busy CPU time of the machine during the measurement, in microseconds. With several load generator processes, the
+    /// report uses only the value that the parent process measured.
     pub(crate) busy_us: Option<u64>,
     pub(crate) counters: WriteCounters,
     pub(crate) warnings: Vec<String>,

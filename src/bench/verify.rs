@@ -40,7 +40,7 @@ const VIOLATIONS_MAX: usize = 5;
 /// A checker that tracks a benchmark's writes and detects reads of wrong, stale or lost values.
 #[derive(Debug)]
 pub(crate) struct Verifier {
-    /// The subset of keys owned by this process. No other keys are verified.
+    /// The benchmark keys that this load generator process writes. Reads of other keys are not checked.
     share: WorkerShare,
     entries: Vec<KeyHistory>,
     /// Sequence numbers of the writes with an unknown outcome, by key.
@@ -70,8 +70,8 @@ pub(crate) enum WriteKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AckedSequence(u32);
 
-/// The write sequence number embedded in a value that a benchmark read returned, or `None` if the value is not
-/// recognizable as an intact write to that key.
+/// The sequence number of the benchmark write that produced a value, as decoded from the value after a read. `None` if
+/// the value is corrupt or was not written to the key that was read.
 pub(crate) type ObservedVersion = Option<u64>;
 
 /// The result of checking one benchmark read against the key's write history: valid, wrong or stale.

@@ -214,7 +214,8 @@ impl VersusResults {
         quartiles(self.0.get(&store_request).into_iter().flatten().map(of).collect())[1]
     }
 
-    /// Returns the quartiles of the per-round ratio of Quorate's to Redis's CPU time per request.
+    /// Divides Quorate's CPU time per request by Redis's in each benchmark round, and returns the quartiles of the
+    /// ratios.
     #[must_use]
     pub fn ratio(&self, store_request: StoreRequest) -> Option<[f64; 3]> {
         let (ours, theirs) = (self.0.get(&store_request)?, self.0.get(&store_request.redis_counterpart()?)?);

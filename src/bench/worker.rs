@@ -24,7 +24,8 @@ const SCAN_KEYS_MAX: u16 = 100;
 
 /// The choice of which existing versions a benchmark write replaces.
 enum WriteMode {
-    /// Replaces the versions that the client has read or written.
+    /// A write that replaces the versions covered by the given causal context, which comes from an earlier read or
+    /// write.
     WithContext(Context),
     /// Replaces the versions that the coordinator finds with a quorum read.
     Overwrite,
@@ -50,7 +51,8 @@ pub(crate) struct WorkerContext {
 #[derive(Debug)]
 pub(crate) struct OpGenerator {
     pub(crate) rng: WorkloadRng,
-    /// Generator for value sizes and contents. It is separate because some values are generated only after a reply.
+    /// Random number generator for the sizes and contents of benchmark values. Some values are generated only after a
+    /// reply arrives, so a shared generator would make the other random choices depend on timing.
     pub(crate) value_rng: WorkloadRng,
     pub(crate) mix: OpMix,
     pub(crate) sampler: KeySampler,

@@ -13,7 +13,8 @@ impl WorkerShare {
     /// All keys and requests of a benchmark, for a process that generates the entire load alone.
     pub(crate) const ALL: Self = Self { index: 0, count: 1 };
 
-    /// Returns this process's part of `total` concurrent requests.
+    /// Divides `total` concurrent requests evenly among the load generator processes, and returns the number for this
+    /// process.
     pub(crate) fn portion_of(self, total: usize) -> usize {
         let (index, count) = (usize::from(self.index), usize::from(self.count.max(1)));
         total / count + usize::from(index < total % count)
@@ -27,17 +28,17 @@ impl WorkerShare {
         key % self.count() == u64::from(self.index)
     }
 
-    /// Returns the key number at `local_index` among the keys owned by this process.
+    /// Converts an index among the keys assigned to this load generator process into a benchmark-wide key number.
     pub(crate) fn key(self, local_index: u64) -> u64 {
         local_index * self.count() + u64::from(self.index)
     }
 
-    /// Returns the index of `key` among the keys owned by this process.
+    /// Converts a benchmark-wide key number into an index among the keys assigned to this load generator process.
     pub(crate) fn local_index(self, key: u64) -> u64 {
         key / self.count()
     }
 
-    /// Returns the key numbers below `bound` that this process owns.
+    /// Returns the benchmark key numbers below `bound` that are assigned to this load generator process.
     pub(crate) fn keys(self, bound: u64) -> impl Iterator<Item = u64> + Clone {
         (0..).map(move |local_index| self.key(local_index)).take_while(move |key| *key < bound)
     }

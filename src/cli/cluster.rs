@@ -189,8 +189,8 @@ impl CreateArgs {
 }
 
 impl CreatePlan {
-    /// Builds the new cluster's member list with the node IDs in `states`, which must be in the same order as the
-    /// planned members.
+    /// Builds the member list of a new cluster. `states` supplies the node IDs, and must have one entry for each of
+    /// `self.members`, in the same order.
     fn roster(&self, states: &[NodeState]) -> anyhow::Result<Roster> {
         let member = |(planned, state): (&PlannedMember, &NodeState)| Member {
             id: state.node,
@@ -202,8 +202,8 @@ impl CreatePlan {
         Ok(Roster::new(self.members.iter().zip(states).map(member).collect())?)
     }
 
-    /// Returns the initial cluster definition to send to all nodes: the existing one if any node has one, otherwise a
-    /// new one.
+    /// Returns the cluster definition that `cluster create` sends to all nodes. If a node already has a definition,
+    /// that definition is reused. Otherwise a new one is created.
     fn cluster_spec(&self, cluster: ClusterId, states: &[NodeState]) -> anyhow::Result<ClusterSpec> {
         let roster = self.roster(states)?;
         let mut existing = states
@@ -367,8 +367,8 @@ async fn bootstrap_node(
     }
 }
 
-/// Connects to every node listed in `cluster create` and reads its state. The results are in the order of the planned
-/// members.
+/// Connects to every node listed in `cluster create` and fetches its bootstrap state. The results are in the order of
+/// `plan.members`.
 async fn connect_all(
     plan: &CreatePlan,
     credentials: &Credentials,

@@ -81,7 +81,7 @@ async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> a
 struct KeyState {
     /// Whether the item to be deleted has a value.
     has_item: bool,
-    /// Whether the delete names no sort key although the key has items with sort keys.
+    /// Whether the delete will leave items behind: the user gave no sort key, but the key has items with sort keys.
     has_sort_keys: bool,
 }
 

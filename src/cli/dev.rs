@@ -100,7 +100,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a connector that uses the administrator profile of the development cluster in `dir`.
+/// Returns the settings for connecting as an administrator to the development cluster in `dir`.
 fn admin_connector(dir: &Path) -> anyhow::Result<Connector> {
     let profile = dir.join("admin.toml");
     anyhow::ensure!(

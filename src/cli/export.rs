@@ -104,7 +104,8 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
 /// The time to wait for a member's hint count, so that an unreachable member does not delay the export.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the number of hints on the members that respond. A scan reads only owners, so it misses hinted writes.
+/// Returns the number of writes that await hinted handoff on the members that respond. An export can miss such writes,
+/// because it scans only the regular replicas of each partition.
 async fn count_hints(client: Client) -> u64 {
     let view = client.view();
     let members = view.roster.members().iter();
@@ -183,8 +184,8 @@ struct ReadBatcher {
 }
 
 impl ReadBatcher {
-    /// Adds the address of the next item to export, or `None` at the end of the scan. If that closes a group of items
-    /// with the same key, returns the read request for the group.
+    /// Groups consecutive items with the same key, so that an export can fetch them in one read. `next` is the address
+    /// of the next item, or `None` after the last item. Returns a read request whenever a group is complete.
     fn push(&mut self, next: Option<Address>) -> Option<ExportRead> {
         let same_key = |first: &Address, next: &Address| first.key() == next.key() && first.table() == next.table();
         let until = match (&self.first, &next) {
@@ -210,8 +211,8 @@ impl ReadBatcher {
 /// arrives before the queue is empty.
 const READ_QUEUE_CAPACITY: usize = 2_048;
 
-/// Scans for the items to export and queues read requests for them, each with the number of partitions left. Stops when
-/// the scan ends or the channel closes.
+/// Scans for the items to export and sends read requests for them to `tx`. Each request is paired with the number of
+/// partitions that remain to be scanned. Stops when the scan ends or the channel closes.
 async fn scan_addresses(mut scan: Scan, tx: mpsc::Sender<(ExportRead, usize)>) -> anyhow::Result<()> {
     let mut batcher = ReadBatcher::default();
     loop {

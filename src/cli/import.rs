@@ -245,7 +245,8 @@ impl<'a> Importer<'a> {
         self.finish(is_complete)
     }
 
-    /// Waits until `item` fits within the task and byte limits and no write to its address is in flight.
+    /// Waits until the import may start writing `item`. The number and total size of concurrent writes must stay within
+    /// their limits, and no other write to the same item may be in flight.
     async fn wait_for_capacity(&mut self, item: &ImportItem) -> anyhow::Result<()> {
         let max = usize::from(self.args.in_flight);
         while !self.tasks.is_empty()

@@ -203,8 +203,8 @@ pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String,
     Ok(out)
 }
 
-/// Encodes bytes for an export as a pair of alternative JSON fields: plain text if the bytes are valid UTF-8, otherwise
-/// the `_base64` variant.
+/// Encodes bytes for a JSON export. Returns `(text, base64)` with exactly one element set: `text` if the bytes are
+/// valid UTF-8, and `base64` otherwise.
 fn encode_field(bytes: &[u8]) -> (TextField<'_>, TextField<'_>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),

@@ -60,7 +60,8 @@ impl MemberStatus {
         self.name.clone().unwrap_or_else(|| "?".to_owned())
     }
 
-    /// Returns the worst liveness that any peer reports for this member, or `None` if no peer reports one.
+    /// Returns the most pessimistic verdict that the failure detector of any other node reports for this member, or
+    /// `None` if no node reports one.
     pub(super) fn liveness<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Option<MemberLiveness> {
         let node = self.node?;
         let peers = all.into_iter().filter_map(|other| other.status.as_ref().ok()).flat_map(|status| &status.peers);

@@ -22,9 +22,11 @@ use super::{member_status, output, units};
 
 /// The default timeout of the status request to each node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The multiple of `purge_after` at which `quorate status` reports tombstone garbage collection as late. It is compared
-/// with the age of the timestamp below which tombstones are removed, which one restart raises to about 2.3 times that
-/// setting.
+/// Threshold for the warning in `quorate status` that tombstone garbage collection is late, as a multiple of the
+/// tombstone retention time `purge_after`.
+///
+/// Tombstones are removed up to a cutoff time, and the warning appears when the age of the cutoff exceeds this
+/// threshold. A single restart raises that age to about 2.3 times `purge_after`.
 const HORIZON_LATE_FACTOR: u64 = 3;
 
 /// Show the health of every node.
@@ -61,8 +63,8 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
     Ok(if responding { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
-/// Fetches the status of the nodes in the client profile, and then of the other nodes in the member list that one of
-/// them returned.
+/// Fetches the member list and the status of every node. The seed nodes in the client's configuration are queried
+/// first, and their replies reveal the remaining members.
 async fn query_cluster(options: &ClientOptions, timeout: Duration) -> (Option<ViewReply>, Vec<MemberStatus>) {
     let mut rows = Vec::new();
     let mut view = None;
@@ -209,8 +211,8 @@ fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
     ]
 }
 
-/// Describes how far tombstone garbage collection has advanced and what holds it back, as seen by the member that has
-/// reached the latest collection round.
+/// Returns the status line that shows how far tombstone garbage collection has advanced and what holds it back. The
+/// line is based on the report of the member that is furthest ahead.
 fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let conditions = members.iter().filter_map(|member| PurgeCondition::of(member.status.as_ref().ok()?));
     let purge = conditions.max_by_key(|purge| (purge.admitted, purge.epoch))?;

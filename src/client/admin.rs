@@ -61,7 +61,7 @@ impl AdminClient {
         self.address
     }
 
-    /// Returns the `Hello` frame that the node sent in the handshake.
+    /// Returns the handshake message in which the node announced its identity, protocol versions and shard ports.
     #[must_use]
     pub fn hello(&self) -> &Hello {
         self.rpc.peer().hello()
@@ -136,12 +136,14 @@ impl AdminClient {
         self.call_decoded(Kind::Join, body.into(), Kind::Created, "created").await
     }
 
-    /// Returns the cluster metadata, which lists the members and the target layout. Requires an admin certificate.
+    /// Fetches the cluster metadata, which holds the member list and the desired assignment of partitions to nodes.
+    /// Requires an admin certificate.
     pub async fn metadata(&self) -> Result<ClusterMetadata, ClientError> {
         self.call_metadata(Kind::Metadata, Bytes::new()).await
     }
 
-    /// Replaces the cluster metadata if the current layout is `expected`, and returns the resulting metadata.
+    /// Replaces the cluster metadata by compare-and-swap: the node's current partition assignment must have the ID
+    /// `expected`. Returns the resulting metadata.
     ///
     /// Also succeeds if the change was already applied. Requires an admin certificate.
     pub async fn change_metadata(
@@ -168,7 +170,8 @@ impl AdminClient {
         self.call_tables(Kind::Tables, Bytes::new()).await
     }
 
-    /// Sets or clears a table's settings if the current ones match those that `change` expects.
+    /// Sets or clears a table's settings by compare-and-swap: the current settings must equal the expected settings in
+    /// `change`.
     ///
     /// Returns the resulting settings of all tables. Requires an admin certificate.
     pub async fn change_table(&self, change: &TableChange) -> Result<Tables, ClientError> {

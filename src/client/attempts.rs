@@ -62,12 +62,14 @@ impl Attempts {
         self.0.is_empty()
     }
 
-    /// Returns whether any attempt is waiting for a responsive node, in which case no new attempt should start.
+    /// Returns whether the request is in flight to at least one node that still appears alive. If so, the client should
+    /// not send the request to another node yet.
     pub(crate) fn any_responsive(&self) -> bool {
         self.0.iter().any(|attempt| !attempt.unresponsive)
     }
 
-    /// Waits for the next attempt to finish. Returns `None` early if a node becomes unresponsive.
+    /// Waits until one of the concurrent attempts to send a request gets a reply, fails or times out. Returns `None`
+    /// early if a contacted node becomes unresponsive.
     ///
     /// Never completes if no attempts are in flight.
     pub(crate) async fn next(&mut self) -> Option<FinishedAttempt> {
@@ -86,7 +88,8 @@ impl Attempts {
         }
     }
 
-    /// Waits for the next reply and returns it with the index of its attempt.
+    /// Waits for a reply from any node to which the request was sent. Returns the reply and its position in the list of
+    /// attempts in flight.
     async fn next_reply(&mut self) -> (usize, Result<Frame, CallError>) {
         poll_fn(|cx| {
             for (index, attempt) in self.0.iter_mut().enumerate() {
@@ -107,8 +110,8 @@ impl Attempts {
         Some(FinishedAttempt { candidate, result: Err(CallError::TimedOut(pending.budget)) })
     }
 
-    /// Checks that packets still arrive from the nodes that the request is waiting for, where such a check is due.
-    /// Returns whether any node became unresponsive.
+    /// Detects nodes that have stopped sending packets while a request waits for their reply. A node is checked only if
+    /// its check interval has elapsed. Returns whether any node became unresponsive.
     fn check_liveness(&mut self) -> bool {
         let now = Instant::now();
         let mut any_unresponsive = false;

@@ -26,14 +26,15 @@ pub(crate) struct ClusterMap {
     nodes: Vec<Arc<RemoteNode>>,
     /// The members that can own partitions, in the order of [`Layout::nodes`].
     layout_nodes: Vec<Arc<RemoteNode>>,
-    /// The owners that recently forwarded a request, per partition. The low byte is an [`OwnerSet`]; the other bits
-    /// hold the time of the last update in seconds since `created_at`.
+    /// For each partition, the replicas that recently forwarded a request instead of coordinating it. The client tries
+    /// them last. The low byte of an entry is a bitmask of positions in the partition's replica list. The other bits
+    /// hold the time of the last update, in seconds since `created_at`.
     forwarding: Vec<AtomicU64>,
     created_at: Instant,
 }
 
-/// Time for which the client tries a partition's replica last after it forwarded a request instead of coordinating it.
-/// By then the replica may have taken over the partition.
+/// How long the client avoids a replica that forwarded a request instead of coordinating it. During this time, the
+/// replica is tried last. Afterward, it may have finished taking over the partition.
 const FORWARDING_PENALTY: Duration = Duration::from_secs(10);
 
 /// A subset of a partition's replicas, such as those that a request has tried. Each bit stands for one position in the
@@ -57,7 +58,8 @@ impl OwnerSet {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TriedNodes {
     owners: OwnerSet,
-    /// Tried nodes that are not owners. Usually empty, so it does not allocate.
+    /// The nodes that the request was sent to and that are not replicas of its partition. The list is usually empty, so
+    /// it does not allocate.
     others: Vec<NodeId>,
 }
 
@@ -88,9 +90,11 @@ impl TriedNodes {
 /// The set of nodes that a request may be sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NodeScope {
-    /// The owners or, if none is reachable, any other node, which forwards the request or acts as a fallback.
+    /// The request may go to any node if no replica of its partition is reachable. That node forwards the request or
+    /// acts as a fallback replica.
     AnyNode,
-    /// Owners only. Used after an owner has replied, because other nodes would just forward the request to it again.
+    /// The request may go only to replicas of its partition. Used after a replica has replied, because other nodes
+    /// would just forward the request to that replica again.
     Owners,
 }
 
@@ -106,18 +110,19 @@ pub(crate) enum NodeChoice {
 
 /// A connected node to which a request can be sent.
 pub(crate) struct Candidate {
-    /// The node's position among the partition's owners, or `None` if it is not an owner.
+    /// The node's position in the replica list of the request's partition, or `None` if the node is not a replica.
     pub(crate) slot: Option<usize>,
     pub(crate) node: Arc<RemoteNode>,
     pub(crate) connection: Arc<NodeConnection>,
 }
 
-/// Maximum number of non-owners that one request connects to concurrently.
+/// Maximum number of concurrent connection attempts that one request makes to nodes that are not replicas of its
+/// partition.
 const CONNECTING_MAX: usize = 2;
 
 impl ClusterMap {
-    /// Builds the client's routing table from the cluster's member list and partition layout, reusing the nodes of
-    /// `old` whose name and address are unchanged.
+    /// Builds the client's routing table from the cluster's member list and partition assignment. If a node has the
+    /// same name and address as in the previous table `old`, its connections are reused.
     pub(crate) fn new(
         view: ViewReply,
         layout: Layout,
@@ -137,7 +142,8 @@ impl ClusterMap {
         Self { view, layout, nodes, layout_nodes, forwarding, created_at: Instant::now() }
     }
 
-    /// Records that an owner forwarded a request for `partition` instead of coordinating it.
+    /// Records that a replica of `partition` forwarded a request instead of coordinating it, so that the client prefers
+    /// other nodes for a while. `slot` is the replica's position in the partition's replica list.
     pub(crate) fn record_forwarded(&self, partition: PartitionId, slot: usize) {
         let Some(entry) = self.forwarding.get(partition.as_index()) else { return };
         let mut slots = self.forwarding_owners(partition);
@@ -145,7 +151,8 @@ impl ClusterMap {
         entry.store(self.created_at.elapsed().as_secs() << u8::BITS | u64::from(slots.0), Ordering::Relaxed);
     }
 
-    /// Returns the owners of `partition` that recently forwarded a request.
+    /// Returns the replicas of `partition` that recently forwarded a request to another node instead of coordinating
+    /// it.
     fn forwarding_owners(&self, partition: PartitionId) -> OwnerSet {
         let entry = self.forwarding.get(partition.as_index()).map_or(0, |entry| entry.load(Ordering::Relaxed));
         // Fast path: without a rebalance, there is no need to read the clock.
@@ -184,17 +191,19 @@ impl ClusterMap {
         indices.filter_map(|(slot, index)| Some((slot, self.layout_nodes.get(usize::from(*index))?)))
     }
 
-    /// Returns the number of owners per partition.
+    /// Returns the number of nodes that replicate each partition.
     pub(crate) fn replicas(&self) -> usize {
         self.layout.replica_set_size()
     }
 
-    /// Selects the next untried node for a request to `partition`.
+    /// Selects a coordinator for a request to `partition`, among the nodes that the request has not tried yet.
     ///
-    /// Prefers the first connected owner in layout order. First owners are spread evenly over the nodes, so no other
-    /// load balancing is needed. When all clients use the same coordinator for a key, the key's version vector stays
-    /// short and its item stays in one cache. If no owner is reachable, the other nodes are tried in fallback order.
-    /// Suspect nodes come last, even if they are owners.
+    /// Prefers the first connected replica in the partition's preference list. The first positions of those lists are
+    /// spread evenly over the nodes, so no other load balancing is needed. When all clients use the same coordinator
+    /// for a key, the key's version vector stays short and its item stays in one cache.
+    ///
+    /// If no replica is reachable, the rest of the preference list is tried in order. Nodes that are suspected of
+    /// having failed come last, even if they are replicas.
     pub(crate) fn pick(&self, partition: PartitionId, tried: &TriedNodes, scope: NodeScope) -> NodeChoice {
         let mut suspect = None;
         let forwarding = self.forwarding_owners(partition);
@@ -241,12 +250,13 @@ impl ClusterMap {
         }
     }
 
-    /// Returns the nodes that do not own `partition`, in fallback order.
+    /// Returns the nodes to try when no replica of `partition` is reachable, in preference list order.
     fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = &Arc<RemoteNode>> {
         PreferenceList::of(&self.layout, partition).fallbacks.into_iter().filter_map(|id| self.node(id))
     }
 
-    /// Returns the number of nodes in `scope` that have not been tried.
+    /// Returns the number of nodes that a request has not tried yet. `scope` selects whether all nodes count or only
+    /// the partition's replicas.
     pub(crate) fn untried(&self, tried: &TriedNodes, scope: NodeScope) -> usize {
         let all = match scope {
             NodeScope::AnyNode => self.nodes.len(),
@@ -255,8 +265,8 @@ impl ClusterMap {
         all.saturating_sub(tried.len())
     }
 
-    /// Returns whether the routing table needs a refresh, because a reply header names a different partition layout
-    /// that is at least as new.
+    /// Returns whether a reply's header shows that the client's routing table needs a refresh. That is the case if the
+    /// replying node uses a different partition assignment that is at least as new as the client's.
     pub(crate) const fn is_stale(&self, header: &Header) -> bool {
         let known = self.layout.id();
         header.layout_number != 0 && header.layout_number >= known.number() && !header.has_layout(known)

@@ -34,11 +34,11 @@ const SUSPECT_DURATION: Duration = Duration::from_secs(2);
 /// QUIC's acknowledgment delay of up to 25 ms.
 const LIVENESS_RTT_FACTOR: u32 = 3;
 
-/// The maximum margin by which the timeout sent to a node is shorter than the client's own, so that the node's reply
-/// can still arrive in time.
+/// The most time that the client subtracts from a request's timeout before sending that timeout to a node. The margin
+/// lets the node's reply arrive before the client gives up.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// A callback that receives the node's `Hello` whenever a connection is established.
+/// A callback that receives the node's handshake message whenever a connection is established.
 pub(crate) type OnUp = Box<dyn Fn(&Hello) + Send + Sync>;
 
 /// The target node and the callbacks of a client's reconnecting connection.
@@ -54,9 +54,10 @@ pub(crate) struct ConnectionOptions {
 /// The result of checking whether a node has sent any packet since a request was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LivenessStatus {
-    /// No packet has arrived.
+    /// The node appears to be down: the connection is closed, or no packet has arrived on it during the liveness check.
     Unresponsive,
-    /// Packets have arrived. Contains the connection's current packet count.
+    /// The node is running, because packets have arrived from it. Holds the number of packets received on the
+    /// connection.
     Alive(u32),
 }
 
@@ -83,8 +84,8 @@ pub(crate) struct NodeConnection {
     link: Link,
     calls: Arc<PendingCalls>,
     opened_at: Instant,
-    /// The time until which the node is tried last because a request to it timed out, in milliseconds after
-    /// `opened_at`; 0 for never.
+    /// The client tries a node last for a while after a request to it times out. This is the end of that period, in
+    /// milliseconds after `opened_at`, or 0 if there is none.
     suspect_until: AtomicU64,
     liveness: Liveness,
 }

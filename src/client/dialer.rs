@@ -69,7 +69,7 @@ impl Dialer {
         Ok(quorate_transport::client_config(crypto, purpose, SegmentationOffload::On))
     }
 
-    /// Returns the `Hello` frame that the client sends in a handshake.
+    /// Returns the handshake message with which the client introduces itself to a node.
     pub(crate) fn hello(&self) -> Hello {
         Hello {
             version_min: PROTOCOL_VERSION,

@@ -113,7 +113,7 @@ impl InspectedReplica {
         }
     }
 
-    /// Compares this node's copy with the merged item `join`.
+    /// Reports how far this replica's copy of an item is behind `join`, the merge of all reported copies.
     ///
     /// Returns `None` if the node is not an owner, did not respond or cannot read its copy.
     #[must_use]
@@ -160,12 +160,12 @@ impl Client {
     }
 }
 
-/// The nodes to ask for their copy of an item, each with whether it owns the item, and the names of the fallback nodes
-/// that are skipped.
+/// The nodes selected for inspecting an item's replicas. The first list holds the nodes to query, each with a flag that
+/// is true for an owner. The second list names the fallback nodes that are skipped.
 type Candidates = (Vec<(Arc<RemoteNode>, bool)>, Vec<String>);
 
-/// Selects the nodes to ask for their copy of an item. Returns each with whether it owns the item, and also the names
-/// of the skipped fallback nodes.
+/// Selects the nodes to ask for their copy of an item, and flags those that own it. Also returns the names of the
+/// fallback nodes that are skipped.
 fn candidates(map: &ClusterMap, partition: PartitionId, only: Option<&str>) -> Result<Candidates, ClientError> {
     let PreferenceList { primaries, fallbacks } = PreferenceList::of(map.ring(), partition);
     let all = primaries.iter().map(|id| (*id, true)).chain(fallbacks.iter().map(|id| (*id, false)));

@@ -33,17 +33,17 @@ pub struct ClientItemStore {
 }
 
 impl ClientItemStore {
-    /// Creates a store with a timeout per request.
+    /// Creates a handle for reading and writing items through the client, with a separate timeout for each request.
     pub(crate) fn new(shared: &Arc<ClientInner>, request_timeout: Duration) -> Self {
         Self { shared: shared.clone(), by_model: false, request_timeout, deadline: None }
     }
 
-    /// Creates a store whose requests must all finish within `timeout` from now.
+    /// Creates a handle for reading and writing items. All of its requests must finish within `timeout` from now.
     pub(crate) fn with_total_timeout(shared: &Arc<ClientInner>, timeout: Duration) -> Self {
         Self { deadline: Some(Instant::now() + timeout), ..Self::new(shared, timeout) }
     }
 
-    /// Creates a store that may write to the tables reserved for objects.
+    /// Creates a handle for reading and writing items that may also modify the tables reserved for object storage.
     pub(crate) fn for_objects(shared: &Arc<ClientInner>) -> Self {
         Self { by_model: true, ..Self::new(shared, OBJECTS_TIMEOUT) }
     }
@@ -107,8 +107,8 @@ impl TimedItemStore for ClientItemStore {
         Self { request_timeout: timeout.min(self.request_timeout), ..self.clone() }
     }
 
-    /// Writes an item, retrying retryable rejections until the timeout. Failing earlier would waste the reads and other
-    /// work that the data model did for this write.
+    /// Writes an item, and retries after transient rejections until the timeout. Giving up earlier would waste the
+    /// reads and other work that the caller did to prepare the write.
     async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, ClientError> {
         let deadline = Instant::now() + self.next_timeout();
         let mut rounds = 0;

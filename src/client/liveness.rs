@@ -16,7 +16,8 @@ pub(crate) struct Liveness {
     /// The cached packet count, packed as `milliseconds u32 | packets u32`. Avoids locking the QUIC connection for
     /// every request.
     sample: AtomicU64,
-    /// One more than the packet count at which the node was marked unresponsive, or 0 if it is not marked.
+    /// The connection's received-packet count when the node was marked unresponsive, plus one. Zero means that the node
+    /// is not marked.
     unresponsive_at: AtomicU64,
 }
 

@@ -56,8 +56,8 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Replaces the entire record with the attributes set on this builder. This is the only update for which the client
-    /// does not read the record first.
+    /// Makes this update replace all attributes of the item with those set on this builder. This is the only kind of
+    /// update for which the client does not read the item first.
     pub const fn replace_all(mut self) -> Self {
         self.changes.replace = true;
         self
@@ -95,9 +95,9 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Reads the record, or returns `None` if it does not exist.
+    /// Reads the item as a map of named attributes, or returns `None` if the item does not exist.
     ///
-    /// A record can exist without attributes. [`Attributes::expires_at`] returns its expiry time.
+    /// An item can exist without attributes. [`Attributes::expires_at`] returns its expiry time.
     pub async fn get(self) -> Result<Option<Attributes>, ClientError> {
         let read = ClientItemStore::new(self.shared, self.timeout).get(self.options.get(self.address)).await?;
         Ok(if read.versions.is_empty() { None } else { Some(Attributes::read(&read.versions)?) })

@@ -200,19 +200,18 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Sets the ID by which retries are deduplicated, so that this request and earlier ones with the same ID are one
-    /// write.
+    /// Sets the ID that deduplicates retries. All requests with the same ID count as a single write.
     ///
-    /// The request is treated as a possible retry: it reads from a quorum first, and stores the ID in the item so that
-    /// other attempts take no effect.
+    /// The request is treated as a possible retry. The coordinator reads from a quorum first, and stores the ID in the
+    /// item so that other attempts have no effect.
     pub const fn write_id(mut self, write_id: WriteId) -> Self {
         self.write_id = Some(write_id);
         self.attempt = Attempt::Repeat;
         self
     }
 
-    /// Sets a write ID that has never been sent, skipping the quorum read and the stored marker that deduplicate a
-    /// possible retry. Retries must use [`Put::write_id`].
+    /// Sets a write ID that the caller guarantees has never been sent. The write then skips deduplication, which costs
+    /// a quorum read and a marker stored in the item. Retries must use [`Put::write_id`].
     ///
     /// Only for Quorate's bulk loaders. If the ID was sent before, a delayed attempt can overwrite a later write.
     #[doc(hidden)]
@@ -244,7 +243,8 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Keeps the write time of a value that is restored ([`Value::hlc`]). Records, cells and objects are ordered by it.
+    /// Gives a restored value its original write timestamp ([`Value::hlc`]). Attribute maps, wide-column cells and
+    /// objects use this timestamp to order writes.
     ///
     /// The time must not be zero or in the future. It has no effect on which versions the write replaces.
     pub const fn preserve_time(mut self, time: Hlc) -> Self {

@@ -84,7 +84,8 @@ pub(crate) struct RetryingRequest<'a> {
     last_failure: Option<String>,
     /// An error from a node, returned in preference to the less informative `NoResponse`.
     best_error: Option<ClientError>,
-    /// Whether an owner has returned an error that becomes final once all owners have been tried.
+    /// Whether an owner of the partition has replied with an error. If so, the request is retried only on the other
+    /// owners, and fails once all of them have been tried.
     owner_replied: bool,
     /// The shortest retry-after delay that an overloaded node returned in the current round of retries.
     retry_after: Option<Duration>,
@@ -214,8 +215,8 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// Waits for an attempt to finish. If all attempts are at unresponsive nodes, returns `None` early so that the
-    /// caller can check for a newly connected node.
+    /// Waits for one of the request's attempts in flight to finish. If all attempts went to unresponsive nodes, returns
+    /// `None` early so that the caller can check for a newly connected node.
     async fn next_finished(&mut self) -> Option<FinishedAttempt> {
         if self.in_flight.any_responsive() {
             return self.in_flight.next().await;
@@ -228,7 +229,8 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// Returns the nodes to try next: only owners once one has replied, since other nodes would forward to it again.
+    /// Returns which nodes the request may be retried on. Once an owner of the partition has replied, only owners
+    /// qualify, because any other node would forward the request to that owner again.
     const fn scope(&self) -> NodeScope {
         if self.owner_replied { NodeScope::Owners } else { NodeScope::AnyNode }
     }

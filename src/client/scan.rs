@@ -51,7 +51,8 @@ impl Scan {
         self.listing.skip_key(last);
     }
 
-    /// Returns the next address, or `None` at the end of the scan. The call can be retried after an error.
+    /// Returns the address of the next item in the table scan, or `None` at the end. The call can be retried after an
+    /// error.
     pub async fn next(&mut self) -> Result<Option<Address>, ClientError> {
         loop {
             let request = match self.listing.take_next() {

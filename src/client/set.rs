@@ -33,7 +33,7 @@ const PAGE_ITEMS: u16 = 256;
 #[derive(Clone)]
 pub struct ValueSet {
     shared: Arc<ClientInner>,
-    /// The set's key, with the lowest sort key that its values can have.
+    /// The address at which a scan of the set starts: the set's key and the lowest sort key that an element can have.
     first: Address,
 }
 
@@ -42,7 +42,7 @@ pub struct ValueSet {
 pub struct SetEntry {
     value: Bytes,
     cursor: Cursor,
-    /// The following values of the set that have already been fetched.
+    /// The prefetched set elements that follow the current one, each with its pagination cursor.
     rest: VecDeque<(Bytes, Cursor)>,
     /// The cursor for the next page.
     next: Option<Cursor>,

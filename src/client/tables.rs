@@ -81,7 +81,7 @@ impl Client {
 }
 
 impl TableAdmin {
-    /// Returns the entries of all tables that have ever had settings, from the first member that responds.
+    /// Fetches the settings of every table that has ever been configured, from the first cluster member that responds.
     ///
     /// # Errors
     /// Fails if no member responds.
@@ -97,12 +97,12 @@ impl TableAdmin {
         Ok(self.all().await?.settings(name.as_str()))
     }
 
-    /// Sets or clears a table's settings, provided that its entry is still `current`.
+    /// Sets or clears a table's settings, provided that they have not changed since the caller read them as `current`.
     ///
     /// One member persists the change and propagates it. The call waits up to 3 s for the other members to receive it.
     ///
     /// # Errors
-    /// Fails without effect if the entry has changed or the settings are invalid. Also fails if no member responds.
+    /// Fails without effect if `current` is outdated or the new settings are invalid. Also fails if no member responds.
     pub async fn change(
         &self,
         name: &TableName,

@@ -45,8 +45,8 @@ pub enum Policy {
     Siblings,
     /// Every write replaces the current value, whatever its context. The nodes' clocks must agree.
     LastWriterWins,
-    /// The table's conflict policy changes during the test. A write must replace what it would under `Siblings`, and
-    /// may hide any other value.
+    /// The table switches between keeping siblings and last-writer-wins during the test. A write must replace the
+    /// values that it would replace in a table that keeps siblings. It may also hide any other value.
     Changing,
 }
 
@@ -92,8 +92,8 @@ pub struct Read {
     pub quorum: Quorum,
     /// The numbers that identify the values that the read returned.
     pub values: Vec<u64>,
-    /// Bounds on the wall clocks of all nodes during the read, used to check expiry. No clock may have exceeded the
-    /// upper bound earlier either.
+    /// A range that contains the wall-clock time of every node during the read, used to check expiry. The upper bound
+    /// must also hold for all earlier readings of those clocks.
     pub wall_clocks: RangeInclusive<u64>,
 }
 
@@ -136,11 +136,11 @@ pub enum Anomaly {
 #[derive(Debug)]
 struct Entry {
     write: Write,
-    /// The time of the acknowledgment of a strict write, or else `NEVER`.
+    /// The time at which the write was acknowledged, or `NEVER` if it is unacknowledged or used a sloppy quorum.
     acked: u64,
     /// Whether the write was acknowledged on a retry.
     retried: bool,
-    /// The first acknowledged write that had to replace this one.
+    /// The first acknowledged write that is guaranteed to have replaced this write's value.
     replaced_by: Option<AckedWrite>,
 }
 
@@ -149,8 +149,7 @@ impl Entry {
         AckedWrite { value: self.write.value, began: self.write.began, acked: self.acked }
     }
 
-    /// Returns the positions in the item's history of the writes in this write's causal context. All of them precede
-    /// this write.
+    /// Returns the earlier writes that this write's causal context covers, as indexes into the item's history.
     fn context(&self) -> &[usize] {
         self.write.context.as_ref().map_or(&[], |context| &context.writes)
     }
@@ -265,9 +264,9 @@ impl ItemHistory {
     /// Finds a lost write: an acknowledged put whose value is missing from `read` although it cannot have expired or
     /// been replaced.
     ///
-    /// A put may be missing only if a chain of possible replacements leads from it to a write that the read returned or
-    /// that leaves no visible value. Each write in the chain took effect before its own acknowledgment and before those
-    /// of its successors.
+    /// A put may be missing only if it starts a chain of writes in which each may have replaced the previous one. The
+    /// last write must either appear in the read or leave no visible value. Each write in the chain must have taken
+    /// effect before it or any later write in the chain was acknowledged.
     fn find_lost(&self, read: &Read, shown: &[usize]) -> Option<&Entry> {
         // For each write in a chain, the latest time at which it can have taken effect.
         let mut deadlines = vec![None; self.entries.len()];

@@ -26,8 +26,9 @@ pub fn tls_config(credentials: &Credentials) -> Result<Arc<rustls::ServerConfig>
 /// The startup configuration of a node's HTTP and S3 listeners.
 #[derive(Debug, Clone)]
 pub struct ListenerConfig {
-    /// The TCP address that serves health, status and metrics, and also data in the two loopback modes. It does not
-    /// identify clients, so it must be a loopback address unless data is served over TLS.
+    /// The TCP address that serves health, status and metrics. It also serves data if data access is configured for
+    /// loopback. This listener does not identify clients, so it must use a loopback address unless data is served over
+    /// TLS.
     pub listen: SocketAddr,
     /// The names accepted in the `Host` header in addition to the loopback names, in lower case and without a port.
     pub hosts: Vec<String>,
@@ -66,7 +67,8 @@ impl ListenerConfig {
         }
     }
 
-    /// Returns the configuration of `quorate dev`, which serves every route on loopback without a token.
+    /// Returns the HTTP listener configuration for `quorate dev`, which serves every route on loopback without a bearer
+    /// token.
     #[must_use]
     pub fn open_loopback(listen: SocketAddr, request_timeout: Duration) -> Self {
         let (hosts, data, timeouts) = (Vec::new(), DataAccess::OpenLoopback, HttpTimeouts::default());

@@ -28,8 +28,8 @@ pub(crate) struct HttpItemStore<D> {
     request_timeout: Duration,
     /// The deadline for all backend requests together.
     deadline: Option<Instant>,
-    /// The memory reserved for the node's replies that accumulate into one HTTP response. `None` disables accounting,
-    /// as for a read-modify-write, which holds its replies only briefly.
+    /// The memory reservations for the backend replies from which one HTTP response is built. `None` disables memory
+    /// accounting, for example in a read-modify-write, which holds its replies only briefly.
     charges: Option<Arc<Mutex<Vec<MemoryCharge>>>>,
     /// The write ID that the HTTP client supplied. A write with this ID may be a retry, so it is deduplicated.
     supplied_id: Option<WriteId>,
@@ -50,7 +50,8 @@ impl<D> Clone for HttpItemStore<D> {
 }
 
 impl<D> HttpItemStore<D> {
-    /// Creates a store that allows `request_timeout` for each backend request.
+    /// Creates a handle through which an HTTP handler reads and writes items. Each backend request may take
+    /// `request_timeout`.
     pub(crate) fn new(state: &Arc<AppState<D>>, client: &ClientIdentity, request_timeout: Duration) -> Self {
         Self {
             state: state.clone(),
@@ -67,7 +68,8 @@ impl<D> HttpItemStore<D> {
         Self { supplied_id, ..self }
     }
 
-    /// Creates a store that allows `timeout` for all backend requests together.
+    /// Creates a handle through which an HTTP handler reads and writes items. All backend requests together may take
+    /// `timeout`.
     pub(crate) fn with_total_timeout(state: &Arc<AppState<D>>, client: &ClientIdentity, timeout: Duration) -> Self {
         Self { deadline: Some(Instant::now() + timeout), ..Self::new(state, client, timeout) }
     }
@@ -82,8 +84,8 @@ impl<D> HttpItemStore<D> {
         Self { charges: Some(Arc::default()), ..Self::new(state, client, request_timeout) }
     }
 
-    /// Takes the memory reservation for all of the node's replies so far, to be held by the HTTP response that contains
-    /// them.
+    /// Takes the memory reserved for all backend replies so far, as a single reservation. The HTTP response built from
+    /// those replies should hold it.
     pub(crate) fn take_charge(&self) -> Result<MemoryCharge, ApiError> {
         let mut total = self.state.reply_memory.charge(&self.client, 0)?;
         if let Some(charges) = &self.charges {

@@ -124,7 +124,8 @@ impl Schemas {
         vec![(JSON, self.response.subschema_for::<T>().to_value())]
     }
 
-    /// Returns the definitions of all schemas referenced so far, plus that of the error body `E`.
+    /// Returns the JSON schema definitions for the `OpenAPI` document: every type referenced so far, plus the error
+    /// body `E`.
     fn definitions<E: JsonSchema>(mut self) -> Json {
         self.response.subschema_for::<E>();
         let mut all = self.request.take_definitions(true);

@@ -231,8 +231,8 @@ pub(crate) const FAMILY: QuerySpec = QuerySpec {
         TIMEOUT,
     ],
 };
-/// The query parameters for reading an entire wide-column row. They are those for reading one column family, except
-/// `columns`.
+/// The query parameters for reading an entire wide-column row. A read of one column family accepts the same parameters
+/// plus `columns`.
 pub(crate) const ROW: QuerySpec = QuerySpec {
     request_kind: "a row read",
     params: match FAMILY.params {

@@ -142,8 +142,8 @@ pub(crate) fn parse_ttl(value: &str) -> Result<Duration, ApiError> {
     value.parse().map(Duration::from_millis).map_err(|_| invalid())
 }
 
-/// Rejects a data request with a precondition, causal context or write ID header that its route does not evaluate,
-/// because the client relies on that header to restrict the request's effect.
+/// Rejects a data request if its route would ignore a precondition, causal context or write ID header in it. Ignoring
+/// such a header is unsafe, because the client relies on it to restrict the request's effect.
 pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
     let route = || Route::from_path(parts.uri.path()).filter(|route| route.is_data());
     let is_write = !parts.method.is_safe();

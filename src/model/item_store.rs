@@ -16,7 +16,8 @@ use quorate_protocol::wire::{
 pub enum Attempt {
     /// The write ID has never been sent. Reads always use this value.
     First,
-    /// The write may be a retry, so its ID has to be stored in the item to keep its other attempts from taking effect.
+    /// The write may be a retry. The write ID must therefore be stored in the item, so that other attempts of the same
+    /// write have no effect.
     Repeat,
 }
 

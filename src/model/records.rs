@@ -50,10 +50,11 @@ use serde_json::{Map, Value};
 use crate::json;
 use crate::timestamp::{StampedValue, WriteStamp};
 
-/// The number of attributes beyond which an update cannot grow a record. Concurrent updates together may exceed it.
+/// The maximum number of named attributes to which one update may grow an item. Concurrent updates together may exceed
+/// it.
 pub const ATTRIBUTES_MAX: usize = 1_024;
-/// The number of tombstones of previously removed attributes that an update of an attribute map keeps: about 5 KiB with
-/// short names, and at most 35 KiB.
+/// The maximum number of existing attribute tombstones that are kept when an attribute map is updated. They take about
+/// 5 KiB with short names, and at most 35 KiB.
 pub const REMOVAL_MARKERS_MAX: usize = 128;
 /// The maximum length of an attribute name in bytes.
 pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
@@ -98,8 +99,9 @@ pub struct Attributes {
     /// The timestamp and unique ID of the latest write that replaced all attributes at once.
     replaced_at: Option<WriteStamp>,
     by_name: BTreeMap<String, AttributeState>,
-    /// A version vector of the writes whose attributes have been read, used to tell a removed attribute from one that
-    /// was never seen. An entry's timestamp is that of the last update that found one of those writes.
+    /// A version vector that covers the writes whose attributes have been read. It distinguishes a removed attribute
+    /// from one that was never seen. Each entry is timestamped by the last update that found a write covered by that
+    /// entry.
     history: VersionVector,
     /// The latest expiry time among the merged versions.
     expiry: WallTime,
@@ -118,7 +120,7 @@ struct AttributeState {
 /// applies.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordUpdate {
-    /// Whether to replace the entire record, removing every attribute that this update does not set.
+    /// Whether the update replaces the item's entire attribute map, removing every attribute that it does not set.
     pub replace: bool,
     by_name: BTreeMap<String, Option<Bytes>>,
 }
@@ -217,10 +219,10 @@ fn drop_oldest_markers(attributes: &mut BTreeMap<&String, &AttributeState>) {
 }
 
 impl Attributes {
-    /// Decodes the versions of an item and merges them into one record.
+    /// Decodes the sibling versions of an item and merges them into one map of named attributes.
     ///
     /// # Errors
-    /// Returns [`RecordError::NotARecord`] if any version is not an encoded record.
+    /// Returns [`RecordError::NotARecord`] if any version is not an encoded attribute map.
     pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Result<Self, RecordError> {
         let decode = |StampedValue { stamp, expires_at, value, is_imported }| {
             let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
@@ -244,8 +246,8 @@ impl Attributes {
         Ok(all)
     }
 
-    /// Returns whether this sibling removed the attribute `name`: its writer had seen the change `state` but stored no
-    /// value for the attribute.
+    /// Returns whether this attribute map has removed the attribute `name`. That is the case if the map has no value
+    /// for the attribute, although its version vector covers the write that produced `state`.
     fn has_removed(&self, name: &str, state: &AttributeState) -> bool {
         self.history.covers(state.stamp.dot) && self.by_name.get(name).is_none_or(|own| own.value.is_none())
     }

@@ -218,8 +218,9 @@ impl ColumnFamily {
 
     /// Returns the sort key for a new cell in `column`.
     ///
-    /// A family with one version has a fixed sort key per column and rejects `time`. Otherwise the key contains `time`,
-    /// which defaults to `now` or to just after the newest of the column's `existing` cells, whichever is later.
+    /// A column family that keeps one version has a fixed sort key per column and rejects `time`. In other families,
+    /// the sort key contains `time`. The default for `time` is `now`, raised if necessary to be later than all
+    /// `existing` cells of the column.
     pub fn sort_key(
         &self,
         column: Bytes,
@@ -303,8 +304,8 @@ pub struct RowBuilder {
 }
 
 impl RowBuilder {
-    /// Creates a builder that keeps the newest `versions` cells of up to `columns_max` columns. It accepts fewer
-    /// columns if they are large.
+    /// Creates a builder for one page of a wide-column row. The page holds up to `columns_max` columns, or fewer if
+    /// they are large, with the newest `versions` cells of each.
     #[must_use]
     pub const fn new(versions: u16, columns_max: usize) -> Self {
         Self { versions: versions as usize, columns_max, columns: 0, cells: Vec::new(), bytes: 0, column_start: 0 }
@@ -344,8 +345,10 @@ impl RowBuilder {
         }
     }
 
-    /// Trims the current column to its newest versions. It must be sorted first, because a cell from when the family
-    /// kept one version has the lowest sort key but can be the oldest.
+    /// Sorts the cells of the current column by timestamp and keeps only the newest versions.
+    ///
+    /// Sort key order is not enough: a cell written while the column family kept only one version always comes first,
+    /// even if it is the oldest.
     fn keep_newest(&mut self) {
         let column = self.cells.get_mut(self.column_start..).unwrap_or_default();
         column.sort_by_key(|cell| Reverse(cell.time));

@@ -152,8 +152,8 @@ impl View {
         self.settings(table).conflicts
     }
 
-    /// Returns the table's conflict policy at cluster creation. Each version records its own policy relative to this
-    /// one.
+    /// Returns the table's conflict policy at cluster creation. It is needed to interpret stored versions, which record
+    /// only whether their policy differs from the initial one.
     #[must_use]
     pub fn initial_policy(&self, table: &TableName) -> ConflictPolicy {
         match self.initial_tables.is_empty() {
@@ -182,8 +182,8 @@ impl View {
 
     /// Returns the expiry of a value written at `now` without a TTL, according to the table's default TTL.
     ///
-    /// The internal tables of the data models ignore the default TTL, because an object is unusable once any of its
-    /// chunks has expired.
+    /// Internal tables, such as the object store's, ignore the default TTL, because an object is unusable once any of
+    /// its chunks has expired.
     #[must_use]
     pub fn default_expiry(&self, table: &TableName, now: WallTime) -> Expiry {
         let ttl = self.settings(table).ttl().filter(|_| !table.is_model_table());

@@ -44,7 +44,8 @@ pub enum NodeError {
          and the cluster in {cluster_epoch}, so it could bring deleted values back; {remedy}", path.display()
     )]
     StaleDirectory { path: PathBuf, epoch: PurgeEpoch, cluster_epoch: PurgeEpoch, remedy: StaleRemedy },
-    /// The data directory records this node's removal in `metadata`. Nothing changed, and a retry fails too.
+    /// The cluster metadata in the data directory shows that this node was removed from the cluster. Nothing changed,
+    /// and a restart fails again.
     #[error(
         "this node is no longer a member: {by}; if `quorate cluster progress` still waits for it, remove it with \
          --dead; to use this machine again, give it a new certificate and an empty data directory"

@@ -45,11 +45,11 @@ pub(crate) struct NodeShared {
     pub(crate) cluster: ClusterId,
     pub(crate) generation: BootGeneration,
     pub(crate) disk: DiskId,
-    /// The random ID of this process's use of the data directory. Nothing else distinguishes the process from one that
-    /// runs on a cloned disk.
+    /// A random ID that identifies this run of the server on its data directory. Only this ID distinguishes the process
+    /// from another one that runs on a clone of the disk.
     pub(crate) disk_epoch: u64,
-    /// The number of times that this process has advanced the write progress counter with which peers detect a rollback
-    /// of its disk.
+    /// The number of times that this process has advanced the progress counter stored in its data directory. Peers
+    /// remember that counter in order to detect a rollback of the directory.
     pub(crate) disk_epoch_updates: AtomicU32,
     pub(crate) clock: Clock,
     pub(crate) inboxes: Vec<Arc<Inbox>>,

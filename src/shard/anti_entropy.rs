@@ -41,8 +41,9 @@ const STEP_INTERVAL: Duration = Duration::from_millis(1);
 /// After that, the item is considered corrupt and counts as compared, so that two nodes with corruption do not wait for
 /// each other forever.
 const UNREADABLE_GRACE: Duration = Duration::from_secs(15);
-/// Delay before repeating anti-entropy with an owner that may lack acknowledged writes, when a partition move is
-/// waiting for it. Polling is necessary because an owner does not announce that it has caught up.
+/// Delay before anti-entropy is repeated with a replica that may lack acknowledged writes. The delay applies when a
+/// partition move is waiting for that replica to catch up. Polling is necessary because replicas do not announce that
+/// they have caught up.
 const UNVERIFIED_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The state of one anti-entropy round in progress, in which this node and one peer compare and repair their copies of
@@ -59,17 +60,17 @@ struct RunningExchange {
     /// Whether `drive` is already executing the steps of this anti-entropy exchange. Prevents unbounded recursion when
     /// steps complete immediately.
     is_driving: bool,
-    /// The numbers that identified both replicas' copies when the anti-entropy exchange began. A number changes when
-    /// its copy may have lost data, which fails the exchange.
+    /// The generation numbers of the local and the peer's copy of the partition when this anti-entropy run began. A
+    /// copy gets a new number whenever it may have lost data. The run fails if either number changes.
     incarnation: u64,
     peer_incarnation: Option<u64>,
-    /// Whether the other replica had not entered the current tombstone GC round or was still purging tombstones, so
-    /// that the anti-entropy exchange has to be repeated.
+    /// Whether anti-entropy with the peer must be repeated because the peer was behind in tombstone GC. Either it had
+    /// not entered the current GC round, or it was still purging tombstones.
     peer_lags: bool,
     /// Whether the other replica may lack acknowledged writes.
     peer_unverified: bool,
-    /// Whether the peer rejected an item because its disk is full. This replica then receives all of the peer's items,
-    /// but not the reverse.
+    /// Whether anti-entropy can repair only the local replica, because the peer's disk is full and the peer has
+    /// rejected an item.
     is_one_way: bool,
 }
 
@@ -454,11 +455,12 @@ impl AntiEntropy {
         self.rpcs.insert(rpc_id, rpc);
     }
 
-    /// Decides whether an anti-entropy exchange continues after the peer rejected an item because its disk is full.
-    /// Returns `on_success` if it does.
+    /// Decides whether anti-entropy continues after a peer with a full disk rejected an item. Returns `on_success` to
+    /// continue, and a failure otherwise.
     ///
-    /// A replica that is catching up continues, because it only needs to receive and may have been added to relieve
-    /// that disk. A leaving node fails the exchange, because it must hand over its data.
+    /// If the local replica is catching up, anti-entropy continues: the replica only needs to receive items, and may
+    /// have been added to relieve the full disk. If this node is giving up the partition, anti-entropy fails, because
+    /// the node must hand over its data.
     fn continue_one_way(&mut self, cx: &ShardContext<'_>, exchange_id: u64, on_success: SyncResult) -> SyncResult {
         let Some(running) = self.running.get_mut(&exchange_id) else { return SyncResult::Failed };
         let (pair, readiness) = (running.pair, cx.local().readiness());
@@ -585,8 +587,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Counts a completed anti-entropy exchange toward catching up after possible data loss or during a partition move,
-    /// once the received items are durable.
+    /// Records that anti-entropy with a peer has completed. Once the received items are durable, this counts as
+    /// progress for a local replica that is catching up after possible data loss or during a partition move.
     fn handle_completed(&mut self, cx: &mut ShardContext<'_>, running: &RunningExchange, outcome: ExchangeOutcome) {
         let RunningExchange { pair, peer_unverified, peer_incarnation, .. } = *running;
         if peer_unverified && cx.local().readiness().move_awaits(pair) {
@@ -598,11 +600,11 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns whether an anti-entropy exchange must be repeated because the items that it could not read may become
-    /// readable again.
+    /// Returns whether anti-entropy with a peer must be repeated because some items were unreadable and the disk error
+    /// may be transient.
     ///
-    /// A replica that lost data must not be declared caught up within `UNREADABLE_GRACE`, because those items may hold
-    /// the only copy of an acknowledged write.
+    /// An unreadable item may be the only copy of an acknowledged write. A replica that lost data therefore must not be
+    /// declared caught up until the items are read or `UNREADABLE_GRACE` has passed.
     fn waits_for_disk(&mut self, now: Now, pair: ExchangePair, outcome: ExchangeOutcome) -> bool {
         if !matches!(outcome, ExchangeOutcome::Completed { unreadable: 1.., .. }) {
             self.unreadable_since.remove(&pair);

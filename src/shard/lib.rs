@@ -87,7 +87,8 @@ pub struct Shard {
     env: ShardEnv,
     local: LocalState,
     dispatcher: Dispatcher,
-    /// Outputs whose event-loop turn is committed, waiting for `Shard::drain`.
+    /// The messages and other outputs that `Shard::drain` may return, because the writes that preceded them are
+    /// committed.
     ready: Vec<Output>,
     turn_size: TurnSize,
 }
@@ -185,8 +186,8 @@ impl Shard {
         self.env.throttle.share_permille()
     }
 
-    /// Returns the bytes that the current event-loop turn writes and sends so far, so that the caller can end a large
-    /// turn early.
+    /// Returns the number of bytes queued for writing and sending in this event-loop iteration, so that the caller can
+    /// commit early if it grows large.
     pub fn turn_bytes(&mut self) -> usize {
         self.turn_size.update(self.local.mutations(), &self.env.outbox)
     }
@@ -364,7 +365,8 @@ impl Shard {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.ranges.handle_page(cx, id, page));
     }
 
-    /// Returns whether [`Shard::take_turn`] is needed, because there are writes to commit or outputs to release.
+    /// Returns whether the shard has writes to commit or outputs waiting for a commit. If so, the caller must call
+    /// [`Shard::take_turn`].
     #[must_use]
     pub fn has_turn(&self) -> bool {
         self.local.has_writes() || !self.env.outbox.is_empty() || self.local.durability().needs_turn()

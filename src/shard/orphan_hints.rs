@@ -27,7 +27,7 @@ use crate::local::{
     latch_full_error,
 };
 
-/// Pause between two pages of the scan for orphaned hints.
+/// Pause between two disk reads of the scan for hints whose target node no longer owns their partition.
 const PAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A hint that is being redirected to the current owners because its target no longer owns the partition.
@@ -45,20 +45,22 @@ struct HintRedirect {
 #[derive(Debug, Default)]
 struct OrphanScan {
     cursor: Option<(NodeId, PartitionId, Option<ItemKey>)>,
-    /// The outstanding hint listing.
+    /// The ID of the outstanding disk read that lists the next undeliverable hints.
     page: Option<ReadId>,
-    /// Hints removed since the current page was requested.
+    /// The hints that the scan must skip, because they were removed or rewritten too recently for its latest disk read
+    /// to reflect that.
     removed: BTreeSet<ItemKey>,
     not_before: Instant,
 }
 
 impl OrphanScan {
-    /// Returns the time at which to read the next page of orphaned hints.
+    /// Returns the time at which the scan for undeliverable hints should next read from disk.
     fn next_wake(&self, orphans: &OrphanHints) -> Option<Instant> {
         (!orphans.is_empty() && self.page.is_none()).then_some(self.not_before)
     }
 
-    /// Returns the target, partition and key at which the scan continues, wrapping around at the end.
+    /// Returns the target node, partition and key at which the scan for undeliverable hints continues, wrapping around
+    /// at the end.
     fn next_position(&mut self, orphans: &OrphanHints) -> Option<(NodeId, PartitionId, Option<ItemKey>)> {
         let (target, partition, after) = self.cursor.take().unwrap_or((NodeId::new(0), PartitionId::new(0), None));
         let found = orphans.next_from(target, partition)?;
@@ -70,26 +72,26 @@ impl OrphanScan {
 /// The state machine that redirects hints to the current owners when their target no longer owns the partition.
 #[derive(Debug, Default)]
 pub(crate) struct OrphanHintRecovery {
-    /// The redirects in progress, by the key of the orphaned hint.
+    /// The hints that are being redirected from a former owner of their partition to the current owners, by hint key.
     redirects: BTreeMap<ItemKey, HintRedirect>,
-    /// The key of the hint being redirected, for each outstanding disk read of an item or hint into which it will be
-    /// merged.
+    /// Maps each outstanding disk read to the key of the hint being redirected. The read fetches the item or hint that
+    /// will receive the redirected data.
     reads: TicketTable<ItemKey>,
     scan: OrphanScan,
 }
 
 impl OrphanHintRecovery {
-    /// Returns the time at which to read the next page of orphaned hints.
+    /// Returns the time at which to resume scanning for hints whose target node no longer owns their partition.
     pub(crate) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
         self.scan.next_wake(local.hints().orphans())
     }
 
-    /// Returns whether `id` identifies the outstanding listing of orphaned hints.
+    /// Returns whether `id` identifies the disk read that the scan for undeliverable hints is waiting for.
     pub(crate) fn awaits_page(&self, id: ReadId) -> bool {
         self.scan.page == Some(id)
     }
 
-    /// Requests the next page of orphaned hints if it is due.
+    /// Continues the scan for hints whose target node no longer owns their partition, if its next disk read is due.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         if self.scan.next_wake(cx.local().hints().orphans()).is_none_or(|at| at > cx.now().instant) {
             return;
@@ -106,7 +108,8 @@ impl OrphanHintRecovery {
         cx.list_hints(id, HintRange { target, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
     }
 
-    /// Redirects or quarantines each hint in a page of orphaned hints.
+    /// Handles a page of undeliverable hints read from disk. Each hint is redirected to the current owners of its
+    /// partition, or quarantined if it is corrupt.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<HintPage, ReadError>) {
         let scan = &mut self.scan;
         scan.page = None;
@@ -153,7 +156,8 @@ impl OrphanHintRecovery {
         }
     }
 
-    /// Resumes the redirect of an orphaned hint once its destination has been read from disk.
+    /// Resumes redirecting an undeliverable hint, once the item or hint that will receive its data has been read from
+    /// disk.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -166,15 +170,16 @@ impl OrphanHintRecovery {
         }
     }
 
-    /// Returns the keys into which to merge an orphaned hint: the item key if this node is an owner, and a hint key for
-    /// every other owner.
+    /// Returns the local keys into which an undeliverable hint must be merged to reach all current owners. There is one
+    /// hint key for each other owner, plus the item's own key if this node is an owner.
     fn destination_keys(cx: &ShardContext<'_>, hint: HintId, item: &ItemKey) -> Vec<ItemKey> {
         let me = cx.env().view.me;
         let destination = |target| if target == me { item.clone() } else { item.hint_key(HintId { target, ..hint }) };
         cx.env().owner_nodes(hint.partition).map(destination).collect()
     }
 
-    /// Merges an orphaned hint into one destination, and removes the hint once all destinations have it.
+    /// Merges an undeliverable hint into the local item or into a hint for one of the current owners. Removes the
+    /// original hint once that has been done for every owner.
     ///
     /// The removal is committed no earlier than the last merge. The hint storage limit does not apply, because the data
     /// is already on this node.

@@ -44,7 +44,8 @@ struct StalePeer {
     config_id: LayoutId,
     resend_at: Instant,
     attempts: u8,
-    /// Whether the peer rejected a request, which must be restarted once the peer has caught up.
+    /// Whether the peer rejected a request because its replica configuration was outdated. The request must be
+    /// restarted once the peer has the current one.
     rejected_request: bool,
 }
 
@@ -54,7 +55,8 @@ struct MoveState {
     ownership: Ownership,
     /// The replica configuration that is being persisted.
     next_config: Option<ReplicaConfig>,
-    /// The last catch-up status that this node announced, with its configuration ID and the time to resend it.
+    /// This node's latest announcement of its progress in taking over the partition, with the replica configuration ID
+    /// that it applies to and the time to resend it.
     last_announcement: Option<(LayoutId, CatchUpStatus, Instant)>,
     /// The source and correlation ID of each configuration request that still needs a reply.
     requesters: Vec<(Source, u64)>,
@@ -117,13 +119,14 @@ impl Rebalancer {
         self.moves.iter().map(status).collect()
     }
 
-    /// Returns a partition that is moving, or that may be because the rebalancer has not started yet.
+    /// Returns the first partition that is moving to new owners, if any. Until the rebalancer has started, any
+    /// partition could be moving, so the result defaults to partition 0.
     pub(crate) fn first_move(&self) -> Option<PartitionId> {
         self.moves.keys().next().copied().or((!self.started).then_some(PartitionId::new(0)))
     }
 
-    /// Returns the members that have not reported which owners they know for a partition, if its move needs a report
-    /// from every member.
+    /// Returns the members that have yet to tell this node who they believe owns a partition. The list is empty unless
+    /// the partition's move needs an answer from every member.
     fn awaited_members(&self, view: &View, state: &MoveState) -> Vec<PeerIndex> {
         let others = PeerView { registry: &view.registry, absent: &self.absent, all_reported: false };
         if !state.ownership.needs_all_members(others) {
@@ -193,7 +196,8 @@ impl Rebalancer {
         })
     }
 
-    /// Handles a peer's `ReplicaConfigRequest`, which carries its configuration and optionally its catch-up status.
+    /// Handles a request in which a peer reports its replica configuration for a partition, and optionally its progress
+    /// in taking over that partition.
     pub(crate) fn accept_config(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -219,8 +223,8 @@ impl Rebalancer {
         Ok(())
     }
 
-    /// Handles a peer's `ReplicaConfigReply`, which either responds to a configuration that this node sent or rejects a
-    /// request with a different configuration ID.
+    /// Handles a reply that carries a peer's replica configuration for a partition. A peer sends one after receiving
+    /// this node's configuration, or to reject a request made under a different configuration.
     pub(crate) fn handle_config_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: &Frame) {
         let Ok(ReplicaConfigReply { partition, config }) = ReplicaConfigReply::decode(frame.body.clone()) else {
             return;
@@ -526,7 +530,8 @@ impl Rebalancer {
         }
     }
 
-    /// Announces this node's catch-up status to `nodes`: immediately if it changed, otherwise every `RESEND_INTERVAL`.
+    /// Tells `nodes` how far this node has progressed in taking over `partition`. A new status is sent immediately, and
+    /// an unchanged one at most every `RESEND_INTERVAL`.
     fn announce_catch_up(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -562,7 +567,8 @@ impl Rebalancer {
         }
     }
 
-    /// Replies to the waiting configuration requests, unless the resulting configuration is still being persisted.
+    /// Sends the replica configuration of `partition` to the peers that are waiting for it. Does nothing while a new
+    /// configuration is still being persisted.
     fn reply_to_requesters(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(state) = self.moves.get_mut(&partition).filter(|state| state.next_config.is_none()) else { return };
         for (source, correlation) in std::mem::take(&mut state.requesters) {

@@ -26,8 +26,8 @@ use quorate_protocol::wire::{CompareReply, CompareRequest, Frame, Kind};
 use crate::env::InjectedBug;
 use crate::local::{CompletedExchange, ShardContext, ShardEvent};
 
-/// Time after which a replica counts as unreachable if it has not answered a check for data loss since its last
-/// anti-entropy exchange with this node.
+/// Timeout for asking a replica whether it has lost data since its last anti-entropy exchange with this node. A replica
+/// that does not answer in time counts as unreachable.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Remembers the replicas from which this node has caught up on one partition by anti-entropy, so that it can check
@@ -37,8 +37,8 @@ struct Partners {
     /// Each peer replica's incarnation (a number that changes on possible data loss) during its latest anti-entropy
     /// exchange.
     incarnations: BTreeMap<u16, u64>,
-    /// The completed anti-entropy exchanges that await a check for data loss on the peers, with the replica
-    /// configuration under which each will count.
+    /// The completed anti-entropy exchanges that cannot count toward a partition move until the peers have been checked
+    /// for data loss. Maps each peer to the replica configuration ID of its exchange.
     pending: BTreeMap<u16, LayoutId>,
 }
 

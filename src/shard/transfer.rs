@@ -45,15 +45,16 @@ struct TransferState {
     after: Bytes,
     /// Whether the last page of the partition's items has been received.
     finished: bool,
-    /// The index, among the other owners, of the node from which pages are requested.
+    /// The node from which the partition is being copied, as an index into the partition's other owners.
     source_index: usize,
-    /// The number of consecutive failed page requests.
+    /// The number of consecutive times that a partition transfer has failed to fetch its next page of items.
     attempts: usize,
-    /// The number of items in the current page whose local copies are still being read.
+    /// The number of items received in a partition transfer that cannot be merged until their local copies have been
+    /// read.
     pending_reads: usize,
-    /// The peer with an outstanding page request.
+    /// The peer from which the partition transfer is awaiting a page of items, if any.
     pending_peer: Option<PeerIndex>,
-    /// The time at which to request the next page, or at which the outstanding request times out.
+    /// The time at which the partition transfer requests more items, or at which its outstanding request times out.
     wake_at: Instant,
 }
 

@@ -9,11 +9,11 @@ use quorate_protocol::types::Durability;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BootRecord {
     pub(crate) records: EpochRecords,
-    /// The node's encoded tombstone GC state, as last stored through `PurgeOutput::Persist`.
+    /// The node's most recently persisted tombstone GC state, in encoded form.
     pub(crate) purge_record: Option<Bytes>,
     /// Recovery will find that the write-ahead log has lost fsynced batches.
     pub(crate) wal_corrupt: bool,
-    /// The number of disk epoch records (for rollback detection) written so far.
+    /// The number of times that the disk rollback detector has persisted state on this disk.
     pub(crate) records_written: u64,
     /// Whether the node has joined the cluster with this disk.
     pub(crate) created: bool,
@@ -38,9 +38,9 @@ pub(crate) struct BootState {
 }
 
 impl BootRecord {
-    /// Returns the boot metadata that a simulated disk has after its data directory, described by `before`, is
-    /// overwritten with a copy described by `self`. The directory gets a new file system identity, which reveals the
-    /// copy.
+    /// Returns a simulated disk's boot metadata after its data directory is restored from a copy. `self` describes the
+    /// copy, and `before` describes the overwritten directory. The result has a new file system identity, so the node
+    /// can detect the restore.
     pub(crate) fn copied_over(self, before: &Self) -> Self {
         Self { dir_identity: self.dir_identity.max(before.dir_identity) + 1, ..self }
     }

@@ -28,8 +28,8 @@ pub enum SimBug {
     ErrorAsAbsent,
     /// A node that lost its disk counts toward R immediately. Violates I4 (unknown is not absent).
     TrustLostDisk,
-    /// A disk passes the rollback check although a peer remembers a state of it that the disk no longer has. Violates
-    /// Deliberately violates I4 (unknown is not absent).
+    /// A rollback of a node's disk goes undetected, although a peer remembers a state that the disk no longer has.
+    /// Violates I4 (unknown is not absent).
     AcceptUnknownEpochs,
     /// After a power loss, a node assumes that its previous process ran with `sync` durability. Violates I4 (unknown is
     /// not absent).
@@ -50,7 +50,8 @@ pub enum SimBug {
     /// An fsync is reported as complete as soon as it is requested, so a write is acknowledged before it is durable.
     /// Violates I7 (acknowledgments are accurate).
     AckBeforeFsync,
-    /// A read's write-back is acknowledged by owners that never received it. Violates I9 (strict reads are monotonic).
+    /// Blocking read repair counts acknowledgments from replicas that never received the repair. Violates I9 (strict
+    /// reads are monotonic).
     SkipWriteBack,
     /// A malformed frame causes a panic. Violates I12 (input cannot crash a node).
     PanicOnGarbage,

@@ -63,11 +63,11 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
     sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::ClonedNode { keep_clone }));
 }
 
-/// Returns whether a read at a simulated node may return deleted data, because it can be served solely by a disk that
-/// tombstone GC does not wait for.
+/// Returns whether a read at a simulated node is allowed to return deleted data.
 ///
-/// This applies to a cloned or removed node with R = 1, a limitation stated in `src/docs/deletes.md`. Such a node
-/// cannot tell its situation from one in which all other members are down, where it has to serve the read.
+/// This is true for a cloned or removed node when R = 1. Such a node can answer from its own disk alone, and tombstone
+/// GC does not wait for that disk. The node has to serve the read, because to it the other members merely appear to be
+/// down. See `src/docs/deletes.md`.
 pub(crate) fn may_read_purged(sim: &SimCluster, node_idx: u16) -> bool {
     // A clone that has stopped is no longer in `nodes`.
     let is_cloned = sim.nodes.get(usize::from(node_idx)).is_none_or(|node| node.cloned);

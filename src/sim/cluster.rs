@@ -85,10 +85,10 @@ pub(crate) struct SimCluster {
     /// The random stream that decides whether a process shuts down cleanly or is killed.
     pub(crate) clean_stop_rng: SimRng,
     pub(crate) gossip_rng: SimRng,
-    /// The node whose clone is currently running.
+    /// The node that is currently running as two processes, the second on a copy of its disk.
     pub(crate) cloned_node: Option<u16>,
-    /// The initial value of the process start and stop counter for the next clone of a node, chosen so that events for
-    /// earlier clones are discarded.
+    /// The incarnation number for the next process that starts on a copy of a node's disk. It exceeds the numbers of
+    /// all earlier such processes, so that their pending events are discarded.
     pub(crate) clone_incarnation: u32,
     /// The highest tombstone GC round and cutoff timestamp that any node has reached.
     pub(crate) purge: PurgeState,
@@ -322,17 +322,20 @@ impl SimCluster {
         self.replicas_min.min(usize::from(self.options.w))
     }
 
-    /// Returns the index of a running clone in `nodes`, which follows those of the regular nodes.
+    /// Returns the index in `nodes` for a duplicate process that runs on a copy of a node's disk. The duplicate comes
+    /// after all regular nodes.
     pub(crate) fn clone_index(&self) -> u16 {
         self.options.nodes
     }
 
-    /// Maps the index of a clone to that of its original. Returns any other index unchanged.
+    /// Returns the index of the node that a simulated process identifies as. A process on a copied disk maps to the
+    /// original node, and any other index is unchanged.
     pub(crate) fn identity(&self, node_idx: u16) -> u16 {
         self.cloned_node.filter(|_| node_idx == self.clone_index()).unwrap_or(node_idx)
     }
 
-    /// Returns whether an owner of the item was cloned, so that its acknowledged copy may be on either of two disks.
+    /// Returns whether an owner of the item has run as two processes on copies of its disk. A write that this owner
+    /// acknowledged may be on either disk.
     pub(crate) fn has_cloned_owner(&self, item: usize) -> bool {
         self.oracle.items[item].owners.iter().any(|owner| self.nodes[usize::from(*owner)].cloned)
     }

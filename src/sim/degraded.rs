@@ -42,8 +42,8 @@ pub(crate) fn try_degrade(sim: &mut SimCluster, node_idx: u16) -> bool {
 
 /// Removes one item from a simulated disk without any error, as a bug in the storage engine would.
 ///
-/// A replica that does not know of its loss still counts toward R, so a quorum is only guaranteed to see the item if W
-/// other owners have it. Only such an item is removed.
+/// The replica does not notice the loss and still counts toward R. An item is therefore removed only if W other owners
+/// have it, so that every read quorum still finds it.
 pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
     let Some((partition, key)) = sim.nodes[at].disk.random_item(&mut sim.disk_rng) else { return };

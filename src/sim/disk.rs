@@ -70,7 +70,8 @@ pub(crate) struct SimDisk {
     cached: BTreeMap<Bytes, Bytes>,
     /// The sequence number of the newest committed batch.
     pub(crate) sequence: u64,
-    /// A batch that `SimBug::AckBeforeCommit` has reported as committed but has not committed yet.
+    /// A write batch that was falsely reported as committed and has yet to be applied. Used only by the injected bug
+    /// `SimBug::AckBeforeCommit`.
     pub(crate) delayed_batch: Option<Batch>,
     /// The highest sequence number for which an fsync was requested.
     pub(crate) sync_requested: u64,
@@ -88,7 +89,8 @@ pub(crate) struct SimDisk {
     pub(crate) slowdown: u64,
     /// The backup that `Fault::RestoreBackup` restores next, if one was taken.
     pub(crate) backup: Option<DiskImage>,
-    /// The other copy of a cloned disk.
+    /// The inactive copy of this disk, if the disk has been cloned. The next disk-cloning fault swaps it with the
+    /// active contents.
     pub(crate) clone_image: Option<DiskImage>,
 }
 
@@ -209,7 +211,8 @@ impl SimDisk {
         self.durable_to = to;
     }
 
-    /// Simulates a power loss that only the oldest `survivors` pending batches survive.
+    /// Simulates a power loss. Of the write batches that are not yet fsynced, the oldest `survivors` are kept and the
+    /// rest are lost.
     pub(crate) fn lose_power(&mut self, survivors: usize) {
         for (_, mutations) in self.pending.drain(..).take(survivors) {
             apply(&mut self.durable, &mutations);
@@ -448,8 +451,8 @@ impl SimDisk {
         true
     }
 
-    /// Corrupts a change log, a stored Merkle tree or a hint. The store rebuilds a partition with a corrupt log from
-    /// its items, so the next process finds neither log nor tree.
+    /// Corrupts a hint, a stored Merkle tree or a partition's log of recent writes. Log corruption is simulated by
+    /// deleting both the log and the tree, because the real store would rebuild the partition from its items alone.
     pub(crate) fn corrupt_state(&mut self, rng: &mut SimRng) -> bool {
         let kinds = [KeyKind::Change, KeyKind::Tree, KeyKind::Hint].map(|kind| kind as u8);
         let has_kind = |key: &&Bytes| key.first().is_some_and(|kind| kinds.contains(kind));
@@ -589,8 +592,8 @@ impl ShardDisk<'_> {
         self.reads.push(PendingRead { request, early_result });
     }
 
-    /// Returns the record of a stored Merkle tree. With `SimBug::UseStaleTree`, the record falsely claims to
-    /// include the newest write.
+    /// Returns an encoded Merkle tree as a shard reads it from the simulated disk. If the bug `SimBug::UseStaleTree` is
+    /// injected, the tree falsely claims to include the newest write.
     fn stored_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
         let stamped = MerkleTree::from_record(record).filter(|_| self.bug == Some(SimBug::UseStaleTree));
         let Some((tree, stamp)) = stamped else { return record.clone() };

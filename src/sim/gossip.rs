@@ -44,8 +44,9 @@ use crate::{epoch, purge};
 /// between pings to an unreachable member (30 s), the suspicion timeout for ten members (24 s), and the delay before
 /// differing member tables are fetched (30 s).
 const DETECTOR_CONVERGENCE_NS_MAX: u64 = 84_000_000_000;
-/// The maximum number of consecutive event-loop turns after which a detector may request another one immediately. A few
-/// are legitimate, because its own probe may have ended a suspicion.
+/// The number of consecutive times that a failure detector may ask to run again immediately before the simulator
+/// reports a busy loop. A few are legitimate, because the detector's own probe may have ended its suspicion of a
+/// member.
 const IMMEDIATE_TURNS_MAX: u32 = 3;
 /// The limit on the average datagrams per node and second in an idle cluster. It allows for a probe, an ack, indirect
 /// probes after a loss, and an occasional comparison of member tables.

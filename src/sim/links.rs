@@ -17,7 +17,7 @@ use crate::node::{GossipInput, node_id};
 use crate::options::Fault;
 use crate::{recheck_script, trace};
 
-/// The number of frames that one `Fault::Replay` delivers.
+/// The number of old replication requests that are redelivered each time the simulator injects a replay fault.
 const REPLAYED_FRAMES_MAX: usize = 20;
 
 /// Sends a response to a client. It may be lost during the load phase.

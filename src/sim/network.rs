@@ -26,7 +26,7 @@ pub(crate) struct InFlightFrame {
     pub(crate) to: u16,
     pub(crate) from_shard: u16,
     pub(crate) to_shard: u16,
-    /// Whether the frame is a reply, which travels on the connection that its receiver opened.
+    /// Whether the frame is a reply. A reply travels back on the connection that the requester opened.
     pub(crate) is_response: bool,
     pub(crate) epoch: u32,
     pub(crate) bytes: Bytes,
@@ -39,7 +39,7 @@ pub(crate) struct InFlightFrame {
 pub(crate) struct ControlMessage {
     pub(crate) from: u16,
     pub(crate) to: u16,
-    /// Whether the message is a reply, which travels on the connection that its receiver opened.
+    /// Whether the message is a reply. A reply travels back on the connection that the requester opened.
     pub(crate) is_response: bool,
     pub(crate) is_datagram: bool,
     pub(crate) epoch: u32,
@@ -83,7 +83,8 @@ impl LinkId {
 pub(crate) struct SimLink {
     /// Whether the connection is actually established.
     pub(crate) alive: bool,
-    /// Whether the requester's shards or failure detector consider the connection established.
+    /// Whether the node that opens this connection believes it to be up, as last reported to that node's shards or
+    /// failure detector.
     pub(crate) reported_up: bool,
     pub(crate) epoch: u32,
 }
@@ -198,7 +199,8 @@ impl SimNetwork {
         self.gossip.disable_faults();
     }
 
-    /// Queues a request that was lost with its connection for the next connection, with probability `resent`.
+    /// Randomly decides whether a request that was lost on a broken connection is queued to be resent after
+    /// reconnecting. The `resent` option gives the probability.
     pub(crate) fn maybe_queue_resend(&mut self, in_flight: &InFlightFrame) {
         // While the link is still reported as up, the process that sent the request is still running.
         let link = *self.link(LinkId::data(in_flight.from, in_flight.to));

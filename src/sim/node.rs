@@ -25,8 +25,8 @@ pub(crate) struct SimShard {
     pub(crate) shard: Option<Shard>,
     pub(crate) inbox: VecDeque<ShardInput>,
     pub(crate) timer: TurnTimer,
-    /// The requester and deadline of each pending request, by source ID. A peer's lookups and merges wait for the disk,
-    /// so their deadline is `u64::MAX`.
+    /// The requester and deadline of each request that the shard has not answered yet, by source ID. Replica reads and
+    /// writes from peers wait for the disk indefinitely, so their deadline is `u64::MAX`.
     pub(crate) waiting: BTreeMap<u64, (Requester, u64)>,
     pub(crate) deadlines: BTreeSet<(u64, u64)>,
     pub(crate) last_source_id: u64,
@@ -38,7 +38,8 @@ pub(crate) struct GossipState {
     pub(crate) membership: Membership,
     pub(crate) inbox: VecDeque<GossipInput>,
     pub(crate) timer: TurnTimer,
-    /// The number of consecutive event-loop turns that ended with a deadline that was already due.
+    /// The number of consecutive times that the failure detector has asked to run again immediately. Used to detect a
+    /// busy loop.
     pub(crate) immediate_turns: u32,
 }
 

@@ -27,8 +27,8 @@ pub struct Overrides {
     pub faults: Option<FaultSet>,
     /// The bug to inject.
     pub bug: Option<SimBug>,
-    /// Whether to use the scenario for `bug` without injecting the bug. A violation in such a control run has another
-    /// cause.
+    /// Whether this is a control run, which uses the settings designed to expose `bug` but does not inject the bug. Any
+    /// invariant violation in such a run has another cause.
     pub control: bool,
     /// Whether the report includes the full log, with every frame and write. Tracing does not change the run.
     pub trace: bool,
@@ -62,8 +62,8 @@ pub struct SimOptions {
     /// The interval at which nodes try to report that they have completed a tombstone GC round, in milliseconds. No
     /// round can be shorter.
     pub purge_tick_ms: u64,
-    /// The time that a partition move waits for an unreachable owner, in milliseconds. It is varied because no
-    /// simulated fault lasts as long as the server's setting of one minute.
+    /// The time that a partition move waits for an unreachable replica, in milliseconds. The server waits one minute,
+    /// but no simulated fault lasts that long, so the simulator varies this timeout.
     pub absent_ms: u64,
     /// The client workload.
     pub load: LoadOptions,
@@ -120,24 +120,27 @@ pub struct LoadOptions {
     pub response_loss: u32,
     /// The maximum size of an ordinary value, in bytes.
     pub value_bytes_max: u64,
-    /// The probability that a value is large enough to use the bulk stream, in parts per million.
+    /// The probability that a value is big enough to be sent on the separate stream for large frames, in parts per
+    /// million.
     pub bulk: u32,
-    /// The probability that a value is so large that replicas send only the item header, in parts per million.
+    /// The probability that a value is so large that replicas omit it and send only the item's version metadata, in
+    /// parts per million.
     pub large: u32,
     /// The probability that a request allows a sloppy quorum, in parts per million.
     pub sloppy: u32,
     /// The probability that a write has a caller-chosen ID and is retried long after its reply, in parts per million.
     pub late_retries: u32,
-    /// Whether a late retry can be deduplicated only through the replicas' logs of recent writes, because the first
-    /// attempt leaves no deduplication entry in the item.
+    /// Whether a write's first attempt leaves no deduplication entry in the item. Replicas can then recognize a much
+    /// later retry only from their logs of recent writes.
     pub retries_need_log: bool,
-    /// The probability that a session incorrectly reuses a write ID for a different value, in parts per million.
+    /// The probability that a simulated client incorrectly reuses a write ID for a different value, in parts per
+    /// million.
     pub reused_ids: u32,
     /// The probability that a value has a TTL, in parts per million.
     pub expiring: u32,
     /// The maximum TTL of a value, in milliseconds.
     pub ttl_ms_max: u64,
-    /// The maximum number of independent requests that a session sends concurrently as one batch.
+    /// The maximum number of independent requests that a simulated client sends concurrently as one batch.
     pub batch_max: u64,
 }
 
@@ -171,7 +174,8 @@ pub struct NetworkOptions {
 /// The speed of the failure detectors and the fault rates of gossip datagrams. Probabilities are in parts per million.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipOptions {
-    /// The divisor of all failure detector intervals and timeouts, so that failures are detected within a short run.
+    /// The factor by which failure detection is sped up to fit a short simulation run. All failure detector intervals
+    /// and timeouts are divided by this factor.
     pub speed: u32,
     /// The probability that a datagram is lost.
     pub loss: u32,
@@ -229,14 +233,15 @@ pub struct NemesisOptions {
     pub interval_ms: u64,
     /// The maximum duration of a fault, in milliseconds.
     pub duration_ms_max: u64,
-    /// The extra delay before the next injected fault, added after one fault in five, in milliseconds.
+    /// The length of an occasional extra pause between injected faults, in milliseconds. One fault in five is followed
+    /// by such a pause.
     pub lull_ms: u64,
     /// Whether faults are injected in the fixed order defined in `recheck_script` instead of at random.
     pub scripted: bool,
     /// The enabled kinds of faults.
     pub kinds: Vec<Fault>,
-    /// Whether requests wait in the socket buffers of a paused process, so that their time budget starts only when it
-    /// resumes. Otherwise a pause stalls only the shards.
+    /// Whether requests to a paused process wait in the socket buffers, so that their timeouts start only when the
+    /// process resumes. Otherwise the requests arrive on time, and only their processing stalls.
     pub pause_delays_arrival: bool,
     /// Whether all nodes lose power simultaneously before the final check.
     pub power_loss_at_end: bool,
@@ -269,7 +274,7 @@ pub enum Fault {
     LoseDisk,
     /// A node restarts from an earlier backup of its disk.
     RestoreBackup,
-    /// A node runs on a copy of its disk and later on the original, so that their histories diverge.
+    /// A node runs on a copy of its disk and later on the original, so the two disks hold diverging write histories.
     CloneDisk,
     /// A bit flips in a stored value, or a record is truncated.
     CorruptValue,
@@ -399,7 +404,8 @@ const OBJECT_NODES_MAX: u16 = 7;
 
 /// The minimum probe timeout of a failure detector, as a multiple of the highest one-way latency.
 const PINGS_PER_TIMEOUT: u64 = 4;
-/// The limit on the number of nodes multiplied by the speed factor of the failure detectors.
+/// The upper bound on the node count times the factor by which failure detection is sped up. It keeps gossip datagrams
+/// from dominating the simulation of a large cluster.
 const DATAGRAM_RATE_MAX: u64 = 100;
 
 impl SimOptions {
@@ -505,15 +511,17 @@ impl SimOptions {
         self.r + self.w > self.n
     }
 
-    /// Returns whether a strict read must see everything that an earlier one returned. A read whose replies agree skips
-    /// the write-back, so any two read quorums must also intersect.
+    /// Returns whether a strict-quorum read must see everything that an earlier one returned. This requires R + W > N.
+    /// Any two read quorums must also intersect, because a read skips read repair if its replies agree.
     #[must_use]
     pub fn reads_are_monotonic(&self) -> bool {
         self.reads_see_writes() && 2 * self.r > self.n
     }
 
-    /// Returns whether R owners always reply to a strict read that has not timed out, and together remember every
-    /// acknowledged write. This requires that no fault is injected and no change log is trimmed. Frames may still be
+    /// Returns whether the simulation guarantees that a read quorum has a record of every acknowledged write, and that
+    /// every strict-quorum read either hears from R replicas or times out.
+    ///
+    /// This requires that no fault is injected and no replica trims its log of recent writes. Frames may still be
     /// delayed or lost.
     #[must_use]
     pub(crate) fn quorums_remember_writes(&self) -> bool {
@@ -538,8 +546,8 @@ impl SimOptions {
         self.nemesis.kinds.contains(&Fault::ChangeTable)
     }
 
-    /// Returns the number of owners of a partition that may lose their data at the same time. It is at most W - 1, as
-    /// the durability guarantee states, and leaves a quorum of intact owners for reads and write-backs.
+    /// Returns how many replicas of a partition may lose their data at the same time. The durability guarantee allows
+    /// at most W - 1. Enough replicas must also stay intact to form quorums for reads and read repair.
     #[must_use]
     pub fn data_loss_owners_max(&self) -> u8 {
         // A partition may be down to a single copy.
@@ -578,8 +586,8 @@ fn random_quorum(rng: &mut SimRng, nodes: u16) -> (u8, u8, u8) {
     (small(n), small(r), small(w))
 }
 
-/// Returns the number of object clients. Only one seed in 20 gets any, because such a run takes a minute of virtual
-/// time, ten times as long as others.
+/// Chooses how many simulated clients use the S3-style object store. Only one run in 20 has any, because such a run
+/// takes a minute of virtual time, ten times as long as others.
 fn random_object_clients(rng: &mut SimRng) -> u16 {
     if rng.chance(50_000) { rng.pick(&[1, 3]) } else { 0 }
 }

@@ -25,7 +25,8 @@ use crate::node::{SimNode, SimShard};
 use crate::workload::sessions::VALUE_BYTES_LIMIT;
 use crate::{epoch, gossip, links, purge, trace};
 
-/// The maximum number of inputs that a shard handles in one event-loop turn, as in the server's driver.
+/// The maximum number of inputs that a simulated shard handles in one event-loop iteration. The real server has the
+/// same limit.
 const INPUTS_PER_TURN: usize = 512;
 
 /// Completes an asynchronous disk read and queues the result for the shard.
@@ -164,8 +165,8 @@ pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     links::break_all_links(sim, node_idx);
 }
 
-/// Runs one event-loop turn of a shard: handles inputs and timers, then commits batches and executes outputs until none
-/// remain. Returns whether the turn ran to completion.
+/// Runs one iteration of a simulated shard's event loop. Handles inputs and timers, then commits the shard's write
+/// batches and performs its requested actions until none remain. Returns whether the iteration ran to completion.
 pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
     let index = usize::from(shard_id.node);
     let node = &mut sim.nodes[index];
@@ -405,8 +406,8 @@ pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails:
     }
 }
 
-/// Stops a node after a disk failure, as I6 (fsync errors are fatal) requires, and schedules a restart as its
-/// supervisor would.
+/// Stops a simulated node after a disk failure, because fsync errors are fatal (invariant I6). Schedules a restart, as
+/// a process supervisor would.
 fn handle_disk_failure(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     stop(sim, node_idx, reason);
     let after = sim.nemesis_rng.between(100, 1_000) * 1_000_000;
@@ -422,8 +423,8 @@ fn schedule_reads(sim: &mut SimCluster, shard_id: SimShardId, reads: Vec<Pending
     }
 }
 
-/// Checks a shard for overdue requests and unexpected corruption after its event-loop turn, and schedules its next
-/// turn.
+/// Ends an iteration of a simulated shard's event loop: checks for overdue requests and unexpected corruption, and
+/// schedules the next iteration.
 fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     epoch::poll_verification(sim, shard_id.node);
     let node = &mut sim.nodes[usize::from(shard_id.node)];
@@ -459,7 +460,8 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     }
 }
 
-/// Executes a shard's outputs. Returns the peer and correlation ID of each request that a full stream rejected.
+/// Performs the actions that a simulated shard has requested, such as sending frames. Returns the peer and correlation
+/// ID of each request that could not be sent because the send queue was full.
 fn drain_outputs(sim: &mut SimCluster, shard_id: SimShardId) -> Vec<(PeerIndex, u64)> {
     let sim_shard = &mut sim.nodes[usize::from(shard_id.node)].shards[usize::from(shard_id.shard)];
     let Some(shard) = &mut sim_shard.shard else { return Vec::new() };
@@ -504,7 +506,8 @@ fn drain_outputs(sim: &mut SimCluster, shard_id: SimShardId) -> Vec<(PeerIndex, 
     failed
 }
 
-/// Removes and returns the requester that awaits a reply. Reports a violation if the request already got one.
+/// Removes a request from a simulated shard's unanswered requests, and returns the client or node that sent it. Reports
+/// an invariant violation if the request was already answered.
 fn take_requester(sim: &mut SimCluster, shard_id: SimShardId, source: Source) -> Option<Requester> {
     let sim_shard = &mut sim.nodes[usize::from(shard_id.node)].shards[usize::from(shard_id.shard)];
     let id = source.id.as_u64();
@@ -524,8 +527,8 @@ pub(crate) fn drop_unsynced(sim: &mut SimCluster, node_idx: u16) {
     disk.lose_power(survivors);
 }
 
-/// Returns the deadline of a get or put. Other requests get `u64::MAX`: a peer's lookups and merges wait for the disk,
-/// and the requester enforces their deadline.
+/// Returns the time by which a shard must answer a get or put. Returns `u64::MAX` for other requests: replica reads and
+/// writes wait for the disk, and the sending node enforces their deadline.
 fn request_deadline(arrived: Instant, frame: &Frame) -> u64 {
     if !matches!(frame.kind(), Some(Kind::Get | Kind::Put)) {
         return u64::MAX;

@@ -37,8 +37,8 @@ pub(crate) struct RestoreLoop {
     restores_left: u32,
 }
 
-/// Starts restoring a node from a backup in every tombstone GC round, unless it is already in a [`RestoreLoop`] or the
-/// cluster cannot tolerate losing its data.
+/// Starts a fault that restores a node from the same backup in every tombstone GC round. Does nothing if the node is
+/// already in such a [`RestoreLoop`], or if the cluster cannot tolerate losing the node's data.
 pub(crate) fn start_restore_loop(sim: &mut SimCluster, node_idx: u16) {
     if sim.nodes[usize::from(node_idx)].restore_loop.is_none() && degraded::try_degrade(sim, node_idx) {
         let node = &mut sim.nodes[usize::from(node_idx)];
@@ -76,7 +76,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, origin: DiskOrigin) {
     drain_outputs(sim, node_idx);
 }
 
-/// Returns the other members that a node knows and has not seen removed.
+/// Returns the IDs of the other nodes in `node`'s member list, excluding removed members.
 pub(crate) fn peers_of(node: &SimNode) -> Vec<NodeId> {
     node.metadata.registry().members().map(|member| member.id).filter(|id| *id != node.view.me).collect()
 }
@@ -124,8 +124,8 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
     }
 }
 
-/// Empties a data directory that was rejected as too far behind in tombstone GC and restarts its node, as the operator
-/// is instructed to do.
+/// Empties a node's data directory and restarts the node. This simulates what an operator must do when the directory is
+/// rejected for being too far behind in tombstone GC.
 fn empty_stale_disk(sim: &mut SimCluster, node_idx: u16, stale: &StaleDisk) {
     if !sim.nodes[usize::from(node_idx)].is_degraded() {
         sim.report_violation(

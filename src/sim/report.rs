@@ -30,8 +30,8 @@ pub struct SimStats {
     pub gets: u64,
     /// The number of acknowledged writes.
     pub puts: u64,
-    /// The number of simulation runs that stayed within the fault tolerance, so that their client-visible history was
-    /// checked to the end.
+    /// The number of simulation runs whose client-visible history was checked to the end, because the injected faults
+    /// never exceeded what the cluster must tolerate.
     pub black_box_runs: u64,
     /// The number of strict-quorum item reads that were checked against the client-visible history.
     pub black_box_reads: u64,
@@ -61,7 +61,7 @@ pub struct SimStats {
     pub purged: u64,
     /// The number of stored items that tombstone GC removed while requests and faults were still in progress.
     pub purged_under_load: u64,
-    /// The number of data directories that were rejected as too old.
+    /// The number of data directories that were rejected for being too far behind in tombstone GC.
     pub fenced_disks: u64,
     /// The number of nodes whose data loss was repaired during the load phase.
     pub repaired_nodes: u64,
@@ -78,7 +78,7 @@ pub struct SimStats {
 }
 
 impl SimStats {
-    /// Adds the stats of another run to these.
+    /// Adds the counters of another simulation run to `self`.
     pub fn add(&mut self, run: &Self) {
         self.events += run.events;
         self.starts += run.starts;

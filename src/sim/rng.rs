@@ -8,7 +8,7 @@ use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The denominator of all probabilities.
+/// The scale of the simulator's probabilities, which are all given in parts per million.
 pub(crate) const MILLION: u32 = 1_000_000;
 
 /// A deterministic stream of random numbers, derived from a seed and a label.
@@ -16,7 +16,8 @@ pub(crate) const MILLION: u32 = 1_000_000;
 pub(crate) struct SimRng(Xoshiro256PlusPlus);
 
 impl SimRng {
-    /// Creates the stream with the label `stream` for a seed. The label is hashed, so changing it changes the runs.
+    /// Creates a deterministic random number generator from the simulation's `seed` and the label `stream`. Each label
+    /// yields a different sequence, so renaming a label changes the simulation runs.
     #[must_use]
     pub(crate) fn new(seed: u64, stream: &str) -> Self {
         Self(Xoshiro256PlusPlus::seed_from_u64(xxh3_64_with_seed(stream.as_bytes(), seed)))
@@ -27,7 +28,8 @@ impl SimRng {
         self.0.next_u64()
     }
 
-    /// Returns a random number in `0..bound`. The multiplication's bias is below 2^-32 for the bounds used here.
+    /// Returns a random number in `0..bound`. The deviation from a uniform distribution is below 2^-32 for the bounds
+    /// that the simulator uses.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "the bound must be positive");
         let wide = u128::from(self.next_u64()) * u128::from(bound);

@@ -20,12 +20,13 @@ use crate::workload::objects::ObjectWorkload;
 use crate::workload::{layout_changes, objects, requests, responses};
 use crate::{gossip, links, nemesis, process, purge};
 
-/// The time limit of the load phase, which slow networks and long pauses can reach.
+/// The maximum duration of the simulated client workload. A run with a slow network or long process pauses can reach
+/// this limit.
 const LOAD_NS_MAX: u64 = 300_000 * MS;
 /// The time for in-flight requests to finish. It covers the longest time budget, forwarding and the slowest frame.
 const DRAIN_NS: u64 = 10_000 * MS;
-/// The time allowed after replicas converge for anti-entropy and hinted handoff in progress to finish (seed
-/// 5800000233).
+/// The time that the simulation waits after replicas converge, so that anti-entropy and hinted handoff still in
+/// progress can finish. Seed 5800000233 showed the need for this wait.
 const COOLDOWN_NS: u64 = 2_000 * MS;
 /// The time for which a converged cluster must stay idle.
 const QUIET_NS: u64 = 1_000 * MS;
@@ -219,10 +220,10 @@ impl Simulation {
     }
 }
 
-/// Returns whether replicas or failure detectors still disagree, or a metadata change may still be spreading.
+/// Returns whether replicas or failure detectors still disagree, or a cluster metadata change may still be spreading.
 ///
-/// A member's departure may not be known to any other node yet (seed 1797740956968), and the last nodes to learn of it
-/// keep probing that member for a while (seed 144).
+/// Recent metadata changes count for two reasons. A member may have left without any other node knowing yet (simulation
+/// seed 1797740956968). Also, the last nodes to learn of the departure keep probing that member for a while (seed 144).
 fn is_converging(sim: &SimCluster) -> bool {
     sim.now - sim.metadata_changed_at <= PROPAGATION_MS_MAX * MS
         || gossip::detector_divergence(sim).is_some()

@@ -8,7 +8,8 @@ use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, Frame, Kind, MergeRequest, ReadRequest, decode_control};
 
-/// Formats a write of an item, hint or replica configuration. Returns `None` for rows that are derived from those.
+/// Describes a disk write for the simulation log. Covers writes of items, hints and a partition's replica sets, and
+/// returns `None` for derived data.
 pub(crate) fn format_write(Mutation { partition, key, value }: &Mutation) -> Option<String> {
     let record = value.clone().unwrap_or_default();
     let copy = || Siblings::decode(&record).map_or_else(|_| "nothing".to_owned(), |item| format_item(&item));

@@ -41,8 +41,8 @@ pub struct BootInfo {
     pub same_kernel_boot: bool,
     /// Whether an fsync failed in the previous process.
     pub unsynced: bool,
-    /// Whether the data directory may have been rolled back: it is a copy, or recovery of the write-ahead log stopped
-    /// before the last position known to be fsynced.
+    /// Whether the data directory may have been rolled back to an older state. This is the case if the directory is a
+    /// copy, or if recovery of the write-ahead log stopped before the last position known to be fsynced.
     pub moved: bool,
     /// The durability setting of the previous process.
     pub previous_durability: Durability,
@@ -67,7 +67,8 @@ pub enum BootError {
     /// A startup record in the `meta` column family could not be read or written.
     #[error("cannot access the startup records in {}: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
-    /// The directory's file metadata could not be read, or its `unsynced` marker could not be removed.
+    /// The data directory's file metadata could not be read, or the marker file left by a failed fsync could not be
+    /// removed.
     #[error("cannot access the files in {}: {message}", path.display())]
     Directory { path: PathBuf, message: String },
 }

@@ -21,8 +21,9 @@ use rocksdb::{BoundColumnFamily, WriteBatch};
 use crate::column_family::{CfName, ColumnFamily};
 use crate::database::Database;
 
-/// Bytes of new change log entries between two deletions of trimmed entries, about 1,000 small writes. This leaves
-/// about a dozen range tombstones in a memtable, which every lookup in it must check.
+/// Bytes appended to a partition's change log between two range deletions of obsolete log entries: about 1,000 small
+/// writes. At this rate a memtable holds only about a dozen range tombstones. That matters because every memtable
+/// lookup must check them.
 pub(crate) const LOG_TRIM_INTERVAL_BYTES: usize = LOG_BYTES_MAX / 8;
 
 /// A shard's write handle for one RocksDB column family, with the state for trimming its change log.
@@ -34,8 +35,9 @@ pub(crate) struct CfWriter<'db> {
     log_start: u64,
     /// Bytes of change log entries written since the last range deletion.
     logged_bytes: usize,
-    /// The value of `logged_bytes` that triggers the next range deletion. It grows with the bytes that this process has
-    /// logged, up to `LOG_TRIM_INTERVAL_BYTES`, so that even a short-lived process deletes more than it leaves.
+    /// The number of bytes that must be appended to the change log before obsolete log entries are deleted again. The
+    /// threshold starts at zero and grows with the bytes logged, up to `LOG_TRIM_INTERVAL_BYTES`. Even a short-lived
+    /// process therefore deletes more obsolete entries than it leaves behind.
     trim_threshold: usize,
 }
 

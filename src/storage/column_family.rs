@@ -10,7 +10,7 @@ use quorate_protocol::types::PartitionId;
 pub(crate) enum CfName {
     /// The node's identity, boot generation and cluster metadata.
     Meta,
-    /// Writes stored for unreachable owners, and the replica configurations.
+    /// The column family for hinted handoff writes and for each partition's replica sets.
     Hints,
     /// The data of one local partition.
     Partition(PartitionId),

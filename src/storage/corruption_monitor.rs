@@ -47,7 +47,8 @@ impl CorruptionMonitor {
         self.scan_queue = names.filter(|name| !corrupt.contains(name)).map(|name| (name, Vec::new())).collect();
     }
 
-    /// Reads about `SLICE_BYTES` of the first column family in the scan queue, and always at least one record.
+    /// Continues the search for corrupt blocks by reading about `SLICE_BYTES` from the first queued column family.
+    /// Always reads at least one row.
     fn scan_slice(&mut self, database: &Database) {
         let Some((name, from)) = self.scan_queue.pop_front() else { return };
         let Some(handle) = database.cf_handle(name) else { return };
@@ -74,7 +75,8 @@ impl CorruptionMonitor {
         }
     }
 
-    /// Persists the set of corrupt column families if it changed, and disables compactions for the new ones.
+    /// Persists the set of corrupt column families if it changed, and disables compaction for each newly corrupt column
+    /// family.
     fn record_corrupt_families(&mut self, database: &Database) {
         let corrupt = database.corrupt_families();
         if corrupt == self.recorded {

@@ -43,8 +43,8 @@ pub(crate) struct Database {
     family_options: CfOptions,
     sync: SyncFn,
     watermark: SyncWatermark,
-    /// Serializes commits, so that none is appended to the write-ahead log after a failed write, where recovery would
-    /// miss it.
+    /// Serializes commits, so that nothing is appended to the write-ahead log after a failed write. Recovery would miss
+    /// any commit beyond that point.
     commit_lock: Mutex<()>,
     /// The sequence number of the latest commit, or 0 before the first.
     committed: AtomicU64,
@@ -115,8 +115,8 @@ impl Database {
         self.db.cf_handle(family.as_str())
     }
 
-    /// Returns an iterator over the rows that share the kind and hash prefix of the seek key. Use it only forward:
-    /// reverse iteration silently misses rows, as `range` explains.
+    /// Returns a RocksDB prefix iterator, limited to the rows with the same row type and key hash as the seek key. Use
+    /// it only forward: reverse iteration silently misses rows, as the `range` module explains.
     pub(crate) fn iter_prefix(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
         options.set_prefix_same_as_start(true);
         self.db.raw_iterator_cf_opt(handle, options)
@@ -192,7 +192,8 @@ impl Database {
         self.commit(|| self.db.write_opt(batch, options).map_err(rocksdb::Error::into_string))
     }
 
-    /// Runs `write` under the commit lock and returns the commit's sequence number. An error is permanent.
+    /// Runs `write` under the commit lock and returns the commit's sequence number. If `write` fails, all later commits
+    /// fail too.
     pub(crate) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, DiskFailure> {
         let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_failure()?;

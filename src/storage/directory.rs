@@ -142,8 +142,8 @@ fn is_empty(path: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Creates the marker file that reports a failed fsync to the next process, because the database accepts no more
-/// writes. An error is only logged: a disk that fails this write too will soon fail other checks.
+/// Creates a marker file that tells the next process that an fsync failed. A file is needed because the database
+/// accepts no more writes. Failure to create the file is only logged, because such a disk will soon fail other checks.
 pub(crate) fn mark_unsynced(path: &Path) {
     if let Err(error) = File::create(path.join(UNSYNCED_FILE)).and_then(|file| file.sync_all()) {
         tracing::error!(%error, "failed to create the marker file that records an fsync failure");

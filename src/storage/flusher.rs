@@ -154,8 +154,8 @@ fn mark_stalled_flushes(database: &Database) {
     }
 }
 
-/// Returns whether RocksDB would block a new flush until earlier ones finish (`WaitUntilFlushWouldNotStallWrites`). If
-/// those have failed, they are not retried, and the caller would block forever.
+/// Returns whether RocksDB would block a new memtable flush until earlier flushes finish
+/// (`WaitUntilFlushWouldNotStallWrites`). RocksDB does not retry failed flushes, so that wait could last forever.
 fn would_stall(database: &Database, family: &ColumnFamily) -> bool {
     let active = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE).min(1);
     let waiting = database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE);

@@ -35,26 +35,28 @@ use crate::ItemCacheStats;
 
 /// Memory used by a cache entry in addition to its buffer: hash table slot, eviction queue and allocator rounding.
 const ENTRY_OVERHEAD_BYTES: usize = 112;
-/// Assumed entry size, which determines how many evicted keys a cache table remembers.
+/// Assumed size in bytes of an item cache entry, used to estimate how many entries fit. The estimate determines how
+/// many evicted keys the eviction policy remembers.
 const TYPICAL_ENTRY_BYTES: usize = 1024;
 /// Maximum size in bytes of a cached record. For larger records the lookup is a small part of the cost, and a stream of
 /// object chunks would evict everything else.
 const RECORD_BYTES_MAX: usize = 64 * 1024;
-/// Number of equal shares into which the item cache divides its memory, to apportion it between small and large
-/// entries.
+/// Number of equal-sized units into which the item cache's memory is divided. Capacity moves between small and large
+/// entries in whole units.
 const SHARES: u64 = 32;
-/// Maximum part of the item cache's memory, out of `SHARES`, that item headers and small items may use.
+/// Maximum fraction of the item cache's memory for small items and the version metadata of large items, in units of
+/// 1/`SHARES`.
 const FRONT_SHARES_MAX: u64 = 24;
-/// Minimum part of the item cache's memory, out of `SHARES`, that stays available to item headers and small items,
-/// however often reads of large values miss the cache.
+/// Minimum fraction of the item cache's memory for small items and the version metadata of large items, in units of
+/// 1/`SHARES`. This much stays available however often reads of large values miss the cache.
 const FRONT_SHARES_MIN: u64 = 4;
 /// Bytes of item cache capacity that move from small entries to large values for each cache miss of a large value.
 const RESIZE_STEP_BYTES: u64 = 2048;
-/// Weight of a cache miss of a small item or item header, relative to a miss of a large value, when the item cache
-/// divides its memory between the two kinds.
+/// How many misses of large values it takes to offset one miss of a small entry, when the item cache redistributes
+/// memory between the two kinds. A small entry is a small item or the version metadata of a large item.
 ///
-/// The split settles where about one miss in this many is of the small kind. That bounds the cost of adapting when the
-/// large values can never fit.
+/// The split settles where small entries cause about one in `FRONT_MISS_WEIGHT` misses. That bounds the harm to small
+/// entries when the large values can never fit.
 const FRONT_MISS_WEIGHT: u64 = 16;
 
 /// A shard's size-bounded cache of recently used items, in front of RocksDB. For a large item it may hold only the
@@ -62,10 +64,11 @@ const FRONT_MISS_WEIGHT: u64 = 16;
 pub(crate) struct ItemCache {
     front: CacheTable,
     large: CacheTable,
-    /// The size in bytes of one of the `SHARES` of the cache's memory.
+    /// The step, in bytes, by which cache capacity moves between small and large entries: the total capacity divided by
+    /// `SHARES`.
     share_bytes: u64,
-    /// The desired size of the cache table for item headers and small items, derived from cache misses. The table's
-    /// actual capacity follows in steps of `share_bytes`.
+    /// The desired cache capacity for small items and the version metadata of large items. Cache misses adjust this
+    /// target, and the actual capacity follows in steps of `share_bytes`.
     front_target_bytes: u64,
     hits: u64,
     misses: u64,
@@ -87,10 +90,12 @@ struct CacheKey<'a> {
 struct CacheEntry {
     partition: PartitionId,
     key_bytes: usize,
-    /// The key, followed by the record or its header. A single allocation minimizes CPU cache misses. Readers get a
-    /// copy, because a reference count would need a second allocation.
+    /// The cached item's key, followed by either the whole encoded item or only its version metadata. A single
+    /// allocation minimizes CPU cache misses. Readers get a copy, because a reference count would need a second
+    /// allocation.
     buffer: Vec<u8>,
-    /// The digest of the complete encoded item. It is present only if `buffer` holds just the item's header.
+    /// The digest of the complete encoded item. It is present only if the cache entry holds the item's version metadata
+    /// without the values.
     digest: Option<RecordDigest>,
 }
 
@@ -122,8 +127,8 @@ impl ItemCache {
         }
     }
 
-    /// Returns the cached record of an item. A miss also evicts the item's header, because the following disk read may
-    /// find the record corrupt.
+    /// Returns a complete encoded item from the cache. A miss also evicts any version metadata cached for the item,
+    /// because the following disk read may find the item corrupt.
     pub(crate) fn get(&mut self, partition: PartitionId, key: &[u8]) -> Option<Bytes> {
         let cache_key = CacheKey::new(partition, key)?;
         let Some((record, None)) = self.large.get(cache_key).or_else(|| self.front.get(cache_key)) else {
@@ -136,7 +141,7 @@ impl ItemCache {
         Some(Bytes::copy_from_slice(record))
     }
 
-    /// Returns the cached header and record digest of a large item.
+    /// Returns a large item's cached version metadata, and the digest of the complete encoded item.
     pub(crate) fn header(&mut self, partition: PartitionId, key: &[u8]) -> Option<(Bytes, RecordDigest)> {
         let (header, Some(digest)) = self.front.get(CacheKey::new(partition, key)?)? else { return None };
         self.hits += 1;
@@ -149,7 +154,7 @@ impl ItemCache {
         ItemCacheStats { bytes, capacity_bytes, hits: self.hits, misses: self.misses }
     }
 
-    /// Caches a record that was read from RocksDB.
+    /// Caches an encoded item that was read from RocksDB.
     pub(crate) fn insert(&mut self, partition: PartitionId, key: &[u8], record: &Bytes) {
         let Some(cache_key) = CacheKey::new(partition, key).filter(|_| record.len() <= RECORD_BYTES_MAX) else {
             return;
@@ -198,8 +203,9 @@ impl ItemCache {
         self.large.0.clear();
     }
 
-    /// Redistributes the item cache's memory after a miss: toward large values if the item's header was cached, and
-    /// otherwise toward headers and small items.
+    /// Redistributes the item cache's memory after a miss. If the item's version metadata was cached, only its large
+    /// value was missing, so memory shifts toward large values. Otherwise memory shifts toward small items and version
+    /// metadata.
     fn adjust_split(&mut self, had_header: bool) {
         if !had_header {
             self.front_target_bytes = (self.front_target_bytes + FRONT_MISS_WEIGHT * RESIZE_STEP_BYTES)
@@ -213,7 +219,8 @@ impl ItemCache {
         }
     }
 
-    /// Caches a small item or an item header, and resizes the cache table for large values to the remaining memory.
+    /// Caches a small item or the version metadata of a large item. Then resizes the cache for large values to fit the
+    /// remaining memory.
     fn put_front(&mut self, cache_key: CacheKey<'_>, front: &[u8], digest: Option<RecordDigest>) {
         self.front.put(cache_key, front, digest);
         let taken = self.front.0.weight().div_ceil(self.share_bytes.max(1));
@@ -232,8 +239,8 @@ impl CacheTable {
         (entry.partition == cache_key.partition && key == cache_key.key).then_some((front, entry.digest))
     }
 
-    /// Inserts or replaces an entry. Reuses the old entry's buffer, which is more likely to be in the CPU cache than a
-    /// new allocation, unless it is too small or more than twice as large as needed.
+    /// Inserts or replaces a cache entry. A replacement reuses the old buffer, which is more likely to be in the CPU
+    /// cache than a new allocation. The buffer is not reused if it is too small or more than twice as large as needed.
     fn put(&mut self, cache_key: CacheKey<'_>, front: &[u8], digest: Option<RecordDigest>) {
         let CacheKey { partition, key, hash } = cache_key;
         let bytes = key.len() + front.len();

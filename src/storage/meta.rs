@@ -133,11 +133,11 @@ impl<'store> MetaStore<'store> {
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// Durably stores an opaque metadata record.
+    /// Durably stores a named piece of node metadata, which the storage layer does not interpret.
     ///
     /// # Panics
-    /// Panics if `name` does not start with a lowercase ASCII letter. This keeps names distinct from the key kinds,
-    /// which are control characters.
+    /// Panics if `name` does not start with a lowercase ASCII letter. This keeps names distinct from other storage
+    /// keys, whose first byte is a control character that identifies the row type.
     pub fn put_record(&self, name: &'static str, value: &[u8]) -> Result<(), MetaError> {
         self.apply(&[opaque_change(name, value)])
     }
@@ -193,7 +193,8 @@ pub(crate) const GENERATION: &str = "generation";
 pub(crate) const KERNEL_BOOT: &str = "kernel-boot";
 pub(crate) const DURABILITY: &str = "durability";
 pub(crate) const DIR_IDENTITY: &str = "dir-identity";
-/// A value of [`DIR_IDENTITY`] that matches no directory, so that the next boot treats this one as a restored copy.
+/// A placeholder that is stored under [`DIR_IDENTITY`] when fsynced writes may have been lost. It matches no real
+/// directory, so the next boot treats the data directory as a restored copy.
 pub(crate) const ROLLED_BACK: &[u8] = b"rolled back";
 pub(crate) const CLEAN: &str = "clean";
 pub(crate) const CORRUPT_FAMILIES: &str = "corrupt";

@@ -176,10 +176,10 @@ fn rebuild_corrupt_families(database: &Database) -> Result<(), OpenError> {
     rebuild.run(&unreadable).map_err(|source| OpenError::Rebuild { path: data_dir.to_owned(), source })
 }
 
-/// Returns whether the rows that a shard loads at startup are readable: a partition's change log, or all hints.
+/// Checks that the rows that a shard loads at startup are free of corruption: a partition's change log, or all hints.
 ///
-/// The shard then reads them a second time, from memory. If it found the corruption itself, it could only stop the
-/// node.
+/// Checking in advance allows a corrupt column family to be rebuilt, whereas a shard that found the corruption could
+/// only stop the node. The shard's later read of the same rows is served from memory.
 fn is_startup_state_readable(database: &Database, name: CfName) -> bool {
     let (from, until) = match name {
         CfName::Meta => return true,

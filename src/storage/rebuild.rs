@@ -461,9 +461,9 @@ impl<'a> Rebuilder<'a> {
         Ok(())
     }
 
-    /// Invalidates the temporary copy from which a column family was rebuilt, so that it cannot replace later writes
-    /// after a power loss. Atomically and durably adds the suffix `.part` to the copy's directory, and returns that
-    /// path for removal.
+    /// Marks the temporary copy of a rebuilt column family as obsolete, and returns the path to delete. Otherwise a
+    /// restart after a power loss could restore the copy again and lose newer writes. The mark is the suffix `.part`,
+    /// which is added to the directory name atomically and durably.
     pub(crate) fn retire_staged(&self, name: CfName) -> Result<PathBuf, RebuildError> {
         let (dir, partial_dir) = (self.data_dir.join(REBUILD_DIR), self.partial_dir(name));
         let renamed = fs::rename(dir.join(name.to_string()), &partial_dir).and_then(|()| sync(&dir));
@@ -494,8 +494,9 @@ fn walk(iter: &mut DBRawIterator<'_>, direction: ScanDirection) -> Option<(Vec<u
 }
 
 impl Gap {
-    /// Splits this unread key range at its midpoint, treating the 16 bytes after the common prefix of its ends as an
-    /// integer. Returns `None` if no such key lies strictly between the ends.
+    /// Splits an unread key range in half, to narrow down the location of corruption. The midpoint is computed by
+    /// treating the 16 bytes after the two bounds' common prefix as integers. Returns `None` if the midpoint is not
+    /// strictly between the bounds.
     fn bisect(&self) -> Option<[Self; 2]> {
         let common = self.from.iter().zip(&self.to).take_while(|(a, b)| a == b).count();
         let number = |key: &[u8]| {

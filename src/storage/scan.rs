@@ -92,7 +92,7 @@ impl KeyScan {
     }
 }
 
-/// Returns the keys and values of all rows of the given `kind`, in key order.
+/// Reads all rows of one type from a column family, and returns their keys and values in key order.
 pub(crate) fn rows_of_kind(
     database: &Database,
     name: CfName,
@@ -169,8 +169,8 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
 /// Number of memtable entries above which a scan triggers a flush: about 2,000 records with their change log entries.
 /// Record size is irrelevant, because only pointers are sorted.
 pub(crate) const SCAN_MEMTABLE_ENTRIES_MAX: u64 = 4000;
-/// Number of memtable entries up to which a scan never triggers a flush. Sorting them costs less than visiting the
-/// memtable's buckets, which a flush would not avoid.
+/// Number of memtable entries up to which a scan never triggers a flush. Sorting so few entries costs less than
+/// visiting the memtable's hash buckets, and a scan must visit the buckets even after a flush.
 const SCAN_MEMTABLE_ENTRIES_CHEAP: u64 = 100;
 /// Total number of entries that repeated scans may sort before the memtable is flushed.
 pub(crate) const SORTED_ENTRIES_MAX: u64 = 3 * SCAN_MEMTABLE_ENTRIES_MAX;

@@ -58,10 +58,10 @@ pub struct Store {
     found_clean: bool,
     /// Whether `start_boot` has succeeded in this process.
     booted: bool,
-    /// The information that lets the next process detect a moved data directory or a power loss, held until
-    /// `finish_boot` persists it.
+    /// The information that lets the next process detect a moved data directory or a power loss. It is kept in memory
+    /// until `finish_boot` persists it.
     boot_state: Option<BootState>,
-    /// Cloned into every `ShardHandle`, so that the reference count gives their number.
+    /// A reference-counted token that every `ShardHandle` holds, so that the store can count the live handles.
     handle_token: Arc<()>,
     directory: DataDirectory,
 }

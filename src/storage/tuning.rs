@@ -91,7 +91,8 @@ impl Tuning {
         CfOptions { partitions, others }
     }
 
-    /// Returns the size limit of one memtable. The shared budget flushes most memtables long before they reach it.
+    /// Returns the size limit of one memtable. Most memtables are flushed long before they reach this size, because the
+    /// total size of all memtables is limited too.
     fn memtable_bytes(&self) -> usize {
         (self.write_buffer_bytes / 4).clamp(MEMTABLE_BYTES_MIN, MEMTABLE_BYTES_MAX)
     }
@@ -152,7 +153,8 @@ fn hash_memtable_options(memtable_bytes: usize) -> Options {
     options
 }
 
-/// Returns the prefix of a storage key that all items with the same table and key share.
+/// Extracts the RocksDB prefix of a storage key: the row type byte and the key hash. Items that differ only in their
+/// sort key have the same prefix.
 fn kind_and_hash(key: &[u8]) -> &[u8] {
     key.get(..KIND_AND_HASH_BYTES).unwrap_or(key)
 }

@@ -39,7 +39,8 @@ impl<A, N> Default for ClientUsage<A, N> {
 }
 
 impl<A: Default, N: Ord + Clone> ClientUsage<A, N> {
-    /// Returns the usage entry of a client. All callers share one entry for as long as any of them holds it.
+    /// Returns the object that tracks the resource usage of the client `name`, creating it if needed. Calls for the
+    /// same client return the same object for as long as a reference to it exists.
     #[must_use]
     pub fn get_or_create(&self, name: &N) -> Arc<A> {
         // Every update is a single insertion or removal, so the map is consistent even if the lock is poisoned.
@@ -55,9 +56,10 @@ impl<A: Default, N: Ord + Clone> ClientUsage<A, N> {
     }
 }
 
-/// Returns whether a client may reserve more of a resource, which is the case while it uses less than remains free.
+/// Returns whether a client may reserve more of a shared resource. This is allowed while the client's current usage is
+/// less than the amount that is still free.
 ///
-/// The reservation itself may take the client past that point.
+/// The size of the new reservation is not considered, so the client may end up above that threshold.
 #[must_use]
 pub const fn within_fair_share(client_used: usize, total_used: usize, limit: usize) -> bool {
     client_used < limit.saturating_sub(total_used)

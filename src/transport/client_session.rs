@@ -79,8 +79,8 @@ enum ClientTaskOutcome {
 }
 
 impl Session {
-    /// Prepares an outgoing QUIC connection for requests: opens its stream for large frames, and returns the frame
-    /// senders and the I/O driver. Queued frames are sent once the driver runs.
+    /// Prepares an outgoing QUIC connection for requests by opening an extra stream for large frames. Returns the frame
+    /// senders and the driver that performs the connection's I/O. Queued frames are sent once the driver runs.
     pub async fn into_client(self) -> Result<(SessionSenders, ClientSession), SessionError> {
         let frame_bytes_max = self.frame_bytes_max();
         let connection = self.peer.connection();

@@ -19,7 +19,7 @@ pub enum CloseCode {
     Done = 0,
     /// The peer is not authorized, for example because it is not a member, was removed or duplicates another node's ID.
     Unauthorized = 1,
-    /// The `Hello` frames have incompatible protocol versions, cluster IDs or node IDs.
+    /// The handshake revealed incompatible protocol versions, cluster IDs or node IDs.
     HelloMismatch = 2,
     /// The peer sent a malformed or unexpected frame.
     Malformed = 3,

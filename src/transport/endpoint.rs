@@ -81,7 +81,8 @@ impl std::fmt::Debug for NodeSecret {
 
 /// Binds a QUIC endpoint, which also accepts connections if `server_config` is given. Port 0 selects a free port.
 ///
-/// Without a secret, peers detect a restart only through their idle timeout. Clients need no secret.
+/// `secret` is used to derive the key for QUIC stateless resets. Without it, peers detect a restart of this node only
+/// through their idle timeout. Clients need no secret.
 ///
 /// Must be called on the tokio runtime that will drive the endpoint.
 pub fn bind(

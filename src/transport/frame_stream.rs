@@ -36,7 +36,7 @@ use crate::session_error::SessionError;
 
 /// Maximum number of unwritten bytes in a stream's send queue: about 32 ms at 1 Gbit/s.
 pub const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Time after which a client that reads none of its replies is disconnected, to free its share of the memory budget.
+/// Time after which a client that reads no replies is disconnected, to free the memory that the queued replies occupy.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a frame that is coalesced with adjacent frames.
 ///
@@ -205,7 +205,7 @@ enum QueuePhase {
     Open,
     /// All senders have been dropped, but queued frames are still written.
     Finishing,
-    /// The writer has been dropped.
+    /// The task that writes to the QUIC stream has been dropped, so no more frames can be sent.
     Closed,
 }
 
@@ -236,7 +236,8 @@ impl SendQueue {
         self.drained.notify_waiters();
     }
 
-    /// Swaps the queued frames into the empty `batch` and returns the queue's phase.
+    /// Moves all frames from the send queue into `batch`, which must be empty. Returns whether the queue is open,
+    /// finishing or closed.
     fn take_batch(&self, batch: &mut Vec<Bytes>) -> QueuePhase {
         let mut backlog = self.lock();
         std::mem::swap(&mut backlog.frames, batch);
@@ -342,7 +343,7 @@ fn read_error(error: quinn::ReadError) -> SessionError {
 /// The backpressure signals and memory limits that apply to a stream reader.
 #[derive(Debug, Default)]
 pub(crate) struct ReadControl<'a> {
-    /// Reading pauses while this gate is closed.
+    /// The backpressure signal that pauses and resumes reading from the QUIC stream.
     pub(crate) gate: Option<&'a ReadGate>,
     /// Reading pauses while this reply queue is more than half full, so a peer that reads no replies cannot start more
     /// work.
@@ -402,7 +403,8 @@ impl ReadControl<'_> {
         Ok(())
     }
 
-    /// Reads the next chunks and returns their number, or `None` at the end of the stream.
+    /// Reads data from a QUIC stream into `chunks`. Returns the number of chunks filled, or `None` at the end of the
+    /// stream.
     async fn read(
         &mut self,
         stream: &mut quinn::RecvStream,
@@ -433,7 +435,8 @@ impl ReadControl<'_> {
     }
 }
 
-/// Waits for `ready`, or fails when the connection closes, which a paused reader would otherwise not notice.
+/// Waits for the future `ready`, but fails if the QUIC connection closes first. A stream reader paused by backpressure
+/// would otherwise not notice the close.
 async fn wait_or_closed(ready: impl Future<Output = ()>, connection: &quinn::Connection) -> Result<(), SessionError> {
     tokio::select! {
         () = ready => Ok(()),

@@ -42,8 +42,8 @@ pub trait AuthPolicy {
     /// Authorizes a peer's identity before any frame is read. An error message is sent to the peer.
     fn authorize(&self, identity: &Identity) -> Result<(), String>;
 
-    /// Authorizes a peer's `Hello` and address. Detects what a certificate cannot show, such as one node ID in use with
-    /// two disks.
+    /// Decides whether to accept a peer, based on its handshake message and address. Detects problems that a
+    /// certificate cannot show, such as two data directories that use the same node ID.
     fn authorize_hello(&self, identity: &Identity, hello: &Hello, remote: SocketAddr) -> Result<(), String> {
         let _: (&Identity, &Hello, SocketAddr) = (identity, hello, remote);
         Ok(())
@@ -107,8 +107,8 @@ async fn accept_until(
 
 /// Connects to `address` and performs the handshake. Closes the connection on failure.
 ///
-/// `config` verifies the peer's certificate, and `expected` is additionally checked against the certificate and the
-/// `Hello`. Errors omit the address, which the caller knows.
+/// `config` verifies the peer's certificate. In addition, both the certificate and the peer's handshake message must
+/// match the `expected` identity. Errors omit the address, which the caller knows.
 pub async fn connect(
     endpoint: &quinn::Endpoint,
     config: quinn::ClientConfig,
@@ -195,7 +195,7 @@ fn read_error(error: quinn::ReadExactError) -> SessionError {
     }
 }
 
-/// Validates the peer's `Hello` and returns the highest protocol version that both sides support.
+/// Validates the peer's handshake message and returns the highest protocol version that both sides support.
 fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, SessionError> {
     let version = ours.version_max.min(theirs.version_max);
     if version < ours.version_min.max(theirs.version_min) {

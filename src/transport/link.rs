@@ -87,7 +87,7 @@ pub struct LinkOptions {
     pub session: SessionOptions,
     /// The random seed for backoff jitter.
     pub seed: u64,
-    /// An optional gate that pauses the reading of replies.
+    /// An optional backpressure signal that pauses the reading of replies.
     pub gate: Option<ReadGate>,
     /// The counters in which the connection's events and traffic are recorded.
     pub stats: Arc<TransportStats>,
@@ -141,10 +141,10 @@ impl LinkShared {
 }
 
 impl Link {
-    /// Creates a reconnecting QUIC connection and the future that drives it, which should be spawned on the thread of
-    /// its `LinkOwner`.
+    /// Creates a QUIC connection that reconnects automatically, and the future that drives it. `owner` receives the
+    /// connection's events, and the future should be spawned on the thread of `owner`.
     ///
-    /// Dropping the future disconnects without calling `on_down`.
+    /// Dropping the future disconnects without calling the `on_down` callback.
     pub fn new<O: LinkOwner>(options: LinkOptions, owner: O) -> (Self, impl Future<Output = ()> + use<O>) {
         let state =
             LinkState { address: options.address, up: None, last_error: None, inbound_process: None, stopped: false };
@@ -191,7 +191,8 @@ impl Link {
         }
     }
 
-    /// Changes the peer's address. Closes any session with the old address and connects to the new one immediately.
+    /// Changes the peer's address. Closes any QUIC connection to the old address and connects to the new address
+    /// immediately.
     pub fn set_address(&self, address: SocketAddr) {
         self.0.lock().address = address;
         self.0.notify.notify_one();
@@ -211,8 +212,8 @@ impl Link {
         self.0.notify.notify_one();
     }
 
-    /// Closes the connection and stops reconnecting for good. The future that drives it calls `on_down` if it was
-    /// connected, and then completes.
+    /// Closes the connection and permanently stops reconnecting. If the connection was up, the background task calls
+    /// the `on_down` callback before it exits.
     pub fn stop(&self) {
         self.0.lock().stopped = true;
         self.0.notify.notify_one();
@@ -224,11 +225,13 @@ impl Link {
         state.last_error = Some(reason.to_owned());
     }
 
-    /// Waits until the connection or connection attempt to `address` must be abandoned because of a stop request, an
-    /// address change or a peer restart, and returns which.
+    /// Waits for a reason to abandon the connection or connection attempt to `address`, and returns that reason. The
+    /// reason is a stop request, a change of the peer's address or a restart of the peer.
     ///
-    /// `is_outdated_by` decides whether an incoming connection from a given peer process counts as a restart. Only one
-    /// future may wait here at a time, because each notification wakes a single waiter.
+    /// When the peer connects to this node, `is_outdated_by` is called with the ID of the peer's process. A result of
+    /// `true` is treated as a restart.
+    ///
+    /// Only one call may wait at a time, because each notification wakes a single waiter.
     async fn wait_interrupted(&self, address: SocketAddr, is_outdated_by: impl Fn(ProcessId) -> bool) -> Interruption {
         loop {
             {
@@ -351,7 +354,8 @@ impl<O: LinkOwner> LinkDriver<O> {
         interruption
     }
 
-    /// Drives a QUIC connection and the ones that replace it before it expires, until one ends without a replacement.
+    /// Drives the QUIC connection to a peer, and replaces each connection with a new one before it expires. Returns
+    /// when a connection ends without a replacement.
     async fn run_sessions(
         &self,
         address: SocketAddr,
@@ -430,17 +434,17 @@ impl<O: LinkOwner> LinkDriver<O> {
     }
 }
 
-/// Minimum age at which a connection attempt is restarted when the peer connects to this node.
+/// Time after which a pending outgoing connection attempt counts as slow. A slow attempt is restarted as soon as the
+/// peer connects to this node.
 ///
-/// An older attempt sent its packets before the peer was listening, and QUIC retransmits them with exponential backoff.
-/// A younger attempt will retransmit within this time anyway.
+/// A slow attempt sent its packets before the peer was listening, and QUIC retransmits them with exponential backoff. A
+/// more recent attempt will retransmit within this time anyway.
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(100);
 /// Time for which a replaced QUIC connection stays open to receive outstanding replies. Longer than a typical request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying after a failed attempt to open the replacement for a QUIC connection that is due for renewal.
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Maximum random delay between a reload of the TLS credentials and the replacement of an outgoing connection with one
-/// that uses them.
+/// Maximum random delay before an outgoing connection is reopened to use newly reloaded TLS credentials.
 const RELOAD_JITTER_MAX: Duration = Duration::from_secs(5);
 
 /// An old QUIC connection that is kept open after its replacement, to receive outstanding replies. Holds its frame
@@ -461,7 +465,8 @@ async fn drain<S: Future<Output = SessionError>>(draining: &mut Option<DrainingS
     }
 }
 
-/// Returns `None`, using the closure only to infer the unnameable type of the connection future.
+/// Returns `None` as the initial value of a variable that holds a pending connection attempt. The closure is never
+/// called. It only lets the compiler infer the type of the attempt's future, which cannot be named.
 fn no_attempt<A>(_: impl FnOnce() -> A) -> Option<Pin<Box<A>>> {
     None
 }

@@ -17,8 +17,8 @@ use crate::client_quota::{ClientUsage, within_fair_share};
 /// Maximum size of a frame that may slightly exceed the memory budget for client buffers, so that error replies can
 /// still be sent.
 const SMALL_BYTES: usize = 1024;
-/// Divisor of the client memory budget that gives the extra bytes available only to small frames, such as error
-/// replies.
+/// Determines how far small frames, such as error replies, may exceed the memory budget for client buffers. The allowed
+/// excess is the budget divided by this number.
 const MARGIN_DIVISOR: usize = 8;
 
 /// A limit on the bytes that all clients may buffer together. Clones share the same budget.

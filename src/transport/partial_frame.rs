@@ -90,7 +90,8 @@ impl PartialFrame {
         }
     }
 
-    /// Returns the error that closes the session when a partial frame misses its deadline.
+    /// Returns the error that closes the connection when the rest of a partially received frame does not arrive in
+    /// time.
     pub(crate) fn timeout_error(&self) -> SessionError {
         let (bytes, since) = self
             .reservation

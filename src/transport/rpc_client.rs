@@ -29,7 +29,8 @@ pub struct RpcClient {
 }
 
 impl RpcClient {
-    /// Returns a client for `session`, and the future that drives the session until it closes.
+    /// Returns an RPC client for an established QUIC connection, and the future that drives the connection until it
+    /// closes.
     pub async fn open(
         session: Session,
         stats: Arc<TransportStats>,

@@ -66,7 +66,7 @@ pub(crate) fn check_supported(header: &Header) -> Option<Failure> {
 enum ServerTask {
     /// Waits for the peer to open another stream.
     Accept,
-    /// Reads requests from a stream. The sender queues their replies.
+    /// Reads requests from a QUIC stream. Holds the send queue for the replies.
     Read(quinn::RecvStream, FrameSender),
     /// Writes queued replies to a stream.
     Write(quinn::SendStream, SendQueueReceiver),

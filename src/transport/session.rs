@@ -161,7 +161,7 @@ impl Peer {
         self.0.connection.send_datagram(datagram).map_err(|_| SendError::Closed)
     }
 
-    /// Receives the next datagram. Only one task per session may call this.
+    /// Receives the next QUIC datagram. Only one task per connection may call this.
     pub(crate) async fn read_datagram(&self) -> Result<Bytes, SessionError> {
         self.0.connection.read_datagram().await.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))
     }
@@ -176,9 +176,9 @@ impl fmt::Debug for Peer {
 /// The node-wide limits on the memory that client connections may use for queued replies and partially received frames.
 #[derive(Debug, Clone)]
 pub struct SessionBudgets {
-    /// The budget for queued replies.
+    /// The memory limit for replies that are waiting to be sent to clients.
     pub replies: MemoryBudget,
-    /// The budget for partially received frames.
+    /// The memory limit for frames that have been partially received from clients.
     pub partial_frames: MemoryBudget,
 }
 
@@ -203,7 +203,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Charges the session's stream buffers to `budgets` while it is served.
+    /// Makes this connection's queued replies and partially received frames count toward the memory limits in
+    /// `budgets`.
     #[must_use]
     pub fn with_budgets(mut self, budgets: &SessionBudgets) -> Self {
         let role = &self.peer.identity().role;
@@ -228,7 +229,8 @@ impl Session {
         &self.peer
     }
 
-    /// Verifies the peer's certificate again whenever the credentials are reloaded, closing the session on failure.
+    /// Arranges for the peer's certificate to be verified again whenever the local TLS credentials are reloaded. The
+    /// connection is closed if verification fails.
     #[must_use]
     pub fn reverify_on(mut self, reloads: CredentialsWatch) -> Self {
         self.reloads = Some(reloads);

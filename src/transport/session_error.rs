@@ -30,13 +30,13 @@ pub enum SessionError {
     /// Too many handshakes were pending, and this one was dropped because it was the oldest. It can be retried.
     #[error("the handshake was dropped because too many handshakes are pending; try again")]
     HandshakeEvicted,
-    /// The TLS handshake succeeded, but the peer sent no `Hello` in time.
+    /// The TLS handshake succeeded, but the peer did not send its application-level handshake message in time.
     #[error("handshake timed out: no hello frame within {} ms", .0.as_millis())]
     HelloTimeout(Duration),
-    /// The first frame had the given kind instead of `Hello`.
+    /// The peer's first frame was not the handshake message. Holds the frame kind that arrived instead.
     #[error("the first frame must be a hello, but its kind is {0}")]
     NotHello(u8),
-    /// The peer sent another `Hello` after the handshake.
+    /// The peer sent a second handshake message after the handshake had completed.
     #[error("protocol violation: received a second hello frame after the handshake")]
     DuplicateHello,
     /// The two sides have no protocol version in common.
@@ -48,7 +48,7 @@ pub enum SessionError {
     /// The cluster IDs differ, because an address or a data directory belongs to another cluster.
     #[error("the peer belongs to cluster {theirs}, this process to {ours}; check the address and the data directory")]
     ClusterMismatch { ours: ClusterId, theirs: ClusterId },
-    /// The node ID in the peer's `Hello` does not match its certificate.
+    /// The node ID in the peer's handshake message differs from the node ID in the peer's certificate.
     #[error("the peer identifies as {}, but its certificate belongs to {certificate}", describe_node(*.hello))]
     IdentityMismatch { hello: Option<NodeId>, certificate: Role },
     /// The peer is not the expected node.

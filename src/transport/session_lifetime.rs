@@ -26,8 +26,8 @@ const RENEW_PERCENT: u32 = 80;
 /// Maximum random delay in replacing a QUIC connection, as a percentage of its lifetime, so that a cluster's
 /// connections are not all replaced simultaneously.
 const RENEW_SPREAD_PERCENT: u32 = 10;
-/// The lifetime at or below which a QUIC connection is not replaced ahead of time, because the peer's certificate is
-/// about to expire.
+/// The lifetime that a QUIC connection must exceed to be replaced ahead of its expiry. A lifetime this short means that
+/// the peer's certificate is about to expire.
 const RENEW_MIN: Duration = Duration::from_secs(1);
 
 /// The local side of a QUIC session: accepting or connecting.
@@ -71,7 +71,8 @@ impl SessionLifetime {
         }
     }
 
-    /// Waits until the session expires or its peer is no longer trusted, and returns the reason.
+    /// Waits until the QUIC connection's lifetime ends or the peer's certificate is no longer trusted, and returns the
+    /// reason.
     pub(crate) async fn wait_expired(mut self) -> SessionError {
         loop {
             let reloaded = async {

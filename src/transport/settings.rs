@@ -23,7 +23,7 @@ pub enum ConnectionPurpose {
     Control,
     /// Data requests, on shard ports and on connections between shards.
     Data,
-    /// The client side of a connection to a [`ConnectionPurpose::Data`] port.
+    /// A client's outgoing connection for reads and writes. The accepting node uses [`ConnectionPurpose::Data`].
     Client,
 }
 
@@ -67,13 +67,14 @@ pub const STREAMS_MAX: u32 = 4;
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Receive window of one QUIC stream for gossip and administration, whose frames are infrequent and at most 4 MiB.
 const CONTROL_STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// Receive window of a data connection with a node: two stream windows.
+/// Connection-level QUIC receive window for data traffic from a node. It is twice the receive window of one stream.
 const NODE_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Receive window of a client's data connection: 8 ms at 1 Gbit/s.
 const CLIENT_WINDOW_BYTES: u32 = 1024 * 1024;
-/// Initial receive window of an accepted connection: twice the maximum `Hello` size.
+/// Initial QUIC receive window of an accepted connection: twice the maximum size of the handshake message.
 ///
-/// A client that already has many connections keeps this window, since 1,000 connections could otherwise pin 1 GiB.
+/// The window is not enlarged for a client that already has many connections, since 1,000 connections could otherwise
+/// pin 1 GiB.
 const NARROW_WINDOW_BYTES: u32 = 128 * 1024;
 /// Receive window of a QUIC connection for gossip and administration.
 const CONTROL_WINDOW_BYTES: u32 = 2 * 1024 * 1024;

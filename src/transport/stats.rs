@@ -25,7 +25,7 @@ pub struct TransportStats {
 struct TrafficStats {
     next_id: u64,
     open: BTreeMap<u64, quinn::Connection>,
-    /// The totals of closed connections.
+    /// The accumulated traffic counters of all QUIC connections that have closed.
     closed: QuicStats,
 }
 

@@ -117,7 +117,8 @@ pub(super) fn measure(
     Ok(StorageCost { get_us, put_us })
 }
 
-/// Repeats `work` for a warmup of `time / 2` and then for `time`. Returns the CPU time per access in microseconds.
+/// Measures the CPU time per RocksDB access, in microseconds, by calling `work` repeatedly for `time` after a warmup of
+/// `time / 2`. `work` returns the number of accesses that it made.
 fn cost_us(time: Duration, mut work: impl FnMut(usize) -> Result<usize, BaselineError>) -> Result<f64, BaselineError> {
     let mut at = 0;
     let mut run_for = |time: Duration| -> Result<f64, BaselineError> {

@@ -47,7 +47,7 @@ struct EchoPeer {
 const EVENT_INTERVAL: u32 = 31;
 /// Timeout for establishing the echo connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time budget in the header of each echo request, in milliseconds.
+/// The timeout that each request of the QUIC echo benchmark carries in its header, in milliseconds.
 const BUDGET_MS: u32 = 2000;
 
 /// Measures the CPU cost and throughput of QUIC by replaying the messages in `round_trips` with `frames` requests in

@@ -36,7 +36,7 @@ pub(super) struct SampleMessages {
     read: RoundTrip,
 }
 
-/// Number of coordinators through which the sample item was written.
+/// Number of coordinators that appear in the version vector of the benchmark's sample item.
 const WRITERS: u64 = 3;
 
 impl SampleMessages {

@@ -121,8 +121,8 @@ pub(super) fn mean_value_bytes(run: &RunReport) -> f64 {
     }
 }
 
-/// Returns the mean number of concurrent requests in a benchmark run, or `None` for an open-loop run without operation
-/// totals.
+/// Returns the mean number of concurrent requests in a benchmark run. For an open-loop run, the number is derived from
+/// the mean service time, and is `None` if the report lacks that statistic.
 pub(super) fn mean_in_flight(run: &RunReport) -> Option<f64> {
     match run.settings.pace {
         Pacing::Closed => Some(run.settings.in_flight as f64),

@@ -49,7 +49,8 @@ pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     page.close_plot();
 }
 
-/// Returns the highest percentile that `count` samples resolve, as a number of nines, but at least two (p99).
+/// Returns the highest latency percentile worth plotting for `count` samples. The percentile is expressed as a number
+/// of nines, where 3 means p99.9, and is at least p99.
 fn nines_of(count: u64) -> f64 {
     (count as f64).log10().clamp(2.0, NINES_MAX)
 }

@@ -54,7 +54,7 @@ fn row(report: &Report, run: &RunReport) -> Vec<String> {
     cells
 }
 
-/// Writes the table of baseline transport and storage costs, if the report has any.
+/// Writes an HTML table with the CPU costs of QUIC and RocksDB alone, if the benchmark report includes them.
 pub(super) fn baseline(page: &mut HtmlPage, report: &Report) {
     let Some(baseline) = report.baseline.as_ref().filter(|baseline| !baseline.steps.is_empty()) else { return };
     page.line("<section>");

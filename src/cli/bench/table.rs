@@ -86,7 +86,8 @@ fn timeline_rows(run: &RunReport) -> Vec<Vec<String>> {
     std::iter::once(header).chain(rows).collect()
 }
 
-/// Formats a table with each run's throughput, latency, CPU cost and ratio to the baseline.
+/// Formats a table with the throughput, latency and CPU cost of each benchmark run. The CPU cost is also shown as a
+/// multiple of what QUIC and RocksDB alone need.
 pub(super) fn render_run_table(report: &Report) -> String {
     let header = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "baseline", "x baseline"]
         .map(str::to_owned);
@@ -184,8 +185,8 @@ fn summary(run: &RunReport) -> String {
     format!("{:.0} operations/s, {errors}; CPU per operation {cost}", run.rate())
 }
 
-/// Formats the ratio of a benchmark run's CPU time to that of QUIC and RocksDB alone, if a comparable measurement
-/// exists.
+/// Formats a benchmark run's CPU time as a multiple of what QUIC and RocksDB alone need. Returns `None` if there is no
+/// comparable measurement.
 fn format_baseline_ratio(run: &RunReport, baseline: &Baseline) -> Option<String> {
     let needed = baseline.cpu_us_for(run).filter(|us| *us > 0.0)?;
     // Without the servers' CPU time, the ratio would be misleadingly low.

@@ -71,7 +71,8 @@ pub(in crate::cli) struct MemberArgs {
 }
 
 impl MemberArgs {
-    /// Returns the `cluster progress` command line with the same profile, member and credentials.
+    /// Returns a `quorate cluster progress` command line to suggest to the user. It repeats the connection and
+    /// credential flags of the current command.
     pub(super) fn progress_command(&self, connector: &Connector) -> String {
         let mut words = vec!["quorate cluster progress".to_owned()];
         words.extend(connector.arguments().iter().map(|word| word.to_string_lossy().into_owned()));

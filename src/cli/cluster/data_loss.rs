@@ -21,8 +21,8 @@ pub(super) fn dead_members(registry: &MemberRegistry) -> impl Iterator<Item = (N
     removed.filter(|(_, removal)| removal.by != RemovedBy::Itself)
 }
 
-/// Returns the members that were removed as dead and whose possible data loss no administrator has accepted with
-/// `--accept-loss`.
+/// Returns the members that were removed as dead without `--accept-loss`. With that flag, an administrator accepts
+/// losing the writes that only dead members stored.
 pub(super) fn awaiting_loss_approval(registry: &MemberRegistry) -> impl Iterator<Item = NodeId> {
     dead_members(registry).filter(|(_, removal)| !removal.accept_loss).map(|(node, _)| node)
 }
@@ -34,8 +34,8 @@ pub(super) fn accept_all(registry: MemberRegistry) -> MemberRegistry {
     all.into_iter().fold(registry, |registry, (node, removal)| registry.with_removal(node, removal))
 }
 
-/// Returns the owners of a partition in `layout` that are dead or may have lost acknowledged writes. The result is
-/// empty unless an administrator still has to accept data loss for the partition.
+/// Returns the replica nodes that put a partition at risk of data loss, because they are dead or may have lost
+/// acknowledged writes. The result is empty if enough intact replicas remain or an administrator has accepted the loss.
 pub(super) fn unapproved_missing_owners(
     registry: &MemberRegistry,
     layout: &Layout,
@@ -50,11 +50,11 @@ pub(super) fn unapproved_missing_owners(
     layout.owners(partition).filter(|node| is_dead(*node) || is_unverified(*node)).collect()
 }
 
-/// Fails if the dead members of `registry` may hold the last copy of an acknowledged write and no administrator has
-/// accepted the loss.
+/// Fails if members that were removed as dead may hold the last copy of an acknowledged write, unless an administrator
+/// has accepted the loss.
 ///
-/// `settled` holds the partitions that have finished moving to their newest owners. For all other partitions, the
-/// previous owners are checked too.
+/// `settled` holds the partitions that have finished rebalancing. For all other partitions, the check also covers the
+/// nodes that replicated them before the rebalance.
 pub(super) fn check_data_loss(
     current: &ClusterMetadata,
     registry: &MemberRegistry,

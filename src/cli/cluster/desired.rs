@@ -65,8 +65,8 @@ impl DesiredChange {
         Self { remove: vec![name], ..Self::default() }
     }
 
-    /// Returns the cluster metadata after the change, or `None` if the change has no effect. `new_nodes` holds the
-    /// states of the nodes in `add`, in the same order.
+    /// Returns the cluster metadata that results from this membership change, or `None` if the change has no effect.
+    /// `new_nodes` holds the bootstrap state of each node being added, in the order of `self.add`.
     pub(super) fn apply(
         &self,
         current: &ClusterMetadata,
@@ -226,8 +226,8 @@ impl MetadataDraft {
     }
 }
 
-/// Returns a successor of `layout` that assigns partitions as `other` does, but takes from `layout` whether rebalancing
-/// is paused. Only `cluster resume` ends a pause.
+/// Builds the next partition assignment after `layout`, with the replica placement copied from `other`. Rebalancing
+/// stays paused or unpaused as in `layout`, because only `cluster resume` may end a pause.
 fn keep_pause_state(layout: &Layout, other: &Layout, author: &str) -> Result<Layout, LayoutError> {
     layout.revert_to(&other.with_pause(layout.is_paused(), author)?, author)
 }

@@ -30,7 +30,8 @@ impl MemberReport {
         self.moves.as_ref()?.copies.iter().find(|copy| copy.partition == partition)
     }
 
-    /// Returns whether the member belongs to the cluster of `layout`. Every cluster has its own random hash seed.
+    /// Returns whether this member and the partition assignment `layout` belong to the same cluster. Comparing their
+    /// hash ring parameters is enough, because every cluster has its own random hash seed.
     pub(super) fn is_same_cluster(&self, layout: &Layout) -> bool {
         self.parameters == Some(layout.parameters())
     }
@@ -60,8 +61,9 @@ pub(super) async fn query_all(
     tasks.join_all().await.into_iter().collect()
 }
 
-/// Sends the cluster metadata `desired` to every member, to replace the partition assignment with the ID `expected`.
-/// Returns each member's resulting metadata. Gossip would also spread the change, but more slowly.
+/// Sends the new cluster metadata `desired` directly to every member, which is faster than gossip. A member applies the
+/// change only if its current partition assignment has the ID `expected`. Returns the metadata that each member has
+/// afterward.
 pub(super) async fn broadcast_metadata(
     expected: LayoutId,
     desired: &ClusterMetadata,

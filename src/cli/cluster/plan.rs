@@ -109,8 +109,8 @@ pub(super) fn render_plan(
     Ok(text)
 }
 
-/// Describes how many intact replicas the partitions have. A replica counts if it is not suspected of having lost
-/// writes, and its node responded and is not declared dead.
+/// Describes how many intact replicas the partitions have, for the preview of a membership change. A replica does not
+/// count if it may have lost writes, or if its node is unresponsive or declared dead.
 fn verified_copies(layout: &Layout, next: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
     let count = |partition| {
         let alive = reports

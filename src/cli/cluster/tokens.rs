@@ -67,8 +67,8 @@ async fn rotate(member: SocketAddr, credentials: &Credentials, timeout: Duration
     Ok(CommandOutcome::Success)
 }
 
-/// Rotates the key that authenticates causal context tokens to a new random key, or instead completes a rotation that
-/// was interrupted.
+/// Replaces the secret key that authenticates causal context tokens with a random one on all members. If an earlier key
+/// rotation was interrupted, completes that rotation instead.
 async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret).context("failed to generate a random token key")?;

@@ -29,8 +29,8 @@ const SUFFIX: &str = ".quorate-progress";
 pub(super) struct ImportCheckpoint {
     /// The hash of the input file.
     pub(super) digest: u128,
-    /// The time-ordered ID of this import. Adding a line number to it gives the ID that deduplicates retries of that
-    /// line's write.
+    /// The time-ordered ID of this import. Each input line is written with this ID plus the line number as its
+    /// idempotency key, so that retries create no duplicates.
     pub(super) run_id: WriteId,
     /// The highest line number up to which the import has processed every input line.
     pub(super) line: u64,
@@ -141,8 +141,8 @@ impl LineTracker {
         }
     }
 
-    /// Records a range of input lines that finished while an earlier line is still pending. Adjacent ranges are merged,
-    /// so there is at most one range per gap of pending lines.
+    /// Records that a range of input lines was imported while an earlier line is still pending. Adjacent ranges are
+    /// merged to bound memory use.
     fn record_out_of_order(&mut self, first: u64, last: u64, invalid: u64) {
         let (last, invalid) = match self.out_of_order.remove(&(last + 1)) {
             Some((end, more)) => (end, invalid + more),

@@ -120,7 +120,7 @@ impl<R: BufRead> ImportReader<R> {
         Self { reader, run_id, table, skip, line: 0, peeked: None }
     }
 
-    /// Returns the next entry, or `None` at the end of the file.
+    /// Returns the next item, blank line or invalid line of the import file, or `None` at the end of the file.
     pub(super) fn next(&mut self) -> io::Result<Option<ImportEntry>> {
         let parsed = match self.peeked.take() {
             Some(parsed) => Some(parsed),

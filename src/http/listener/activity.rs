@@ -32,8 +32,8 @@ pub(crate) struct ConnectionActivity {
     is_busy: AtomicBool,
     /// Whether the connection has delivered the headers of at least one request.
     has_request: AtomicBool,
-    /// The number of bytes received of incomplete request headers, or [`HEADER_COMPLETE`] from the end of the headers
-    /// until the response.
+    /// The number of header bytes received so far for the current HTTP request. Once the headers are complete, it holds
+    /// [`HEADER_COMPLETE`] until the response.
     header_bytes: AtomicUsize,
     /// Whether to close the connection after the next response.
     close_after_response: AtomicBool,

@@ -26,8 +26,8 @@ use super::memory_budget::{HttpMemoryBudget, MemoryCharge};
 use crate::error::{ApiError, ErrorCode};
 use crate::identity::ClientIdentity;
 
-/// The minimum upload rate: half the upstream bandwidth of the slowest links. At this rate 1 MiB may take 16 s, plus
-/// [`crate::HttpTimeouts::body`].
+/// The minimum rate at which a client must send an HTTP request body: half the upstream bandwidth of the slowest
+/// network connections. At this rate 1 MiB may take 16 s, plus [`crate::HttpTimeouts::body`].
 const BYTES_PER_SECOND_MIN: u32 = 64 * 1024;
 /// The minimum upload rate of HTTP clients on this machine, which are not behind a slow network. All programs on
 /// loopback share one memory quota, so only their rate distinguishes them.
@@ -216,8 +216,9 @@ impl Upload {
         }
     }
 
-    /// Records received bytes of a request body. They postpone the time at which it counts as stalled by their transfer
-    /// time at the minimum upload rate.
+    /// Records that `bytes` more bytes of an HTTP request body have arrived, and extends the deadline after which the
+    /// upload counts as stalled. The extension is the time needed to send that many bytes at the minimum upload rate,
+    /// but the deadline is never more than `STALL_GRACE` away.
     pub(crate) fn on_received(&self, bytes: usize) {
         let (credit, latest) = (transfer_time(bytes, self.reservation.min_rate()), Instant::now() + STALL_GRACE);
         if let Some(active) = self.reservation.budget.lock().active.get_mut(&self.reservation.id) {

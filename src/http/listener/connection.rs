@@ -175,7 +175,7 @@ enum AcceptedStream {
 
 /// The limit on how long an HTTP connection may stay open.
 enum ConnectionLifetime {
-    /// No limit, because the client is not authenticated by a certificate.
+    /// The connection may stay open indefinitely, because it does not depend on a client certificate.
     Unbounded,
     /// The connection stays open until the client certificate expires or the listener's credentials are reloaded. A
     /// reload can change which clients are trusted; those that remain trusted can reconnect.

@@ -22,7 +22,8 @@ use crate::error::ApiError;
 use crate::identity::ClientIdentity;
 use crate::limits::BUFFER_BYTES_MAX;
 
-/// The memory budget for large request headers across all connections, in bytes. It fits 128 of them.
+/// The memory budget for large HTTP request headers across all connections, in bytes. It is enough for 128 requests
+/// with such headers.
 pub(crate) const HEADER_BYTES_TOTAL_MAX: usize = 32 * 1024 * 1024;
 /// The number of header bytes that a request may send before it is charged to the header budget.
 const UNCHARGED_BYTES: usize = 16 * 1024;

@@ -23,10 +23,10 @@ use crate::identity::ClientIdentity;
 pub const VALUE_BYTES_TOTAL_MAX: usize = 64 * 1024 * 1024;
 /// The memory budget for responses, in bytes. It fits the largest frame in base64 plus several items of maximum size.
 pub const REPLY_BYTES_TOTAL_MAX: usize = 256 * 1024 * 1024;
-/// The largest memory reservation that may use the margin set aside for small requests, so that a client with large
-/// requests in flight can still make small ones. Most values are this small.
+/// The size in bytes up to which an HTTP memory reservation counts as small; most values qualify. Small reservations
+/// may exceed the memory limit by a margin, so that a client with large requests in flight can still make small ones.
 const SMALL_BYTES: usize = 16 * 1024;
-/// An HTTP memory limit is divided by this number to get the extra margin that only small requests may use.
+/// The ratio of an HTTP memory limit to the margin by which small requests may exceed that limit.
 const MARGIN_DIVISOR: usize = 8;
 
 const _: () = assert!(VALUE_BYTES_MAX <= VALUE_BYTES_TOTAL_MAX);
@@ -116,7 +116,7 @@ impl HttpMemoryBudget {
 }
 
 impl MemoryCharge {
-    /// Returns the total number of bytes that the client of this memory reservation holds in the same budget.
+    /// Returns the total number of bytes that this reservation's client has reserved from the same memory budget.
     pub(crate) fn client_usage(&self) -> usize {
         self.client_used.load(Ordering::Relaxed)
     }

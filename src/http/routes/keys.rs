@@ -155,8 +155,8 @@ impl<D: Backend> KeyScan<'_, D> {
         }
     }
 
-    /// Returns the next key under which an owner stores any item, even a deleted one, as an address with an empty sort
-    /// key.
+    /// Advances the table scan to the next key, and returns it as an address with an empty sort key. The scan includes
+    /// keys under which the replicas store only deleted items.
     async fn next_key(&mut self) -> Result<NextKey, ApiError> {
         while Instant::now() < self.deadline {
             let request = match self.listing.take_next() {

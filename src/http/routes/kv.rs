@@ -136,7 +136,8 @@ async fn write_with_id<D: Backend>(
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
-/// Returns the expiry of a write with this `ttl_ms`. It is relative, because this node's clock may be wrong.
+/// Converts the `ttl_ms` parameter into a write's expiry. The expiry is a duration instead of an absolute time, because
+/// this node's clock may be wrong.
 pub(crate) fn expiry_from_ttl(is_delete: bool, ttl: Option<Duration>) -> Result<Expiry, ApiError> {
     match ttl {
         None => Ok(Expiry::NEVER),
@@ -145,7 +146,8 @@ pub(crate) fn expiry_from_ttl(is_delete: bool, ttl: Option<Duration>) -> Result<
     }
 }
 
-/// Selects the `WriteMode` of a put or delete. Rejects `sibling` on a delete or together with a context.
+/// Determines from the HTTP request which existing versions a put or delete replaces. Rejects the `sibling` parameter
+/// on a delete or together with a causal context.
 pub(crate) fn write_mode(is_delete: bool, has_no_context: bool, sibling: bool) -> Result<WriteMode, ApiError> {
     Ok(match (is_delete, has_no_context, sibling) {
         (true, _, true) => return Err(bad_input("a delete cannot add a sibling; omit the sibling option")),

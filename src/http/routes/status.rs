@@ -57,7 +57,8 @@ pub struct NodeCondition {
     repair_age_ms: Option<u64>,
     /// The number of partitions that have not yet been compared with all of their other owners.
     unrepaired_partitions: u32,
-    /// The offset of this node's clock from that of most members, in milliseconds. Positive means ahead.
+    /// The offset in milliseconds between this node's clock and the clocks of most cluster members. It is positive if
+    /// this node is ahead.
     clock_skew_ms: i64,
     uptime_s: u64,
     generation: u64,
@@ -101,8 +102,8 @@ pub struct PurgeCondition {
     pub epoch: u32,
     /// The `purge_after` setting in milliseconds, which is the age at which tombstones normally become removable.
     pub purge_after_ms: u64,
-    /// The age in milliseconds of the timestamp below which tombstones are removed. Null until the cluster has such a
-    /// timestamp.
+    /// The age in milliseconds of the garbage collection cutoff: tombstones older than the cutoff are removed. Null
+    /// until the cluster has a cutoff.
     pub horizon_age_ms: Option<u64>,
     /// The number of garbage collection rounds that must finish without disruption before more tombstones can be
     /// removed: 1, or more after a restart, repair or ring change.

@@ -31,9 +31,9 @@ const _: () = assert!(OBJECT_BYTES_MAX / CHUNK_BYTES_U64 <= u32::MAX as u64);
 /// Locates a contiguous range of an object's bytes, which is stored as consecutively numbered chunks under one ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
-    /// The extent's random ID, which is the prefix of its chunks' keys.
+    /// The random ID of this sequence of object chunks. The key of each chunk starts with it.
     pub id: u128,
-    /// The size of the extent in bytes.
+    /// The total size in bytes of this sequence of object chunks.
     pub size: u64,
 }
 
@@ -49,13 +49,13 @@ pub(super) struct ChunkSlice {
 }
 
 impl Extent {
-    /// Returns the number of chunks in the extent.
+    /// Returns the number of chunks into which the data of this object or uploaded part is split.
     #[must_use]
     pub fn chunks(&self) -> u32 {
         u32::try_from(self.size.div_ceil(CHUNK_BYTES_U64)).unwrap_or(u32::MAX)
     }
 
-    /// Returns the chunk slices that cover the byte range `range` of this extent.
+    /// Maps a byte range of this sequence of chunks to the individual chunks and the bytes to read from each.
     fn slices(self, range: Range<u64>) -> impl Iterator<Item = ChunkSlice> {
         let (first, end) = (range.start / CHUNK_BYTES_U64, range.end.div_ceil(CHUNK_BYTES_U64));
         let within = move |offset: u64, chunk: u64| {
@@ -88,7 +88,7 @@ pub(super) fn slices(extents: Vec<Extent>, range: Range<u64>) -> impl Iterator<I
     })
 }
 
-/// Returns the address of the item that stores chunk `number` of an extent.
+/// Returns the address of the item that stores chunk `number` of an object or uploaded part.
 pub(super) fn chunk_address(extent: u128, number: u32) -> Address {
     let key = [extent.to_be_bytes().as_slice(), number.to_be_bytes().as_slice()].concat();
     Address::new(CHUNKS_TABLE.into(), key.into(), Bytes::new()).expect("a 20-byte key is within the limit")

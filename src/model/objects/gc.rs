@@ -33,7 +33,8 @@ pub struct GcStats {
 /// finds idle uploads, and entries that were written behind the cursor by a late write or a slow clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GcCursor {
-    /// The start time of the latest successful garbage collection pass, which ran the checks that were due by then.
+    /// The point at which object garbage collection resumes in its time-ordered queue: the start time of the latest
+    /// successful pass.
     position: WallTime,
     /// The start time of the latest successful garbage collection pass that scanned the bucket from the beginning.
     full_pass_at: Option<WallTime>,
@@ -222,8 +223,8 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 }
 
-/// Aborts a multipart upload that is still listed as in progress although the object that it created has been replaced.
-/// Returns whether it did so.
+/// Aborts a stale multipart upload, and returns whether it did so. An upload is stale if the object that it created has
+/// been replaced, but the upload is still listed as in progress.
 ///
 /// Such an upload could otherwise be completed again while its chunks are being deleted. It is collected later as an
 /// abandoned upload.

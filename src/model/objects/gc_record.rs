@@ -50,8 +50,9 @@ pub struct GcGracePeriods {
     /// The delay between abandoning an upload and first checking whether its chunks can be deleted. It exceeds the
     /// lifetime of any request.
     pub in_flight_ms: u64,
-    /// The time for which the garbage collector keeps rechecking an object that was about to be replaced but is still
-    /// visible. After that, the replacing write is assumed to be lost; if it still takes effect, the old chunks leak.
+    /// The time for which the garbage collector waits for a pending overwrite of an object to become visible,
+    /// rechecking periodically. After that, it assumes that the overwrite was lost. If the overwrite takes effect
+    /// later, the old object's chunks leak.
     pub late_write_ms: u64,
     /// The minimum interval between two checks of whether an upload's chunks can be deleted.
     pub recheck_ms_min: u64,
@@ -90,7 +91,8 @@ pub struct GcRecord {
     pub upload: u128,
     /// The reason why the upload's chunks may be unreferenced.
     pub cause: GcCause,
-    /// An upper bound on the number of chunks that the upload wrote, not counting those of multipart parts.
+    /// An upper bound on the number of chunks that the object upload wrote. Chunks that belong to the parts of a
+    /// multipart upload are not included.
     pub chunks: u32,
     /// Whether the upload is a multipart upload.
     pub multipart: bool,
@@ -108,8 +110,8 @@ pub enum UploadState {
     /// The upload's in-progress marker was deleted, but its tombstone has not been purged yet, so a delayed write could
     /// still create the object.
     Tombstoned,
-    /// No object references the upload's chunks. For an abandoned upload, all replicas agree on that, and no older
-    /// write awaits hinted handoff.
+    /// No object references the upload's chunks, so they can be deleted. For an abandoned upload, this state also
+    /// requires that all replicas agree and that no older write awaits hinted handoff.
     Gone,
 }
 

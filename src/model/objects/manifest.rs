@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::record::{self, FormatError};
 
-/// The maximum size in bytes of the stored description of an object. One page of a bucket listing holds a thousand of
-/// them.
+/// The maximum size in bytes of an object's manifest, which stores its metadata and the location of its bytes. One page
+/// of a bucket listing holds a thousand manifests.
 pub(super) const MANIFEST_BYTES_MAX: usize = 4096;
 /// The maximum total size of the names and values of an object's user metadata in bytes, as in Amazon S3.
 pub const METADATA_BYTES_MAX: usize = 2048;
@@ -79,8 +79,8 @@ pub(super) enum ManifestContent {
     Inline(Vec<u8>),
     /// The object's bytes are in one sequence of chunks, stored under the ID of the upload.
     Extent(u128),
-    /// The object's bytes are in the parts of a multipart upload, which are named in a stored list. A hash identifies
-    /// that list, because concurrent completions of one upload can select different parts.
+    /// The object's bytes are in the parts of a multipart upload. The list of those parts is stored separately and
+    /// identified by its hash, because concurrent requests to complete one upload can select different parts.
     Multipart { upload: u128, list_hash: u128 },
 }
 

@@ -30,11 +30,11 @@ use crate::item_store::ItemStore;
 
 /// The minimum size in bytes of every part except the last, as in Amazon S3.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
-/// The number of chunks that a new part of a multipart upload declares in advance, so that garbage collection can find
-/// them. Most parts are 5 to 64 MiB.
+/// The initial upper bound on the chunk count of one part of a multipart upload. The bound is stored before the chunks,
+/// so that garbage collection can find them. Most parts are 5 to 64 MiB.
 const PART_RESERVED_CHUNKS: u32 = 64;
-/// The idle timeout of multipart uploads is divided by this number to get the minimum interval between updates of an
-/// upload's last-activity time: ten minutes by default.
+/// Limits how often a multipart upload's last-activity time is rewritten. The minimum interval is the upload's idle
+/// timeout divided by this number: ten minutes by default.
 const REFRESH_DIVISOR: u64 = 1000;
 
 /// A part to include when completing a multipart upload.
@@ -42,7 +42,8 @@ const REFRESH_DIVISOR: u64 = 1000;
 pub struct PartSelection {
     /// The number of the part in its upload.
     pub number: u16,
-    /// The ETag returned when the part was uploaded, or `None` to select its newest attempt.
+    /// The ETag returned when the part was uploaded, or `None` to select the most recently uploaded part with this
+    /// number.
     pub etag: Option<String>,
 }
 
@@ -121,7 +122,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(completed)
     }
 
-    /// Lists the completed parts of an upload by number, with only the newest attempt of each.
+    /// Lists the completed parts of a multipart upload by part number. If a part was uploaded several times, only the
+    /// newest copy is listed.
     pub async fn parts(
         &self,
         bucket: &BucketName,
@@ -203,8 +205,10 @@ impl<I: ItemStore> ObjectStore<I> {
         Err(ObjectError::NoSuchUpload)
     }
 
-    /// Returns whether another call also completed this multipart upload, and so may have deleted its in-progress
-    /// marker. `own_write` identifies this call's write of the object manifest, or is `None` if a manifest for the
+    /// Returns whether another request also completed this multipart upload. That request may have deleted the upload's
+    /// in-progress marker.
+    ///
+    /// `own_write` is the write ID with which the caller stored the object's manifest, or `None` if a manifest for the
     /// upload already existed.
     async fn is_committed_by_another(
         &self,
@@ -297,8 +301,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(all)
     }
 
-    /// Returns the stored state of every attempt to send a part of a multipart upload, keyed by part number and the ID
-    /// under which the attempt's chunks are stored.
+    /// Lists the stored metadata of all parts of a multipart upload, with one entry for each attempt to send a part.
+    /// Each entry is keyed by the part number and the ID under which that attempt stores its chunks.
     pub(super) async fn part_attempts(&self, upload: u128) -> Result<Vec<((u16, u128), PartRecord)>, StoreError<I>> {
         let (mut attempts, mut next) = (Vec::new(), Some(Bytes::from_static(FIRST_PART)));
         while let Some(from) = next {

@@ -30,14 +30,14 @@ pub(super) const OBJECTS_TABLE: &str = "quorate.objects";
 /// The table that stores the metadata of each part of a multipart upload, and the lists of parts selected for completed
 /// objects.
 pub(super) const PARTS_TABLE: &str = "quorate.object-parts";
-/// The separator before and after the object name in the sort key of the item that tracks an upload in progress.
+/// The separator byte that surrounds the object name in the sort key of an upload's in-progress marker.
 const ZERO: u8 = 0;
 /// The lowest sort key under which a bucket can store an object's metadata. Uploads in progress sort before it.
 pub(super) const FIRST_NAME: &[u8] = &[ZERO + 1];
 /// The lowest sort key under which the metadata of a multipart upload's part can be stored.
 pub(super) const FIRST_PART: &[u8] = &[0, 1];
-/// The number of bytes of an object name that fit in the sort key of the item that tracks its upload. The item's value
-/// has the full name.
+/// The number of bytes of an object name that fit in the sort key of an upload's in-progress marker. The marker's value
+/// holds the full name.
 const NAME_BYTES: usize = SORT_KEY_BYTES_MAX - 2 - size_of::<u128>();
 
 /// The stored marker of an object upload in progress, which lets garbage collection find the chunks if the upload is
@@ -52,7 +52,8 @@ pub struct Upload {
     pub created: u64,
     /// The time of the writer's last recorded activity, in milliseconds since the Unix epoch.
     pub touched: u64,
-    /// An upper bound on the number of chunks that the upload has written, not counting those of multipart parts.
+    /// An upper bound on the number of chunks that the object upload has written. Chunks that belong to the parts of a
+    /// multipart upload are not included.
     pub reserved: u32,
     /// The HTTP headers and user metadata of the object that a multipart upload will create, or `None` for a
     /// single-part upload.

@@ -32,19 +32,18 @@ use crate::item_store::ItemStore;
 
 /// The number of concurrent chunk writes per upload. It keeps all owners busy and uses at most 8 MiB, including frames.
 const WRITE_CONCURRENCY: usize = 4;
-/// The number of chunks that a new object upload declares in advance, so that garbage collection can find them. The
-/// number doubles whenever the upload reaches it.
+/// The initial upper bound on the chunk count of an object upload. The bound is stored before the chunks, so that
+/// garbage collection can find them. It doubles whenever the upload reaches it.
 const RESERVED_INITIAL: u32 = 16;
-/// The largest step by which an object upload raises the number of chunks that it has declared in advance (1 GiB of
-/// data).
+/// The largest single increase of the stored upper bound on an object upload's chunk count (1 GiB of data).
 const RESERVED_STEP_MAX: u32 = 1024;
-/// The interval at which a writer renews its upload lease, in milliseconds. It is well below the GC grace periods for
-/// idle writers and for requests in flight.
+/// The interval in milliseconds at which an object upload records that it is still active. It is well below the garbage
+/// collector's grace periods for idle writers and for requests in flight.
 const LEASE_RENEWAL_MS: u64 = 600_000;
 
-/// The maximum number of attempts to write an object's metadata while concurrent writers keep its item at the sibling
-/// limit. An item holds 64 versions, so 64 writers succeed per round, and 16 rounds cover the 1,024 connections of an
-/// HTTP listener.
+/// The maximum number of attempts to write an object's metadata when concurrent writers keep hitting the sibling limit.
+/// An item holds 64 siblings, so 64 writers succeed per attempt. Sixteen attempts are thus enough for all 1,024
+/// connections of an HTTP listener.
 const COMMIT_ATTEMPTS_MAX: usize = 16;
 
 /// The number of chunks that are deleted concurrently.
@@ -166,7 +165,7 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(size)
     }
 
-    /// Renews the upload lease if the last renewal was at least `LEASE_RENEWAL_MS` ago.
+    /// Records that an object upload is still active, unless that was done within the last `LEASE_RENEWAL_MS`.
     pub(super) async fn renew_lease_if_due(
         &self,
         lease: &mut UploadLease,

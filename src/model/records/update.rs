@@ -31,13 +31,13 @@ fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
 }
 
 impl RecordUpdate {
-    /// Applies the update to a stored record within `timeout`.
+    /// Applies this update to the named attributes of a stored item within `timeout`.
     ///
-    /// The record expires `ttl` after this write, or according to the table's default. An update that was not
+    /// The item expires `ttl` after this write, or according to the table's default. An update that was not
     /// acknowledged may still take effect, and repeating it is harmless.
     ///
-    /// If concurrent updates have filled the item with siblings, the update starts over and merges them. `attempt` is
-    /// `Repeat` if the user supplied `write_id`.
+    /// If concurrent updates have filled the item with siblings, the update starts over and merges them. If the user
+    /// supplied `write_id`, `attempt` must mark the write as a possible retry.
     pub async fn write<I: TimedItemStore<Error: From<RecordError> + From<ExpiryError>>>(
         &self,
         items: &I,

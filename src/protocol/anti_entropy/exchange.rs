@@ -30,14 +30,16 @@ pub struct ItemDiff {
 /// An action that the caller must perform to advance an anti-entropy exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExchangeStep {
-    /// Request the peer's Merkle leaf hashes below the listed inner nodes. An empty list requests the hashes of the
-    /// inner nodes instead, which the peer omits if the roots are equal.
+    /// Request Merkle tree hashes from the peer. A non-empty list names the inner nodes whose leaf hashes are needed.
+    /// An empty list requests the hashes of the inner nodes themselves, which the peer omits if the roots of both trees
+    /// are equal.
     Compare(Vec<u8>),
     /// Wait for writes in flight to arrive, then call [`Exchange::handle_pause`].
     Pause,
-    /// List one page of the local items in the given leaf, starting after the given key.
+    /// List one page of the local items in the given Merkle tree leaf, starting after the given key.
     ListLocal(u16, Bytes),
-    /// Request the peer's items in a key range, unless their hash matches the local one.
+    /// Send the peer a hash of the local items in a key range. The peer lists its own items in that range only if their
+    /// hash differs.
     MatchRemote(LeafRange),
     /// Merge the item on both replicas, then call [`Exchange::handle_synced`].
     Sync(ItemDiff),
@@ -81,8 +83,8 @@ pub enum ExchangeOutcome {
 pub enum SyncResult {
     /// Both replicas have the same copy.
     Synced,
-    /// One replica's copy is corrupt, or its disk is too full to store the item. The exchange continues with other
-    /// items.
+    /// The item could not be synced, because one replica has a corrupt copy or too little disk space. Anti-entropy
+    /// continues with other items.
     Unreadable,
     /// The item was not sent or not acknowledged.
     Failed,
@@ -94,8 +96,8 @@ struct LeafCursor {
     items: VecDeque<(Bytes, u64)>,
     /// The key up to which items have been listed.
     last_key: Bytes,
-    /// For the local cursor, the leaf has no more items. For the remote cursor, the peer has listed everything up to
-    /// the end of the local page.
+    /// Whether this replica has no more items to list for the anti-entropy comparison. The local listing ends with the
+    /// Merkle leaf. The peer's listing ends with the key range of the current local page.
     exhausted: bool,
     requested: bool,
 }
@@ -119,10 +121,10 @@ pub struct Exchange {
     inner: Vec<u8>,
     /// The Merkle leaves that differed in the first comparison, with their local and remote hashes.
     differing_leaves: BTreeMap<u16, (u64, u64)>,
-    /// The differing Merkle leaves whose hashes did not change while anti-entropy waited for writes in flight, so they
-    /// are not being written.
+    /// The Merkle leaves that differ between the replicas but are not being written to: their hashes stayed the same
+    /// while anti-entropy waited for writes in flight.
     idle_leaves: BTreeSet<u16>,
-    /// The leaves to compare item by item. The first one is in progress.
+    /// The Merkle leaves that anti-entropy still has to compare item by item. The first one is in progress.
     leaves: VecDeque<u16>,
     /// Whether a differing item has been found in the current leaf.
     leaf_differs: bool,
@@ -224,8 +226,8 @@ impl Exchange {
         }
     }
 
-    /// Handles a page of one replica's item listing. The exchange fails unless the keys ascend, because it might
-    /// otherwise never end.
+    /// Handles a page of item keys and hashes that one replica listed for anti-entropy. If the keys do not ascend, the
+    /// anti-entropy round fails, because it might otherwise never end.
     pub fn handle_items(&mut self, side: ExchangeSide, items: Vec<(Bytes, u64)>, more: bool) {
         let until = self.range_end();
         let cursor = match side {
@@ -274,7 +276,7 @@ impl Exchange {
         if self.local.exhausted { Bytes::new() } else { self.local.last_key.clone() }
     }
 
-    /// Handles the result of an [`ExchangeStep::Sync`].
+    /// Records the outcome of merging one differing item on both replicas during anti-entropy.
     pub fn handle_synced(&mut self, result: SyncResult) {
         if matches!(self.stage, ExchangeStage::Done) {
             return;
@@ -313,7 +315,8 @@ impl Exchange {
         self.remote = LeafCursor { exhausted: true, ..LeafCursor::default() };
     }
 
-    /// Requests the next listing: first a local page, then the peer's items in the same key range.
+    /// Requests the next page of items for anti-entropy to compare: first the local items, then the peer's items in the
+    /// same key range.
     fn request_page(&mut self) {
         let Some(leaf) = self.leaves.front().copied() else { return };
         if self.local.requested || self.remote.requested {
@@ -330,7 +333,8 @@ impl Exchange {
         self.steps.push_back(ExchangeStep::MatchRemote(LeafRange { leaf, after, until, hash }));
     }
 
-    /// Compares the local and remote listings as far as both are known, and starts syncing the differences.
+    /// Compares the item keys and hashes that both replicas have listed so far, and starts syncing the items that
+    /// differ.
     fn compare_items(&mut self) {
         while !self.leaves.is_empty() {
             let unknown = self.remote.items.is_empty() && !self.remote.exhausted;

@@ -29,8 +29,8 @@ struct ScheduleEntry {
     running: bool,
     /// Whether either replica may have missed a write since their last anti-entropy round started.
     dirty: bool,
-    /// Whether a replica missed a write during the running anti-entropy exchange, which may therefore miss the
-    /// difference.
+    /// Whether anti-entropy must run again right after the current round. A replica missed a write during this round,
+    /// so the round may overlook the difference.
     rerun: bool,
     failures: u32,
     /// The start time of the last completed anti-entropy round for this partition and peer.
@@ -42,14 +42,15 @@ struct ScheduleEntry {
 #[derive(Debug, Default)]
 pub struct ExchangeSchedule {
     pairs: BTreeMap<ExchangePair, ScheduleEntry>,
-    /// The idle partition-peer pairs, ordered by due time. A large cluster has thousands, of which few are due.
+    /// The scheduled anti-entropy rounds that are not running, one per partition and peer, ordered by due time. A large
+    /// cluster has thousands, of which few are due.
     waiting: BTreeSet<(Instant, ExchangePair)>,
     running: usize,
 }
 
 impl ExchangeSchedule {
-    /// Adds a partition-peer pair whose anti-entropy exchange is due immediately. Dirty pairs, which may have missed a
-    /// write, run first.
+    /// Starts scheduling anti-entropy for a partition with one peer. The first round is due immediately, and has
+    /// priority if either replica may have missed a write.
     pub fn add(&mut self, pair: ExchangePair, now: Instant, dirty: bool) {
         let entry = ScheduleEntry {
             due: now,
@@ -67,8 +68,8 @@ impl ExchangeSchedule {
         self.waiting.insert((now, pair));
     }
 
-    /// Removes all partition-peer pairs of a partition. Their running anti-entropy exchanges immediately stop counting
-    /// toward [`RUNNING_MAX`], even if they finish later.
+    /// Stops scheduling anti-entropy for a partition. Its running rounds immediately stop counting toward
+    /// [`RUNNING_MAX`], even if they finish later.
     pub fn remove(&mut self, partition: PartitionId) {
         let pairs: Vec<ExchangePair> = self.pairs.range(pairs_of(partition)).map(|(pair, _)| *pair).collect();
         for pair in pairs {
@@ -87,8 +88,7 @@ impl ExchangeSchedule {
         }
     }
 
-    /// Makes the partition-peer pair's anti-entropy exchange due immediately, because one of its replicas missed a
-    /// write.
+    /// Makes anti-entropy due immediately for one partition and peer, because one of the two replicas missed a write.
     pub fn mark_dirty(&mut self, pair: ExchangePair, now: Instant) {
         let Some(entry) = self.pairs.get_mut(&pair) else { return };
         let before = entry.due;
@@ -164,8 +164,8 @@ impl ExchangeSchedule {
         self.waiting.insert((entry.due, pair));
     }
 
-    /// Returns the start time of the partition-peer pair's last completed anti-entropy exchange. The replicas agree on
-    /// all earlier writes.
+    /// Returns the start time of the last completed anti-entropy round for a partition and peer. The two replicas agree
+    /// on all earlier writes.
     #[must_use]
     pub fn synced_at(&self, pair: ExchangePair) -> Option<Instant> {
         self.pairs.get(&pair)?.synced_at

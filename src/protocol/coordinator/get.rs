@@ -23,8 +23,8 @@ pub enum ReplicaRead {
     Full {
         /// The replica's copy of the item.
         item: Siblings,
-        /// Whether the replica may have lost acknowledged writes. If so, its data is merged but does not count toward
-        /// R: I4 (unknown is not absent).
+        /// Whether the replica may have lost acknowledged writes. If so, its data is merged, but its reply does not
+        /// count toward R. See invariant I4 (unknown is not absent).
         unverified: bool,
     },
     /// The replica's version metadata without the values, similar to a digest read. The replica has these versions and
@@ -34,10 +34,11 @@ pub enum ReplicaRead {
         item: Siblings,
         /// The dots of the versions whose values were omitted.
         missing_values: Vec<Dot>,
-        /// The replica may lack acknowledged writes (I4).
+        /// Whether the replica may have lost acknowledged writes, in which case its reply does not count toward R.
         unverified: bool,
     },
-    /// The replica did not reply or cannot read its copy. See I4 (unknown is not absent).
+    /// The replica did not reply or cannot read its copy. This must not be taken to mean that the item is absent
+    /// (invariant I4).
     Unknown,
 }
 
@@ -46,8 +47,8 @@ pub enum ReplicaRead {
 pub enum GetResponse {
     /// All replies agree, so the coordinator can reply to the client.
     Reply,
-    /// The replies differ. W owners must store the merged item before the client gets it, or a later read could return
-    /// older data: I9 (strict reads are monotonic).
+    /// The replicas returned different copies, so W owners must store the merged item before the client gets it.
+    /// Otherwise a later read could return older data, violating invariant I9 (strict reads are monotonic).
     Store {
         /// The replicas that already have the merged item, as positions in the partition's owner list.
         holders: Vec<Slot>,
@@ -85,8 +86,8 @@ pub struct ReadQuorum {
     fetches: Vec<ValueFetch>,
     /// Whether a fallback may still reply in place of a failed owner.
     fallbacks_expected: bool,
-    /// Whether, while the partition moves between replica sets, an owner in one set may count toward R in place of a
-    /// failed owner in another.
+    /// Whether the read may count a reply from one replica set toward another set's quorum, in place of a failed owner.
+    /// A partition has several replica sets while it moves between nodes.
     lending: bool,
 }
 
@@ -94,7 +95,7 @@ pub struct ReadQuorum {
 #[derive(Debug, Clone)]
 struct SlotReply {
     counts: bool,
-    /// The replica's copy or header, or `None` if the replica failed.
+    /// The replica's copy of the item, possibly without the values, or `None` if the replica failed.
     item: Option<Siblings>,
 }
 
@@ -130,8 +131,8 @@ impl ReadQuorum {
         }
     }
 
-    /// Sets whether an owner in one replica set may count in place of a failed owner in another. Sloppy reads allow
-    /// this while a partition moves.
+    /// Sets whether the read may count a reply from one replica set toward another set's quorum, in place of a failed
+    /// owner. Sloppy reads allow this while a partition moves from old to new replicas.
     #[must_use]
     pub fn with_lending(self, lending: bool) -> Self {
         Self { lending, ..self }
@@ -186,7 +187,8 @@ impl ReadQuorum {
         self.remerge();
     }
 
-    /// Adds values fetched from the replica in `slot`. The caller must have verified their checksums.
+    /// Fills in the values that the given replica omitted from its read reply and has now sent. The caller must have
+    /// verified their checksums.
     pub fn add_values(&mut self, slot: Slot, values: &Siblings) {
         self.fetches.retain(|fetch| fetch.from != slot);
         let item = self
@@ -214,8 +216,8 @@ impl ReadQuorum {
         self.merged.versions().iter().filter(is_missing).map(|version| version.dot)
     }
 
-    /// Returns the next replica to fetch missing values from, and their dots. Returns `None` if there is nothing more
-    /// to request.
+    /// Picks a replica to ask for values that were omitted from the read replies. Returns the replica and the IDs of
+    /// the versions to fetch, or `None` if there is nothing more to request.
     pub fn next_fetch(&mut self) -> Option<(Slot, Vec<Dot>)> {
         let is_in_flight = |dot: &Dot| self.fetches.iter().any(|fetch| !fetch.slow && fetch.dots.contains(dot));
         let unrequested: Vec<Dot> = self.missing_values().filter(|dot| !is_in_flight(dot)).collect();
@@ -248,10 +250,11 @@ impl ReadQuorum {
         self.fallbacks_expected = expected;
     }
 
-    /// Merges a fallback's hints and counts them in place of a failed owner.
+    /// Merges the hinted writes that a fallback node returned for the read, and counts that reply toward R in place of
+    /// a failed owner.
     ///
-    /// An empty reply does not count, because a fallback knows only the writes that it received: I4 (unknown is not
-    /// absent).
+    /// An empty reply does not count. A fallback knows only the writes that it received, so it cannot tell that the
+    /// item is absent (invariant I4).
     pub fn add_fallback(&mut self, item: &Siblings) {
         if item.is_empty() {
             return;
@@ -263,19 +266,19 @@ impl ReadQuorum {
         }
     }
 
-    /// Returns the copy or header that the replica in `slot` sent, if any.
+    /// Returns the copy of the item that the given replica sent for this read, if any. The copy may lack its values.
     #[must_use]
     pub fn copy_of(&self, slot: Slot) -> Option<&Siblings> {
         self.replies.iter().find(|(reply_slot, _)| *reply_slot == slot)?.1.item.as_ref()
     }
 
-    /// Returns whether the replica at position `slot` has replied to the read or failed.
+    /// Returns whether the given replica has replied to the read or failed.
     #[must_use]
     pub fn has_replied(&self, slot: Slot) -> bool {
         self.replies.iter().any(|(reply_slot, _)| *reply_slot == slot)
     }
 
-    /// Returns whether the reply of the replica in `slot` counts toward R.
+    /// Returns whether the given replica's reply counts toward the read quorum R.
     #[must_use]
     pub fn is_counted(&self, slot: Slot) -> bool {
         self.replies.iter().any(|(reply_slot, recorded)| *reply_slot == slot && recorded.counts)
@@ -288,8 +291,8 @@ impl ReadQuorum {
         u8::try_from(count).expect("there are at most SLOTS_MAX replies")
     }
 
-    /// Returns the number of further replies needed to reach R if all outstanding reads in `queried` succeed, and the
-    /// replicas that could provide them.
+    /// Returns how many more replicas the read must query to reach R, and which replicas are candidates. Assumes that
+    /// all outstanding requests to the replicas in `queried` succeed.
     #[must_use]
     pub fn missing(&self, queried: SlotSet) -> (usize, SlotSet) {
         let (counting, uncounted) = self.classify_slots();
@@ -357,7 +360,8 @@ impl ReadQuorum {
     }
 }
 
-/// Joins `item` into `merged`. Either may lack values that the other has.
+/// Merges one replica's copy of an item into `merged`. If a version's value was omitted from one of the two, it is
+/// taken from the other.
 fn merge_into(merged: &mut Siblings, item: &Siblings, policy: ConflictPolicy) {
     if merged.is_empty() {
         item.clone_into(merged);

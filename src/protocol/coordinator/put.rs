@@ -20,8 +20,8 @@ pub enum ReplicaAck {
 pub enum CopyHolder {
     /// The partition owner for which the copy is intended, as opposed to a fallback.
     Owner,
-    /// An owner in one replica set of a moving partition, counted toward W in place of an owner in another set. A read
-    /// quorum of that other set may miss this copy.
+    /// An owner whose acknowledgment counts toward W for a replica set to which it does not belong. This can happen
+    /// while a partition moves between replica sets. A read quorum of that set may miss this copy.
     Lent,
     /// A fallback that stores the write as a hint, identified by its peer index.
     Fallback(u16),
@@ -30,7 +30,8 @@ pub enum CopyHolder {
 /// A copy of a write that an owner or a fallback has acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AckedCopy {
-    /// The position in the partition's owner list of the owner that stores the copy, or for which a fallback stores it.
+    /// The owner for which this copy is intended, as an index into the partition's owner list. The copy is stored
+    /// either by that owner or by a fallback node on its behalf.
     pub slot: Slot,
     /// The role of the node that stores the copy.
     pub holder: CopyHolder,
@@ -90,7 +91,8 @@ impl WriteQuorum {
         Self { quorums, strictness, stored, unknown, on_fallback, exhausted, pending_fallbacks: Vec::new(), copies }
     }
 
-    /// Records an owner's reply. A late acknowledgment counts even if the owner was already recorded as unknown.
+    /// Records an owner's reply to the write. A late acknowledgment counts even if the owner had already timed out or
+    /// returned an error.
     pub fn add_result(&mut self, slot: Slot, result: ReplicaAck) {
         match result {
             _ if self.stored.contains(slot) => {}
@@ -103,8 +105,8 @@ impl WriteQuorum {
         }
     }
 
-    /// Stops counting the acknowledgment of an owner that became unreachable before the client got its reply. The owner
-    /// might return without its disk.
+    /// Stops counting an owner's acknowledgment toward W, because the owner became unreachable before the coordinator
+    /// replied to the client. The owner might come back without its data.
     pub fn revoke_ack(&mut self, slot: Slot) {
         if self.stored.contains(slot) {
             self.stored.remove(slot);
@@ -121,13 +123,13 @@ impl WriteQuorum {
         self.assign_fallback(slot, fallback);
     }
 
-    /// Records that `fallback` was sent a hint for the owner in `slot`.
+    /// Records that the write was sent to the node `fallback` as a hint for the given owner.
     pub fn assign_fallback(&mut self, slot: Slot, fallback: u16) {
         self.clear_fallback(slot);
         self.pending_fallbacks.push((slot, fallback));
     }
 
-    /// Records that no fallback is left to try for the owner in `slot`.
+    /// Records that no fallback node is left that could store the write as a hint for the given owner.
     pub fn mark_fallbacks_exhausted(&mut self, slot: Slot) {
         self.clear_fallback(slot);
         self.exhausted.insert(slot);
@@ -175,10 +177,11 @@ impl WriteQuorum {
         !is_pending && !self.stored.union(self.on_fallback).union(self.exhausted).contains(slot)
     }
 
-    /// Returns whether, for every owner, the write has been stored or no node is left to try.
+    /// Returns whether the write's outcome is final for every owner: either a copy is stored for that owner, or no node
+    /// is left to try.
     ///
-    /// A failed write is reported only then or at its deadline, so that the reported count includes copies that were in
-    /// flight.
+    /// The coordinator waits for this, or for the deadline, before it reports a failed write. The reported number of
+    /// copies then includes those that were in flight.
     #[must_use]
     pub fn all_replied(&self) -> bool {
         // An owner that has no fallback but has not failed may still reply.

@@ -28,7 +28,7 @@ pub enum QuorumStatus {
 pub struct Slot(u8);
 
 impl Slot {
-    /// Creates the slot for position `at` in the list of owners.
+    /// Identifies a replica by its position `at` in the partition's list of owners.
     ///
     /// # Panics
     /// Panics if `at` is not below [`SLOTS_MAX`].
@@ -38,7 +38,7 @@ impl Slot {
         Self(u8::try_from(at).expect("SLOTS_MAX fits in a u8"))
     }
 
-    /// Returns the slot as an index into the list of owners.
+    /// Returns the replica's position in its partition's list of owners, as a `usize` for indexing.
     #[must_use]
     pub fn as_index(self) -> usize {
         usize::from(self.0)
@@ -72,7 +72,7 @@ impl SlotSet {
         self.0 &= !(1 << slot.0);
     }
 
-    /// Returns whether the set contains `slot`.
+    /// Returns whether the set contains the replica at position `slot` of the partition's owner list.
     #[must_use]
     pub const fn contains(self, slot: Slot) -> bool {
         self.0 & (1 << slot.0) != 0
@@ -134,8 +134,8 @@ impl JointQuorum {
         Self { required, current: SlotSet::first(usize::from(n)), pending: Vec::new() }
     }
 
-    /// Creates a quorum of `required` owners in each replica set. A smaller set, such as that of a one-node cluster,
-    /// needs all of its owners.
+    /// Creates a quorum that needs `required` replies from each of a partition's current and pending replica sets. If a
+    /// set has fewer owners, as in a one-node cluster, all of them must reply.
     #[must_use]
     pub fn joint(required: u8, current: SlotSet, pending: Vec<SlotSet>) -> Self {
         assert!(required >= 1, "a quorum must be at least 1");
@@ -149,8 +149,9 @@ impl JointQuorum {
         self.pending.iter().fold(self.current, |all, set| all.union(*set))
     }
 
-    /// Returns the largest number of replies that any replica set needs in addition to `counted`, and the replicas of
-    /// all sets that lack a quorum.
+    /// Returns how many more replies the quorum needs and which replicas it depends on, given that those in `counted`
+    /// have succeeded. The number is the largest shortfall of any replica set. The replicas are all members of the sets
+    /// that still lack a quorum.
     #[must_use]
     pub fn missing(&self, counted: SlotSet) -> (usize, SlotSet) {
         let shortfall = |set: &SlotSet| {

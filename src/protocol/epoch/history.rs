@@ -2,10 +2,11 @@
 
 use crate::wire::{DiskEpoch, EpochCheck};
 
-/// Maximum number of write progress markers that a data directory keeps for rollback detection, about 3 KiB in a frame.
+/// Maximum number of write progress markers that a data directory keeps so that peers can detect a rollback of it. The
+/// full list takes about 3 KiB in a message.
 ///
-/// A peer that missed more restarts than this mistakes the directory for an older copy. That costs a verification by
-/// anti-entropy, but loses no data.
+/// Each restart adds a marker. A peer that has missed more restarts than this limit mistakes the directory for an older
+/// copy. The node must then run anti-entropy, but loses no data.
 pub const EPOCH_HISTORY_MAX: usize = 256;
 
 /// The history that a node presents to its peers so that they can detect a rollback of its data directory. It lists the
@@ -17,8 +18,8 @@ pub(super) struct EpochHistory {
 }
 
 impl EpochHistory {
-    /// Creates the history for disk rollback detection from the `previous` write progress markers and a new one with
-    /// the ID `process`.
+    /// Creates the history that peers check to detect a rollback of this node's disk. `previous` holds the write
+    /// progress markers of earlier processes, and `process` is the random ID of the running process.
     pub(super) fn new(previous: Vec<DiskEpoch>, process: u64) -> Self {
         Self { previous, current: DiskEpoch { process, counter: 0 } }
     }
@@ -40,8 +41,9 @@ impl EpochHistory {
         covers_epoch(self.current, &self.previous, epoch)
     }
 
-    /// Records that this data directory lacks the write progress marker `epoch`, which belongs to another disk or to a
-    /// later state of this one. The entry for another process covers all of that process's counter values.
+    /// Records in the rollback detection history that this data directory never reached the write progress marker
+    /// `epoch`. The marker comes from another disk or from a later state of this disk. If another process issued it,
+    /// all markers of that process are treated as accounted for.
     pub(super) fn record_missing(&mut self, epoch: DiskEpoch) {
         if epoch.process == self.current.process {
             self.current.counter = self.current.counter.max(epoch.counter);

@@ -60,12 +60,12 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which an unanswered request to check this node's disk for a rollback is resent. The reply needs only one
 /// fsync on the peer.
 const CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time without a connection after which a restarted node stops waiting for a peer to check the node's disk for a
-/// rollback. A longer timeout delays a cluster that starts without one of its nodes; a shorter one may skip a node that
-/// is only slow to start.
+/// Time for which a restarted node waits for a disconnected peer before it skips that peer's disk rollback check. A
+/// longer timeout delays a cluster that starts without one of its nodes. A shorter one may skip a peer that is only
+/// slow to start.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of write progress markers remembered per peer to detect a rollback of its disk: the one that it sent,
-/// plus those that other members report while it is disconnected.
+/// Maximum number of write progress markers remembered per peer to detect a rollback of the peer's disk. The peer
+/// itself supplies one marker. Other members can report more while the peer is disconnected.
 const PEER_EPOCHS_MAX: usize = 16;
 
 /// The kinds of record that an [`EpochTracker`] persists to detect a rolled-back or replaced data directory.
@@ -123,7 +123,7 @@ struct PeerEpochState {
     since: Instant,
     /// The time at which the peer was asked to check this node's disk for a rollback, if its reply is outstanding.
     check_sent_at: Option<Instant>,
-    /// Whether the peer has confirmed this process's disk epoch history, finding no sign of a rollback.
+    /// Whether the peer has checked this node's disk since this process started and found no sign of a rollback.
     confirmed: bool,
     /// Whether another member reports that the peer has been disconnected for `DOWN_TIMEOUT`.
     reported_down: bool,
@@ -140,8 +140,8 @@ pub struct EpochTracker {
     peers: BTreeMap<NodeId, PeerEpochState>,
     peer_epochs: BTreeMap<NodeId, Vec<DiskEpoch>>,
     renewed_at: Instant,
-    /// The count of disk writes when the write progress marker last advanced, plus the rollback detector's own writes
-    /// since then.
+    /// The baseline for detecting new disk writes: the write count at the time that this node last advanced its write
+    /// progress marker. The rollback detector adds its own writes, so that they do not count as progress.
     written: u64,
     outputs: VecDeque<EpochOutput>,
 }
@@ -173,10 +173,10 @@ impl EpochTracker {
         Ok(tracker)
     }
 
-    /// Starts tracking `peers`, the other members of this node's cluster.
+    /// Starts disk rollback detection with `peers`, the other members of this node's cluster.
     ///
-    /// `created` means that the directory belonged to no cluster until now. It is then empty, but the node may have had
-    /// another disk before.
+    /// `created` means that the data directory belonged to no cluster until now. The directory is then empty, but the
+    /// node may have had another disk before.
     pub fn join(&mut self, now: Instant, peers: impl IntoIterator<Item = NodeId>, created: bool) {
         self.peers.clear();
         if created {
@@ -277,8 +277,9 @@ impl EpochTracker {
         self.send_checks(now);
     }
 
-    /// Merges the disk epochs (write progress markers) that a peer remembers for disconnected members. Skips members
-    /// that are connected to this node, because they report their own epochs.
+    /// Merges what a peer remembers about the write progress of disconnected members, so that this node can also detect
+    /// a rollback of their disks. Skips members that are connected to this node, because they report their progress
+    /// directly.
     fn merge_absent(&mut self, absent: &[AbsentMember]) {
         let mut changed = false;
         for AbsentMember { node, timed_out: down, epochs } in absent {
@@ -307,10 +308,10 @@ impl EpochTracker {
         }
     }
 
-    /// Resends overdue checks and renews the disk epoch (write progress marker for rollback detection). Call this a few
-    /// times per second.
+    /// Runs the timers of disk rollback detection: resends unanswered check requests, and periodically advances this
+    /// node's write progress marker. Call this a few times per second.
     ///
-    /// `written` is a counter that rises with every record written to disk, including this tracker's records.
+    /// `written` must rise with every record written to disk, including the rollback detector's own records.
     pub fn handle_tick(&mut self, now: Instant, written: u64) {
         let late = |peer: &PeerEpochState| {
             peer.check_sent_at.is_some_and(|sent_at| now.since(sent_at) >= CHECK_RETRY_INTERVAL)

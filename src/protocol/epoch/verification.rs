@@ -30,7 +30,8 @@ impl Verification {
         }
     }
 
-    /// Decodes the stored verification state. A missing record means `Verified`, and an invalid one means `Lost`.
+    /// Decodes the stored verdict on whether this node's disk holds all acknowledged writes. If nothing was stored, the
+    /// disk counts as complete (`Verified`). If the bytes are invalid, it may have lost writes (`Lost`).
     #[must_use]
     pub fn from_record(record: Option<&[u8]>) -> Self {
         match record {

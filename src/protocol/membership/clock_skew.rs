@@ -33,7 +33,8 @@ pub struct ClockSkew {
 pub struct ClockBounds {
     earliest: i64,
     latest: i64,
-    /// The sample of the only member that has replied. It can confirm this node's clock, but cannot outvote it.
+    /// The peer's clock sample, if exactly one peer has been sampled. A single peer can show that this node's clock is
+    /// right, but cannot prove it wrong.
     only_sample: Option<i64>,
 }
 
@@ -82,8 +83,9 @@ impl ClockBounds {
         ours.saturating_sub(ours.clamp(self.earliest, self.latest))
     }
 
-    /// Returns whether other members confirm this wall clock to within `tolerance`. Deleting data by the clock needs
-    /// this, because a clock that is not known to be wrong may just not have been compared yet.
+    /// Returns whether other members' clocks have been sampled and agree with this node's wall clock to within
+    /// `tolerance`. Check this before deleting data based on the time, because a clock with no known skew may simply
+    /// not have been compared yet.
     #[must_use]
     pub fn confirms(&self, instant: Instant, wall_time: WallTime, tolerance: Duration) -> bool {
         *self != Self::NONE && Duration::from_millis(self.disagreement(instant, wall_time).unsigned_abs()) <= tolerance

@@ -23,7 +23,7 @@ pub struct MembershipConfig {
     pub indirect_probes: usize,
     /// Factor of the minimum suspicion timeout, which is this value times `max(1, log10(members))` probe intervals.
     pub suspicion_multiplier: u32,
-    /// Ratio of the timeout of an unconfirmed suspicion to the minimum suspicion timeout.
+    /// The factor by which the SWIM suspicion timeout exceeds its minimum while only one member suspects the node.
     pub suspicion_multiplier_max: u32,
     /// Number of additional members that must independently suspect a node to reduce its suspicion timeout to the
     /// minimum.
@@ -47,11 +47,11 @@ pub struct MembershipConfig {
     pub compare_interval: Duration,
     /// Minimum time between two fetches of the same [`SyncTopic`](super::SyncTopic).
     pub fetch_interval: Duration,
-    /// Time after a change to the member table during which a differing digest causes no fetch, because gossip is still
-    /// spreading the change.
+    /// Time for which this node does not fetch a peer's differing table of member states after the local table has
+    /// changed. Gossip is still spreading the change, so differences are expected.
     pub quiet_period: Duration,
-    /// Time since the last fetch after which a differing member table is fetched even if the local table keeps
-    /// changing.
+    /// Time since the last fetch after which this node fetches a peer's differing table of member states, even if the
+    /// local table is still changing.
     pub divergence_timeout: Duration,
 }
 

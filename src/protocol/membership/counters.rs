@@ -39,7 +39,7 @@ pub struct GossipCounters {
     pub refutations: u64,
     /// Gossiped claims that an earlier incarnation of this node is suspect or unreachable, which need no refutation.
     pub stale_accusations: u64,
-    /// Ticks that ran so late that all suspicion timeouts were extended by the delay.
+    /// Times that the failure detector's timer ran so late that all suspicion timeouts were extended by the delay.
     pub stalls: u64,
     /// Member updates dropped because the broadcast queue was full.
     pub broadcasts_dropped: u64,

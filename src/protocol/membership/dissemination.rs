@@ -28,7 +28,8 @@ const NONE: u32 = u32::MAX;
 #[derive(Debug, Clone, Copy)]
 struct Broadcast {
     subject: MemberIndex,
-    /// The member that accused `subject`. Relevant only while `subject` is suspect.
+    /// The member that reported a failed probe of the node that this gossip update is about. Relevant only while that
+    /// node is suspect.
     accuser: MemberIndex,
     transmits: u32,
     prev: u32,
@@ -142,7 +143,8 @@ impl BroadcastQueue {
         slot
     }
 
-    /// Appends the update in `slot` to the list for its transmit count.
+    /// Links the queued gossip update at index `slot` to the end of the list of updates that have been sent equally
+    /// often.
     fn append(&mut self, slot: u32) {
         let transmits = self.get(slot).transmits;
         let list = self.list_mut(transmits);

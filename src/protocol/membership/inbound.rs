@@ -131,7 +131,8 @@ impl Membership {
         }
     }
 
-    /// Handles an update about this node, refuting it unless it is stale. Only a node itself increments its version.
+    /// Handles gossip about this node's own liveness, and refutes the claim unless it is outdated. Only a node itself
+    /// may increment its SWIM incarnation.
     fn apply_self_update(&mut self, now: Instant, local_index: MemberIndex, update: &MemberUpdate) {
         match update.state {
             MemberState::Alive if update.version <= self.version => {}
@@ -223,8 +224,8 @@ impl Membership {
         }
     }
 
-    /// Requests a fetch of each kind of cluster state whose digest differs from that of the gossip message's sender, at
-    /// most once per `fetch_interval` and kind.
+    /// Compares a gossip sender's cluster state digests with this node's, and requests a fetch of each kind of state
+    /// that differs. Each kind is fetched at most once per `fetch_interval`.
     fn compare_digests(&mut self, now: Instant, sender: MemberIndex, theirs: GossipDigests) {
         let ours = self.digests();
         if (theirs.roster, theirs.layout) != (ours.roster, ours.layout) {

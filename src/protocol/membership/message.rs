@@ -18,9 +18,9 @@ use crate::types::{BootGeneration, NodeId};
 
 const FORMAT: u8 = 1;
 
-/// Maximum size in bytes of a datagram header, including the subject of a `PingReq`.
+/// Maximum size in bytes of a gossip datagram's header, including the target node ID of an indirect probe request.
 const HEADER_BYTES_MAX: usize = 58;
-/// Size in bytes of the largest encoded update, which is one about a suspect.
+/// Maximum size in bytes of one encoded gossip update. The largest update is one that reports a member as suspect.
 const UPDATE_BYTES_MAX: usize = 45;
 const _: () = assert!(HEADER_BYTES_MAX + 2 * UPDATE_BYTES_MAX <= DATAGRAM_BYTES_MAX);
 
@@ -36,13 +36,15 @@ pub(super) enum MessageKind {
     Ack,
     /// A request to ping the given node on the sender's behalf.
     PingReq(NodeId),
-    /// The reply to a `PingReq` whose target responded.
+    /// The reply to an indirect probe request, reporting that the probed node responded.
     IndirectAck,
-    /// The reply to a `PingReq` whose target has not responded in time. It shows that the relaying member is reachable.
+    /// The reply to an indirect probe request, reporting that the probed node has not responded in time. It shows that
+    /// the relaying member is reachable.
     Nack,
     /// A message that only carries member updates.
     Gossip,
-    /// A request to reply if the recipient's digests differ from the sender's.
+    /// A request to compare digests of the cluster state. The recipient replies if its digests differ from the
+    /// sender's.
     Compare,
 }
 
@@ -61,7 +63,8 @@ pub(super) struct MemberUpdate {
     pub(super) node: NodeId,
     pub(super) version: MemberVersion,
     pub(super) state: MemberState,
-    /// The member whose probe failed. It is encoded only for a suspect, and otherwise decodes as `node`.
+    /// The member that suspects `node` after failing to probe it. This field is sent only if `node` is suspect;
+    /// otherwise the decoder sets it to `node`.
     pub(super) accuser: NodeId,
 }
 

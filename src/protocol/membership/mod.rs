@@ -161,7 +161,8 @@ pub struct Membership {
     local_index: Option<MemberIndex>,
     version: MemberVersion,
     metadata_digests: MetadataDigests,
-    /// The metadata digests of the members whose last message differed from this node's digests.
+    /// The members whose last gossip message showed a member list or partition layout different from this node's, with
+    /// the digests that they sent.
     differing: BTreeMap<MemberIndex, MetadataDigests>,
     table: MemberTable,
     suspicion_timeout: SuspicionTimeout,
@@ -187,8 +188,8 @@ pub struct Membership {
     /// The time at which a gossip update was last queued or the member list last changed.
     changed_at: Instant,
     fetched_at: BTreeMap<SyncTopic, Instant>,
-    /// The number of messages that may still be sent before the next gossip round to notify members that they are
-    /// considered suspect or unreachable.
+    /// The remaining allowance of messages that tell a member that it is considered suspect or unreachable. It is
+    /// refilled in every gossip round.
     reminder_budget: u32,
     outputs: Vec<GossipOutput>,
     counters: GossipCounters,
@@ -323,9 +324,9 @@ impl Membership {
 
     /// Gives a suspect or unreachable member a full suspicion timeout after a connection to it has been established.
     ///
-    /// The handshake shows that the member responds, and it could not learn of the suspicion earlier. A ping notifies
-    /// it immediately, and requests use the member in the meantime. Nothing is broadcast, because the other members
-    /// have their own connections.
+    /// The handshake shows that the member responds. Without a connection, the member could not learn that it was
+    /// suspected, so a ping now tells it. Requests are routed to the member in the meantime. Nothing is broadcast,
+    /// because the other members have their own connections.
     fn restart_suspicion(&mut self, now: Instant, member: MemberIndex) {
         self.retries.cancel(member);
         self.suspicions.start(member, self.local_index.unwrap_or(member), &self.suspicion_timeout, now);
@@ -450,8 +451,8 @@ impl Membership {
         self.sequence
     }
 
-    /// Sends a message with as many piggybacked updates as fit. An accusation against the recipient comes first, so
-    /// that the recipient can refute it.
+    /// Sends a gossip message with as many piggybacked member updates as fit. If the recipient is considered suspect or
+    /// unreachable, that update comes first, so that the recipient can refute it.
     fn send(&mut self, to: MemberIndex, kind: MessageKind, sequence: u32) {
         let Some(local_index) = self.local_index else { return };
         let mut builder = DatagramBuilder::new(kind, sequence, self.version, self.digests());

@@ -57,7 +57,7 @@ pub(super) enum ProbeStage {
     },
     /// Waiting for an ack relayed by another member.
     Indirect {
-        /// The number of members that were sent a `PingReq`.
+        /// The number of members that were asked to probe the target on this node's behalf.
         requested: u32,
         /// The number of nacks received from the relaying members.
         nacks: u32,

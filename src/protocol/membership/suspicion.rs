@@ -71,7 +71,7 @@ fn log2(n: usize) -> u128 {
 struct Suspicion {
     started_at: Instant,
     due: Instant,
-    /// The original accuser, followed by the members that confirmed the suspicion.
+    /// The members that independently suspect the node, starting with the one that raised the suspicion.
     accusers: Vec<MemberIndex>,
 }
 
@@ -97,8 +97,8 @@ impl Suspicions {
         self.due.insert((due, member));
     }
 
-    /// Adds an independent accuser and shortens the timeout. Returns `false` if nothing changed, in which case the
-    /// confirmation need not be broadcast.
+    /// Records that one more member independently suspects a node, and shortens the suspicion timeout. Returns `false`
+    /// if nothing changed, in which case the report need not be gossiped.
     pub(super) fn confirm(&mut self, member: MemberIndex, accuser: MemberIndex, timeout: &SuspicionTimeout) -> bool {
         let Some(suspicion) = self.active.get_mut(&member) else { return false };
         if suspicion.accusers.len() > timeout.confirmations || suspicion.accusers.contains(&accuser) {

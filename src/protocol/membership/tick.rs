@@ -15,8 +15,8 @@ const SKIPS_MAX: usize = 32;
 /// all draws miss in about 0.15% of the searches.
 const DRAWS_MAX: usize = 16;
 
-/// Maximum number of pings to unreachable members per gossip interval. Together with `REMINDERS_MAX`, the limit on
-/// accusations sent back per interval, it bounds the traffic when half of a large cluster is down.
+/// Maximum number of pings to unreachable members per gossip interval. It bounds the traffic when half of a large
+/// cluster is down, together with `REMINDERS_MAX`, which limits the messages that tell members that they are suspected.
 const RETRIES_MAX: usize = 2;
 const REMINDERS_MAX: u32 = 8;
 

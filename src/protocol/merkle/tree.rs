@@ -30,8 +30,9 @@ pub struct ListedItem {
 /// The progress of building a Merkle tree from a listing of its partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BuildProgress {
-    /// The Merkle tree covers all items up to `cursor`, or none if that is `None`. While a page of items is being read,
-    /// `written` collects the writes above the cursor, which the page may miss.
+    /// The Merkle tree is being built by scanning the partition. It covers all items up to the key `cursor`, or no
+    /// items if that is `None`. While a page of the scan is being read, `written` collects concurrent writes to later
+    /// keys, which the page may miss.
     Building { cursor: Option<Bytes>, written: Option<BTreeMap<Bytes, u64>> },
     /// The Merkle tree is fully built and covers every item of its partition.
     Ready,
@@ -143,10 +144,10 @@ impl MerkleTree {
         *self = Self::new();
     }
 
-    /// Starts the next page of a tree build and returns the key after which to list. Returns `None` if the tree is
-    /// ready or a page is already being read.
+    /// Starts the next page of the partition scan that builds the Merkle tree, and returns the key after which the scan
+    /// resumes. Returns `None` if the tree is complete or a page is already being read.
     ///
-    /// `uncommitted` holds the writes that the listing may not see yet.
+    /// `uncommitted` holds the writes that the scan may not see yet.
     pub fn start_page(&mut self, uncommitted: impl IntoIterator<Item = (Bytes, u64)>) -> Option<Option<Bytes>> {
         let BuildProgress::Building { cursor, written } = &mut self.progress else { return None };
         if written.is_some() {
@@ -165,8 +166,8 @@ impl MerkleTree {
         }
     }
 
-    /// Adds a page of listed items to the tree. The page must continue from the cursor; unless `more` is set, it
-    /// completes the build.
+    /// Adds a page of scanned items to the Merkle tree under construction. The page must start where the previous one
+    /// ended. If `more` is `false`, the tree is then complete.
     pub fn finish_page(&mut self, page: Vec<ListedItem>, more: bool, partition_bits: u32) {
         let BuildProgress::Building { cursor, written } = &mut self.progress else { return };
         let Some(written) = written.take() else { return };

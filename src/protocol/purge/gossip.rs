@@ -12,8 +12,9 @@ pub struct PurgeGossip {
     /// The sender's tombstone GC state: its current round, its minimum timestamp for new writes and the timestamp below
     /// which it purges tombstones.
     pub state: PurgeState,
-    /// The minimum write timestamps of the consecutive tombstone GC rounds before the sender's current one that had no
-    /// restart, data loss, partition move or membership change, oldest first.
+    /// The minimum write timestamp of each recent tombstone GC round, oldest first. The list covers only the
+    /// consecutive rounds that passed without a restart, data loss, partition move or membership change. It ends just
+    /// before the sender's current round.
     pub quiet_cuts: Vec<Hlc>,
     /// Whether the sender's tombstone GC round number is authoritative. It is not while the sender has an empty or
     /// restored data directory and waits to learn the cluster's round.
@@ -28,9 +29,10 @@ pub struct PurgeGossip {
 /// and holds no older hints or requests to deliver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeReport {
-    /// A hash of the member list that the report refers to. Reports count only together with those of the same list.
+    /// A hash of the reporting node's member list. Reports that a tombstone GC round is finished are counted together
+    /// only if this hash is equal.
     pub members: u64,
-    /// The member's wall clock at the time of the report.
+    /// The member's wall clock time when it reported that it had finished the tombstone GC round.
     pub wall_time: WallTime,
     /// Whether the member has recently lost data, moved a partition, restarted or seen the member list change.
     pub disturbed: bool,
@@ -40,8 +42,8 @@ pub struct PurgeReport {
 /// such as undelivered hints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PurgeBlocker {
-    /// Nothing is wrong: the minimum duration of the purge epoch (tombstone GC round) has not passed, or the member is
-    /// about to report.
+    /// Tombstone GC is proceeding normally. Either the current round has not reached its minimum duration, or the
+    /// member is about to report the round as finished.
     Pending,
     /// There is no recent gossip from the member.
     Unreachable,

@@ -15,14 +15,17 @@ use crate::wire::{WireError, decode_control, encode_control};
 /// round, clamped between this and `RESEND_INTERVAL_MAX`.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// Age from which a member's gossip is no longer shown as its current state.
+/// Age at which a member's last tombstone GC gossip is too old for status output, which then shows the member as
+/// unreachable.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which a node whose data is too old to rejoin the cluster listens to gossip before it stops, so that it can
 /// tell its operator what is safe to do.
 const STALE_LISTEN_TIME: Duration = Duration::from_secs(3);
 /// The number of further tombstone GC rounds in which a node keeps reporting an event that delays GC, such as a restart
-/// or data loss. A node that lost its disk does not know which round it reported last, and that may be the one after
-/// the round in which it rejoins.
+/// or data loss.
+///
+/// A node that lost its disk does not know which round it last reported as finished. If it rejoins in round `r`, it may
+/// already have reported round `r + 1` before the loss.
 const DISTURBED_EPOCHS: u32 = 2;
 /// The least amount by which the minimum timestamp for new writes rises per tombstone GC round: one millisecond.
 const CUT_STEP: u64 = 1 << 16;
@@ -59,8 +62,8 @@ pub struct StaleDisk {
     pub epoch: PurgeEpoch,
     /// The cluster's tombstone GC round, as reported by another member.
     pub cluster_epoch: PurgeEpoch,
-    /// The members that are known to have complete and current data. Unless these include all other owners of the
-    /// node's partitions, the directory may hold the last copy of some items.
+    /// The members that are known to have complete and current data. This node's outdated data directory may hold the
+    /// last copy of some items, unless all other owners of its partitions are in this set.
     pub verified: BTreeSet<NodeId>,
 }
 
@@ -88,8 +91,8 @@ pub struct PurgeStatus {
     pub epochs_to_go: u32,
     /// The members that hold up the next tombstone GC round, which may include this node.
     pub blocked_by: Vec<(NodeId, PurgeBlocker)>,
-    /// The member whose wall clock was lowest in the latest tombstone GC reports, and its reading. The minimum
-    /// timestamp for new writes cannot pass that reading.
+    /// The member that reported the earliest wall clock time in the latest tombstone GC reports, and that time. GC
+    /// cannot raise the minimum timestamp for new writes beyond that time.
     pub slowest_clock: Option<(NodeId, WallTime)>,
 }
 
@@ -137,7 +140,8 @@ pub struct PurgeTracker {
     verified: bool,
     /// The last tombstone GC round for which this node reports an event that delays purging, such as a restart.
     disturbed_until: PurgeEpoch,
-    /// The total over all shards, at the last tick, of the data losses and partition moves that delay tombstone GC.
+    /// The number of data losses and partition moves across all shards, as of the last tick. A change in this count
+    /// delays tombstone GC.
     disturbances: u64,
     slowest_clock: Option<(NodeId, WallTime)>,
     /// The tombstone GC round that this data directory is too old to join, and the time at which that was detected.
@@ -250,8 +254,11 @@ impl PurgeTracker {
         self.advance_if_all_reported(now);
     }
 
-    /// Reports the current tombstone GC round as finished once that is due and all `shards` have finished it, and
-    /// resends gossip. Must be called several times per round. `verified` is whether the node's replies count toward R.
+    /// Runs the timers of tombstone GC, and must be called several times per GC round. Reports the round as finished
+    /// once its minimum duration has passed and all `shards` have finished it. Also resends gossip.
+    ///
+    /// `verified` is whether this node is known to hold all writes that it acknowledged, so that its replies count
+    /// toward R.
     pub fn handle_tick(&mut self, now: Instant, wall_time: WallTime, shards: &[ShardProgress], verified: bool) {
         self.verified = verified;
         if let Some((cluster_epoch, since)) = self.stale {
@@ -320,8 +327,8 @@ impl PurgeTracker {
             .then(|| Hlc::at(wall_time).ahead_of(horizon.wall_time()).max(now.since(self.advanced_at)))
     }
 
-    /// Lets this node take part in replication in the tombstone GC round that its data directory is in, without asking
-    /// another member.
+    /// Lets this node take part in replication without asking another member for the current tombstone GC round. The
+    /// node continues in the round stored in its data directory.
     fn admit_as_is(&mut self, now: Instant) {
         let state = PurgeState { epoch: self.record.state.epoch.max(PurgeEpoch::FIRST), ..self.record.state };
         self.enter(now, state, self.record.quiet_cuts.clone());

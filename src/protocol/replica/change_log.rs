@@ -52,7 +52,7 @@ struct LogEntry {
     sequence: u64,
     bytes: usize,
     wall_time: WallTime,
-    /// The number of writes in this entry.
+    /// The number of writes in this change log entry.
     changes: usize,
 }
 
@@ -64,7 +64,8 @@ pub struct ChangeLog {
     bytes_max: usize,
     /// The sequence number of the newest entry, or zero.
     last: u64,
-    /// The writes of all entries in order, followed by the `unflushed` writes of the current event-loop turn.
+    /// The recent writes that are remembered to recognize retries, oldest first. The last `unflushed` of them have not
+    /// been added to a storage write batch yet.
     uses: VecDeque<WriteIdUse>,
     unflushed: usize,
     /// The serial number of the oldest logged write in `uses`. Serial numbers wrap around.
@@ -104,13 +105,14 @@ impl ChangeLog {
         self.last
     }
 
-    /// Records that the current event-loop turn stores a new version of the item `key`.
+    /// Logs the write of a new version of the item `key`, so that a retry of the write can be recognized.
     pub fn record(&mut self, key: &ItemKey, version: &Version) {
         let Version { write_id, dot, .. } = *version;
         self.push(WriteIdUse { write_id, dot, fingerprint: version.fingerprint(), key_hash: key_hash(key) });
     }
 
-    /// Adds the writes of the current event-loop turn to `batch` as one entry, and trims old entries.
+    /// Adds the writes logged since the last flush to the storage write batch as one change log entry, and deletes old
+    /// entries.
     pub fn flush_into(&mut self, partition: PartitionId, wall_time: WallTime, batch: &mut Batch) {
         if self.unflushed == 0 {
             return;
@@ -192,7 +194,8 @@ fn index_hash(write_id: WriteId, key: u64) -> u64 {
     xxh3_64_with_seed(&write_id.as_u128().to_le_bytes(), key)
 }
 
-/// Converts the wrapping number of a logged write to its index in `ChangeLog::uses`.
+/// Converts the serial number of a logged write to its index in the in-memory queue of recent writes. `first` is the
+/// serial number of the oldest write. Serial numbers wrap around.
 const fn index_of(number: u32, first: u32) -> usize {
     number.wrapping_sub(first) as usize
 }

@@ -33,7 +33,7 @@ use crate::version::DueTimes;
 pub enum KeyKind {
     /// An item of user data, with all of its versions.
     Item = 1,
-    /// An entry of the change log.
+    /// An entry of the log of recent writes that a replica keeps to recognize retries.
     Change = 3,
     /// The Merkle tree, stored on a clean shutdown.
     Tree = 4,
@@ -108,15 +108,15 @@ pub struct HintId {
     pub target: NodeId,
     /// The partition of the item.
     pub partition: PartitionId,
-    /// The oldest purge epoch (tombstone GC round) that the hint's data comes from. Hints of different epochs are
-    /// stored apart, so that new writes to a hot key cannot keep an old hint alive.
+    /// The oldest tombstone GC round that the hint's data comes from. Hints from different rounds are stored
+    /// separately, so that new writes to a hot key cannot keep an old hint alive.
     pub epoch: PurgeEpoch,
 }
 
 /// The [`KeyKind::TransferProgress`] value of a fully copied partition. It sorts after every item key.
 pub const TRANSFER_COMPLETE: &[u8] = &[u8::MAX];
-/// The [`KeyKind::TransferProgress`] value of a partition that this node owns according to its peers, but not according
-/// to its own disk. The local copy has not yet been compared with all other owners.
+/// The value stored as a partition's transfer progress when peers list this node as an owner but the node's own disk
+/// does not. It means that the local copy has not yet been compared with all other owners.
 pub const TRANSFER_UNVERIFIED: &[u8] = &[u8::MAX, 0];
 
 /// Returns whether a storage key belongs in the column family `hints`, which holds data for partitions that this node

@@ -134,7 +134,7 @@ impl KeysCursor {
         Self(last)
     }
 
-    /// Returns an address with the last key that was listed.
+    /// Returns an item address that holds the last key listed, after which the listing resumes.
     #[must_use]
     pub const fn last(&self) -> &Address {
         &self.0

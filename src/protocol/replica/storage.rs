@@ -39,25 +39,26 @@ pub enum Lookup {
     Pending,
 }
 
-/// The total value size in bytes above which an item header replaces the full item in read replies and in the cache.
+/// The total value size in bytes above which read replies and the cache hold only an item's version metadata, without
+/// the values.
 ///
-/// Copies are nearly always equal, so an omitted value rarely has to be fetched. Compared with a threshold of 4 KiB,
-/// this one cut server CPU for 1 KiB gets by 14% (25.5 to 21.9 us, lower in four of four paired runs). A smaller value
-/// costs about as much as its header.
+/// Replicas nearly always agree, so an omitted value rarely has to be fetched. Compared with a threshold of 4 KiB, this
+/// one cut server CPU for 1 KiB gets by 14% (25.5 to 21.9 us, lower in four of four paired runs). A smaller value costs
+/// about as much as its metadata.
 pub const HEADER_THRESHOLD_BYTES: usize = 256;
 
 /// The hash and length of a full encoded item, kept so that both remain available when the cache holds only the item's
 /// metadata and not its values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordDigest {
-    /// The record's [`item_hash`].
+    /// The hash of the item's storage key and encoded content, computed by [`item_hash`].
     pub hash: u64,
-    /// The record's length in bytes.
+    /// The length of the encoded item in bytes.
     pub bytes: usize,
 }
 
 impl RecordDigest {
-    /// Computes the digest of the record stored under `key`.
+    /// Computes the hash and length of the encoded item stored under `key`.
     #[must_use]
     pub fn of(key: &[u8], record: &[u8]) -> Self {
         Self { hash: item_hash(key, record), bytes: record.len() }
@@ -190,8 +191,8 @@ pub struct Mutation {
 pub struct Batch {
     /// The mutations in order. The last one for a key wins.
     pub mutations: Vec<Mutation>,
-    /// The ascending indexes in `mutations` of the items that this node coordinated. The cache prefers these items,
-    /// because their reads come to this node too.
+    /// The ascending indexes in `mutations` of the writes that this node coordinated. The cache prefers the written
+    /// items, because reads of them are routed to this node too.
     pub coordinated: Vec<usize>,
 }
 
@@ -201,11 +202,11 @@ pub trait Storage {
     /// background.
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup;
 
-    /// Returns the header and digest of an item's last committed record, if cached. `None` does not mean that the item
-    /// is absent.
+    /// Returns the version metadata, hash and size of an item as last committed, if they are cached. `None` does not
+    /// mean that the item is absent.
     ///
-    /// The values were intact when last written or read, but may have been corrupted since. A lookup that detects the
-    /// corruption evicts the header.
+    /// The item's values were intact when last written or read, but may have been corrupted since. A lookup that
+    /// detects the corruption evicts the cache entry.
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)>;
 
     /// Drops cached data after disk corruption was detected, so that reads hit the corrupt records and trigger their

@@ -39,11 +39,11 @@ pub(super) struct Balancer<R> {
     /// The last node in the current chain of partition reassignments, which has received a partition and may have to
     /// pass one on.
     forwarding_node: Option<usize>,
-    /// The target load of each node. It is first the maximum share, so that every replica finds an owner, and then the
-    /// minimum share.
+    /// The number of partitions that the balancer currently aims to give each node. The target is first the most that
+    /// the node may own, so that every replica finds an owner, and then the fewest that it must own.
     goals: Vec<u32>,
-    /// The cost of the cheapest chain of partition reassignments from each node to one below its target load. Costs
-    /// only increase, so a stale value is a lower bound.
+    /// For each node, the lowest cost of shedding one partition through a chain of reassignments that ends at an
+    /// underloaded node. Costs only increase, so a stale value is a lower bound.
     distances: Vec<u64>,
 }
 
@@ -55,12 +55,14 @@ struct Reassignment {
     joining: u16,
 }
 
-/// The cost of moving one replica. Each step also costs 1, so the shortest of the paths with the fewest moves wins.
+/// The cost that the partition balancer charges for copying one replica to a new node. Each reassignment also costs 1,
+/// so among chains that copy equally many replicas, the shortest wins.
 const MOVE_COST: u64 = 1 << 32;
-/// The path cost of a node from which no chain of partition reassignments leads to a node below its target load.
+/// The infinite rebalancing cost. It marks a node that cannot shed a partition, because no chain of reassignments leads
+/// to an underloaded node.
 const UNREACHABLE: u64 = u64::MAX / 2;
-/// Maximum number of candidate partitions per step, each with up to `NODES_COMPARED_MAX` candidate nodes. More
-/// candidates would barely improve the balance between pairs of nodes.
+/// Maximum number of partitions that the balancer considers for one reassignment, each with up to `NODES_COMPARED_MAX`
+/// candidate recipients. More candidates would do little to even out how many partitions any two nodes have in common.
 const PARTITIONS_COMPARED_MAX: usize = 64;
 const NODES_COMPARED_MAX: usize = 8;
 
@@ -132,8 +134,8 @@ impl<R: PlacementRule> Balancer<R> {
         self.load(node) < self.goals[node]
     }
 
-    /// Returns whether `node` may keep the partition that it received, because it is below its goal or because it is
-    /// cheapest for another node to give one up instead.
+    /// Returns whether `node` may keep the partition that the balancer just assigned to it. It may if it is below its
+    /// target partition count, or if it is cheapest for another node to give up a partition instead.
     fn can_keep(&self, node: usize) -> bool {
         self.is_below_goal(node) || self.distances[node] == self.swap_distance(node, self.nearest_donor())
     }
@@ -145,19 +147,22 @@ impl<R: PlacementRule> Balancer<R> {
         donor.map_or(UNREACHABLE, |donor| (self.distances[donor] + 1).min(UNREACHABLE))
     }
 
-    /// Returns the node above its minimum share that can give up a partition at the lowest cost.
+    /// Returns the node that can give up a partition at the lowest rebalancing cost, among those that own more than
+    /// their minimum number of partitions.
     fn nearest_donor(&self) -> Option<usize> {
         let can_give = |node: &usize| self.load(*node) > self.shares[*node].min;
         (0..self.shares.len()).filter(can_give).min_by_key(|node| self.distances[*node])
     }
 
-    /// Returns the node that exceeds its maximum share by the most, if any does.
+    /// Returns the node that is furthest above the number of partitions that it may own, or `None` if no node owns too
+    /// many.
     fn most_overloaded(&self) -> Option<usize> {
         let beyond = |node: &usize| self.load(*node).saturating_sub(self.shares[*node].max);
         (0..self.shares.len()).max_by_key(beyond).filter(|node| beyond(node) > 0)
     }
 
-    /// Returns the number of partitions of `node`, excluding one that it may still have to pass on.
+    /// Returns the number of partitions assigned to `node`. A partition that the node has just received is not counted
+    /// while the balancer may still make the node give one up.
     fn load(&self, node: usize) -> u32 {
         let owned = u32::try_from(self.partitions_by_node[node].len()).expect("there are at most 65,536 partitions");
         owned - u32::from(self.forwarding_node == Some(node))
@@ -168,7 +173,8 @@ impl<R: PlacementRule> Balancer<R> {
         self.compute_distances();
     }
 
-    /// Returns the rebalancing step that `find` selects, recomputing the cached path costs if it finds none at first.
+    /// Returns the partition reassignment that `find` selects. If `find` selects none, refreshes the cached rebalancing
+    /// costs and tries again.
     fn cheapest<T>(&mut self, find: impl Fn(&Self) -> Option<T>) -> T {
         if let Some(step) = find(self) {
             return step;
@@ -199,8 +205,8 @@ impl<R: PlacementRule> Balancer<R> {
         owned.insert(owned.partition_point(|other| *other < number), number);
     }
 
-    /// Returns the cost of the replica reassignment `step` and the cost that it saves. It saves one move if the node
-    /// that gives up the partition did not own it in the old layout.
+    /// Returns the rebalancing cost of the replica reassignment `step`, and a refund. The refund is the cost of one
+    /// replica move if the node that gives up the partition did not own it in the old layout, and zero otherwise.
     fn cost(&self, step: Reassignment) -> (u64, u64) {
         let price = |node: u16| if self.previous_owners[step.partition].contains(&node) { 0 } else { MOVE_COST };
         (1 + price(step.joining), step.leaving.map_or(0, price))
@@ -211,8 +217,8 @@ impl<R: PlacementRule> Balancer<R> {
         !owners.contains(&joining) && self.rule.allows(partition, owners, leaving, joining)
     }
 
-    /// Returns whether `node` can receive a partition. A node with a cached path cost of 0 may have reached its target
-    /// load since that cost was computed.
+    /// Returns whether the balancer may assign another partition to `node`. A cached cost of 0 marks a node as
+    /// underloaded, but may be stale, so the node's partition count is then checked again.
     fn can_accept(&self, node: usize) -> bool {
         self.distances[node] > 0 || self.is_below_goal(node)
     }
@@ -259,20 +265,25 @@ impl<R: PlacementRule> Balancer<R> {
         starts.flat_map(move |start| owned.iter().skip(start).step_by(gap)).map(|partition| *partition as usize)
     }
 
-    /// Returns the load of `node` relative to its maximum share, with 32 fractional bits.
+    /// Returns the number of partitions that `node` owns divided by the most that it may own, as a fixed-point number
+    /// with 32 fractional bits.
     fn fullness(&self, node: usize) -> u64 {
         (u64::from(self.load(node)) << 32) / u64::from(self.shares[node].max.max(1))
     }
 
-    /// Returns the tie-breaking rank of `step`; lower is better. It favors nodes below their minimum share, and then an
-    /// even overlap between pairs of nodes.
+    /// Returns a rank that breaks ties between equally cheap partition reassignments; lower is better. It first favors
+    /// a recipient that owns too few partitions. It then favors evening out the number of partitions that any two nodes
+    /// have in common.
     fn preference(&self, step: Reassignment) -> (bool, i64) {
         let joining = usize::from(step.joining);
         (self.load(joining) >= self.shares[joining].min, self.unevenness(step))
     }
 
-    /// Returns how much more the joining node overlaps with the partition's other owners than the leaving node does. If
-    /// all pairs share equally many partitions, a failed node's load spreads over the entire cluster.
+    /// Scores how much a reassignment concentrates partitions on the same groups of nodes; lower is better.
+    ///
+    /// The score is the new owner's overlap with the partition's other owners, minus the old owner's. Overlap is the
+    /// weighted number of partitions that two nodes have in common. If it is equal everywhere, a failed node's load
+    /// spreads over the entire cluster.
     fn unevenness(&self, step: Reassignment) -> i64 {
         let nodes = self.shares.len();
         let others = self.owners[step.partition].iter().filter(|node| Some(**node) != step.leaving);
@@ -319,8 +330,8 @@ impl<R: PlacementRule> Balancer<R> {
         }
     }
 
-    /// Returns the cost of the cheapest chain of reassignments in which `leaving` passes on `partition`. `nearest`
-    /// lists all nodes by ascending path cost.
+    /// Returns the cost of the cheapest chain of reassignments that starts with node `leaving` giving up `partition`.
+    /// `nearest` lists all nodes in ascending order of their cost to shed a partition.
     fn distance_via(&self, partition: usize, leaving: u16, nearest: &[u16]) -> u64 {
         let step = |joining: u16| Reassignment { partition, leaving: Some(leaving), joining };
         let path_cost = |joining: u16| {

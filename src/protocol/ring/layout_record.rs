@@ -270,7 +270,8 @@ pub enum LayoutError {
         /// The layout ID computed from the record's content.
         computed: LayoutId,
     },
-    /// The layout's number does not follow its parent's, or a first layout has fields that only later ones may have.
+    /// The partition layout's sequence number does not directly follow the previous layout's number, or a cluster's
+    /// first layout sets fields that only later layouts may set.
     #[error("invalid layout: number {number} cannot come after parent layout {parent}")]
     Parent {
         /// The layout's sequence number.

@@ -38,7 +38,8 @@ pub struct Removal {
 pub enum RemovedBy {
     /// The named administrator declared the node dead. It may have held the only copy of some writes.
     Admin(String),
-    /// The node left after handing over all of its data. This wins over `Admin` in a merge, because nothing was lost.
+    /// The node left the cluster after handing over all of its data. If an administrator also declared it dead, a merge
+    /// keeps this variant, because nothing was lost.
     Itself,
 }
 
@@ -71,7 +72,8 @@ const FORMAT: u8 = 1;
 const ADMIN_BYTES_MAX: usize = 64;
 
 impl MemberRegistry {
-    /// Adds the members of `roster`, and updates those whose entry comes from a layout older than `layout`.
+    /// Returns the registry with the member list `roster` merged in. `layout` is the ID of the partition layout that
+    /// the list belongs to. Existing entries from older layouts are replaced.
     #[must_use]
     pub fn with_roster(self, layout: LayoutId, roster: &Roster) -> Self {
         let members = roster.members().iter().map(|member| (member.id, (layout, member.clone()))).collect();

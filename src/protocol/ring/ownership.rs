@@ -64,7 +64,8 @@ pub enum CatchUpStatus {
     /// The node is copying the partition without counting toward a quorum, and has completed anti-entropy with the
     /// current owners.
     Warm,
-    /// The new owner has every write that was acknowledged under an earlier configuration.
+    /// The partition's new owner has every write that was acknowledged under an earlier configuration of its replica
+    /// sets.
     Ready,
 }
 
@@ -77,7 +78,7 @@ pub enum Action {
     /// Run a new anti-entropy round with the given node, under the same replica configuration ID on both sides. Then
     /// fsync and call [`Ownership::handle_compared`].
     Compare(NodeId),
-    /// Send this node's catch-up status to the listed nodes.
+    /// Tell the listed nodes how far this node has caught up on the partition that it is taking over.
     Announce(CatchUpStatus, Vec<NodeId>),
     /// Drop the local copy, whose data all owners now have, and call [`Ownership::handle_dropped`].
     DropReplica,
@@ -88,10 +89,11 @@ pub enum Action {
 pub struct PeerView<'a> {
     /// The member registry, which records the removed nodes and who removed them.
     pub registry: &'a MemberRegistry,
-    /// The nodes that have been unreachable for a minute. A move skips them if enough other owners take part.
+    /// The nodes that have been unreachable for a minute. A partition move does not wait for them if enough other
+    /// owners take part.
     pub absent: &'a BTreeSet<NodeId>,
-    /// Whether every member has reported its replica configuration for the partition. While a set is pending, each must
-    /// have reported the same configuration as this node's.
+    /// Whether every member has reported which replica sets it has on record for the partition. While a new replica set
+    /// is taking over, every report must also match this node's replica sets.
     pub all_reported: bool,
 }
 
@@ -103,7 +105,8 @@ pub struct Ownership {
     quorum: u8,
     /// The partition's current and incoming replica sets, as persisted and in effect on this node.
     config: ReplicaConfig,
-    /// The merge of `config` and all configurations received since it was adopted.
+    /// The newest known replica sets of the partition, which may not be persisted or in effect yet. This is `config`
+    /// merged with every configuration received since.
     latest_config: ReplicaConfig,
     desired: ReplicaSet,
     /// Whether this node stores any data of the partition.
@@ -119,8 +122,8 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    /// Creates the state machine of node `me` for a partition with the replica configuration `config`. `quorum` is the
-    /// layout's majority, not the quorum of a request.
+    /// Creates the state machine that tracks the role of node `me` in a partition whose replica sets are `config`.
+    /// `quorum` is a majority of the owners per partition, regardless of any request's R or W.
     #[must_use]
     pub fn new(me: NodeId, quorum: u8, config: ReplicaConfig, has_copy: bool) -> Self {
         let desired = config.replica_sets().last().unwrap_or(config.current()).clone();
@@ -211,7 +214,7 @@ impl Ownership {
         }
     }
 
-    /// Sets whether this node is unverified: it may have lost writes and has not yet caught up with all other owners.
+    /// Sets whether this node may have lost writes of the partition and has yet to catch up with all other owners.
     pub fn set_unverified(&mut self, unverified: bool) {
         self.unverified = unverified;
     }
@@ -258,7 +261,8 @@ impl Ownership {
             }
     }
 
-    /// Returns the actions that the move needs next. Each action is returned again until its result is reported.
+    /// Returns the next actions that this node must perform to move the partition to its new owners. Each action is
+    /// returned again until its result is reported.
     #[must_use]
     pub fn actions(&mut self, peers: PeerView<'_>) -> Vec<Action> {
         let role = self.role();
@@ -368,11 +372,12 @@ impl Ownership {
         (all_warm && next.owners().len() <= OWNERS_MAX).then_some(next)
     }
 
-    /// Returns whether this node has to add the desired replica set itself, because no current owner is left to add one
-    /// and no owner of the newest set is left to be promoted.
+    /// Returns whether the partition has lost its owners, so that this node, as an intended owner, must start the
+    /// takeover itself. That is the case when all nodes of both the current and the newest replica set have been
+    /// removed from the cluster.
     ///
-    /// The last owners may be unknown to this node, so the loss of every dead member must have been accepted. A member
-    /// that still has a copy hands it over to the new owners.
+    /// This node may not know who owned the partition last, so an administrator must have accepted data loss for every
+    /// dead member. A member that still has a copy hands it over to the new owners.
     fn is_orphaned(&self, peers: PeerView<'_>) -> bool {
         let is_removed = |node: &NodeId| peers.registry.removal(*node).is_some();
         peers.all_reported
@@ -385,8 +390,9 @@ impl Ownership {
         self.config.pending().last().unwrap_or(self.config.current())
     }
 
-    /// Returns the nodes of the partition's newest incoming replica set that must run anti-entropy with all replica
-    /// sets: those that may lack writes, or all of them if none does.
+    /// Returns the incoming owners that must run anti-entropy with all of the partition's replica sets before the move
+    /// can finish. These are the nodes of the newest pending set that may lack writes. If no node may lack writes, all
+    /// nodes of that set are returned.
     fn new_owners(&self, peers: PeerView<'_>) -> Vec<NodeId> {
         let lagging: Vec<NodeId> = self.incoming_owners(peers).filter(|node| self.needs_catch_up(*node)).collect();
         if lagging.is_empty() { self.incoming_owners(peers).collect() } else { lagging }
@@ -398,9 +404,9 @@ impl Ownership {
         owners.copied().filter(move |node| peers.registry.removal(*node).is_none())
     }
 
-    /// Returns whether `node` of the partition's newest replica set may lack writes because it is missing from another
-    /// set. If the newest set is smaller than another, all of its nodes must catch up, because fewer of them form a
-    /// quorum.
+    /// Returns whether `node`, a member of the partition's newest replica set, may lack writes and must catch up. It
+    /// must if it is missing from an older set. It also must if the newest set is smaller than an older one, because
+    /// fewer nodes then form a quorum.
     fn needs_catch_up(&self, node: NodeId) -> bool {
         let size = self.newest().owners().len();
         self.config
@@ -423,10 +429,11 @@ impl Ownership {
             && (peers.all_reported || !self.needs_all_members(peers))
     }
 
-    /// Returns whether this new owner needs every member to confirm that it uses the same replica configuration.
+    /// Returns whether this node, before it takes over the partition, needs every cluster member to report the same
+    /// replica sets as its own.
     ///
-    /// That is the case when too few nodes of a set remain to prove that the configuration is current: the removed
-    /// nodes may have handed the partition over before they left.
+    /// That is the case when too few nodes of a replica set remain to prove that this node's information is current.
+    /// The removed nodes may have handed the partition over before they left.
     #[must_use]
     pub fn needs_all_members(&self, peers: PeerView<'_>) -> bool {
         let is_short = |replica_set: &ReplicaSet| {
@@ -456,14 +463,14 @@ impl Ownership {
         self.required_comparisons(replica_set, peers).is_some_and(|needed| count >= needed)
     }
 
-    /// Returns the smallest majority of `replica_set` that leaves too few other owners to form a quorum.
+    /// Returns the smallest number of owners that is a majority of `replica_set` and overlaps every quorum of that set.
     fn blocking_quorum(&self, replica_set: &ReplicaSet) -> usize {
         let size = replica_set.owners().len();
         (size - usize::from(self.quorum).min(size) + 1).max(size / 2 + 1)
     }
 
-    /// Returns the number of owners of `replica_set` that must take part in a catch-up. Returns `None` if so many were
-    /// declared dead that writes may be lost, until an administrator accepts the loss.
+    /// Returns the number of owners in `replica_set` with which a new owner must complete anti-entropy. Returns `None`
+    /// if so many owners were declared dead that writes may be lost, and no administrator has accepted the loss.
     fn required_comparisons(&self, replica_set: &ReplicaSet, peers: PeerView<'_>) -> Option<usize> {
         let remaining = replica_set.owners().iter().filter(|node| peers.registry.removal(**node).is_none()).count();
         // A node that removed itself owned nothing by then. Either an administrator who was unaware of that put it in

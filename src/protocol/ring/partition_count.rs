@@ -6,10 +6,11 @@
 
 use crate::types::limits::PARTITIONS_MAX;
 
-/// Target number of partition replicas per node at the cluster's maximum size. The fullest node then exceeds its share
-/// by at most 1/16. More partitions would cost memory on every node.
+/// Target number of partition replicas per node at the cluster's maximum size. The fullest node then holds at most 1/16
+/// more than its weight calls for. More partitions would cost memory on every node.
 const TARGET_REPLICAS_PER_NODE: usize = 16;
-/// Number of partition replicas per node below which the fullest node may exceed its share by a quarter.
+/// Minimum number of partition replicas per node for an even distribution of data. With fewer, the fullest node may
+/// hold a quarter more than its weight calls for.
 const MIN_REPLICAS_PER_NODE: usize = 4;
 
 /// Returns the partition count for a new cluster that may grow to `nodes` nodes.

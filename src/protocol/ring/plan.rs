@@ -65,8 +65,8 @@ fn zones_of(roster: &Roster) -> Vec<usize> {
     roster.members().iter().map(|member| number_of(name(member))).collect()
 }
 
-/// Returns the number of replicas for each node, by weight and at most `partitions`. If there are enough zones, the
-/// total is first divided among the zones.
+/// Returns the number of partition replicas that each node should own, in proportion to its weight and capped at
+/// `partitions`. If there are enough failure zones, the replicas are first divided among the zones.
 fn node_quotas(roster: &Roster, zones: &[usize], zone_count: usize, partitions: u64, replicas: usize) -> Vec<u64> {
     let weights: Vec<u64> = roster.members().iter().map(|member| u64::from(member.weight)).collect();
     let total = partitions * replicas as u64;
@@ -87,7 +87,8 @@ fn node_quotas(roster: &Roster, zones: &[usize], zone_count: usize, partitions: 
     quotas
 }
 
-/// Divides `total` by `weights` with the largest remainder method. The excess over a cap goes to the other entries.
+/// Splits `total` into integer parts proportional to `weights`, using the largest remainder method. Each part is
+/// limited by its entry in `caps`, and any excess goes to the other parts.
 fn apportion(total: u64, weights: &[u64], caps: &[u64]) -> Vec<u64> {
     let mut parts = vec![0_u64; weights.len()];
     let mut uncapped: Vec<usize> = (0..weights.len()).collect();

@@ -70,7 +70,8 @@ impl ZoneSpread {
         !self.shares_zone(others.clone(), node) || self.zone_repeats(others) < self.zone_repeats_max
     }
 
-    /// Returns up to `size` of a partition's `owners` that can stay without violating the zone rule.
+    /// Returns up to `size` of a partition's `owners` that can keep their replicas without putting too many replicas in
+    /// the same failure zone.
     fn keep(&self, owners: &[u16], size: usize) -> Vec<u16> {
         let mut kept = Vec::with_capacity(size);
         for node in owners {

@@ -47,11 +47,12 @@ impl ReplicaSet {
         &self.owners
     }
 
-    /// Returns whether an acknowledged write may have survived only on owners that were declared dead, and no
-    /// administrator has accepted that loss. Until then, the set's moves and verifications must not finish.
+    /// Returns whether an acknowledged write may have existed only on owners that were declared dead, and no
+    /// administrator has accepted that loss. While this holds, the partition must not finish moving, and an owner that
+    /// is recovering from data loss must not be declared complete.
     ///
-    /// An unverified owner counts as missing, because the writes that it lost may be those that the dead owners had.
-    /// `quorum` is the layout's majority.
+    /// `is_unverified` identifies the owners that may have lost writes. They count as missing too, because they may
+    /// have lost the same writes that the dead owners held. `quorum` is a majority of the owners per partition.
     pub fn has_unaccepted_loss(
         &self,
         quorum: u8,
@@ -75,7 +76,8 @@ impl ReplicaSet {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaConfig {
     current: ReplicaSet,
-    /// The sets that are taking over, in ascending layout order. All are newer than `current`.
+    /// The replica sets that are taking over the partition, oldest first. All come from newer partition layouts than
+    /// `current`.
     pending: Vec<ReplicaSet>,
 }
 
@@ -164,8 +166,8 @@ impl ReplicaConfig {
         owners
     }
 
-    /// Returns the ID that identifies this configuration in frames. Without pending sets, it is the ID of the current
-    /// set's layout.
+    /// Returns the ID by which messages refer to this combination of a partition's replica sets. If the partition is
+    /// not moving, it is the ID of the layout that defined the current set.
     #[must_use]
     pub fn id(&self) -> LayoutId {
         let Some(newest) = self.pending.last() else { return self.current.layout };
@@ -177,8 +179,9 @@ impl ReplicaConfig {
         LayoutId::new(newest.layout.number(), xxh3_128(&bytes))
     }
 
-    /// Merges two configurations, keeping the newer current set and all pending sets that are newer than it. The list
-    /// is never truncated, because any pending set may already have served requests.
+    /// Merges two nodes' knowledge of a partition's replica sets. Keeps the newer of the two current sets, and every
+    /// pending set that is newer still. The list of pending sets is never truncated, because any of them may already
+    /// have served requests.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let mut pending = [self.pending, other.pending].concat();
@@ -201,8 +204,9 @@ impl ReplicaConfig {
         })
     }
 
-    /// Returns the configuration in which the newest pending set is the only set, or `None` if no set is pending. The
-    /// caller must know that this set has all writes of the other sets.
+    /// Returns the configuration that completes a partition move, in which the newest pending replica set replaces all
+    /// others. Returns `None` if no set is pending. The caller must know that the newest set has all writes of the
+    /// other sets.
     #[must_use]
     pub fn with_newest_promoted(&self) -> Option<Self> {
         self.pending.last().cloned().map(Self::new)

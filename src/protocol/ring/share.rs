@@ -52,7 +52,8 @@ pub(super) fn zones_of(layout_nodes: &[LayoutNode]) -> Vec<usize> {
         .collect()
 }
 
-/// Returns each node's fair share, given that every partition has `size` owners in as many zones as possible.
+/// Returns the minimum and maximum number of partitions that each node should own according to its weight. Assumes that
+/// every partition has `size` owners in as many failure zones as possible.
 pub(super) fn shares(layout_nodes: &[LayoutNode], zones: &[usize], partitions: u32, size: usize) -> Vec<FairShare> {
     let partitions = u128::from(partitions);
     let weights: Vec<u128> = layout_nodes.iter().map(|layout_node| u128::from(layout_node.weight)).collect();
@@ -84,8 +85,8 @@ struct WeightedBounds {
     high: u128,
 }
 
-/// Divides `total` by weight, using water-filling: a share outside its bounds is clamped, and the difference is spread
-/// over the other shares.
+/// Divides `total` replicas among zones or nodes in proportion to their weights. An amount outside its `bounds` is
+/// clamped, and the difference is spread over the other zones or nodes.
 fn split(total: Fraction, bounds: &[WeightedBounds]) -> Vec<Fraction> {
     let mut fractions: Vec<Option<Fraction>> = bounds.iter().map(|_| None).collect();
     let mut rest = total;

@@ -33,7 +33,8 @@ pub struct TableSettings {
 /// The latest settings of one table, with the timestamp and author of the change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TableEntry {
-    /// The time of the change, later than that of the replaced entry. It is zero for tables created with the cluster.
+    /// The time at which the table's settings were changed, which is always later than the previous change. It is zero
+    /// for tables created with the cluster.
     pub stamp: Hlc,
     /// The table's settings, or `None` if the table was dropped.
     pub settings: Option<TableSettings>,

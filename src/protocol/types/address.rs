@@ -29,8 +29,8 @@ pub enum AddressError {
     SortKeyTooLong(usize),
 }
 
-/// The name prefix of the internal tables of multi-item data models. A direct write to one item could make the related
-/// items inconsistent.
+/// The name prefix of the internal tables in which data models, such as the object store, spread one value over several
+/// items. A direct write to one item could make the related items inconsistent.
 const MODEL_TABLE_PREFIX: &[u8] = b"quorate.";
 
 /// A validated table name: 1 to 64 characters from `a-z 0-9 . _ -`.

@@ -27,7 +27,8 @@ pub const VECTOR_ENTRIES_KEPT: usize = 6;
 pub const VECTOR_ENTRIES_WRITABLE: usize = 1024;
 /// The maximum number of entries in a decoded version vector.
 pub const VECTOR_ENTRIES_MAX: usize = 4096;
-/// The maximum number of deduplication receipts of retried writes per item. They take 14 KiB in its record.
+/// The maximum number of retried writes that an item remembers for deduplication. That many add 14 KiB to the stored
+/// item.
 pub const RECEIPTS_MAX: usize = 256;
 /// The maximum number of versions in a decoded item. It exceeds [`VERSIONS_MAX`] because merges can add siblings beyond
 /// that limit.

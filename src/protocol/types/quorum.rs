@@ -79,6 +79,7 @@ impl Quorum {
 pub enum Strictness {
     /// Only the partition's owners count toward the quorum.
     Strict,
-    /// Hints on fallbacks also count, and the reply identifies them.
+    /// Hints stored on fallback nodes count toward the quorum, in addition to the partition's owners. The reply says
+    /// which nodes were fallbacks.
     Sloppy,
 }

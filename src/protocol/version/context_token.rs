@@ -30,7 +30,8 @@ use crate::types::{Address, Hlc};
 
 const FORMAT: u8 = 2;
 const FIXED_BYTES: usize = 1 + 1 + 16 + 8 + 16 + 2 + 16;
-/// The bit of a causal context token's version vector length field that encodes [`CausalContext::has_open_receipt`].
+/// The flag bit that encodes [`CausalContext::has_open_receipt`] in a causal context token. It is stored in the same
+/// field as the length of the version vector.
 const OPEN_RECEIPT: u16 = 1 << 15;
 /// The byte range in a causal context token that holds the version ID of the client's own last write.
 const OWN_DOT: std::ops::Range<usize> = 26..42;
@@ -105,7 +106,8 @@ impl fmt::Debug for TokenKey {
 pub struct TokenKeys {
     /// The key that signs new tokens.
     pub current: TokenKey,
-    /// A second accepted key: the previous one or, in the first phase of a rotation, the next one.
+    /// A second key that verifies causal context tokens but signs none. Normally it is the previous signing key. While
+    /// a key rotation is distributing a new key, it is that new key.
     pub previous: Option<TokenKey>,
 }
 
@@ -123,7 +125,8 @@ impl CausalContext {
         item.causal_context()
     }
 
-    /// Returns the context for the reply to a write that was sent with `self` and became version `dot` of `item`.
+    /// Returns the causal context to give a client after a write. `self` is the context that the client sent, `dot`
+    /// identifies the new version, and `item` is the updated item.
     #[must_use]
     pub fn after_write(&self, dot: Dot, item: &Siblings) -> Self {
         match item.versions() {
@@ -206,7 +209,8 @@ impl CausalContext {
 /// common table and key only once.
 pub struct TokenSigner {
     key: TokenKey,
-    /// The hasher state after the table and key.
+    /// A hasher that has already consumed the table name and partition key, so that it can be reused to sign a causal
+    /// context token for each sort key.
     hash: SipHasher24,
 }
 
@@ -227,7 +231,8 @@ impl TokenSigner {
         token.into()
     }
 
-    /// Appends the context token for a read of `single` to `out`, and returns the token's length.
+    /// Appends to `out` the causal context token that a client gets for reading a single-valued item. Returns the
+    /// token's length.
     pub fn encode_single(&self, out: &mut Vec<u8>, single: &SingleValue<'_>, sort: &[u8]) -> usize {
         let start = out.len();
         self.encode(out, (single.version.hlc, None, 0), single.context_entries(), sort);

@@ -18,17 +18,20 @@ use super::{TokenKey, TokenKeys};
 /// A two-phase plan for replacing, on all members, the secret key that signs clients' causal context tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyRotation {
-    /// The keys to use until all members accept the new key.
+    /// The causal context token keys for the first phase of a key rotation: members still sign with the old key, but
+    /// also accept the new one.
     first: TokenKeys,
-    /// The keys to use once all members accept the new key.
+    /// The causal context token keys for the second phase of a key rotation, once all members accept the new key:
+    /// members sign with the new key, but still accept the old one.
     second: TokenKeys,
     /// Whether the plan resumes an interrupted rotation.
     pub resumed: bool,
 }
 
 impl KeyRotation {
-    /// Plans a rotation from the current keys of all members. It resumes an unfinished rotation, or else starts a new
-    /// one with `secret`. Returns `None` if there are no members.
+    /// Plans a rotation of the key that signs causal context tokens, given the current keys of all members. The plan
+    /// resumes an unfinished rotation, or else introduces a new key made from `secret`. Returns `None` if there are no
+    /// members.
     #[must_use]
     pub fn plan(members: &[TokenKeys], secret: [u8; 16]) -> Option<Self> {
         let first = members.first()?;
@@ -51,8 +54,9 @@ impl KeyRotation {
         Self { first, second: TokenKeys { current: new, previous: Some(old) }, resumed }
     }
 
-    /// Returns the keys to install next on a member that has `keys`, or `None` if it has completed the phase.
-    /// `distributed` is whether all members have the new key.
+    /// Returns the token signing keys to install on a member that currently has `keys`, or `None` if the member has
+    /// completed the current phase of the key rotation. `distributed` means that all members have the new key, so they
+    /// may start signing with it.
     #[must_use]
     pub fn next(&self, keys: &TokenKeys, distributed: bool) -> Option<TokenKeys> {
         let (goal, is_done) = match distributed {

@@ -14,8 +14,8 @@ use crate::types::{Hlc, WallTime};
 pub struct DueTimes {
     /// The earliest expiry time of a value.
     pub expiry: Option<WallTime>,
-    /// The lowest timestamp among the item's tombstones and other metadata that [`Siblings::purge`] removes once the GC
-    /// cutoff has passed them.
+    /// The timestamp of the item's oldest tombstone or other purgeable metadata. [`Siblings::purge`] has something to
+    /// remove once the tombstone GC cutoff passes this timestamp.
     pub purge: Option<Hlc>,
 }
 
@@ -30,9 +30,9 @@ impl Siblings {
     /// Garbage-collects the item's tombstones, retry deduplication receipts and version vector entries with timestamps
     /// below `horizon`. Never removes a value.
     ///
-    /// No version that the removed metadata supersedes may still exist anywhere in the cluster, which the tombstone GC
-    /// protocol guarantees for `horizon` (see [`crate::purge`]). A version vector of up to [`VECTOR_ENTRIES_KEPT`]
-    /// entries stays as long as the item has a version.
+    /// This is safe only if the versions that this metadata supersedes are gone from the whole cluster. The tombstone
+    /// GC protocol guarantees that for `horizon` (see [`crate::purge`]). A version vector of up to
+    /// [`VECTOR_ENTRIES_KEPT`] entries stays as long as the item has a version.
     pub fn purge(&mut self, horizon: Hlc) {
         self.versions.retain(|version| purge_stamp(version).is_none_or(|stamp| stamp >= horizon));
         self.receipts.purge(horizon, |receipt| has_other_attempt(&self.versions, receipt));
@@ -67,8 +67,9 @@ fn purge_stamp(version: &Version) -> Option<Hlc> {
     version.tombstone.then(|| version.hlc.max(expired_at))
 }
 
-/// Returns whether the write of `receipt` is present under another dot. The retry deduplication receipt must then stay,
-/// because a client that has seen only the receipt's dot may still replace the write.
+/// Returns whether `versions` includes a different attempt of the retried write that `receipt` deduplicates. If so, the
+/// receipt must not be purged: a client that has seen only the attempt in the receipt may still overwrite it, and that
+/// must replace both attempts.
 fn has_other_attempt(versions: &[Version], receipt: &Receipt) -> bool {
     versions.iter().any(|version| version.write_id == receipt.write_id && version.dot != receipt.dot)
 }

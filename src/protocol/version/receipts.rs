@@ -32,12 +32,13 @@ pub struct Receipt {
     /// The timestamp of the latest retry of the write, which decides when its deduplication receipt is evicted or
     /// purged.
     pub stamp: Hlc,
-    /// The timestamp of the latest write that found this retry deduplication receipt and whose context covered `dot`.
-    /// Until there is one, the receipt is *open*, and no other attempt is dropped.
+    /// When the retried write was overwritten: the timestamp of the latest write that both read this deduplication
+    /// receipt and had `dot` in its causal context. While it is `None`, the receipt is *open*, and duplicate attempts
+    /// of the retried write are kept.
     ///
-    /// That `dot` has been replaced is not enough. Another attempt of an overwrite may in turn have replaced the write
-    /// that did so, and dropping it would lose both. It cannot have replaced a write that found the receipt, because it
-    /// would have found the receipt too.
+    /// An overwrite that did not read the receipt does not count. A duplicate attempt may itself have replaced that
+    /// overwrite, so dropping the duplicate would lose both writes. This cannot happen to an overwrite that did read
+    /// the receipt, because the duplicate attempt would then have found the receipt too.
     pub covered_at: Option<Hlc>,
 }
 
@@ -51,9 +52,11 @@ impl Receipt {
 /// an item has evicted from its list of retried writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvictedReceipts {
-    /// The highest time-ordered write ID among the item's evicted retry deduplication receipts.
+    /// The newest write ID that the item has evicted from its list of retried writes. Only IDs that embed their
+    /// creation time count.
     pub write_id: WriteId,
-    /// The highest timestamp among the item's evicted retry deduplication receipts with time-ordered write IDs.
+    /// The timestamp of the latest retry that the item has evicted from its list of retried writes. Only writes whose
+    /// IDs embed their creation time count.
     pub stamp: Hlc,
 }
 
@@ -100,8 +103,9 @@ impl Receipts {
         self.entries[start..].iter().take_while(move |receipt| receipt.write_id == write_id)
     }
 
-    /// Returns whether `write_id` is time-ordered and no newer than an evicted ID. If it has no retry deduplication
-    /// receipt, it is then unknown whether the write has already been executed.
+    /// Returns whether the item may have evicted `write_id` from its list of retried writes. This is the case if the ID
+    /// is time-ordered and no newer than an evicted ID. If such an ID is missing from the list, it is unknown whether
+    /// the write was already executed.
     #[must_use]
     pub fn may_have_evicted(&self, write_id: WriteId) -> bool {
         self.evicted().is_some_and(|evicted| write_id <= evicted.write_id) && write_id.created_at().is_some()
@@ -112,13 +116,14 @@ impl Receipts {
         self.evict_oldest();
     }
 
-    /// Returns whether the causal context includes a retried write whose deduplication receipt no later write has
-    /// marked as covered yet.
+    /// Returns whether the causal context includes a retried write that is not yet marked as overwritten in the item's
+    /// retry deduplication receipts.
     pub(super) fn has_open(&self, context: &CausalContext) -> bool {
         self.entries.iter().any(|receipt| receipt.covered_at.is_none() && context.covers(receipt.dot))
     }
 
-    /// Marks the retry deduplication receipts whose dots are covered by a new write with this context and timestamp.
+    /// Marks every retried write that `context` includes as overwritten, so that its duplicate attempts can be dropped.
+    /// `context` and `stamp` are the causal context and timestamp of the overwrite.
     pub(super) fn mark_covered(&mut self, context: &CausalContext, stamp: Hlc) {
         for receipt in self.entries.iter_mut().filter(|receipt| context.covers(receipt.dot)) {
             receipt.covered_at = receipt.covered_at.max(Some(stamp));

@@ -37,9 +37,11 @@ pub(super) const VERSION_BYTES: usize = 61;
 const RECEIPT_BYTES: usize = 56;
 const EVICTED_BYTES: usize = 24;
 const FLAG_TOMBSTONE: u8 = 1;
-/// The version was not written under its table's initial conflict policy.
+/// The flag of an encoded version whose conflict policy (siblings or last-writer-wins) differs from the policy that its
+/// table started with.
 const FLAG_POLICY_FLIPPED: u8 = 2;
-/// The version's fixed fields are followed by [`Version::preserved_time`].
+/// The flag of an encoded version that was imported or restored. Its original write time, [`Version::preserved_time`],
+/// follows the fixed fields.
 const FLAG_PRESERVED_TIME: u8 = 4;
 /// The offset of the flags in an encoded version, after the dot, timestamp and write ID.
 const FLAGS_AT: usize = 40;
@@ -224,7 +226,7 @@ impl ItemHeader {
         (0..count).map(|_| decode_version(&mut header).map(|(_, length)| length)).collect()
     }
 
-    /// Returns the item with empty values.
+    /// Returns the item's causal metadata and versions, with an empty placeholder for each value.
     #[must_use]
     pub fn item(&self) -> &Siblings {
         &self.item
@@ -272,7 +274,7 @@ fn value_expiries(mut versions: &[u8]) -> Option<(usize, impl Iterator<Item = Op
     Some((count, std::iter::from_fn(next).take(count)))
 }
 
-/// Returns the size in the header of a version with these flags.
+/// Returns the number of bytes that a version with the given flags occupies in an encoded item header.
 const fn version_bytes(flags: u8) -> usize {
     VERSION_BYTES + if flags & FLAG_PRESERVED_TIME == 0 { 0 } else { size_of::<u64>() }
 }

@@ -24,7 +24,8 @@ pub struct Version {
     pub tombstone: bool,
     /// The time from which the value is hidden from reads and may be turned into a tombstone.
     pub expires_at: Expiry,
-    /// The [`CausalContext::fingerprint`] of the context that the client sent.
+    /// A hash of the causal context that the client sent with the write ([`CausalContext::fingerprint`]). It helps to
+    /// distinguish a retry from another request with the same write ID.
     pub context_hash: u16,
     /// Whether the version was written under the opposite of its table's initial conflict policy ([`Version::policy`]).
     pub policy_flipped: bool,
@@ -175,7 +176,8 @@ impl Siblings {
         &self.versions
     }
 
-    /// Returns the receipts with which the item remembers retried writes, so that their other attempts take no effect.
+    /// Returns the item's list of retried writes that have already taken effect, which is used to ignore duplicate
+    /// attempts.
     #[must_use]
     pub fn receipts(&self) -> &Receipts {
         &self.receipts
@@ -215,8 +217,8 @@ impl Siblings {
         self.vector.covers(dot) || self.versions.iter().any(|version| version.dot == dot)
     }
 
-    /// Returns whether the version with this dot has been replaced: the vector covers it, and the item does not hold
-    /// it.
+    /// Returns whether the version identified by `dot` has been overwritten: the item's version vector covers the dot,
+    /// but the item does not hold that version.
     #[must_use]
     pub fn has_replaced(&self, dot: Dot) -> bool {
         self.vector.covers(dot) && self.version(dot).is_none()
@@ -285,14 +287,15 @@ impl Siblings {
         Self { versions, ..Self::default() }
     }
 
-    /// Applies a new write: removes the versions that `context` covers, and adds `version`.
+    /// Applies a new write to the item: removes the versions that the causal context covers, and adds `version`.
     ///
-    /// Other versions of a replaced write are removed too, for I3 (retries are idempotent). Under last-writer-wins, the
-    /// caller must stamp `version` above all others. `initial_policy` is the policy that the table began with.
+    /// Duplicates that retries created of a removed version are removed too, to uphold invariant I3 (retries are
+    /// idempotent). Under last-writer-wins, the caller must give `version` a higher timestamp than all other versions.
+    /// `initial_policy` is the conflict policy that the table began with.
     ///
     /// # Panics
     ///
-    /// Panics if the item already knows the dot of `version`.
+    /// Panics if the item already holds or has replaced a version with the dot of `version`.
     pub fn put(&mut self, context: &CausalContext, version: Version, initial_policy: ConflictPolicy) {
         assert!(!self.knows(version.dot), "a dot is issued only once");
         let stamp = version.hlc;
@@ -322,8 +325,9 @@ impl Siblings {
         self.drop_replaced_attempts(initial_policy);
     }
 
-    /// Returns whether joining `older` would leave this item unchanged, which is the common case of a replica that
-    /// receives the next write. Valid only if all versions of `older` are siblings, not last-writer-wins versions.
+    /// Returns whether merging the copy `older` into this item would change nothing. This is the common case when a
+    /// replica receives the next write. The result is valid only if no version in `older` was written under
+    /// last-writer-wins.
     #[must_use]
     pub fn dominates(&self, older: &Self) -> bool {
         let is_known = |version: &Version| match self.version(version.dot) {
@@ -338,15 +342,15 @@ impl Siblings {
 
     /// Merges another replica's copy into this item, and returns whether the item changed.
     ///
-    /// The table's current policy is not used, because nodes learn of a change at different times. Each version is
-    /// handled according to the policy under which it was written, relative to `initial_policy`, so all nodes get the
+    /// The table's current conflict policy is not used, because nodes learn of a change at different times. Instead,
+    /// each version records whether it was written under `initial_policy` or the opposite policy, so all nodes get the
     /// same result:
     ///
     /// - A version that the other copy has replaced is dropped.
     /// - Of several last-writer-wins versions, the latest is kept.
     /// - A sibling is never dropped for a last-writer-wins write that had not seen it.
-    /// - A sibling whose write was replaced under the dot of a retry deduplication receipt is dropped.
-    /// - A value that has been turned into a tombstone by expiry in either copy is a tombstone in the result.
+    /// - A sibling is dropped if a retry deduplication receipt shows that it duplicates an overwritten write.
+    /// - A value that expiry has turned into a tombstone in either copy is a tombstone in the result.
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         let before = self.clone();
         // Last-writer-wins ignores causality. Coordinators timestamp a write above the versions that it replaces, so a
@@ -375,8 +379,9 @@ impl Siblings {
 
     /// Returns the item as a client sees it at `now`, without tombstones and expired values.
     ///
-    /// A write with duplicate dots appears once, under the lowest dot. Different values with the same write ID count as
-    /// different writes. The context also covers the hidden versions, so a write with it replaces them.
+    /// If retries stored a write as several versions, only the version with the lowest dot appears. Different values
+    /// with the same write ID count as different writes. The returned causal context also covers the hidden versions,
+    /// so a write with that context replaces them.
     #[must_use]
     pub fn visible(&self, now: WallTime) -> VisibleItem {
         let mut live: Vec<Version> = Vec::with_capacity(self.versions.len());
@@ -401,15 +406,15 @@ impl Siblings {
 
     /// Removes the siblings that are leftover attempts of a retried write that has since been overwritten.
     ///
-    /// Such a write is recognized by its retry deduplication receipt, whose dot has been replaced. The item's last
-    /// version always stays, because nothing is left that could have replaced it.
+    /// The item's retry deduplication receipts identify such writes. The item's last version always stays, because
+    /// nothing is left that could have replaced it.
     ///
-    /// A removed sibling's dot enters the version vector, where it also covers the earlier dots of the same actor. That
-    /// is safe, because items are always replicated whole: each of those dots is a version here, which stays, or was
-    /// replaced.
+    /// A removed sibling's dot is added to the version vector, which then also covers the same actor's earlier writes.
+    /// That is safe because items are always replicated whole. Each earlier write was therefore either already
+    /// replaced, or is still a version of this item and stays.
     ///
-    /// Last-writer-wins versions are exempt. There, the receipt's dot may have lost to another attempt of the same
-    /// write, and the write would erase itself.
+    /// Last-writer-wins versions are exempt. Under that policy, one attempt of a write may have replaced another, so
+    /// removing the winner would erase the write.
     fn drop_replaced_attempts(&mut self, initial_policy: ConflictPolicy) {
         while !self.receipts.is_empty() && self.versions.len() > 1 {
             let siblings = self.versions.iter().filter(|it| it.policy(initial_policy) == ConflictPolicy::Siblings);
@@ -427,8 +432,8 @@ impl Siblings {
         }
     }
 
-    /// Returns when another attempt of the write that produced `version` was overwritten, or `None` if the item's retry
-    /// deduplication receipts show no such attempt.
+    /// Checks whether `version` is a leftover duplicate of a retried write that has been overwritten. Returns the
+    /// timestamp of the overwrite, or `None` if the item's retry deduplication receipts show none.
     fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
         let receipts = self.receipts.of(version.write_id);
         let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));

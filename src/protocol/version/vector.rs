@@ -11,15 +11,15 @@ pub struct VectorEntry {
     /// The actor and its highest known write counter. The entry covers that write and all of the actor's earlier writes
     /// to the item.
     pub dot: Dot,
-    /// The timestamp of the latest write that replaced a version of this actor. Once it is below the tombstone GC
-    /// horizon, no replica still holds the replaced versions, and the version vector entry can be pruned: I13 (pruning
-    /// needs proof).
+    /// The timestamp of the latest write that replaced one of this actor's versions. Once the tombstone GC cutoff
+    /// passes this timestamp, no replica still holds the replaced versions. The version vector entry can then be
+    /// pruned, according to invariant I13 (pruning needs proof).
     pub stamp: Hlc,
 }
 
 impl VectorEntry {
-    /// The placeholder timestamp of a causal context entry whose version the client has read and no write has replaced
-    /// yet. The write that uses the context substitutes its own timestamp.
+    /// A placeholder for the time at which a version was overwritten. A causal context uses it for versions that were
+    /// still current when the client read them. A write with that context substitutes its own timestamp.
     pub const UNREPLACED: Hlc = Hlc::MAX;
 }
 

@@ -45,7 +45,8 @@ pub struct AccessKeys(BTreeMap<String, AccessKey>);
 /// match `digest`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AccessKeysRequest {
-    /// The [`AccessKeys::digest`] of the sender's keys.
+    /// A hash of the sender's S3 access keys ([`AccessKeys::digest`]), for checking whether the receiver has the same
+    /// keys.
     pub digest: u64,
     /// New or revoked keys for the member to merge into its own set.
     pub updates: AccessKeys,

@@ -68,7 +68,8 @@ pub struct TableRecord {
 pub struct TableChange {
     /// The table name.
     pub name: String,
-    /// The expected timestamp of the table's current settings entry, or `None` if it should have no entry.
+    /// The timestamp that the table's current settings must have for the change to be applied. `None` requires that the
+    /// table has no settings entry.
     pub expected: Option<Hlc>,
     /// The new settings, or `None` to remove the table's settings.
     pub settings: Option<TableSettings>,
@@ -83,8 +84,8 @@ pub struct ClusterSpec {
     pub roster: Roster,
     /// The partition count, replication factor and hash seed.
     pub parameters: RingParameters,
-    /// The ID of the cluster's first partition layout. The layout itself follows the cluster definition in a `Create`
-    /// frame and is stored under a separate key.
+    /// The ID of the cluster's first assignment of partitions to nodes. The assignment itself is not part of the
+    /// cluster definition: it is appended to the request that creates the cluster, and stored separately on disk.
     pub layout: LayoutId,
     /// The secret keys that authenticate causal context tokens. Nodes send the keys only to administrators.
     pub token_keys: TokenKeys,
@@ -126,9 +127,9 @@ pub struct NodeState {
 /// that concurrent rotations cannot undo each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RekeyRequest {
-    /// The keys that the member must currently have.
+    /// The token signing keys that the member must currently have for this key rotation step to be applied.
     pub expected: TokenKeys,
-    /// The keys to install.
+    /// The new keys with which the member is to sign and verify causal context tokens.
     pub keys: TokenKeys,
 }
 
@@ -153,9 +154,10 @@ pub struct ViewReply {
 /// disk (see `crate::epoch`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct DiskEpoch {
-    /// A random number chosen at process start.
+    /// The random ID, chosen at startup, of the process that wrote to the data directory.
     pub process: u64,
-    /// A counter that the process increments as it writes.
+    /// A counter that the process increments as it writes to the data directory, so that peers can detect a disk
+    /// rollback.
     pub counter: u32,
 }
 
@@ -163,10 +165,11 @@ pub struct DiskEpoch {
 /// directory's write progress with what the peer saw earlier.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochCheck {
-    /// The marker of the current write progress in the sender's data directory.
+    /// How far writes to the sender's data directory have progressed. The peer remembers this marker to detect a later
+    /// disk rollback.
     pub current: DiskEpoch,
-    /// The write progress markers that the peer may now forget: the earlier ones of the sender's data directory, and
-    /// those that the sender has already recorded as missing.
+    /// The write progress markers that the peer no longer needs for detecting a rollback of the sender's disk. Each is
+    /// either an earlier marker of that disk, or one that the sender has already recorded as lost.
     pub previous: Vec<DiskEpoch>,
 }
 
@@ -174,11 +177,11 @@ pub struct EpochCheck {
 /// requester earlier and that the requester's disk no longer has.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EpochCheckReply {
-    /// The markers of the requester's write progress that the peer remembers but the request did not include. Empty if
-    /// no disk rollback was detected.
+    /// Evidence that the requester's disk was rolled back: write progress markers that the peer saw from the requester
+    /// earlier, but that are missing from the request. Empty if no rollback was detected.
     pub unknown: Vec<DiskEpoch>,
-    /// The members that the peer cannot reach, each with the write progress that the peer remembers for it in order to
-    /// detect a disk rollback.
+    /// The members that the replying peer cannot reach. Each entry includes the member's last known write progress,
+    /// which is used to detect a disk rollback.
     pub absent: Vec<AbsentMember>,
 }
 
@@ -188,8 +191,8 @@ pub struct EpochCheckReply {
 pub struct AbsentMember {
     /// The ID of the unreachable member.
     pub node: NodeId,
-    /// Whether the member has been unreachable for so long that a node checking its own disk for a rollback need not
-    /// wait for it.
+    /// Whether the member has been unreachable for too long to wait for. A node that asks its peers whether its disk
+    /// was rolled back may then proceed without this member's answer.
     pub timed_out: bool,
     /// The last known write progress markers of the member's data directory, used to detect a rollback.
     pub epochs: Vec<DiskEpoch>,
@@ -302,8 +305,8 @@ pub struct PurgeSummary {
     pub admitted: bool,
     /// The node's `purge_after` setting.
     pub purge_after: Duration,
-    /// The age, by the node's clock, of the timestamp below which tombstones are purged, or `None` until the cluster
-    /// has established one.
+    /// The age of the tombstone GC cutoff, measured by the node's clock. Older tombstones are purged. `None` until the
+    /// cluster has established a cutoff.
     pub horizon_age: Option<Duration>,
     /// The current tombstone GC round, and the members that keep it from ending.
     pub status: PurgeStatus,

@@ -55,7 +55,8 @@ pub struct KeysRequest {
     pub after: Bytes,
     /// The inclusive upper bound of the item keys to list, or empty for the end of the Merkle leaf.
     pub until: Bytes,
-    /// The running hash of the sender's items in the range. The reply omits the items if the replica's hash is equal.
+    /// The combined hash of the sender's items in the key range. If the receiver's items have the same hash, the reply
+    /// does not list them.
     pub hash: u64,
 }
 
@@ -94,7 +95,7 @@ pub enum PageStatus {
     All = 0,
     /// More items may follow this page.
     More = 1,
-    /// The items match the request's hash and were omitted.
+    /// Both replicas have the same hash for the key range, so the reply lists no items.
     Same = 2,
 }
 

@@ -37,8 +37,8 @@ pub enum FailureCode {
     Conflict,
     /// The node's disk is too full for new values. Nothing was applied; another node may accept the write.
     DiskFull,
-    /// The item no longer remembers whether this write was executed, so it was not executed again. An earlier attempt
-    /// may have been applied. Read the item, and write it with a new ID if necessary.
+    /// The retry is too old to deduplicate, so the write was not executed again. An earlier attempt may have been
+    /// applied. Read the item, and write it with a new write ID if necessary.
     OutcomeUnknown,
     /// The write would exceed the limit on the number or size of the item's siblings. This attempt was not applied.
     /// Read the item, and write with the causal context of that read.
@@ -118,7 +118,7 @@ pub struct Failure {
     pub code: FailureCode,
     /// A human-readable description of the failure and its remedy.
     pub message: String,
-    /// The copies that a failed write did store, through which it may still become visible.
+    /// The replicas that stored the write even though it failed. The write may therefore still become visible.
     pub stored: Vec<StoredCopy>,
     /// The suggested delay before a retry in milliseconds, or 0 if unknown. Clients should add jitter.
     pub retry_after_ms: u32,

@@ -20,15 +20,15 @@ const FLAGS_CRITICAL: u16 = 0xff00;
 const FLAG_FORWARDED: u16 = 1;
 /// The receiver must fsync before it acknowledges, regardless of its durability setting.
 const FLAG_FSYNC: u16 = 2;
-/// The frame flag for retried writes. On a `Put`, an earlier attempt may have been sent. On a `PutReply`, the item now
-/// remembers the write's ID, so that other attempts take no effect.
+/// The frame flag for retried writes. On a write request, it means that an earlier attempt may have been sent. On the
+/// reply, it confirms that the write's ID was stored with the item, so that duplicate attempts take no effect.
 const FLAG_REPEAT: u16 = 4;
 /// The frame flag that lets a replica return only the causal metadata of a large item, because the coordinator gets the
 /// values elsewhere.
 const FLAG_HEADER_ONLY: u16 = 8;
 /// The frame flag that lets a higher-level data model, such as the object store, write to its reserved internal tables.
 const FLAG_MODEL: u16 = 16;
-/// The sender of a `Merge` accepts one reply that acknowledges several merges.
+/// The frame flag that allows a replica to acknowledge several replicated writes with one reply.
 const FLAG_BATCHED_ACKS: u16 = 64;
 
 /// The fixed-size header of a wire frame.
@@ -47,8 +47,8 @@ pub struct Header {
     pub layout_number: u32,
     /// The first 64 bits of the hash of the sender's layout.
     pub layout_hash: u64,
-    /// The tombstone GC round that the frame's data comes from. It is set only between nodes, and is zero in the frames
-    /// of clients.
+    /// The tombstone GC round from which the data in the frame originates. Only nodes set it, in frames to other nodes.
+    /// It is zero in client traffic.
     pub purge_epoch: PurgeEpoch,
 }
 
@@ -115,8 +115,8 @@ impl Header {
         self.flags & FLAG_REPEAT != 0
     }
 
-    /// Marks a `Put` as a possible retry. Every attempt but the first must be marked, and once a marked attempt has
-    /// been sent, a `PutReply` without the mark must not be taken as an acknowledgment.
+    /// Marks a write request as a possible retry. Every attempt but the first must be marked. After sending a marked
+    /// attempt, the sender must accept only a marked reply as the write's acknowledgment.
     #[must_use]
     pub const fn as_repeat(mut self) -> Self {
         self.flags |= FLAG_REPEAT;
@@ -152,13 +152,13 @@ impl Header {
         self
     }
 
-    /// Returns whether the sender of a `Merge` accepts one reply for several merges.
+    /// Returns whether the sender of this replicated write accepts one acknowledgment for several writes.
     #[must_use]
     pub const fn accepts_batched_acks(&self) -> bool {
         self.flags & FLAG_BATCHED_ACKS != 0
     }
 
-    /// Allows the receiver of a `Merge` to acknowledge it together with other merges.
+    /// Allows the receiving replica to acknowledge this replicated write together with others in one reply.
     #[must_use]
     pub const fn with_batched_acks(mut self) -> Self {
         self.flags |= FLAG_BATCHED_ACKS;
@@ -259,12 +259,14 @@ impl Frame {
     }
 }
 
-/// The largest ratio of receive buffer size to frame size at which a frame may share, and thus pin, the buffer.
+/// Limits the memory that a small frame can keep allocated. If the receive buffer is more than this many times the
+/// frame's size, the frame is copied out instead of referencing the buffer, unless the buffer itself is small.
 const PINNED_RATIO_MAX: usize = 8;
-/// The receive buffer size up to which any frame may share the buffer, because a copy would cost more than it saves.
+/// The size in bytes up to which a receive buffer is always shared with the frames decoded from it. Copying a frame to
+/// free such a small buffer would cost more than it saves.
 const PINNED_BYTES_MAX: usize = 8 * 1024;
-/// The size above which a frame takes over the receive buffer. The bytes after it, at most one read's worth, are copied
-/// out.
+/// The size in bytes above which a decoded frame takes ownership of the whole receive buffer. Any bytes that follow the
+/// frame, at most one read's worth, are copied to a new buffer.
 const LARGE_FRAME_BYTES: usize = 64 * 1024;
 
 /// An incremental decoder that splits a byte stream into frames. It buffers at most one partial frame.

@@ -48,7 +48,8 @@ pub struct InspectReply {
     pub result: InspectResult,
     /// Whether the node may have lost acknowledged writes, so that its copy does not count toward R.
     pub unverified: bool,
-    /// Whether the node is not an owner, in which case `result` describes the merge of its hints for the item.
+    /// Whether the inspected node is not one of the item's owners. If so, `result` describes the merged hints that the
+    /// node stores for the item.
     pub hinted: bool,
 }
 

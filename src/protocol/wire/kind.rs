@@ -92,7 +92,7 @@ kinds! {
     Rekey = 26,
     /// Changes the cluster's members or layout. The reply contains the cluster metadata.
     Change = 27,
-    /// Makes a node a member of an existing cluster. The reply is a [`Kind::Created`].
+    /// Makes a node a member of an existing cluster. The node confirms its membership with a [`Kind::Created`] reply.
     Join = 28,
     /// Requests the cluster metadata.
     Metadata = 29,
@@ -147,7 +147,8 @@ kinds! {
     Keys = 58,
     /// A page of the item keys and hashes in a Merkle leaf.
     KeysReply = 59,
-    /// Requests a replica's copy of an item and any earlier attempts of the write that will replace it.
+    /// Requests a replica's copy of an item before a write. It also asks for earlier attempts of that write, so that a
+    /// retry is not executed twice.
     PreRead = 62,
     /// The reply to the read that precedes a write: the replica's copy of the item and any earlier writes with the same
     /// write ID.
@@ -172,8 +173,8 @@ impl Kind {
 
     /// Returns whether `sender` may send this kind of request to a node.
     ///
-    /// Clients may not send merges or hints, because choosing dots would let them overwrite versions that they have not
-    /// seen.
+    /// Clients may not send replica-to-replica writes or hints. They could otherwise choose their own version IDs and
+    /// overwrite versions that they have not seen.
     #[must_use]
     pub const fn is_allowed_from(self, sender: SenderRole) -> bool {
         match self {

@@ -15,8 +15,8 @@ use super::replication::{ReadReply, ReadRequest};
 use crate::types::WriteId;
 use crate::version::{Dot, RequestFingerprint};
 
-/// The maximum number of earlier attempts of a write that a replica reports in the read preceding that write. A write
-/// has one version per owner that coordinated it, and N is at most 7.
+/// The maximum number of earlier attempts that a replica reports when a coordinator checks whether a write was already
+/// executed. Each owner that coordinated the write created one version, and a partition has at most 7 owners.
 pub const USES_MAX: usize = 64;
 const USE_BYTES: usize = 24;
 
@@ -33,9 +33,10 @@ pub struct PreReadRequest {
 /// with the same ID, so that the coordinator can recognize a retry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreReadReply {
-    /// The dot and fingerprint of each logged write to the item with the requested write ID.
+    /// The earlier writes to the item that the replica has logged under the requested write ID. Each entry has the
+    /// version's dot and a request fingerprint, which distinguishes a retry from a reuse of the ID.
     pub uses: Vec<(Dot, RequestFingerprint)>,
-    /// The body of a [`ReadReply`], still to be decoded.
+    /// The replica's answer to the item read, as a still encoded [`ReadReply`] body.
     pub read: Bytes,
 }
 
@@ -56,8 +57,8 @@ impl PreReadRequest {
 }
 
 impl PreReadReply {
-    /// Encodes the complete reply frame for the read that precedes a write, listing at most [`USES_MAX`] earlier writes
-    /// with the same ID.
+    /// Encodes a replica's complete reply frame for the read that a coordinator performs before a write. The reply
+    /// lists at most [`USES_MAX`] earlier writes with the same write ID.
     #[must_use]
     pub fn encode_frame(header: Header, uses: &[(Dot, RequestFingerprint)], read: &ReadReply) -> Bytes {
         Frame::encode(header, &PreReadReplyRef { uses: uses.get(..USES_MAX).unwrap_or(uses), read })

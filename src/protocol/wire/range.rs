@@ -48,7 +48,8 @@ const FLAG_NO_VALUES: u8 = 4;
 /// A request for the items under one key whose sort keys are between two bounds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The table and key to read, with the lower bound as the sort key.
+    /// The start of the range read. This address names the table and partition key to read, and its sort key is the
+    /// lower bound.
     pub first: Address,
     /// Whether the lower bound is exclusive.
     pub after_first: bool,
@@ -64,7 +65,7 @@ pub struct RangeRequest {
     pub bytes: u32,
     /// The read quorum R, or 0 for the node's default.
     pub r: u8,
-    /// The quorum strictness for items that have to be read individually.
+    /// Whether a strict or sloppy quorum applies when the range read has to fetch an item individually.
     pub strictness: Strictness,
 }
 
@@ -140,7 +141,8 @@ pub enum CursorError {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Cursor(Bytes);
 
-/// The first byte of an encoded range cursor, which keeps the text nonempty for an empty sort key.
+/// The format byte that starts an encoded range read cursor. It keeps the encoded cursor nonempty even if the sort key
+/// is empty.
 const CURSOR_FORMAT: u8 = 1;
 
 impl Cursor {

@@ -49,7 +49,8 @@ pub enum ReadResult {
     Absent,
     /// The replica cannot read its copy. This must never be treated as "not found".
     Unreadable,
-    /// Like `Unreadable`, but permanent: the copy does not match its checksums.
+    /// The replica's copy of the item does not match its checksums, so it is permanently unreadable. This must never be
+    /// treated as "not found".
     Corrupt,
     /// The item's causal metadata without its values. The replica has checked the omitted values against their
     /// checksums.
@@ -97,7 +98,7 @@ pub struct MergeReply {
 /// A replica's acknowledgment of several replicated writes in a single message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeReplies {
-    /// The acknowledgment that applies to every merge in the batch.
+    /// The acknowledgment shared by all the replicated writes that this reply covers.
     pub reply: MergeReply,
     /// The correlation IDs acknowledged in addition to the one in the frame header.
     pub other_correlations: Vec<u64>,
@@ -245,7 +246,8 @@ impl Body for MergeReplies {
 }
 
 impl MergeReplies {
-    /// Decodes a batched acknowledgment or a plain [`MergeReply`] from a frame body.
+    /// Decodes a frame body that acknowledges either several replicated writes or, as a plain [`MergeReply`], a single
+    /// one.
     pub fn decode(mut body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body.split_off(body.len().min(1)));
         let mut replies = Self { reply: MergeReply::decode(body)?, other_correlations: Vec::new() };

@@ -40,13 +40,13 @@ pub struct GetRequest {
 /// The reply to a client's read: the item's live versions and a context token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetReply {
-    /// The context token to send with a subsequent write. An absent item has an empty context, with which a write
-    /// replaces nothing that was written in the meantime.
+    /// The causal context token to send with a subsequent write. For an absent item the context is empty, so a write
+    /// that uses it does not replace anything written since the read.
     pub token: Bytes,
     /// The concurrent live versions in dot order.
     pub versions: Vec<Version>,
-    /// The timestamp below which tombstones are purged, if the read is known to include every write below it. Otherwise
-    /// zero, as it is in range reads.
+    /// The tombstone GC cutoff, if the read is known to reflect every write older than that cutoff. Otherwise zero.
+    /// Always zero in range reads.
     pub horizon: Hlc,
 }
 
@@ -169,8 +169,8 @@ pub struct ScanRequest {
     pub table: Bytes,
     /// The item key after which to resume, or empty for the first page.
     pub after: Bytes,
-    /// Whether to list the keys of a quorum of owners. Otherwise the node lists only its own, as owners do for each
-    /// other.
+    /// Whether to list the keys held by a quorum of the partition's owners. If `false`, the node lists only the keys
+    /// that it stores locally, which is how the coordinator of a scan queries the other owners.
     pub use_quorum: bool,
 }
 
@@ -203,8 +203,8 @@ fn expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     Expiry::from_millis(found).ok_or(WireError::Field { what: "expiry", found })
 }
 
-/// Decodes the expiry field of a put request. A zero is valid only if the optional original write time follows it, so
-/// that a request has a single encoding.
+/// Decodes the optional expiry field of a put request. Zero means that no expiry was given, and is accepted only if
+/// another field follows. Otherwise the field must be omitted, so that each request has exactly one encoding.
 fn explicit_expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     let found = reader.u64("expiry")?;
     match Expiry::from_request(found).ok_or(WireError::Field { what: "expiry", found })? {

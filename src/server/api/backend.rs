@@ -42,8 +42,9 @@ pub(crate) struct NodeBackend {
 /// [`PUBLISH_INTERVAL`](crate::shard::status::PUBLISH_INTERVAL).
 const CACHE_TTL: Duration = Duration::from_millis(250);
 
-/// The node state whose change invalidates cached status and metrics immediately: the cluster's members, layout and
-/// settings, and whether the node may have lost writes.
+/// A snapshot of node state that is compared to detect stale cached status and metrics. It covers the cluster's
+/// members, layout and settings, and whether the node may have lost writes. Any change invalidates the cache
+/// immediately.
 type CacheValidator = (Option<Arc<View>>, Verification);
 
 /// A cache for one status report or metrics page, which expires after [`CACHE_TTL`] or as soon as the node state that

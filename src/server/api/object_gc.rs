@@ -16,8 +16,8 @@ use crate::state::NodeShared;
 
 /// The interval between garbage collection passes over a bucket.
 const GC_INTERVAL: Duration = Duration::from_secs(20);
-/// The pause between garbage collection checks of deleted S3 buckets, as a multiple of the last check's duration. A
-/// check has to skip the tombstones of all their objects until those are purged.
+/// The interval between garbage collection passes over deleted S3 buckets, as a multiple of the last pass's duration. A
+/// pass can be slow, because it has to skip the tombstone of every deleted object until tombstones are purged.
 const DELETED_BUCKETS_PAUSE_FACTOR: u32 = 100;
 
 /// Runs object garbage collection until the node stops.

@@ -13,8 +13,8 @@ use quorate_transport::{Link, StreamClass};
 use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
-/// The interval between clock polls of each member. It bounds the time to detect a clock step, and drift within it is
-/// negligible.
+/// The interval at which this node polls each member's clock. It bounds the time needed to detect a clock jump, and is
+/// short enough that drift between polls is negligible.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The correlation ID of clock pings on a gossip connection. Disk rollback checks use 1, and requests for member states
 /// use 2.

@@ -76,8 +76,8 @@ pub(crate) fn open(
     Ok(epochs)
 }
 
-/// Executes the actions that the disk rollback detector requested, in order. Its state is fsynced on a blocking thread,
-/// because a slow disk must not delay this thread's replies to failure detector probes.
+/// Executes the actions that the disk rollback detector requested, in order. The rollback detector's state is fsynced
+/// on a blocking thread, so that a slow disk cannot delay replies to liveness probes.
 pub(crate) async fn handle_outputs(
     epochs: &mut EpochTracker,
     store: &Store,
@@ -124,8 +124,8 @@ fn log_verification(verification: Verification, reason: Option<&UnverifiedReason
     }
 }
 
-/// Asks a member to compare the write progress of this node's disk with what it last saw, to detect a rollback. The
-/// rollback detector resends unanswered requests.
+/// Sends this node's disk write progress to a member, which compares it with the progress seen earlier to detect a disk
+/// rollback. The rollback detector resends unanswered requests.
 fn send_epoch_check(shared: &NodeShared, node: NodeId, check: &EpochCheck) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), encode_control(check)).to_bytes();

@@ -30,7 +30,8 @@ impl PeerClocks {
         Some(self.offset_ms(now)).filter(|offset| u128::from(offset.unsigned_abs()) > HLC_AHEAD_MAX.as_millis())
     }
 
-    /// Returns the wall time, or that of most members if this node's clock is known to be wrong.
+    /// Returns this node's wall-clock time. If the local clock is known to be wrong, the result is adjusted to agree
+    /// with most members' clocks.
     pub(crate) fn corrected_wall_time(&self, now: Now) -> WallTime {
         WallTime::from_millis(
             now.wall_time.as_millis().saturating_sub_signed(self.excessive_offset_ms(now).unwrap_or(0)),

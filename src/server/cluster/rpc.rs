@@ -39,7 +39,8 @@ pub(crate) enum ControlCommand {
     Rekey(Box<RekeyRequest>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Return the node's identity and, if it has joined a cluster, that cluster's definition.
     State(oneshot::Sender<NodeState>),
-    /// Compare the write progress of a peer's disk with the latest that this node saw, to detect a rollback.
+    /// Check whether a peer's disk was rolled back, by comparing the write progress that the peer reports now with what
+    /// it reported earlier.
     EpochCheck(NodeId, EpochCheck, oneshot::Sender<EpochCheckReply>),
     /// Handle a peer's reply on whether this node's disk has been rolled back.
     EpochCheckReply(NodeId, EpochCheckReply),

@@ -24,7 +24,7 @@ use quorate_protocol::wire::Failure;
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of client requests in flight on a node. It equals the limit of a single shard.
+/// Maximum number of client requests in flight on a whole node. Each shard has the same limit for its own requests.
 pub(crate) const NODE_REQUESTS_MAX: usize = 16_384;
 /// Maximum total size of client requests in flight: 128 values of the default maximum size. The last admitted frame may
 /// exceed the limit.
@@ -37,8 +37,8 @@ pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
 pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
 /// The retry delay suggested to a rejected client. Requests in flight typically finish within milliseconds.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// The time after which a client's queued large requests stop waiting for capacity, if none of them has been admitted
-/// in the meantime.
+/// How long a client's large requests wait in the admission queue without progress. The timeout restarts whenever one
+/// of them is admitted.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which the first request in the admission queue checks for capacity. Writing one chunk of an object
 /// takes longer than this.
@@ -59,7 +59,8 @@ pub(crate) struct Admission {
 struct InFlightUsage {
     requests: AtomicUsize,
     bytes: AtomicUsize,
-    /// The FIFO queue of large requests, whose head holds the lock. The value is the time of the last admission.
+    /// A fair mutex that serves as the FIFO admission queue for large requests: the request at the front holds the
+    /// lock. The guarded value is the time at which a queued request was last admitted.
     queue: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -70,7 +71,8 @@ enum Requester {
     Client(Role),
     /// An HTTP client without a client or administrator certificate.
     HttpClient(ClientIdentity),
-    /// Another member. Its own queues bound its streams, and it has already admitted the requests that it sends.
+    /// Another cluster member. That member has already applied admission control to the requests that it sends, and its
+    /// queues limit how much it can send.
     Member,
 }
 
@@ -100,8 +102,9 @@ impl Admission {
         RequesterAdmission { admission: self.clone(), own: self.by_role.get_or_create(role), requester }
     }
 
-    /// Returns the admission handle for an HTTP client. A certificate has one quota across HTTP and QUIC. A node
-    /// certificate gets client limits here, because no other node has admitted its requests.
+    /// Returns the handle that admits an HTTP client's requests against its quota. A certificate has one quota across
+    /// HTTP and QUIC. A caller with a node certificate is limited like a client, because its HTTP requests have not
+    /// passed another node's admission control.
     pub(crate) fn for_http_client(&self, client: &ClientIdentity) -> RequesterAdmission {
         let (own, requester) = match client {
             ClientIdentity::Certificate(role @ (Role::Client(_) | Role::Admin(_))) => return self.for_role(role),

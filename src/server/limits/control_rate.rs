@@ -24,16 +24,17 @@ use super::token_bucket::{Rate, TokenBucket};
 /// The rate of status and administration requests allowed per connection. For comparison, `quorate top` sends two
 /// requests per second.
 const SESSION_RATE: Rate = Rate { per_second: 50, burst: 100 };
-/// The control request rate allowed per certificate name: half of the rate for all clients, to leave some for others.
+/// The rate of status and administration requests allowed per certificate name. It is half of the limit for all clients
+/// together, so that one client cannot starve the others.
 const IDENTITY_RATE: Rate = Rate { per_second: 1_000, burst: 2_000 };
-/// The control request rate allowed for all clients together. It costs a few percent of a core, and the burst lets a
-/// thousand programs start simultaneously.
+/// The rate of status and administration requests allowed for all clients together. Serving this rate costs a few
+/// percent of a core. The burst lets a thousand programs start simultaneously.
 const CLIENTS_RATE: Rate = Rate { per_second: 2_000, burst: 4_000 };
 /// The control request rate allowed for all administrators together. Clients cannot use up this separate limit.
 const ADMINS_RATE: Rate = Rate { per_second: 1_000, burst: 2_000 };
 
-/// The time for which the node stops reading from a connection that exceeded its rate limit. Even rejections cost about
-/// 1 ms per thousand requests.
+/// How long the node stops reading from a connection that exceeded its rate limit. Rejecting the requests is not
+/// enough, because that still costs about 1 ms per thousand requests.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The token buckets that limit the rate of status and administration requests across all connections to a node.

@@ -33,7 +33,8 @@ const UNVALIDATED_MAX: usize = HANDSHAKES_MAX / 4;
 const UNVALIDATED_RATE: Rate = Rate { per_second: 250, burst: 512 };
 /// The handshake rate allowed per validated address. The burst lets a thousand programs on one machine start together.
 const VALIDATED_RATE: Rate = Rate { per_second: 250, burst: 1_024 };
-/// Maximum number of addresses with a tracked token bucket. An attacker with more addresses has easier attacks.
+/// Maximum number of IP addresses whose handshake rates are tracked individually. Tracking more would not help: an
+/// attacker who controls that many addresses has easier ways to attack the node.
 const ADDRESSES_MAX: usize = 4_096;
 
 /// A limiter that protects one QUIC port from connection floods by bounding the number and rate of handshakes. Clones
@@ -56,7 +57,8 @@ pub(crate) enum HandshakeDecision {
 #[derive(Debug, Default)]
 struct HandshakeTable {
     next_id: u64,
-    /// Pending handshakes in order of arrival. Dropping a sender evicts its handshake.
+    /// The QUIC handshakes in progress, in order of arrival. Each entry holds a channel sender, and dropping the sender
+    /// aborts that handshake.
     pending: BTreeMap<u64, oneshot::Sender<()>>,
     unvalidated: TokenBucket,
     validated: BTreeMap<IpAddr, TokenBucket>,

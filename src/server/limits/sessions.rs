@@ -18,8 +18,9 @@ use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 const CLIENTS_MAX: usize = 2_048;
 /// Maximum number of administrator connections per QUIC port, enough for operators and a few monitoring tools.
 const ADMINISTRATORS_MAX: usize = 128;
-/// Maximum number of connections from one member per QUIC port: one for each of 64 shards, doubled for certificate
-/// renewal, and doubled again for a previous process whose connections have not timed out yet.
+/// Maximum number of connections from one cluster member per QUIC port. It allows one connection for each of 64 shards.
+/// That is doubled for certificate renewal, and doubled again because connections from before a restart may not have
+/// timed out yet.
 const MEMBER_MAX: usize = 256;
 
 /// The number of QUIC connections per certificate name that get 1 MiB flow control windows. Further connections get 128
@@ -39,8 +40,8 @@ pub(crate) struct SessionLimit {
 pub(crate) struct SessionPermit {
     /// The number of open connections with the same certificate name.
     own: Arc<AtomicUsize>,
-    /// The number of open connections of all clients or of all administrators. `None` for cluster members, which share
-    /// no limit.
+    /// The open connection count shared by all clients or by all administrators, depending on the peer's role. `None`
+    /// for cluster members, which have no combined limit.
     total: Option<Arc<AtomicUsize>>,
     /// The number of connections that the same certificate name already had when this one opened.
     index: usize,
@@ -88,8 +89,8 @@ impl SessionPermit {
         permit
     }
 
-    /// Returns whether the connection gets large flow control windows, as only the first few with each certificate name
-    /// do.
+    /// Returns whether the QUIC connection gets large flow control windows. Only the first few connections with each
+    /// certificate name get them.
     pub(crate) const fn has_large_window(&self) -> bool {
         self.index < LARGE_WINDOW_SESSIONS_MAX
     }

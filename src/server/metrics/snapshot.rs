@@ -39,8 +39,8 @@ pub struct NodeStats {
     pub request_bytes: u64,
     /// Statistics of RocksDB, its write-ahead log and the disk.
     pub storage: StorageStats,
-    /// The number of times that this process has advanced the write progress counter with which peers detect a rollback
-    /// of its disk.
+    /// The number of times that this process has advanced its disk's write progress counter. Peers track that counter
+    /// to detect a disk rollback.
     pub disk_epoch_updates: u64,
     /// Statistics of the QUIC connections with nodes and clients.
     pub quic: QuicStats,
@@ -76,7 +76,8 @@ impl NodeStats {
         self.shards.iter().map(|shard| &shard.request_stats)
     }
 
-    /// Returns the longest time since any partition last matched its other replicas, or `None` if unknown for any.
+    /// Returns the time since the least recently synchronized partition last matched its other replicas. Returns `None`
+    /// if that time is unknown for any partition.
     pub(super) fn in_sync_age(&self) -> Option<Duration> {
         let ages = self.shards.iter().flat_map(|shard| &shard.in_sync_ages);
         ages.map(|(_, age)| *age).collect::<Option<Vec<_>>>()?.into_iter().max()

@@ -36,7 +36,8 @@ impl Bootstrap {
         Self { spec: current_spec(spec, &metadata), metadata, is_new_cluster: false }
     }
 
-    /// Returns how an empty data directory is classified: as part of a new cluster, or as a possible replacement disk.
+    /// Classifies this node's empty data directory. It is a fresh disk if the cluster is being created. If the node is
+    /// joining an existing cluster, it is treated as a replacement for a lost disk.
     pub(crate) const fn disk_origin(&self) -> DiskOrigin {
         if self.is_new_cluster { DiskOrigin::Bootstrap } else { DiskOrigin::Replaced }
     }
@@ -54,8 +55,8 @@ impl Bootstrap {
         Ok(Self::joining(spec, metadata))
     }
 
-    /// Stores each partition's replica sets, then the cluster's definition and metadata. In the opposite order, a crash
-    /// in between would leave a member that has to learn its partitions' owners from its peers.
+    /// Stores each partition's replica sets, then the cluster's definition and metadata. If the order were reversed, a
+    /// crash between the two steps would force the node to learn its partitions' owners from its peers.
     pub(crate) fn persist(&self, store: &Store, me: NodeId) -> Result<(), MetaError> {
         let layout = self.metadata.layout();
         store.put_replica_configs(layout.partitions().map(|partition| {

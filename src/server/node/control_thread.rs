@@ -73,8 +73,8 @@ pub(super) struct ControlPlane {
     pub(super) epochs: EpochTracker,
     /// The state machine that tracks the cluster's tombstone GC rounds, or `None` until the node is a member.
     pub(super) purge: Option<PurgeTracker>,
-    /// Whether the data directory belongs to a new cluster, was resumed or was replaced. `None` unless it already
-    /// belongs to a member.
+    /// Whether this process found the data directory as the previous process left it, or replaced by a copy. It is used
+    /// to start tombstone GC on a node that is already a cluster member.
     disk_origin: DiskOrigin,
     pub(super) spec: Option<ClusterSpec>,
     open_http: bool,
@@ -237,8 +237,9 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Lets a node that may have lost writes count toward read quorums again, once anti-entropy has compared all its
-    /// partitions with all other owners. See I4 (unknown is not absent).
+    /// Checks whether a node that may have lost writes can count toward read quorums again, and allows it if so.
+    /// Anti-entropy must first have compared each of the node's partitions with all other owners. See invariant I4
+    /// (unknown is not absent).
     pub(super) async fn poll_verification(&mut self) -> Result<(), NodeError> {
         if self.shared.verification() == Verification::Verified || self.shared.view().is_none() {
             return Ok(());

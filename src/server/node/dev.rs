@@ -183,7 +183,8 @@ struct DevRunner<'a> {
 }
 
 impl DevRunner<'_> {
-    /// Starts each node that has a certificate but is not running, and cleans up nodes that turn out to have left.
+    /// Starts each development node that has a certificate but is not running. If a node reports at startup that it was
+    /// removed from the cluster, its files are deleted once another member has stored the removal.
     fn start(&mut self) -> Result<(), DevError> {
         let numbers = node_numbers(&self.certs)?;
         let nodes = u16::try_from(numbers.len()).unwrap_or(u16::MAX);
@@ -216,8 +217,8 @@ impl DevRunner<'_> {
         Ok(())
     }
 
-    /// Creates the cluster, or rejoins members that lost their data directory. Nodes that were never added keep
-    /// waiting.
+    /// Creates the development cluster if none exists. Otherwise, makes members that lost their data directory join
+    /// again. Nodes that were never members keep waiting for an administrator to add them.
     fn bootstrap(&self) -> Result<(), DevError> {
         let member = self.nodes.values().find(|node| node.is_member());
         let existing = member.and_then(|node| Some((node.state()?.spec?, node.metadata()?)));
@@ -369,8 +370,8 @@ fn node_address(first_port: u16, step: u16, number: u16) -> Result<SocketAddr, D
     Ok((Ipv4Addr::LOCALHOST, port.ok_or(DevError::NodePorts(number))?).into())
 }
 
-/// Returns a node's S3 address, which is the TCP port with the same number as its UDP control port. Returns `None`
-/// after the eighth node, where those ports would collide with the HTTP ports.
+/// Returns the S3 address of a development node. S3 listens on TCP with the same port number as the node's UDP control
+/// port. Returns `None` for node numbers above eight, whose S3 ports would collide with the HTTP ports.
 fn s3_address(options: &DevOptions, number: u16) -> Option<SocketAddr> {
     control_address(options, number).ok().filter(|_| number <= HTTP_OFFSET / PORT_STEP)
 }

@@ -23,7 +23,8 @@ const SHARD_RESERVED_FDS: u64 = 6;
 const TABLE_FILES_MIN: u64 = 64;
 /// Minimum number of HTTP connections: enough for a scrape, a health probe and a few clients.
 const CONNECTIONS_MIN: u64 = 32;
-/// The SST descriptor budget at which RocksDB may keep all files open. It corresponds to 8 TiB in 32 MiB files.
+/// If at least this many file descriptors are available for SST files, RocksDB runs without a limit on open files. This
+/// many 32 MiB files hold 8 TiB.
 const TABLE_FILES_UNLIMITED_FROM: u64 = 262_144;
 
 /// A node's file descriptor budgets for SST files and HTTP connections.
@@ -36,7 +37,8 @@ pub(crate) struct FdLimits {
 }
 
 impl FdLimits {
-    /// Raises the process's open file limit as far as possible and returns the budgets of one node.
+    /// Raises the process's open file limit as far as possible, and returns how many SST files and HTTP connections one
+    /// node may keep open.
     ///
     /// # Errors
     ///
@@ -47,8 +49,8 @@ impl FdLimits {
         divided.ok_or_else(|| NodeError::FdLimitTooLow { limit, needed: min_limit(nodes, shards) })
     }
 
-    /// Returns the budgets of one of `nodes` nodes that share `limit` descriptors, or `None` if they would be too
-    /// small.
+    /// Divides `limit` file descriptors evenly among `nodes` nodes, and returns how many SST files and HTTP connections
+    /// each may keep open. Returns `None` if either number is below its minimum.
     fn divide(limit: u64, nodes: u16, shards: u16) -> Option<Self> {
         let free = (limit / u64::from(nodes.max(1))).checked_sub(reserved_fds(shards))?;
         let connections = free / 3;

@@ -30,8 +30,8 @@ pub enum NodePhase {
 }
 
 impl NodePhase {
-    /// Returns whether this is a startup or shutdown step. Its duration depends on the disk and the data size, so the
-    /// systemd timeout is extended while it makes progress.
+    /// Returns whether this lifecycle phase is part of startup or shutdown. The duration of such phases depends on the
+    /// disk and the data size, so the systemd timeout is extended while the node makes progress.
     #[must_use]
     pub const fn is_transient(self) -> bool {
         match self {

@@ -34,7 +34,7 @@ enum DecoderState {
     Extension(u64),
     /// Reading a chunk's data. Holds the number of remaining bytes.
     Data(u64),
-    /// Reading the CRLF after a chunk's data. Holds the number of its bytes seen so far.
+    /// Reading the CRLF after a chunk's data. Holds the number of CRLF bytes read so far.
     DataEnd(usize),
     /// Passing through the trailers after the last chunk.
     Trailers,

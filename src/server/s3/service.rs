@@ -30,8 +30,8 @@ use super::signature::QueryPairs;
 use super::{presigned_v2, signature};
 use crate::state::NodeShared;
 
-/// The memory reserved per S3 upload or download: four object chunks in flight, one being received and one being split
-/// off. A single client can run 64 transfers concurrently.
+/// The bytes of memory reserved per S3 upload or download. They cover six chunks of object data: four in flight, one
+/// being received and one being split off. At this size, a single client can run 64 transfers concurrently.
 const TRANSFER_BYTES: usize = 6 << 20;
 /// The memory budget of all S3 transfers on a node, in bytes.
 const TRANSFER_BYTES_TOTAL_MAX: usize = 768 << 20;

@@ -16,8 +16,8 @@ use s3s::{S3Result, s3_error};
 const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
 /// The name prefix of S3-specific headers, which must be signed.
 const AMZ_PREFIX: &str = "x-amz-";
-/// The payload hash header. It need not be signed, because a wrong hash is detected and URLs are presigned before the
-/// body exists.
+/// The header that carries the SHA-256 hash of an S3 request body. The request signature need not cover this header,
+/// because a wrong hash is detected anyway and URLs are presigned before the body exists.
 const CONTENT_SHA256: &str = "x-amz-content-sha256";
 
 /// The query parameters of an S3 request, parsed once for both the service and the authorizer.

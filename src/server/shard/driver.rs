@@ -72,8 +72,9 @@ pub(crate) struct ShardDriver<'db> {
     turns: TurnStats,
     /// The time at which the shard last published a status report.
     published_at: Instant,
-    /// Whether the shard's published status lists a partition that may lack acknowledged writes. Plans to remove a
-    /// member depend on this, so a change is published immediately.
+    /// Whether the shard's last status report listed a partition that may lack acknowledged writes. When this flag
+    /// changes, the shard publishes a new report immediately, because the reports are used to plan the removal of
+    /// members.
     published_unverified: bool,
     /// Whether the shard has done any work since its last published report.
     report_stale: bool,

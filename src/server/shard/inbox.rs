@@ -96,8 +96,8 @@ struct InputQueue {
 /// pauses the stream readers.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    /// The pending inputs. `gate` must only change under this lock. Otherwise, a producer could close it just after a
-    /// drain, and it would never reopen.
+    /// The inputs that the shard has yet to handle. Hold this lock when pausing or resuming network reads through
+    /// `gate`. Otherwise, a producer could pause them just after the queue was emptied, and nothing would resume them.
     queue: Mutex<InputQueue>,
     notify: Notify,
     gate: ReadGate,

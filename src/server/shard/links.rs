@@ -94,8 +94,9 @@ impl ShardLinks {
         }
     }
 
-    /// Records that the connection to one shard of a peer went up or down. Returns the peer's overall state if the
-    /// local shard must be notified.
+    /// Records that the connection to one shard of a peer went up or down. Returns `Some(false)` for every disconnect,
+    /// and `Some(true)` when all of the peer's shards have become connected. Returns `None` if the local shard needs no
+    /// notification.
     pub(crate) fn set_link_state(&mut self, peer: PeerIndex, shard: usize, up: bool) -> Option<bool> {
         let state = self.peers.get_mut(peer.as_index())?;
         *state.link_up.get_mut(shard)? = up;

@@ -96,8 +96,8 @@ impl ShardReport {
 #[derive(Debug, Default)]
 pub(crate) struct StatusCache {
     report: Mutex<Option<Arc<ShardReport>>>,
-    /// The shard's tombstone GC progress. It is published on every change, so that the node's report to other members
-    /// does not miss a recent event that must delay GC, such as data loss.
+    /// The shard's tombstone GC progress, which the node reports to other members. The shard publishes every change,
+    /// because an outdated value could hide an event that must delay GC, such as data loss.
     purge_progress: Mutex<Option<ShardProgress>>,
 }
 

@@ -136,8 +136,8 @@ struct SupervisorWorker {
     started: Instant,
     phase: NodePhase,
     phase_started: Instant,
-    /// The CPU usage check that decides whether to extend systemd's start or stop timeout. The watchdog has its own
-    /// because it checks at other times.
+    /// Tracks CPU usage as evidence that a slow startup or shutdown is progressing, so that systemd's timeout should be
+    /// extended. The watchdog uses a separate tracker because it checks at other times.
     extend_progress: CpuProgress,
     watchdog_progress: CpuProgress,
     /// The interval between health check rounds, or `None` if the watchdog is disabled.

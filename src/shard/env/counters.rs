@@ -36,7 +36,7 @@ counters! {
     replica_merges: u64,
     /// Number of strict reads that found differing replicas and wrote the merged result back before replying.
     write_backs: u64 => "quorate_write_backs_total",
-    /// Number of writes without a context that proceeded although no read quorum reported the versions to replace.
+    /// Number of writes without a causal context that proceeded without a quorum read of the old versions.
     overwrites_without_read_quorum: u64 => "quorate_overwrites_without_read_quorum_total",
     /// Number of values written with a TTL.
     expiring_writes: u64 => "quorate_expiring_writes_total",
@@ -44,7 +44,7 @@ counters! {
     values_expired: u64 => "quorate_values_expired_total",
     /// Number of range reads for which the queried owners had identical items.
     ranges_matching: u64,
-    /// Number of range reads with items that differed between owners or were not durable, and needed individual reads.
+    /// Number of range reads that reread single items, which differed between replicas or were not durable.
     ranges_differing: u64,
     /// Number of range reads that failed because too few owners replied.
     ranges_failed: u64,
@@ -58,7 +58,7 @@ counters! {
     range_point_reads: u64 => "quorate_range_point_reads_total",
     /// Number of reads that queried an additional replica because one was slow.
     hedges: u64 => "quorate_hedged_reads_total",
-    /// Number of writes that first fetched versions that their context covered but the coordinator lacked.
+    /// Number of writes whose coordinator first had to fetch versions that the client had already seen.
     fetches: u64 => "quorate_context_fetches_total",
     /// Number of read repairs sent to replicas that returned outdated data.
     read_repairs: u64 => "quorate_read_repairs_total",

@@ -8,11 +8,11 @@
 pub enum InjectedBug {
     /// A node merges items by the table's current conflict policy instead of its initial policy.
     MergeByCurrentPolicy,
-    /// Deliberately violates I1 (dots are unique): a fallback keeps issuing dots with an actor whose hint was delivered
-    /// and removed.
+    /// Deliberately violates I1 (dots are unique): a fallback node keeps writing under the same version vector actor ID
+    /// after it has delivered and deleted a hint with that actor's earlier writes.
     KeepActorAfterHandoff,
-    /// Deliberately violates I1 (dots are unique): a node keeps issuing dots with the same actor after its partition
-    /// lost a record.
+    /// Deliberately violates I1 (dots are unique): a node keeps writing under the same version vector actor ID after it
+    /// has lost a stored item of the partition.
     KeepActorAfterRecordLoss,
     /// A write without a context replaces only the versions in the coordinator's copy, instead of those in a read
     /// quorum.
@@ -27,7 +27,8 @@ pub enum InjectedBug {
     RangeWithoutQuorum,
     /// A partition scan returns the keys of the first owner that replies, instead of waiting for a quorum.
     ScanWithoutQuorum,
-    /// I4 and I5: a read treats an item header, which has no values, as the complete item.
+    /// Deliberately violates I4 (unknown is not absent) and I5 (checksums are end to end): when a replica returns an
+    /// item's metadata without the values, the coordinator treats the reply as the complete item.
     TreatHeaderAsItem,
     /// Deliberately violates I5 (checksums are end to end): a write reads only the header of the local copy, and so
     /// loses the values of the siblings that it keeps.
@@ -38,7 +39,8 @@ pub enum InjectedBug {
     /// Deliberately violates I7 (acknowledgments are accurate): a replica's acknowledgment counts although its
     /// connection broke before the quorum was met.
     CountDisconnectedAcks,
-    /// Operations that waited for a disk read of an item continue although another read of that item has started.
+    /// An operation that waited for a disk read of an item resumes instead of queueing behind a second read of that
+    /// item. The second read can then return old data and undo the operation's write.
     BypassLatch,
     /// Deliberately violates I3 (retries are idempotent): a retried write leaves no deduplication receipt in the item
     /// record.
@@ -60,8 +62,8 @@ pub enum InjectedBug {
     ResetHintEpoch,
     /// Violates I8 (deletes are permanent): a node accepts frames that peers sent in outdated tombstone GC rounds.
     AcceptOldFrames,
-    /// Deliberately violates I13 (pruning needs proof): a write does not renew the timestamps of the version vector
-    /// entries from its context.
+    /// Deliberately violates I13 (pruning needs proof): a write copies version vector entries from the client's causal
+    /// context without renewing their timestamps, so the entries can be pruned too early.
     KeepContextStamps,
     /// Deliberately violates H1 (configurations must match): a replica serves requests from peers with a different
     /// replica configuration.
@@ -85,8 +87,8 @@ pub enum InjectedBug {
     SyncCurrentSetOnly,
     /// Deliberately violates H7 (joining owners defer): an owner coordinates requests before it has caught up.
     CoordinateWhileJoining,
-    /// Deliberately violates H8 (partners are rechecked): an anti-entropy exchange counts without a check that earlier
-    /// partners still have their data.
+    /// Deliberately violates H8 (partners are rechecked): a replica that is catching up by anti-entropy does not check
+    /// whether the peers that it synchronized with earlier have lost data since.
     SkipRecheck,
     /// Deliberately violates H9 (old owners hand over first): a former owner drops a partition before the owners have
     /// received its data.

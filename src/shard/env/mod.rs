@@ -50,8 +50,8 @@ use self::peers::Peers;
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum and maximum delay before a shard retries a step that keeps it from completing a tombstone GC round. Within
-/// these bounds, the delay is half the time that the round has lasted.
+/// Minimum and maximum delay before a shard retries work that it must finish to complete a tombstone GC round. Within
+/// these bounds, the delay is half the time since the shard entered the round.
 const PURGE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 
 /// The settings with which a shard is created.
@@ -65,7 +65,8 @@ pub struct ShardConfig {
     pub durability: Durability,
     /// Maximum size of a value that a client may write, in bytes.
     pub value_bytes_max: usize,
-    /// Whether the node may have lost acknowledged writes, so that its replies must not count toward R (I4).
+    /// Whether the node may have lost acknowledged writes. If so, its replies must not count toward read quorums. See
+    /// I4 (unknown is not absent).
     pub unverified: bool,
     /// Whether the operator accepts the loss of data that no other owner can restore (`--accept-loss`).
     pub accept_loss: bool,
@@ -74,8 +75,9 @@ pub struct ShardConfig {
     /// Approximate maximum size of one partition's change log, in bytes. Only the simulator uses a value other than
     /// [`quorate_protocol::replica::LOG_BYTES_MAX`].
     pub log_bytes_max: usize,
-    /// Time that a partition move waits for an unreachable owner that it does not need. Safety does not depend on it.
-    /// Only the simulator uses a value other than [`crate::ABSENT_AFTER`].
+    /// Time after which a partition move may proceed without an unreachable replica, provided that enough other
+    /// replicas take part. Safety does not depend on this duration. Only the simulator uses a value other than
+    /// [`crate::ABSENT_AFTER`].
     pub absent_after: Duration,
     /// Maximum tolerated skew between members' wall clocks, and maximum tolerated clock jump. Only the simulator uses a
     /// value other than [`HLC_AHEAD_MAX`].
@@ -93,7 +95,8 @@ pub(crate) struct ShardEnv {
     pub(crate) rng: Xoshiro256PlusPlus,
     pub(crate) peers: Peers,
     partition_table: PartitionTable,
-    /// The outputs of the current event-loop turn, held until it is committed.
+    /// The outgoing messages and storage commands of the current event loop iteration. They are held back until the
+    /// iteration's writes are committed.
     pub(crate) outbox: Vec<Output>,
     pub(crate) counters: Counters,
     pub(crate) throttle: Throttle,
@@ -105,8 +108,8 @@ pub(crate) struct ShardEnv {
     pub(crate) last_rpc_id: u64,
     pub(crate) purge: PurgeState,
     pub(crate) purge_epoch_entered_at: Instant,
-    /// Whether the shard has learned the cluster's current tombstone GC round, which makes `purge` valid. Until then,
-    /// it takes no part in replication.
+    /// Whether the shard has learned the cluster's current tombstone GC round. Until then, the GC state in `purge` is
+    /// not valid and the shard takes no part in replication.
     pub(crate) admitted: bool,
     /// The range in which this node's wall clock agrees with those of most members.
     pub(crate) clock_bounds: ClockBounds,
@@ -209,24 +212,26 @@ impl ShardEnv {
         now.after((now.since(self.purge_epoch_entered_at) / 2).clamp(PURGE_RETRY_DELAY.0, PURGE_RETRY_DELAY.1))
     }
 
-    /// Returns by how many milliseconds this node's clock is ahead of most members' (negative if behind), if that is
-    /// more than `ShardConfig::skew_max`.
+    /// Returns the offset in milliseconds of this node's wall clock from the clocks of most members. A positive offset
+    /// means that this node is ahead. Returns `None` if the offset is within `ShardConfig::skew_max`.
     ///
-    /// While only one of several members has replied, its clock represents them all. In a cluster of two, no third
-    /// member can break the tie, so each node trusts its own clock.
+    /// If only one of several peers has reported its time, the offset is measured against that peer. In a cluster of
+    /// two, no third member can break the tie, so each node trusts its own clock.
     pub(crate) fn clock_skew_ms(&self, now: Now) -> Option<i64> {
         let error = self.clock_bounds.disagreement(now.instant, now.wall_time);
         (Duration::from_millis(error.unsigned_abs()) > self.config.skew_max && self.view.others().nth(1).is_some())
             .then_some(error)
     }
 
-    /// Returns the wall time, or that of most members if this node's clock is known to be wrong.
+    /// Returns the current wall-clock time. If this node's clock is known to be wrong, the time is corrected to agree
+    /// with most cluster members.
     pub(crate) fn corrected_wall_time(&self, now: Now) -> WallTime {
         let error = self.clock_skew_ms(now).map_or(0, |_| self.clock_bounds.error(now.instant, now.wall_time));
         WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(error))
     }
 
-    /// Returns whether other members confirm this node's clock, or there are no other members.
+    /// Returns whether this node's wall clock is known to agree with other members' clocks, within the tolerated skew.
+    /// Always `true` in a single-node cluster.
     pub(crate) fn is_clock_trusted(&self, now: Now) -> bool {
         self.clock_bounds.confirms(now.instant, now.wall_time, self.config.skew_max)
             || self.view.others().next().is_none()
@@ -458,8 +463,8 @@ impl ShardEnv {
         self.owners(partition).peers().filter(|peer| *peer != me).map(PeerIndex::as_u16).collect()
     }
 
-    /// Returns the other owners of `partition`, excluding those removed from the cluster, with which the local copy can
-    /// never be compared again.
+    /// Returns the other owners of `partition` that are still cluster members. Removed nodes are excluded because
+    /// anti-entropy can never run with them again.
     pub(crate) fn remaining_owners(&self, partition: PartitionId) -> impl Iterator<Item = u16> {
         self.other_owners(partition).into_iter().filter(|peer| !self.is_removed(PeerIndex::new(*peer)))
     }
@@ -489,7 +494,8 @@ impl ShardEnv {
         self.role(partition) == ReplicaRole::Joining && !self.has_bug(InjectedBug::CoordinateWhileJoining)
     }
 
-    /// Returns the joint quorum of `required` owners per replica set. If `bug` is injected, pending sets are ignored.
+    /// Returns the quorum rule for a request: `required` replicas must respond in the partition's current replica set
+    /// and in each set that the partition is moving to. If a test has injected `bug`, only the current set counts.
     pub(crate) fn quorums(&self, owners: &Owners, required: u8, bug: InjectedBug) -> JointQuorum {
         if self.has_bug(bug) {
             JointQuorum::joint(required, owners.current(), Vec::new())
@@ -522,7 +528,8 @@ impl ShardEnv {
 pub(crate) enum Destination {
     Local(PartitionId, KeyHash, Header),
     Remote(PartitionId, Frame),
-    /// The request was forwarded to another shard, or rejected with the current replica configuration.
+    /// The caller has nothing left to do. The request was either forwarded to another shard, or rejected because the
+    /// sender disagrees about the partition's replica sets.
     Handled,
 }
 

@@ -28,13 +28,13 @@ impl Now {
 pub struct SourceId(u64);
 
 impl SourceId {
-    /// Creates a source ID from its numeric value.
+    /// Wraps a number that identifies the stream or listener on which a request arrived.
     #[must_use]
     pub const fn new(value: u64) -> Self {
         Self(value)
     }
 
-    /// Returns the numeric value of the source ID.
+    /// Returns the number that identifies the stream or listener on which a request arrived.
     #[must_use]
     pub const fn as_u64(self) -> u64 {
         self.0
@@ -97,7 +97,8 @@ pub(crate) struct TurnSize {
 }
 
 impl TurnSize {
-    /// Adds the mutations and outputs that are new since the last call, and returns the event-loop turn's total bytes.
+    /// Updates and returns the number of bytes that the current event loop iteration writes and sends. Only the entries
+    /// appended to `mutations` and `outputs` since the last call are added to the total.
     pub(crate) fn update(&mut self, mutations: &[Mutation], outputs: &[Output]) -> usize {
         let value = |mutation: &Mutation| mutation.value.as_ref().map_or(0, Bytes::len) + mutation.key.len();
         self.bytes += mutations.get(self.mutations..).unwrap_or_default().iter().map(value).sum::<usize>();

@@ -17,7 +17,7 @@ use quorate_protocol::ring::{LayoutId, PreferenceList, ReplicaConfig, ReplicaRol
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::{PeerIndex, View};
 
-/// Maximum number of pending replica sets with which a partition can serve requests.
+/// Maximum number of replica sets that a partition can be moving to at once while still serving requests.
 const PENDING_SETS_MAX: usize = 3;
 
 /// The nodes in a partition's current and pending replica sets, numbered by position (slot) for counting quorums.
@@ -26,9 +26,11 @@ pub(crate) struct Owners {
     peers: [u16; SLOTS_MAX],
     count: u8,
     current: SlotSet,
-    /// The pending replica sets. Unused entries are empty.
+    /// The replica sets that the partition is moving to, each as positions in its list of owners. Unused entries are
+    /// empty.
     pending: [SlotSet; PENDING_SETS_MAX],
-    /// Whether there are more owners or pending sets than fit, so that a request could not reach every quorum.
+    /// Whether the partition has more owners or pending replica sets than this struct's fixed-size arrays can hold. If
+    /// so, a request could not reach a quorum in every replica set.
     over_limit: bool,
 }
 
@@ -60,8 +62,8 @@ impl Owners {
         self.over_limit
     }
 
-    /// Assigns a position for quorum counting to each owner in `replica_set` that has none, and returns the positions
-    /// of all owners in that set.
+    /// Appends the nodes of `replica_set` to the partition's list of owners, unless they are already listed. Returns
+    /// the list positions of the set's nodes, which are used to count quorums.
     fn assign_slots(&mut self, replica_set: &ReplicaSet, view: &View) -> SlotSet {
         let mut slots = SlotSet::default();
         for peer in replica_set.owners().iter().filter_map(|node| view.peer_of(*node)) {
@@ -79,8 +81,8 @@ impl Owners {
         slots
     }
 
-    /// Returns all slots (replica positions) in the order of preference for coordinating, starting with the current
-    /// replica set.
+    /// Returns every position in the partition's list of owners, in the order in which the owners are preferred as
+    /// coordinators. The current replica set comes first.
     pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + use<> {
         (0..usize::from(self.count)).map(Slot::new)
     }
@@ -90,7 +92,7 @@ impl Owners {
         usize::from(self.count)
     }
 
-    /// Returns the owners in the order of their slots (positions for quorum counting).
+    /// Returns the nodes that own the partition in list order, starting with the current replica set.
     pub(crate) fn peers(&self) -> impl Iterator<Item = PeerIndex> + '_ {
         self.peers.iter().take(self.count()).map(|peer| PeerIndex::new(*peer))
     }
@@ -149,10 +151,11 @@ pub(crate) struct PartitionTable {
 }
 
 impl PartitionTable {
-    /// Builds the table from the stored replica configurations.
+    /// Builds a shard's table of partition owners from the replica sets stored on disk.
     ///
-    /// Without a stored configuration, this node does not own the partition and must query its peers. That holds even
-    /// under the first layout, because the node may have lost its disk and the partition may have moved since.
+    /// If nothing is stored for a partition, this node does not own it and must ask its peers who does. This applies
+    /// even under the cluster's initial partition layout, because the node may have lost its disk and the partition may
+    /// have moved since.
     pub(super) fn new(
         view: &View,
         (shard, shards): (u16, u16),

@@ -46,9 +46,11 @@ struct PeerState {
     p99_rtt: u64,
     /// The peer's recent read latencies.
     read_latency: LatencyWindow,
-    /// The time since which a response has been outstanding. Each probe resets it.
+    /// The time at which this shard began waiting for a response from the peer. It is reset whenever a request is sent
+    /// to test whether the slow peer has recovered.
     pending_since: Option<Instant>,
-    /// The time of the first request since the peer's last response. Probes do not reset it.
+    /// The time at which the first request since the peer's last response was sent. Later requests that test whether
+    /// the peer has recovered do not reset it.
     unresponsive_since: Option<Instant>,
 }
 

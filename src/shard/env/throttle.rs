@@ -31,18 +31,19 @@ use super::transfer_rate::TransferRate;
 /// The 99th percentile client latency above which background work is throttled. Dynamo's example is 50 ms for spinning
 /// disks.
 const TARGET_P99: Duration = Duration::from_millis(20);
-/// Interval at which the share of background work is adjusted.
+/// Interval at which the allowed rate of background work is adjusted in response to client latency.
 const WINDOW: Duration = Duration::from_secs(1);
 /// Minimum number of client requests in a measurement window for its latency to affect throttling. With fewer, a single
 /// outlier would dominate the percentile.
 const SAMPLES_MIN: u32 = 50;
-/// The unthrottled share of background work, in sixteenths.
+/// The rate of background work when it is not throttled. Rates are expressed in sixteenths of this full rate.
 const SHARE_MAX: u32 = 16;
-/// The increase of the background share after a window with acceptable latency, in sixteenths.
+/// The amount by which background work speeds up after each interval with acceptable client latency, in sixteenths of
+/// the full rate.
 const SHARE_STEP: u32 = 2;
-/// The minimum share of background work, in sixteenths.
+/// The lowest rate to which background work can be throttled, in sixteenths of the full rate.
 const SHARE_MIN: u32 = 1;
-/// Time for the background share to rise from its minimum to its maximum while client latency is acceptable.
+/// Time that fully throttled background work takes to return to full speed while client latency is acceptable.
 #[cfg(test)]
 const RECOVERY: Duration = Duration::from_secs(8);
 /// Number of latency buckets: four per power of two, from 64 us to over a minute.
@@ -123,12 +124,14 @@ impl Throttle {
         self.share * 1_000 / SHARE_MAX
     }
 
-    /// Returns the pause after a unit of background work: `interval` divided by the current share.
+    /// Returns how long to pause between two units of background work. The pause is `interval` at full speed and grows
+    /// as the work is throttled.
     pub(crate) fn pause(&self, interval: Duration) -> Duration {
         interval * SHARE_MAX / self.share
     }
 
-    /// Returns the concurrency limit `max` scaled by the background share, and at least 1.
+    /// Returns how many background tasks may run concurrently. The limit is `max` at full speed and shrinks as the work
+    /// is throttled, but never below 1.
     pub(crate) fn concurrency(&self, max: usize) -> usize {
         let (share, share_max) = (usize::try_from(self.share).unwrap_or(1), usize::try_from(SHARE_MAX).unwrap_or(1));
         (max * share / share_max).max(1)

@@ -13,7 +13,7 @@ use quorate_protocol::purge::PurgeEpoch;
 /// A tag that identifies the state machine and operation waiting for a disk read, a commit or an fsync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ticket {
-    /// The operation with this ID is waiting for its local write to be committed or fsynced.
+    /// The client put with this ID is waiting for the coordinator's local write to be committed or fsynced.
     Operation(u64),
     /// A local read or durability wait of the request coordinator.
     Request(u64),
@@ -27,7 +27,8 @@ pub(crate) enum Ticket {
     Purge(u64),
     /// Identifies a wait for the fsync that lets the shard report the given tombstone GC round as complete.
     PurgeEpoch(PurgeEpoch),
-    /// A read of the item or hint into which an orphaned hint is to be merged.
+    /// A read needed to redirect a hint whose target node no longer owns the partition. It fetches the local item or
+    /// hint that will receive the data.
     OrphanHint(u64),
     /// The reread of a corrupt item that is being repaired.
     Repair,
@@ -71,7 +72,7 @@ impl<T> TicketTable<T> {
         self.pending.insert(self.last_id, value);
     }
 
-    /// Removes and returns the state of the operation that waited for storage under this ticket ID.
+    /// Removes and returns the saved state of an operation that was waiting for a disk read or fsync.
     pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
         self.pending.remove(&id)
     }

@@ -29,7 +29,8 @@ pub(crate) struct TransferRate {
     rate: Option<u64>,
     /// Bytes of transfer pages sent in the current second.
     bytes_sent: u64,
-    /// Moving average of the 99th percentile client latency in seconds with little or no transfer traffic.
+    /// The normal 99th percentile client latency. It is a moving average over periods with little or no partition
+    /// transfer traffic.
     baseline_p99: Option<Duration>,
 }
 

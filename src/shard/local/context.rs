@@ -75,7 +75,7 @@ impl<'a> ShardContext<'a> {
         self.local.batch.coordinated.push(self.local.batch.mutations.len());
     }
 
-    /// Reserves the ID under which the result of a storage listing will arrive.
+    /// Reserves an ID that matches an asynchronous storage scan with its result.
     pub(crate) fn next_read_id(&mut self) -> ReadId {
         self.local.items.next_read_id()
     }

@@ -42,8 +42,8 @@ pub(crate) struct CorruptItem {
     also_corrupt: u8,
     /// The merge of the copies received so far.
     pub(crate) merged: Siblings,
-    /// Whether the record was still corrupt when reread after the last reply, so that replacing it overwrites no newer
-    /// write.
+    /// Whether the local item was still corrupt when it was reread after all other owners had replied. If so, the
+    /// repair can replace it without overwriting a newer write.
     pub(crate) confirmed: bool,
     deadline: Instant,
 }

@@ -21,8 +21,8 @@ pub(crate) struct DueRows {
     /// A lower bound on the timestamps in each partition's expiry index and tombstone GC index. An index without a
     /// bound has no rows left to list.
     bounds: BTreeMap<(DueIndex, PartitionId), u64>,
-    /// The expiry and purge index rows written in the current event-loop turn. A listing cannot see them before they
-    /// are committed.
+    /// The rows added to the expiry and tombstone GC indexes since the last commit. Scans of those indexes cannot see
+    /// them yet.
     uncommitted: Vec<(PartitionId, DueIndex, u64)>,
     /// The partitions that may still have tombstones older than the current GC cutoff. Anti-entropy waits for them
     /// until `purge_deadline`.

@@ -15,9 +15,11 @@ pub(crate) enum Waiter {
     /// A suspended operation to resume after the commit or fsync. The ticket is a tag that identifies the operation and
     /// the state machine that runs it.
     Ticket(Ticket),
-    /// A reply that acknowledges a write or returns its data.
+    /// A reply that is held back until a write is fsynced, because it acknowledges that write or contains the written
+    /// data.
     Frame(Output),
-    /// A completed anti-entropy exchange whose received items were written in this event-loop turn or earlier.
+    /// A completed anti-entropy exchange that cannot count toward this replica's catch-up until the items it received
+    /// are durable.
     Exchange(CompletedExchange),
 }
 
@@ -37,13 +39,15 @@ pub(crate) struct CompletedExchange {
 #[derive(Debug)]
 pub(crate) struct DurabilityQueue {
     durability: Durability,
-    /// The waiters for the commit of the current event-loop turn and, with `sync` durability, for its fsync.
+    /// The operations and replies that are waiting for the shard's next commit. With `sync` durability, they also wait
+    /// for that commit to be fsynced.
     pub(super) turn_waiters: Vec<Waiter>,
     /// The commits that await an fsync, in ascending order: sequence number, waiters and written keys.
     unsynced_commits: VecDeque<(u64, Vec<Waiter>, Vec<ItemKey>)>,
     /// The sequence number of the latest commit that wrote each item, until that commit is fsynced.
     pub(super) unsynced_items: BTreeMap<ItemKey, u64>,
-    /// The waiters that need an fsync of the current event-loop turn although the durability is not `sync`.
+    /// The operations and replies that must wait for the shard's next commit to be fsynced, even though the configured
+    /// durability is not `sync`.
     pub(super) fsync_waiters: Vec<Waiter>,
     /// The sequence number up to which all commits are fsynced.
     durable_sequence: u64,
@@ -75,8 +79,9 @@ impl DurabilityQueue {
         !self.turn_waiters.is_empty()
     }
 
-    /// Queues `waiter` behind the current event-loop turn if that writes the item, or else behind the fsync of the
-    /// item's last write. Returns the waiter if it does not need to wait.
+    /// Suspends `waiter` until the latest write to the item `key` is committed and, with `sync` durability, fsynced.
+    /// `written_in_turn` says whether that write is still uncommitted. Returns `waiter` if there is nothing to wait
+    /// for.
     pub(super) fn enqueue(&mut self, key: &ItemKey, written_in_turn: bool, waiter: Waiter) -> Option<Waiter> {
         if written_in_turn {
             self.turn_waiters.push(waiter);
@@ -92,8 +97,8 @@ impl DurabilityQueue {
         }
     }
 
-    /// Records that the current event-loop turn, which wrote the keys `written`, was committed as `sequence`. Returns
-    /// two groups of waiters to resume, in order.
+    /// Records that the writes to the keys in `written` were committed with the number `sequence`. Returns the waiting
+    /// operations and replies that can now proceed, as two lists to process in order.
     pub(super) fn commit(&mut self, sequence: u64, written: Vec<ItemKey>) -> [Vec<Waiter>; 2] {
         let waiters = std::mem::take(&mut self.turn_waiters);
         if !self.is_sync() {

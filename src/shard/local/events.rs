@@ -12,8 +12,8 @@ use crate::env::Source;
 pub(crate) enum ShardEvent {
     /// Two replicas should be compared soon, for example because one may have missed a write.
     ExchangeNeeded(ExchangePair),
-    /// A completed anti-entropy exchange now counts under this replica configuration, because the replicas that this
-    /// node synced with have confirmed that they lost no data since.
+    /// A completed anti-entropy exchange now counts toward moving a partition under the given replica configuration.
+    /// The replicas that this node synced with have lost no data in the meantime.
     ExchangeConfirmed(ExchangePair, LayoutId),
     /// An earlier anti-entropy exchange no longer counts toward a partition move, because the other replica may have
     /// lost data since.

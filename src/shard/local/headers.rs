@@ -23,15 +23,16 @@ use quorate_protocol::wire::Header;
 pub(crate) enum ReadDetail {
     /// The complete item.
     Full,
-    /// The complete item, or only its header if the item is large.
+    /// Requests the complete item if it is small, and only its version metadata if it is large.
     HeaderIfLarge,
-    /// Only the versions with these dots.
+    /// Requests only the versions of the item that the listed dots identify.
     Versions(Vec<Dot>),
-    /// The item or its header, together with the logged earlier attempts of a write.
+    /// Requests what a coordinator needs before a write: the item or just its version metadata, and any earlier
+    /// attempts of that write that the replica has logged.
     PreRead {
         /// The ID of the write whose earlier attempts are requested.
         write_id: WriteId,
-        /// Whether the header is sufficient if the item is large.
+        /// Whether the replica may omit the values of a large item and return only the version metadata.
         allows_header: bool,
     },
 }
@@ -52,8 +53,8 @@ impl ReadDetail {
     }
 }
 
-/// Decodes an item header from a replica's reply. The result is `Unknown` if the header is malformed or one of its
-/// empty values fails its checksum (I5).
+/// Decodes a replica's read reply that carries an item's version metadata in place of the full item. The replica's copy
+/// counts as unknown if the metadata is malformed, or if a version with an empty value fails its checksum (I5).
 pub(crate) fn decode_header_reply(
     address: &Address,
     item_header: &bytes::Bytes,

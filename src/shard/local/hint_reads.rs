@@ -22,7 +22,8 @@ pub(crate) struct HintRead<A> {
     /// Whether any of the hints was unreadable.
     pub(crate) unreadable: bool,
     pub(crate) item: Siblings,
-    /// The oldest tombstone GC round of any hint found so far, or the round in which the read began if that is older.
+    /// The tombstone GC round with which to label the merged hints. It starts as the current round and is lowered
+    /// whenever a hint from an older round is found.
     pub(crate) epoch: PurgeEpoch,
     pub(crate) keys: Vec<ItemKey>,
 }
@@ -46,8 +47,9 @@ impl<A> HintReads<A> {
         self.pending.len()
     }
 
-    /// Starts reading all hints for an item, and returns the result if it is available immediately. Otherwise the
-    /// remaining hints arrive later with a ticket (completion tag) and must be passed to `handle_read`.
+    /// Starts reading and merging all hints for an item, and returns the result if it is available immediately.
+    /// Otherwise the caller must pass each hint to `handle_read` as it arrives from disk. `ticket` creates the tag that
+    /// identifies those disk reads.
     pub(crate) fn start(
         &mut self,
         cx: &mut ShardContext<'_>,

@@ -11,7 +11,7 @@ pub(super) struct HintUsage {
 }
 
 impl HintUsage {
-    /// Returns the usage of a single hint whose record has `record_bytes` bytes.
+    /// Returns the amount of hint storage charged for one hint whose encoded size is `record_bytes`.
     pub(super) fn of_record(record_bytes: usize) -> Self {
         Self { count: 1, bytes: record_bytes as u64 + HINT_OVERHEAD_BYTES }
     }

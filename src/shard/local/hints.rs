@@ -46,14 +46,14 @@ pub(crate) struct HintTarget {
     pub(super) in_flight: BTreeMap<u64, (ItemKey, usize)>,
     /// The hints that have been read but not sent yet.
     pub(super) queue: VecDeque<(ItemKey, Bytes)>,
-    /// The partition and key that the current delivery pass has reached.
+    /// The partition and key up to which the current handoff attempt has read the target node's hints.
     cursor: Option<(PartitionId, Option<ItemKey>)>,
     /// The ID of the outstanding disk read that lists the target node's next hints.
     page: Option<ReadId>,
     /// The hints that changed since the current handoff attempt began. Copies that were already read or sent may be
     /// incomplete.
     pub(super) changed: BTreeSet<ItemKey>,
-    /// The time at which the next delivery pass starts or the current one times out.
+    /// The time at which the next hinted handoff attempt starts or the current one times out.
     pub(crate) wake_at: Option<Instant>,
     pub(crate) failures: u32,
 }
@@ -65,7 +65,8 @@ pub(crate) struct Hints {
     pub(super) targets: BTreeMap<PeerIndex, HintTarget>,
     /// The hints whose target does not own their partition.
     pub(super) orphans: OrphanHints,
-    /// The number of hints per purge epoch (tombstone GC round), including orphans.
+    /// The number of stored hints from each tombstone GC round, including hints whose target node no longer owns the
+    /// partition.
     by_epoch: BTreeMap<PurgeEpoch, u64>,
 }
 
@@ -206,7 +207,7 @@ impl Hints {
         self.targets.iter().filter_map(|(peer, target)| Some((*peer, target.wake_at?)))
     }
 
-    /// Returns the earliest time since which a target has continuously had hints.
+    /// Returns the time at which the oldest backlog of hints for any node began, or `None` if no hints await delivery.
     pub(crate) fn oldest_since(&self) -> Option<Instant> {
         self.targets.values().filter(|target| target.has_hints()).map(|target| target.oldest_since).min()
     }
@@ -255,7 +256,8 @@ impl Hints {
         }
     }
 
-    /// Updates the usage after a hint was created or overwritten, and schedules its delivery.
+    /// Updates the count and total size of stored hints after a hint was created or overwritten, and schedules the
+    /// hint's delivery.
     pub(super) fn replace(
         &mut self,
         (peer, partition): (PeerIndex, PartitionId),
@@ -277,8 +279,8 @@ impl Hints {
         }
     }
 
-    /// Reclassifies the hints of `partition` after an ownership change. Hints for former owners become orphans, and
-    /// orphans whose target is now an owner become deliverable again.
+    /// Updates which hints of `partition` can be delivered after its owners changed. Hints for former owners are set
+    /// aside to be redirected. Hints that were set aside become deliverable again if their target node is now an owner.
     pub(super) fn reclassify(&mut self, env: &ShardEnv, partition: PartitionId, now: Instant) {
         let owners = env.owners(partition);
         let orphaned = |(target, hint_partition): &(PeerIndex, PartitionId)| {
@@ -310,7 +312,7 @@ impl Hints {
         }
     }
 
-    /// Returns the number of hints for `partition` across all targets, including orphans.
+    /// Returns the number of hints stored for `partition`, including hints addressed to nodes that no longer own it.
     pub(crate) fn count_of(&self, partition: PartitionId) -> u64 {
         let targeted = self
             .usage

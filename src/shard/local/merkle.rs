@@ -57,9 +57,11 @@ pub(crate) struct MerkleTrees {
     not_before: Option<Instant>,
     /// The time at which each live tree was last built from disk.
     scrubbed_at: BTreeMap<PartitionId, WallTime>,
-    /// The partitions that have a persisted tree, which their next write must delete.
+    /// The partitions whose Merkle tree is saved on disk. The next write to such a partition must delete the saved
+    /// tree, which it makes outdated.
     stored: BTreeSet<PartitionId>,
-    /// The partitions whose persisted tree and scrub time equal those in memory.
+    /// The partitions whose Merkle tree need not be saved again, because the disk already has the current tree and the
+    /// time of its last scrub.
     stored_up_to_date: BTreeSet<PartitionId>,
 }
 

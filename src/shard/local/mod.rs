@@ -63,8 +63,8 @@ use self::hints::HINTS_FULL_RETRY_AFTER;
 use self::pending::LATCH_QUEUE_MAX;
 use crate::env::{InjectedBug, Now, Output, ShardEnv, Source, Ticket};
 
-/// Maximum number of items in a listing page. All items under one key share a Merkle leaf, so a leaf can be arbitrarily
-/// large.
+/// Maximum number of items returned by one storage scan. Even a single Merkle tree leaf may need several scans, because
+/// any number of items can share a key and therefore a leaf.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
 
 /// The result of an asynchronous disk read of an item, together with the waiting operations that must now be resumed.
@@ -166,8 +166,8 @@ impl ShardContext<'_> {
         copy
     }
 
-    /// Decodes the result of a disk read that returned `Pending`, and releases the item's latch (the queue of
-    /// operations waiting for that read).
+    /// Completes an asynchronous disk read of an item. Returns the decoded item and the operations that were waiting
+    /// for it.
     pub(crate) fn finish_read(
         &mut self,
         id: ReadId,
@@ -179,7 +179,8 @@ impl ShardContext<'_> {
         Some(CompletedRead { partition, key, tickets, copy })
     }
 
-    /// Returns the up-to-date copy for an operation that waited for `read`, or `None` if the operation must wait again.
+    /// Returns the item that `read` fetched from disk, or its newer state if it has since been written or removed. If
+    /// another disk read of the item has started, queues the operation `ticket` behind that read and returns `None`.
     pub(crate) fn copy_for_waiter(&mut self, read: &CompletedRead, ticket: Ticket) -> Option<LocalCopy> {
         // An earlier waiter started another read of the item, so later waiters queue behind it. If one of them wrote
         // now, that read could return the older disk state and undo the write.
@@ -374,7 +375,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Issues the dot for a new version of the record `stored`, which is this node's copy or hint under `key`.
+    /// Issues the dot (actor ID and counter) that identifies a new version of the item or hint at `key`. `stored` is
+    /// the existing local copy, if any.
     pub(crate) fn mint(&mut self, partition: PartitionId, key: &ItemKey, stored: Option<&StoredItem>) -> Dot {
         let issuer = self.local.issuers.entry((partition, key.hint_id().map(|hint| hint.epoch)));
         issuer.or_insert_with(|| DotIssuer::new(self.env.rng.next_u64())).next_dot(stored.map(|stored| &stored.item))
@@ -535,8 +537,9 @@ impl ShardContext<'_> {
         self.local.verify_if_complete(self.env, pair.partition);
     }
 
-    /// Adds to the change log the versions of `theirs` that arrive after a newer one. This replica acknowledges them
-    /// but may never store them, and a retry must still find them: I3 (retries are idempotent).
+    /// Adds versions from a peer's item `theirs` to the log of recent writes if the local item `ours` already has a
+    /// newer version. This replica acknowledges such late writes but may never store them. Logging them lets it still
+    /// recognize their retries: I3 (retries are idempotent).
     pub(crate) fn log_late_writes(
         &mut self,
         (partition, key): (PartitionId, &ItemKey),
@@ -554,7 +557,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Returns the writes to an item that the change log has under `write_id`.
+    /// Looks up `write_id` in the log of recent writes to detect a retry. Returns the dot and request fingerprint of
+    /// each matching write to the item.
     pub(crate) fn logged_writes(
         &self,
         (partition, key): (PartitionId, &ItemKey),

@@ -8,7 +8,8 @@ use quorate_protocol::types::{NodeId, PartitionId};
 
 use super::hint_usage::HintUsage;
 
-/// Maximum number of orphaned hints reported individually per event-loop turn. The counters include all of them.
+/// Maximum number of undeliverable hints reported individually per event-loop iteration. Further ones appear only in
+/// the metrics.
 const REPORTS_MAX: usize = 16;
 
 /// A report of a hint that could not be delivered to its target and was quarantined or redirected instead.
@@ -37,22 +38,23 @@ pub enum OrphanReason {
 #[derive(Debug, Default)]
 pub(crate) struct OrphanHints {
     usage: BTreeMap<(NodeId, PartitionId), HintUsage>,
-    /// The orphaned hints written since the last call to `clear_changes`.
+    /// The keys of the undeliverable hints written since the last call to `clear_changes`. Copies read from disk
+    /// earlier may be outdated.
     changed: BTreeSet<ItemKey>,
-    /// The targets and partitions whose hints stopped being orphans since the last call to `clear_changes`. Writes to
-    /// those hints may be missing from `changed`.
+    /// The target nodes and partitions whose hints became deliverable again since the last call to `clear_changes`. All
+    /// such hints count as modified, because `changed` does not track writes to deliverable hints.
     reclaimed: BTreeSet<(NodeId, PartitionId)>,
-    /// The reports that `Shard::take_orphan_hints` has yet to return.
+    /// The reports of quarantined or redirected hints that `Shard::take_orphan_hints` has yet to return.
     reports: Vec<OrphanHint>,
 }
 
 impl OrphanHints {
-    /// Adds `usage` to the orphaned hints of a target and partition.
+    /// Adds `usage` to the count and size of the hints stored for a node that no longer owns their partition.
     pub(super) fn add(&mut self, target: NodeId, partition: PartitionId, usage: HintUsage) {
         self.usage.entry((target, partition)).or_default().add(usage);
     }
 
-    /// Subtracts `usage` from the orphaned hints of a target and partition.
+    /// Subtracts `usage` from the count and size of the hints stored for a node that no longer owns their partition.
     pub(super) fn remove(&mut self, target: NodeId, partition: PartitionId, usage: HintUsage) {
         if let Some(remaining) = self.usage.get_mut(&(target, partition)) {
             remaining.subtract(usage);
@@ -62,25 +64,27 @@ impl OrphanHints {
         }
     }
 
-    /// Removes and returns the usage of the orphaned hints for a target that owns `partition` again.
+    /// Stops counting the hints for `target` in `partition` as undeliverable, because that node owns the partition
+    /// again. Returns their count and size.
     pub(super) fn take(&mut self, target: NodeId, partition: PartitionId) -> Option<HintUsage> {
         let usage = self.usage.remove(&(target, partition))?;
         self.reclaimed.insert((target, partition));
         Some(usage)
     }
 
-    /// Records that an orphaned hint was written, so that earlier reads of it are outdated.
+    /// Records a write to an undeliverable hint, so that copies read earlier are recognized as outdated.
     pub(super) fn mark_changed(&mut self, key: &ItemKey) {
         self.changed.insert(key.clone());
     }
 
-    /// Returns whether an orphaned hint may have changed since it was read.
+    /// Returns whether an undeliverable hint may have changed since it was read from disk to be redirected.
     pub(crate) fn has_changed(&self, key: &ItemKey) -> bool {
         self.changed.contains(key)
             || key.hint_id().is_some_and(|id| self.reclaimed.contains(&(id.target, id.partition)))
     }
 
-    /// Clears the recorded changes. Call this only when no earlier read of an orphaned hint is still in use.
+    /// Forgets which undeliverable hints have been modified. Call this only when no previously read copy of such a hint
+    /// is still in use.
     pub(crate) fn clear_changes(&mut self) {
         self.changed.clear();
         self.reclaimed.clear();
@@ -113,8 +117,8 @@ impl OrphanHints {
         std::mem::take(&mut self.reports)
     }
 
-    /// Returns the first target and partition with orphaned hints at or after the given ones, wrapping around at the
-    /// end.
+    /// Returns the next target node and partition that have undeliverable hints. The search starts at `target` and
+    /// `partition`, inclusive, and wraps around at the end.
     pub(crate) fn next_from(&self, target: NodeId, partition: PartitionId) -> Option<(NodeId, PartitionId)> {
         let ahead = self.usage.range((target, partition)..).next().or_else(|| self.usage.first_key_value());
         ahead.map(|(found, _)| *found)

@@ -57,7 +57,7 @@ impl StoredItem {
         self.full_digest.map_or_else(|| item_hash(key.as_bytes(), &self.record), |digest| digest.hash)
     }
 
-    /// Returns whether `item` keeps a value for which `self` has only the header.
+    /// Returns whether `self` was loaded without its values although `item` retains at least one of them.
     pub(super) fn lacks_value_of(&self, item: &Siblings) -> bool {
         let is_kept = |ours: &Version| !ours.tombstone && item.version(ours.dot).is_some_and(|kept| !kept.tombstone);
         self.is_header_only() && self.item.versions().iter().any(is_kept)
@@ -72,7 +72,7 @@ pub(crate) type LocalCopy = Result<Option<StoredItem>, UnreadableCopy>;
 pub(crate) enum LocalRead {
     /// The read completed without waiting for the disk.
     Ready(LocalCopy),
-    /// The read is waiting for the disk. Its result will be delivered with the ticket (completion tag).
+    /// The read is waiting for the disk. The result will be delivered later to the operation that requested it.
     Pending,
     /// Too many operations are waiting for a disk read of the item, so the new read was not queued.
     QueueFull,
@@ -87,7 +87,7 @@ pub(crate) struct PendingItems {
     pub(super) written: hashbrown::HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this event-loop turn: reads of the turn do not see them.
     pub(super) removed: BTreeSet<ItemKey>,
-    /// The partitions whose change log has entries to add to this event-loop turn's batch.
+    /// The partitions whose log of recent writes has new entries to include in the next commit.
     pub(super) dirty_partitions: BTreeSet<PartitionId>,
     /// The operations waiting for each item's outstanding disk read, in arrival order.
     pub(super) latches: BTreeMap<ItemKey, VecDeque<Ticket>>,

@@ -37,15 +37,15 @@ use quorate_protocol::types::PartitionId;
 pub(crate) struct PartitionReadiness {
     /// Partitions whose copies may lack acknowledged writes, and the owners that each has yet to be compared with.
     unverified: BTreeMap<PartitionId, BTreeSet<u16>>,
-    /// The partitions whose ownership this node relearned from peers, because its disk had lost that fact and possibly
-    /// acknowledged writes. They stay excluded from read quorums even after a restart or a successful check for disk
-    /// rollback.
+    /// The partitions that this node owns according to its peers, although its disk had no record of owning them. The
+    /// disk may have lost acknowledged writes too. Neither a restart nor a passed check for disk rollback lets these
+    /// partitions count toward read quorums again.
     lost: BTreeSet<PartitionId>,
-    /// The partitions that enter `lost` once the on-disk marker of their possible data loss is fsynced. They must not
-    /// be marked complete in the meantime.
+    /// The partitions for which a marker of possible data loss is being written to disk. Each moves to `lost` once its
+    /// marker is fsynced, and must not be recorded as having all its data in the meantime.
     pending_lost: BTreeSet<PartitionId>,
-    /// The peers, per partition, that may themselves have lacked acknowledged writes during the latest anti-entropy
-    /// exchange that this node needed to catch up.
+    /// The peers, per partition, that were themselves suspected of data loss when this node last ran anti-entropy with
+    /// them to catch up.
     unverified_partners: BTreeSet<ExchangePair>,
     /// The peers, per partition, with which anti-entropy must complete before the partition's move can continue.
     awaited_exchanges: BTreeSet<ExchangePair>,
@@ -81,8 +81,8 @@ impl PartitionReadiness {
         self.unverified_partners.contains(&pair)
     }
 
-    /// Marks all local partitions as possibly lacking acknowledged writes. Each is given with the other owners with
-    /// which it must run anti-entropy anew.
+    /// Marks all local partitions as possibly lacking acknowledged writes. `partitions` lists each partition and the
+    /// peers with which it must repeat anti-entropy to recover.
     pub(super) fn mark_all_unverified(&mut self, partitions: impl IntoIterator<Item = (PartitionId, BTreeSet<u16>)>) {
         self.unverified = partitions.into_iter().collect();
     }
@@ -222,7 +222,8 @@ impl PartitionReadiness {
         self.transfer_cursors.insert(partition, after);
     }
 
-    /// Ends the transfer of `partition`, and returns the marker to persist in place of its cursor.
+    /// Ends the incoming transfer of `partition`. Returns the marker to persist as the transfer's final state, which
+    /// says whether the partition may still lack acknowledged writes.
     pub(crate) fn finish_transfer(&mut self, partition: PartitionId) -> Bytes {
         self.transfer_cursors.remove(&partition);
         let is_lost = self.lost.contains(&partition) || self.pending_lost.contains(&partition);

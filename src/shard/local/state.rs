@@ -31,8 +31,9 @@ use crate::env::{InjectedBug, Now, ShardEnv};
 pub(crate) struct LocalState {
     /// The partitions that are stored here, with their change logs.
     pub(super) partitions: BTreeMap<PartitionId, ChangeLog>,
-    /// The generators of dots for new versions: per partition, one for items, keyed by `None`, and one for the hints of
-    /// each tombstone GC round. Two hints for one item are stored separately, so they must not share an actor ID.
+    /// The generators of dots for new versions. Each partition has one generator for its items, keyed by `None`, and
+    /// one per tombstone GC round for its hints. An item's hints from different rounds are stored separately, so they
+    /// must not share an actor ID.
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
     pub(super) items: PendingItems,
     pub(super) trees: MerkleTrees,
@@ -249,8 +250,10 @@ impl LocalState {
         })
     }
 
-    /// Returns whether any partition does not count toward R yet. A disk that may have lost data may also have lost the
-    /// fact that this node owns a partition, so that has to be confirmed by another member first.
+    /// Returns whether any partition is excluded from read quorums because it may lack acknowledged writes.
+    ///
+    /// A disk that lost data may also have lost the record of which partitions this node owns. With a suspect disk, the
+    /// result therefore stays `true` until this node has learned the owners of every partition assigned to it.
     pub(crate) fn has_unverified(&self, env: &ShardEnv) -> bool {
         let is_owner_unknown =
             |partition| env.view.layout.is_owner(partition, env.view.me) && !env.replica_config(partition).is_known();
@@ -286,8 +289,9 @@ impl LocalState {
         }
     }
 
-    /// Lets a partition count toward read quorums again if it awaits no more anti-entropy exchanges and can lack no
-    /// acknowledged write, other than by a loss that an administrator has accepted.
+    /// Lets a partition count toward read quorums again once it has recovered from possible data loss. All required
+    /// anti-entropy exchanges must be complete. If acknowledged writes could still be missing, an administrator must
+    /// have accepted the loss.
     pub(super) fn verify_if_complete(&mut self, env: &ShardEnv, partition: PartitionId) {
         if !self.readiness.is_fully_compared(partition) {
             return;

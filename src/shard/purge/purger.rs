@@ -17,13 +17,15 @@ use quorate_protocol::types::{Instant, PartitionId};
 use crate::env::{Ticket, TicketTable};
 use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, latch_full_error};
 
-/// Maximum number of expiry or tombstone GC index rows processed per tick. An event-loop iteration has at most as many
-/// inputs, so the cleanup keeps up with a saturated shard.
+/// Maximum number of expiry or tombstone GC index rows processed per tick. It is no less than the number of requests
+/// that one event-loop iteration can handle, so that cleanup keeps up with a saturated shard.
 const ROWS_PER_TICK: usize = 512;
-/// Maximum number of concurrent disk reads by the purger. The storage's read queue is shared with client requests.
+/// Maximum number of concurrent disk reads for removing expired values and old tombstones. These reads share a queue
+/// with client requests.
 const READS_MAX: usize = 64;
-/// The number of scans for expired values and old tombstones per `ShardConfig::skew_max`, the time for which an expired
-/// value is kept anyway. Listing an index sorts the partition's memtable, so it should not happen often.
+/// The number of scans for expired values and old tombstones in each period of `ShardConfig::skew_max`. Frequent scans
+/// would gain little, because an expired value is kept for that period anyway. They would also be costly, because each
+/// one sorts the partition's memtable.
 const PASSES_PER_SKEW: u32 = 10;
 const PASS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
@@ -41,9 +43,9 @@ struct Row {
 struct IndexScan {
     partition: PartitionId,
     index: DueIndex,
-    /// The position from which the index is being read.
+    /// The timestamp from which the expiry or tombstone GC index is being scanned.
     from: u64,
-    /// The key of the last row that was listed, or `None` if no further row is due.
+    /// The index key after which the cleanup scan continues, or `None` if no further rows are due for cleanup.
     after: Option<Bytes>,
     page: Option<ReadId>,
     rows: VecDeque<Row>,
@@ -130,7 +132,8 @@ impl Purger {
         self.scan.as_ref().is_some_and(|scan| scan.page == Some(id))
     }
 
-    /// Queues the due rows from a page of the expiry or purge index.
+    /// Handles a page of rows read from an expiry or tombstone GC index, and queues those whose data is due for
+    /// removal.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<ItemPage, ReadError>) {
         let Some(scan) = &mut self.scan else { return };
         scan.page = None;

@@ -22,8 +22,8 @@ const LISTINGS_MAX: usize = 64;
 
 /// Approximate size of the records in one transfer page, in bytes. A shard merges that much in a few milliseconds.
 const PAGE_RECORD_BYTES: usize = 256 * 1024;
-/// Maximum pause after a transfer page, to be divided by the number of queued requests. The last of 64 requests is then
-/// served within 2.4 s, before it times out.
+/// Maximum pause between two pages of items sent for partition transfers. The limit is divided by the number of queued
+/// page requests, so that even the last of 64 is served within 2.4 s, before it times out.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// A peer's anti-entropy or partition transfer request that is waiting for keys or items to be read from disk.
@@ -37,9 +37,11 @@ struct PendingListing {
 /// The content that a peer requested in a listing of items: keys with hashes, or full records.
 #[derive(Debug)]
 enum ListingKind {
-    /// Item keys and hashes. They are omitted if their running hash equals this one from the peer.
+    /// The peer wants item keys and hashes for anti-entropy. The field is the combined hash of the peer's own items. If
+    /// the local items have the same hash, the reply omits the list.
     Keys(u64),
-    /// Item records, labeled with the purge epoch (tombstone GC round) in which they were requested.
+    /// The peer wants complete items for a partition transfer. The field is the tombstone GC round in which they were
+    /// requested, with which the reply is labeled.
     Records(PurgeEpoch),
 }
 
@@ -56,7 +58,7 @@ pub(crate) struct AntiEntropyServer {
 }
 
 impl AntiEntropyServer {
-    /// Returns whether `id` identifies a listing that a peer is waiting for.
+    /// Returns whether `id` identifies a disk read of keys or items that a peer has requested.
     pub(crate) fn awaits_page(&self, id: ReadId) -> bool {
         self.listings.contains_key(&id)
     }
@@ -243,8 +245,8 @@ impl AntiEntropyServer {
     }
 }
 
-/// Builds the reply to a key listing: `Same` if the page matches the peer's running `hash`, otherwise the keys and
-/// hashes.
+/// Builds the reply to a peer's anti-entropy request for item keys and hashes. If `page` is the last page and its
+/// combined hash equals the peer's `hash`, the reply reports a match instead of listing the items.
 fn keys_reply(page: ItemPage, hash: u64) -> KeysReply {
     if !page.more && running_hash(page.items.iter().map(|listed| (&listed.key, listed.hash))) == hash {
         return KeysReply { status: PageStatus::Same, items: Vec::new() };

@@ -28,7 +28,7 @@ use crate::local::{HintRead, HintReads, LocalCopy, LocalRead, ReadDetail, ShardC
 /// A read or inspect request that is waiting for the local copy of an item to be read from disk.
 #[derive(Debug)]
 enum PendingRead {
-    /// A read or pre-read from a peer.
+    /// A read from a peer that is coordinating a get or preparing a put.
     Read { source: Source, header: Header, detail: ReadDetail },
     /// An inspection by an operator.
     Inspect { source: Source, header: Header },
@@ -145,8 +145,8 @@ impl ReplicaReader {
         Self::send_read_reply(cx, (source, correlation), (&hint_read.keys, hint_read.epoch), result);
     }
 
-    /// Replies with the hints under `keys`. The reply is labeled with their oldest purge epoch (tombstone GC round), so
-    /// that copies of them do not look newer than they are.
+    /// Answers a peer's read with the merged hints stored under `keys`. The reply carries the tombstone GC round of the
+    /// oldest hint, so that the peer does not treat the data as newer than it is.
     fn send_read_reply(
         cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),
@@ -194,7 +194,7 @@ impl ReplicaReader {
         }
     }
 
-    /// Replies to an inspection with the header of this node's copy.
+    /// Replies to an operator's inspection of an item with the version metadata of this node's copy.
     fn send_inspected_copy(
         cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),

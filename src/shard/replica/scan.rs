@@ -258,7 +258,8 @@ fn scan_quorum(env: &ShardEnv) -> u8 {
     view.read_quorum.max(view.layout.parameters().replicas.saturating_sub(view.write_quorum) + 1)
 }
 
-/// Merges the owners' pages into one page of at most `limit` keys, ending where the first incomplete page ends.
+/// Merges the pages of keys that the owners returned for a scan into one page of at most `limit` keys. If some owners
+/// have more keys to send, the result stops at the earliest point where one of their pages ends.
 fn merge(pages: &[ScanReply], limit: usize) -> ScanReply {
     let complete_up_to = pages.iter().filter(|list| list.more).filter_map(|list| list.keys.last()).min();
     let all = pages.iter().flat_map(|list| &list.keys);

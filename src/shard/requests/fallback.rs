@@ -43,7 +43,8 @@ pub(super) fn hint_failed_owners(cx: &mut ShardContext<'_>, operation: &mut Oper
     }
 }
 
-/// Sends the item being written to the next fallback node, as a hint for the owner at position `slot`.
+/// Sends the item being written to the next fallback node, as a hint for one of the partition's owners. `slot` is that
+/// owner's index in the list of owners.
 ///
 /// If no fallback is left, records that in the write quorum so that the operation does not wait for one.
 pub(super) fn send_hint(cx: &mut ShardContext<'_>, operation: &mut Operation, slot: Slot) {

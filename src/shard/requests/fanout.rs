@@ -76,10 +76,12 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
     }
 }
 
-/// Sets the timer that contacts one more replica if the outstanding replies have not arrived by then.
+/// Sets the timer that sends a read to one more replica if the outstanding replies are slow.
 ///
-/// No timer is set if all owners have been contacted or if it would not fire before the deadline. A context fetch does
-/// not hedge: its timer ends the fetch after half of the remaining time.
+/// No timer is set if all owners have been contacted or if it would not fire before the deadline.
+///
+/// A read that fetches missing versions from a put's causal context is never hedged. The timer instead ends such a read
+/// after half of the remaining time.
 pub(super) fn schedule_hedge(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
     let now = cx.now().instant;
     let Some(operation) = replicator.operation(id) else { return };

@@ -86,11 +86,11 @@ impl Forwarder {
         self.start(replicator, cx, forward)
     }
 
-    /// Turns an operation that this node cannot coordinate into a forwarded request.
+    /// Hands a get or put that this node has started but cannot coordinate over to another owner of the partition.
     ///
-    /// This happens when the local copy is unreadable, when the wall clock cannot be trusted, or when the partition has
-    /// moved. The client gets an error that includes `reason` if the request was already forwarded once, or if all
-    /// other owners are down.
+    /// This happens when this node's copy of the item is unreadable, when its wall clock cannot be trusted, or when the
+    /// partition has moved. The request fails instead if another node already forwarded it here, or if all other owners
+    /// are down. The client's error then includes `reason`.
     pub(super) fn forward_operation(
         &mut self,
         replicator: &mut Replicator,

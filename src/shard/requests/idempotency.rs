@@ -50,18 +50,20 @@ use crate::local::{ShardContext, StoredItem};
 /// from a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteIdStatus {
-    /// The ID has no known use, so the put is a new write.
+    /// No earlier write is known to have used the put's write ID, so the put is not a retry.
     Unused,
-    /// The write ID has no known use, but the item may have evicted the entry that would identify the put as a retry.
+    /// It is unknown whether the put is a retry. Its write ID was not found, but may have been evicted from the item's
+    /// list of past write IDs.
     Forgotten,
     /// The put is a retry of the write with this dot.
     Retry(Dot),
-    /// The ID belongs to the write with this dot, which the client has already seen.
+    /// The put reuses the ID of the earlier write with this dot. It is not a retry, because its causal context shows
+    /// that the client has already seen that write.
     AlreadySeen(Dot),
-    /// The ID belongs to a write of a different value.
+    /// The put reuses the ID of an earlier write but has a different value, so it is not a retry.
     DifferentValue,
-    /// The ID belongs to a write of the same value with a different context, and this put's context covers versions
-    /// that are not known to have been replaced.
+    /// The put has the same write ID and value as an earlier write, but a different causal context. It cannot count as
+    /// a retry, because the versions that it should replace may still exist.
     DifferentContext,
 }
 
@@ -133,8 +135,8 @@ pub(super) fn try_handle_retry(
     true
 }
 
-/// Determines whether a put is new or a retry, from the uses of its write ID in the item, the log of recent writes and
-/// the replicas' replies to the preceding read.
+/// Determines whether a put is new or a retry by looking for its write ID. The search covers the item, the local log of
+/// recent writes, and the earlier attempts that other replicas reported.
 fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> WriteIdStatus {
     let ClientRequest::Put(put) = &operation.request else { return WriteIdStatus::Unused };
     let write_id = put.request.write_id;
@@ -153,7 +155,8 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     classify_write_id(&prior_writes, put.fingerprint(), &put.client_context, has_nothing_to_replace)
 }
 
-/// Classifies a request, given the earlier uses of its write ID.
+/// Decides whether a put is a new write, a retry or an invalid reuse of a write ID, given the earlier writes with that
+/// ID.
 ///
 /// `has_nothing_to_replace` returns whether every version that `client_context` covers has already been replaced.
 fn classify_write_id(

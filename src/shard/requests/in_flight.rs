@@ -124,10 +124,11 @@ impl InFlightRequests {
         self.operations.len() + self.forwards.len() - self.acked
     }
 
-    /// Moves a put to the `Acked` stage, in which it waits for its remaining owners.
+    /// Keeps a put in flight after it was acknowledged to the client, so that it can wait for the remaining owners to
+    /// reply.
     ///
-    /// Returns `false` if there are too many such puts or more than half of the budget is in use. The caller then
-    /// removes the operation and leaves those owners to anti-entropy.
+    /// Returns `false` if there are too many such puts or more than half of the shard's memory budget is in use. The
+    /// caller then removes the put and relies on anti-entropy to update those owners.
     pub(super) fn try_keep_acked(&mut self, id: u64) -> bool {
         if self.acked >= ACKED_MAX || self.bytes > self.bytes_max / 2 {
             return false;
@@ -203,7 +204,7 @@ impl InFlightRequests {
         Some(new_id)
     }
 
-    /// Gives a forwarded request a new ID, as `reassign_id` does for an operation.
+    /// Gives a forwarded request a new ID, so that replies and timers with the old ID no longer match.
     pub(super) fn reassign_forward_id(&mut self, id: u64) -> Option<u64> {
         let new_id = make_id(slab_index(id), self.allocate_tag()) | FORWARD_BIT;
         let forward = self.forward_mut(id)?;
@@ -286,7 +287,7 @@ pub(super) fn shard_bytes_max(shards: u16) -> usize {
     (NODE_BYTES_MAX / usize::from(shards.max(1))).max(SHARD_BYTES_MIN)
 }
 
-/// Returns whether `id` belongs to a forwarded request rather than an operation.
+/// Returns whether `id` identifies a request that this node forwarded, as opposed to one that it coordinates.
 pub(super) const fn is_forward_id(id: u64) -> bool {
     id & FORWARD_BIT != 0
 }

@@ -38,7 +38,8 @@ use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
 use crate::local::ShardContext;
 
-/// Returns whether a put needs a correct wall clock, to order it or to check or compute its times.
+/// Returns whether a put needs a correct wall clock. It does if the value expires, the request supplies its own
+/// timestamp, or the table uses last-writer-wins.
 pub(super) fn needs_clock(cx: &ShardContext<'_>, request: &PutRequest) -> bool {
     let settings = cx.env().view.settings(request.address.table());
     let expires = request.expires_at != Expiry::NEVER || settings.ttl().is_some() && !request.mode.is_delete();

@@ -327,8 +327,9 @@ impl RequestCoordinator {
         }
     }
 
-    /// Reads the local copy for a put that is ready to write, and passes it to `coordinate_write`. Forwards a get
-    /// that this node cannot answer. Does nothing for `NextStep::Wait`.
+    /// Runs the next step of a client request. For a put that is ready to write, reads the local copy of the item and
+    /// passes it to `coordinate_write`. A get that this node cannot answer is forwarded, and a request that is still
+    /// waiting is left alone.
     ///
     /// If the read has to wait for the disk, the put resumes in `handle_local_read`.
     fn advance(&mut self, cx: &mut ShardContext<'_>, next: NextStep) {

@@ -36,27 +36,31 @@ pub(crate) struct Operation {
     /// The correlation ID that the requester chose, which is echoed in the reply.
     pub(crate) correlation: u64,
     pub(crate) address: Address,
-    /// The storage key of the local copy. For a fallback coordinator, this is the key of a hint.
+    /// The storage key of the coordinator's own copy of the item. A coordinator that does not own the partition stores
+    /// that copy as a hint, so this is then the hint's key.
     pub(crate) key: ItemKey,
     pub(crate) partition: PartitionId,
     /// The partition's owners at the time the operation was started or last restarted.
     pub(crate) owners: Owners,
-    /// The position in the partition's owner list for which the coordinator's own copy counts in a quorum.
+    /// The position that the coordinator fills in the partition's owner list. Quorums count the coordinator's copy of
+    /// the item under this position.
     pub(crate) local_slot: Slot,
     pub(crate) role: CoordinatorRole,
     pub(crate) strictness: Strictness,
     /// Whether another node forwarded this request. A request is never forwarded a second time.
     pub(super) forwarded: bool,
-    /// The oldest purge epoch (tombstone GC round) that the request or any copy that it has read comes from. Its hints
-    /// get this epoch, and the node reports no later epoch while the request is in flight.
+    /// The tombstone GC round in which the request started, lowered whenever the request reads data from an older
+    /// round. The hints that the request creates are labeled with this round. The node reports no later round while the
+    /// request is in flight.
     pub(super) purge_epoch: PurgeEpoch,
     pub(crate) arrived_at: Instant,
     /// The time at which the current read or replication phase began.
     pub(super) sent_at: Instant,
-    /// The time of the latest quorum read or merge sent to the owner in each slot, not counting value fetches and
-    /// resends.
+    /// The time at which each replica was last sent a quorum read or a write, indexed by position in the owner list.
+    /// Resends and follow-up requests for missing values do not update it.
     pub(super) slot_sent_at: [Instant; REPLICAS_MAX],
-    /// The request's deadline. In the `AwaitingHints` stage, the deadline for the fallbacks' replies.
+    /// The request's deadline. If an acknowledged put sends hints at that deadline, this becomes the time at which it
+    /// stops waiting for their acknowledgments.
     pub(crate) deadline: Instant,
     pub(crate) request: ClientRequest,
     /// The state of the quorum read. A put clears it when the read finishes, whereas a get keeps it for its reply.
@@ -147,7 +151,7 @@ impl Operation {
         self.owners.slots().filter(move |slot| *slot != local_slot)
     }
 
-    /// Records that a request was sent to the owner in `slot`.
+    /// Records that a request was sent to the replica at position `slot` in the partition's owner list.
     pub(super) fn record_sent(&mut self, slot: Slot, now: Instant) {
         if let Some(at) = self.slot_sent_at.get_mut(slot.as_index()) {
             *at = now;
@@ -155,15 +159,16 @@ impl Operation {
         self.timings.record_sent(slot);
     }
 
-    /// Returns the time since the latest request to the owner in `slot`.
+    /// Returns the time since a request was last sent to the replica at position `slot` in the partition's owner list.
     pub(super) fn elapsed_since_sent(&self, slot: Slot, now: Instant) -> core::time::Duration {
         let sent_at = self.slot_sent_at.get(slot.as_index()).copied().unwrap_or(self.arrived_at);
         now.since(sent_at)
     }
 
-    /// Returns the frame header for a request to a replica, with the operation's remaining time as its budget.
+    /// Returns the frame header for a request to a replica. The header carries the time left until the operation's
+    /// deadline.
     ///
-    /// The correlation ID is the operation ID for all replicas. The sender of a reply identifies the slot.
+    /// All replicas get the operation ID as the correlation ID, so their replies are told apart by sender.
     pub(super) fn request_header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {
         cx.env().request_header(kind, self.id, remaining_ms(cx.now(), self.deadline), self.partition)
     }
@@ -191,7 +196,7 @@ pub(crate) enum OperationStage {
 /// The kind of client request that a coordinator is executing, with the state specific to a get or a put.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    /// A read from `r` replicas. `w` is the quorum for a write-back.
+    /// A read from `r` replicas. If it needs blocking read repair, `w` replicas must store the merged result.
     Get { r: u8, w: u8 },
     /// A write or a delete.
     Put(Box<PutState>),
@@ -212,9 +217,10 @@ pub(crate) struct PutState {
     pub(crate) request: PutRequest,
     /// The context that the client sent. Retry detection uses only this context.
     pub(crate) client_context: CausalContext,
-    /// The context that the write replaces: the client's or, for `Replace` and `DeleteCurrent`, the pre-read's result.
+    /// The causal context that covers the versions to replace. It comes from the client, unless the client asked to
+    /// overwrite or delete the current value. The coordinator then obtains it by a quorum read.
     pub(crate) context: CausalContext,
-    /// The read quorum for the pre-read.
+    /// The number of replicas that must answer the read that precedes the write.
     pub(crate) r: u8,
     pub(crate) w: u8,
     /// The merge of the item's copies that the put read from replicas before writing. `None` until such a read has
@@ -222,9 +228,11 @@ pub(crate) struct PutState {
     pub(super) remote_item: Option<Siblings>,
     /// The earlier uses of the write ID that peers reported.
     pub(crate) prior_writes: Vec<(Dot, RequestFingerprint)>,
-    /// For each peer's reply to the latest pre-read, a version vector of the writes that preceded that reply.
+    /// One version vector for each peer that answered the latest quorum read before this put. Each covers the writes
+    /// known to precede that peer's reply.
     ///
-    /// `is_pre_read_stale` checks these. The list is empty if no check is needed.
+    /// `is_pre_read_stale` uses the vectors to decide whether to repeat the read. The list is empty if no check is
+    /// needed.
     pub(super) pre_read_vectors: Vec<VersionVector>,
     /// The node's tombstone GC round when the put began its latest quorum read of the versions to replace.
     pub(super) pre_read_epoch: PurgeEpoch,
@@ -250,13 +258,14 @@ impl PutState {
 /// Each `u64` is an operation ID.
 #[derive(Debug)]
 pub(crate) enum LocalReadPurpose {
-    /// The copy is this node's reply in a quorum read.
+    /// The local copy of the item is read as this node's contribution to a read quorum.
     QuorumRead(u64),
-    /// A put will be applied to the copy.
+    /// The local copy of the item is read so that a put can be applied to it.
     Write(u64),
-    /// The item that the operation is replicating will be merged into the copy.
+    /// The local copy of the item is read so that the versions being sent to the other replicas can be merged into it
+    /// too.
     Merge(u64),
-    /// The result of a get that has already been answered will be merged into the copy.
+    /// The local copy of the item is read so that it can be repaired with the result of a completed get.
     ReadRepair { address: Address, merged: Box<StoredItem>, purge_epoch: PurgeEpoch },
 }
 
@@ -280,19 +289,21 @@ pub(crate) struct ReadState {
     pub(crate) contacted: SlotSet,
     /// The number of fallbacks that have been queried and have not replied.
     pub(super) fallbacks_pending: u8,
-    /// The time at which a sloppy put stops waiting for the replicas that its pre-read has contacted.
+    /// The time at which a sloppy-quorum put stops waiting for replies to the quorum read that precedes its write.
     pub(super) pre_read_deadline: Option<Instant>,
     /// Whether the quorum read that precedes a put has timed out once and has contacted all remaining replicas.
     pub(super) contacted_all: bool,
     /// Whether a hedge timer has fired, which means that the read is taking longer than usual.
     pub(super) is_slow: bool,
-    /// The version vector of each peer's copy at the time of its pre-read reply.
+    /// The item's version vector on each peer, as reported in the quorum read that precedes a put.
     ///
-    /// These are kept apart from `quorum`, because a later value fetch from the same peer can return newer versions.
+    /// The vectors are kept apart from `quorum`, because a later request for values can return newer versions from the
+    /// same peer.
     pub(super) peer_vectors: Vec<VersionVector>,
     /// The earlier uses of the write ID that the owners have reported.
     pub(super) prior_writes: Vec<(Dot, RequestFingerprint)>,
-    /// The time at which the owner in each slot was queried. Cleared when it is used for a latency sample.
+    /// The time at which each replica was queried, indexed by position in the owner list. An entry is cleared once it
+    /// has yielded a latency sample.
     sent_at: [Option<Instant>; REPLICAS_MAX],
 }
 
@@ -322,7 +333,8 @@ impl ReadState {
         }
     }
 
-    /// Takes the time at which the owner in `slot` was queried, so that each query yields at most one latency sample.
+    /// Returns and clears the time at which the replica at position `slot` was queried, so that each query yields at
+    /// most one latency sample.
     pub(crate) fn take_sent_at(&mut self, slot: Slot) -> Option<Instant> {
         self.sent_at.get_mut(slot.as_index())?.take()
     }
@@ -338,14 +350,16 @@ pub(crate) enum CoordinatorRole {
     Fallback,
 }
 
-/// Returns the tombstone GC round that a request comes from: that of the node which forwarded it, or else this node's.
+/// Returns the tombstone GC round to assign to an incoming request. This is the local node's round, unless the request
+/// was forwarded with an older round in its header.
 fn request_epoch(env: &ShardEnv, header: &Header) -> PurgeEpoch {
     if header.forwarded() { header.purge_epoch.min(env.purge.epoch) } else { env.purge.epoch }
 }
 
-/// Returns the slot (replica position) and the storage key of the coordinator's local copy.
+/// Returns the coordinator's position in the partition's owner list, and the storage key for its copy of the item.
 ///
-/// An owner uses its own slot and the item's key. A fallback uses slot 0 and the key of a hint for that slot's owner.
+/// An owner uses its own position and the item's key. A fallback node substitutes for the first owner, so it uses
+/// position 0 and the key of a hint for that owner.
 ///
 /// # Panics
 ///
@@ -394,8 +408,8 @@ pub(crate) struct ForwardedRequest {
     /// Whether the request has been sent before, by this node or by the client. Any further attempt of a put is flagged
     /// as a possible retry.
     pub(super) attempted: bool,
-    /// Whether an attempt flagged as a possible retry has been sent. From then on, only a reply to such an attempt
-    /// acknowledges the put.
+    /// Whether the put has been forwarded with the retry flag. If so, a success reply is accepted only if it also has
+    /// that flag, because only flagged attempts store the write ID in the item for deduplication.
     pub(super) repeated: bool,
     /// Whether an owner replied with a different replica configuration. The request restarts once the two nodes
     /// agree on the owners.

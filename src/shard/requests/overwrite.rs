@@ -72,10 +72,11 @@ const PRE_READ_BUDGET_DIVISOR: u32 = 4;
 /// Minimum timeout of the quorum read that precedes a put.
 const PRE_READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
-/// Sets the time at which a sloppy put stops waiting for the owners that its pre-read has contacted.
+/// Sets the time at which a sloppy-quorum put stops waiting for replies to the quorum read that precedes its write.
 ///
 /// When the timer fires, `ReadCoordinator::on_pre_read_timeout` contacts all remaining replicas and waits once more.
-/// After that, the put continues with the replies it has. Does nothing for a strict put or a `DeleteCurrent`.
+/// After that, the put continues with the replies it has. Does nothing for a strict put or a delete of the current
+/// value, because both require a read quorum.
 pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardContext<'_>, id: u64) {
     let Some(operation) = replicator.operation(id).filter(|operation| can_skip_read_quorum(operation)) else { return };
     let (owners, remote_slots) = (operation.owners, operation.remote_slots());
@@ -95,7 +96,7 @@ pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardConte
     replicator.in_flight.set_timer(deadline, id, TimerKind::Hedge);
 }
 
-/// Encodes a read request for an owner. For a pre-read, the request also carries the write ID to look up.
+/// Encodes a read request for a replica. A read that checks whether a put is a retry also carries the put's write ID.
 pub(super) fn encode_read_request(
     purpose: ReadPurpose,
     request: &ClientRequest,
@@ -119,13 +120,14 @@ pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
         && matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)
 }
 
-/// Returns whether the put is about to replace a version that one of its pre-read replies did not know.
+/// Returns whether the quorum read before a put is too old to prove that the put is not a retry. This is the case if
+/// the put would replace a version that a replica did not know when it replied.
 ///
-/// That version may have been written after another attempt of this put was acknowledged, and both may have happened
-/// after the reply was sent. The reply then does not prove that the write ID is unused.
+/// After that reply, another attempt of the put may have been acknowledged and then overwritten by the unknown version.
+/// Applying the put again would lose that version.
 ///
 /// `item` is everything that the coordinator now knows about the item. A last-writer-wins put replaces all of it,
-/// whereas any other put replaces only what its context covers.
+/// whereas any other put replaces only what its causal context covers.
 pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
     put.pre_read_vectors.iter().any(|vector| match policy {
         ConflictPolicy::LastWriterWins => !vector.descends(&item.context()),
@@ -133,10 +135,11 @@ pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: Conflic
     })
 }
 
-/// Makes a put without a context replace all of `item`, if the writes that raced with it reached the sibling limits.
+/// Extends an unconditional overwrite to replace every version in `item`, if concurrent writes would otherwise make it
+/// exceed the sibling limits. The put then behaves as if it had arrived after those writes.
 ///
-/// The effect is that of a put that arrived later. If this returns `true`, the caller must repeat the pre-read, because
-/// the additional versions may have followed another attempt of this write.
+/// If this returns `true`, the caller must repeat the quorum read that detects retries. The additional versions may
+/// have been written after another attempt of the same put.
 pub(super) fn extend_context_if_full(put: &mut PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
     let is_full =
         put.request.mode.reads_first() && validate_item_limits(item, &put.context, &put.request, policy).is_err();

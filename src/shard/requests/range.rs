@@ -59,8 +59,10 @@ const RANGES_MAX: usize = 256;
 /// early at this limit.
 const POINT_READS_MAX: usize = 256;
 
-/// Returns whether to forward a range read because this node may have lost writes and can pass the request to another
-/// owner. Its own results may lack most items, and the client would have to read each of them separately.
+/// Returns whether to forward a range read to another replica because this node may have lost writes. The local results
+/// could lack most items, and the client would have to get each missing item separately.
+///
+/// Returns `false` if the request was already forwarded or no other replica is up.
 fn prefers_verified_owner(cx: &ShardContext<'_>, partition: PartitionId, header: &Header) -> bool {
     let is_other_owner_up = || cx.env().coordinators(partition).any(|peer| cx.env().peers.is_up(peer));
     cx.is_unverified(partition) && !header.forwarded() && is_other_owner_up()
@@ -71,7 +73,7 @@ fn prefers_verified_owner(cx: &ShardContext<'_>, partition: PartitionId, header:
 pub(crate) struct RangeCoordinator {
     /// The range reads that this shard is coordinating, by query ID.
     queries: BTreeMap<u64, RangeQuery>,
-    /// The recipient of each page that storage has not yet delivered.
+    /// The local query or peer that is waiting for each unfinished range read from storage.
     pending_reads: BTreeMap<ReadId, RangeReader>,
     /// The most recently assigned query ID.
     last_id: u64,
@@ -87,7 +89,8 @@ pub(crate) struct RangeCoordinator {
 enum RangeReader {
     /// A query that this shard coordinates.
     Local { query_id: u64, was_unverified: bool },
-    /// A peer's digest request. `hash` is the hash of the peer's own page.
+    /// The rows are read for a peer that coordinates a range read and wants to compare results. `hash` is the hash of
+    /// the peer's own rows.
     Peer { partition: PartitionId, source: Source, correlation: u64, hash: u64, was_unverified: bool },
 }
 
@@ -109,7 +112,7 @@ struct RangeQuery {
     page: RangePage,
     /// Owners that were asked or were skipped because they are down, including this node.
     contacted: SlotSet,
-    /// Contacted owners from which no further reply is expected, whether or not they count.
+    /// The replicas from which the range read expects no further reply, because they have answered, failed or are down.
     replied: SlotSet,
     /// Contacted owners that took much longer than usual. Others are asked in their place, but a late reply still
     /// counts.
@@ -119,8 +122,8 @@ struct RangeQuery {
     counted: SlotSet,
     /// The item keys at which a peer in the read quorum differs from this node's rows.
     mismatched_keys: BTreeSet<Bytes>,
-    /// The last key that every counted peer has covered, if any of them truncated its list. The client's page must not
-    /// extend beyond this key.
+    /// The last key up to which the local rows were compared with every peer in the read quorum, or `None` if no peer
+    /// truncated its key list. The results for the client must not extend beyond this key.
     compared_until: Option<Bytes>,
     /// The time at which the outstanding digest requests time out.
     timeout_at: Instant,
@@ -266,7 +269,8 @@ impl RangeCoordinator {
         cx.notify(ShardEvent::ForwardToOwner { source, frame, partition: range.partition });
     }
 
-    /// Sends digest requests to as many more owners as the quorum needs, most responsive first.
+    /// Asks more replicas to compare their rows with the local result of a range read. Contacts only as many as the
+    /// quorum needs, most responsive first.
     ///
     /// Finishes the query if the quorum is met, and fails it if the quorum is not met and no reply is outstanding.
     fn request_digests(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
@@ -371,8 +375,8 @@ impl RangeCoordinator {
         Ok(())
     }
 
-    /// Restarts the queries of `partition` after its replica configuration has changed, or after a peer has caught up
-    /// with it: H1 (configurations must match).
+    /// Restarts the range reads of `partition` after its replica configuration has changed, or after a lagging peer has
+    /// adopted that configuration. See H1 (configurations must match).
     pub(crate) fn restart_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let query_ids = self.queries.iter().filter(|(_, query)| query.range.partition == partition);
         let query_ids: Vec<u64> = query_ids.map(|(query_id, _)| *query_id).collect();
@@ -438,10 +442,12 @@ impl RangeCoordinator {
         cx.env_mut().reply(query.source, bytes);
     }
 
-    /// Builds the client's page from the local page and the differences that the peers reported.
+    /// Builds one page of range results for the client, from the local rows and the differences that other replicas
+    /// reported.
     ///
-    /// Each item is included, marked for a point read, or skipped because it has no live version. The page ends early
-    /// at `compared_until`, at [`POINT_READS_MAX`] or at the request's item limit.
+    /// Each item is included, marked for the client to fetch with a get, or skipped because it has no live version. The
+    /// page ends early at the last key that all peers in the quorum have compared, after [`POINT_READS_MAX`] marked
+    /// items, or at the request's item limit.
     fn encode_page(cx: &ShardContext<'_>, query: &RangeQuery) -> ClientPage {
         // An item takes about as many bytes in the reply as it does in storage.
         let items = EncodedItems::with_capacity(query.page.bytes() + query.page.bytes() / 4);
@@ -564,9 +570,10 @@ impl RangeQuery {
         if self.request.reverse { key > other } else { key < other }
     }
 
-    /// Compares a peer's reply with the local page, and adds the keys that differ to `mismatched_keys`.
+    /// Compares a peer's keys and hashes with the local rows of a range read, and adds the keys that differ to
+    /// `mismatched_keys`.
     ///
-    /// Returns `false` if the reply must not count, because it is truncated and lists no keys.
+    /// Returns `false` if the reply must not count toward the quorum, because it is truncated and lists no keys.
     fn record_differences(&mut self, remote: KeysReply) -> bool {
         let until = match remote.status {
             PageStatus::Same => return true,
@@ -632,10 +639,11 @@ fn key_range(
     Ok(KeyRange { partition, from, until, reverse: request.reverse, limit, bytes, only_hashes: false, now })
 }
 
-/// Builds the digest request for a local page.
+/// Builds the request that asks another replica to compare its rows in a key range with a hash of the local rows in
+/// `page`.
 ///
-/// If the page ends before the range does, the request covers only the keys up to the page's last row, so that the peer
-/// hashes the same interval.
+/// If `page` ends before the range does, the request covers only the keys up to the last local row, so that both nodes
+/// hash the same interval.
 fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
     let (mut from, mut until) = (range.from.clone(), range.until.clone());
     if let Some(last) = page.rows().next_back().filter(|_| page.more) {
@@ -648,8 +656,9 @@ fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
     RangeDigestRequest { partition: range.partition, from, until, reverse: range.reverse, hash }
 }
 
-/// Builds the reply to a digest request: `PageStatus::Same` if `page` is complete and matches the coordinator's `hash`,
-/// and otherwise the key and hash of every row.
+/// Builds a replica's reply to the coordinator of a range read. The reply reports a match if `page` holds all local
+/// rows in the range and they hash to the coordinator's `hash`. Otherwise it lists the key and hash of every row in
+/// `page`.
 fn digest_reply(page: &RangePage, hash: u64) -> KeysReply {
     if !page.more && running_hash(page.rows().map(|row| (row.key, row.hash))) == hash {
         return KeysReply { status: PageStatus::Same, items: Vec::new() };

@@ -80,8 +80,8 @@ pub(super) enum NextStep {
     Wait,
     /// The read before a write has finished. The caller must continue the put that has this operation ID.
     Write(u64),
-    /// The get with this operation ID has read a value with an expiry time, and this node's clock is too wrong to judge
-    /// it. The caller must forward the get.
+    /// The caller must forward the get with this operation ID to another node. The get has read a value with a TTL, and
+    /// the local clock is too inaccurate to tell whether the value has expired.
     ForwardGet(u64),
 }
 
@@ -194,10 +194,11 @@ impl ReadCoordinator {
         hint_read.map_or(NextStep::Wait, |hint_read| self.on_local_hints_read(replicator, cx, &hint_read))
     }
 
-    /// Adds a fallback coordinator's own hints to the read quorum.
+    /// Adds the locally stored hints for an item to the read quorum, when this node coordinates a read in place of the
+    /// item's owners.
     ///
-    /// A fallback knows only the writes that were sent to it, so having no hint does not prove that the item is absent.
-    /// The local slot (replica position) is therefore recorded as unknown, and the hints count toward R only if they
+    /// Such a node knows only the writes that were sent to it, so having no hint does not prove that the item is
+    /// absent. Its result as a replica is therefore recorded as unknown, and the hints count toward R only if they
     /// contain data.
     fn on_local_hints_read(
         &mut self,
@@ -281,8 +282,8 @@ impl ReadCoordinator {
         }
     }
 
-    /// Handles a `PreReadReply`, which contains an owner's copy of the item and the earlier uses of the put's write ID
-    /// that the owner knows of.
+    /// Handles a replica's reply to the quorum read that precedes a put. The reply contains the replica's copy of the
+    /// item and, for retry detection, any earlier uses of the put's write ID.
     pub(super) fn handle_pre_read_reply(
         &mut self,
         replicator: &mut Replicator,
@@ -327,8 +328,8 @@ impl ReadCoordinator {
         NextStep::Wait
     }
 
-    /// Adds the result for one owner's slot to the read quorum. If the result does not count toward R, contacts another
-    /// replica in its place.
+    /// Adds one replica's result to the read quorum. If the result does not count toward R, contacts another replica
+    /// instead.
     ///
     /// The operation is rejected if the reply would exceed the shard's memory limit.
     fn on_replica_read(
@@ -435,9 +436,13 @@ impl ReadCoordinator {
         NextStep::Wait
     }
 
-    /// Handles the `Hedge` timer, which normally means that a replica is slow and one more should be contacted.
+    /// Handles the timer for a slow quorum read, normally by sending a speculative read to one more replica.
     ///
-    /// The same timer also ends a context fetch, enforces the pre-read deadline and retries a slow value fetch.
+    /// The timer has three other uses:
+    ///
+    /// - It ends a put's attempt to fetch missing versions that the put's causal context covers.
+    /// - It enforces the deadline of the quorum read that precedes a put.
+    /// - It retries a slow request for values of which only the metadata has arrived.
     pub(super) fn hedge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let remote_slots = operation.remote_slots();
@@ -476,11 +481,11 @@ impl ReadCoordinator {
         self.poll_read(replicator, cx, id)
     }
 
-    /// Handles the pre-read deadline of a sloppy write.
+    /// Handles a timeout of the quorum read that precedes a sloppy-quorum write.
     ///
-    /// The first timeout contacts all remaining replicas in parallel. If they time out as well, or if none is left, the
-    /// write proceeds and replaces only the versions found so far. The deadline is extended for as long as the local
-    /// read is pending.
+    /// On the first timeout, all remaining replicas are contacted in parallel. If they time out as well, or if none is
+    /// left, the write proceeds and replaces only the versions found so far. The deadline is extended for as long as
+    /// the local read is pending.
     fn on_pre_read_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let Some(read) = &mut operation.read else { return NextStep::Wait };
@@ -559,8 +564,9 @@ impl ReadCoordinator {
 
     /// Completes a get whose quorum is met.
     ///
-    /// If the replies differ, a sloppy get starts read repair and replies directly. A strict get starts a write-back
-    /// instead, and the `Replicator` replies when W owners have the merged item: I9 (strict reads are monotonic).
+    /// If the replies differ, a sloppy get starts read repair and answers the client immediately. A strict get uses
+    /// blocking read repair, so the client is answered only once W owners have the merged item: I9 (strict reads are
+    /// monotonic).
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
         let (ClientRequest::Get { w, .. }, Some(read)) = (&operation.request, &operation.read) else { return };
@@ -589,7 +595,8 @@ impl ReadCoordinator {
         replicator.poll_write(cx, id);
     }
 
-    /// Starts merging into the local copy the item that the operation is replicating to the other owners.
+    /// Starts updating the coordinator's own copy of an item with the versions that it is sending to the other
+    /// replicas.
     pub(super) fn start_local_merge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.operation(id) else { return };
         match self.read_local(cx, operation, LocalReadPurpose::Merge(id)) {
@@ -638,7 +645,7 @@ impl ReadCoordinator {
     }
 }
 
-/// Returns whether the merged replies know every write that the put's context covers.
+/// Returns whether the replicas read so far have, between them, seen every write in the put's causal context.
 fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
     matches!(&operation.request, ClientRequest::Put(put) if read.quorum.merged().knows_all(&put.context))
 }

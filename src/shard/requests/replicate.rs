@@ -140,10 +140,11 @@ impl Replicator {
         record
     }
 
-    /// Merges the item that an operation is replicating into the local copy, and counts that copy once it is stored.
+    /// Merges the versions being replicated into the coordinator's own copy of the item. That copy counts toward W once
+    /// it is stored.
     ///
-    /// This serves the write-back of a strict get, and a put that was restarted after its dot was minted. If the local
-    /// copy is unreadable or there is no space, the local slot (replica position) counts as failed.
+    /// This is used for blocking read repair, and for a put that was restarted after it got its dot. If the local copy
+    /// is unreadable or there is no space, the local write counts as failed.
     pub(super) fn merge_into_local_copy(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
         let Some(operation) = self.operation(id) else { return };
         let merged = match &operation.read {
@@ -237,7 +238,8 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// Records that the owner in `slot` failed to acknowledge the write, and sends a hint for it if possible.
+    /// Records that the replica at position `slot` in the owner list failed to acknowledge the write. If possible,
+    /// sends the write to a fallback node as a hint for that replica.
     pub(super) fn on_replica_write_failed(&mut self, cx: &mut ShardContext<'_>, id: u64, slot: Slot) {
         let Some(operation) = self.operation(id) else { return };
         if let Some(write) = &mut operation.write {
@@ -247,9 +249,11 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// Stops counting the copy on a peer that has become unreachable, unless the client has already been answered.
+    /// Withdraws an unreachable peer's acknowledgment from the write quorum, unless the client has already been
+    /// answered.
     ///
-    /// The peer may come back without its disk, so reporting its copy would violate I7 (acknowledgments are accurate).
+    /// The peer may come back with an empty disk, so telling the client that the peer has the write would violate I7
+    /// (acknowledgments are accurate).
     pub(super) fn revoke_acks(&mut self, cx: &ShardContext<'_>, id: u64, peer: PeerIndex) {
         if cx.env().has_bug(InjectedBug::CountDisconnectedAcks) {
             return;

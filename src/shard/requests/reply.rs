@@ -157,10 +157,10 @@ fn node_names(cx: &ShardContext<'_>, operation: &Operation, slots: impl Iterator
     names.join(", ")
 }
 
-/// Converts the acknowledged copies of a write to their wire format.
+/// Builds the list of nodes that have stored a write, for the reply to the client.
 ///
-/// A copy is `primary` only if it counts for its own owner. A hint is not primary. Neither is a `Lent` copy, which is
-/// on an owner but counts for a different replica set while the partition moves.
+/// A node is marked `primary` only if it does not substitute for another node. A fallback that holds a hint is a
+/// substitute. So is an owner of a moving partition that counts toward W in place of a node in another replica set.
 fn stored_copies(operation: &Operation, view: &View, acks: &[AckedCopy]) -> Vec<StoredCopy> {
     let copy = |copy: &AckedCopy| {
         let (holder, primary) = match copy.holder {

@@ -16,8 +16,8 @@ pub(super) struct RequestTimings {
     pub(crate) local_read_at: Instant,
     /// The time at which the local write was committed and, with `sync` durability, fsynced.
     pub(crate) stored_at: Instant,
-    /// The time of each owner's reply, indexed by slot (replica position). Slots from `REPLICAS_MAX` up exist only
-    /// while a partition moves, and are not timed.
+    /// The time of each replica's reply, indexed by position in the owner list. A moving partition can have more than
+    /// `REPLICAS_MAX` owners, but the additional ones are not timed.
     pub(crate) replied_at: [Instant; REPLICAS_MAX],
     /// The replicas to which a request was sent, by their position among the partition's owners.
     pub(crate) contacted: SlotSet,

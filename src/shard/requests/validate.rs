@@ -26,13 +26,12 @@ pub(super) fn validate_table(address: &Address, header: &Header) -> Result<(), F
     Err(Failure::new(FailureCode::BadInput, message))
 }
 
-/// Rejects a put that replaces its client's previous write if the coordinator could not find that write.
+/// Rejects a put that is meant to replace the client's previous write, if the coordinator could not find that write.
 ///
-/// The context returned by a put can name the new version by a single dot (`context.own`), because the client has not
-/// seen that version's siblings. Replacing the version adds its dot to the item's version vector, where the entry also
-/// covers all earlier dots of the same actor. The coordinator must therefore hold those earlier versions or know that
-/// they were replaced, which is the case if `item` knows the dot. Otherwise the put could discard a sibling that no
-/// client has seen.
+/// A client that has not seen the siblings of its previous write names that write by a single dot, `context.own`.
+/// Replacing the write adds the dot to the item's version vector. The vector then also covers all earlier dots of the
+/// same actor, which could discard a sibling that no client has seen. The put is safe if `item` already knows the dot,
+/// because the coordinator then holds those earlier versions or knows that they were replaced.
 ///
 /// Last-writer-wins tables keep no siblings and are exempt.
 pub(super) fn validate_context(

@@ -172,8 +172,8 @@ pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item:
     }
 }
 
-/// Raises a write's timestamp to the minimum that the current tombstone GC round allows, so that the GC cutoff cannot
-/// pass the write early: I8 (deletes are permanent). That minimum is always a whole millisecond.
+/// Raises a write's timestamp to the minimum that the current tombstone GC round allows, which is always a whole
+/// millisecond. An older timestamp could fall below the GC cutoff too soon and violate I8 (deletes are permanent).
 fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
     if cx.env().has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env().purge.cut.wall_time()) }
 }

@@ -17,14 +17,15 @@ use crate::options::SimOptions;
 use crate::workload::requests::with_sort_key;
 use crate::workload::sessions::{LWW_TABLE, Operation, OperationKind, TABLES};
 
-/// Returns whether the run has so far stayed within the conditions under which strict requests have their guarantees.
+/// Returns whether the simulation has so far met all the conditions that the strict-quorum guarantees require:
 ///
 /// - R + W > N.
 /// - If partitions move, R and W are majorities: H5 (new owners sync with a quorum).
-/// - No node has run as two processes at once, on copies of its disk. Two quorums could then share only its name.
-/// - No administrator has accepted a loss.
+/// - No node has run as two processes at once, on copies of its disk. Two quorums that overlap in that node could
+///   otherwise use different disks.
+/// - No administrator has accepted a loss of data.
 ///
-/// The nemesis itself ensures that fewer than W copies are lost.
+/// The fault injector itself ensures that fewer than W copies are lost.
 pub(crate) fn is_within_tolerance(sim: &SimCluster) -> bool {
     let options = &sim.options;
     let has_majorities = 2 * options.r.min(options.w) > options.n;
@@ -34,8 +35,8 @@ pub(crate) fn is_within_tolerance(sim: &SimCluster) -> bool {
         && sim.stats.accepted_losses == 0
 }
 
-/// Returns the conflict policy against which an item's client-visible history is checked. Returns `None` if the item
-/// cannot be checked, because it can be last-writer-wins and the nodes' clocks disagree.
+/// Returns the conflict policy against which an item's client-visible history is checked. Returns `None` if the item's
+/// table may use last-writer-wins and the simulation has clock skew, because such a history cannot be checked.
 fn item_policy(options: &SimOptions, address: &Address) -> Option<Policy> {
     let table = TABLES.iter().position(|table| *table == address.table().as_str());
     let policy = match table {
@@ -60,7 +61,8 @@ struct TrackedItem {
     history: ItemHistory,
     /// The operation that first sent each write, by the checksum of its write ID and value.
     operations: BTreeMap<u64, u64>,
-    /// The latest reply in which each simulated client received each causal context token.
+    /// The history checker's model of each causal context token, keyed by client session and token. If a client
+    /// receives the same token again, the latest reply applies.
     contexts: BTreeMap<(usize, Bytes), Context>,
 }
 

@@ -156,7 +156,8 @@ fn differing_item(sim: &SimCluster) -> Option<String> {
     Some(format!("{:?} in {} differs between its owners: {}", item.address, item.partition, copies.join("; ")))
 }
 
-/// Describes a member that may have lost data and that anti-entropy has not verified yet, if there is one.
+/// Describes a node that is still excluded from read quorums because it may have lost data and awaits anti-entropy
+/// repair. Returns `None` if there is no such node.
 fn unverified_node(sim: &SimCluster) -> Option<String> {
     let node_idx = sim.nodes.iter().position(|node| node.is_unverified() && !node.removed)?;
     Some(format!("n{} is still unverified and does not count toward read quorums", node_idx + 1))

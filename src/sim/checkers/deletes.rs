@@ -78,8 +78,9 @@ pub(crate) fn check_commit(
     sim.oracle.check_duplicates_replaced(at, &before, &after)
 }
 
-/// Checks for versions that could reappear after a delete: on one node's disk when that node is allowed to start
-/// replicating, and on all disks when the tombstone GC cutoff passes a write.
+/// Records a node's new tombstone GC state, and checks the disks for deleted versions that could reappear. An item is
+/// checked when the GC cutoff passes one of its writes. All items are checked when the node is allowed to start
+/// replicating.
 pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: PurgeState) {
     let node = &mut sim.nodes[usize::from(node_idx)];
     let previous = std::mem::replace(&mut node.purge_epoch, state.epoch);
@@ -133,8 +134,8 @@ fn check_all_copies(sim: &SimCluster, at: usize) -> Result<(), Violation> {
     copies_of(sim, item).iter().try_for_each(|(holder, copy)| check_extinct(item, *holder, copy))
 }
 
-/// Checks that a version cannot enter a later purge epoch (tombstone GC round) by moving from hint to hint.
-/// `hint_epoch` is `None` for an owner's copy.
+/// Checks that a version stored only in hints is never labeled with a later tombstone GC round than the one in which it
+/// was written. `hint_epoch` is the label of `copy`, or `None` if `copy` is a regular replica.
 fn check_hint_age(
     sim: &mut SimCluster,
     at: usize,

@@ -39,12 +39,12 @@ pub(crate) fn check_owners(sim: &mut SimCluster) {
     }
 }
 
-/// Records that reads of a partition may miss writes, if a completed move leaves enough owners on the old replica
-/// configuration to form a quorum.
+/// Marks a partition as one whose reads may miss writes. This happens when the partition has moved, but enough owners
+/// still use the old replica configuration to form a quorum.
 ///
-/// H5 (new owners sync with a quorum) leaves fewer than half of a replica set behind, so those owners cannot form a
-/// majority. But if R or W is that small, they can serve requests under the old configuration ID, and cannot know that
-/// it is outdated (`src/docs/rebalancing.md`, seed 9310036233). The check for lost writes still applies.
+/// Under H5 (new owners sync with a quorum), fewer than half of a replica set can miss a move. If R or W is also less
+/// than half, those owners can keep serving requests and cannot know that their configuration is outdated
+/// (`src/docs/rebalancing.md`, seed 9310036233). The check for lost writes still applies.
 pub(crate) fn record_unsafe_partition(
     sim: &mut SimCluster,
     node_idx: u16,
@@ -157,9 +157,9 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
     }
 }
 
-/// Checks that a node that has just rejoined read quorums after possible data loss durably stores every write that it
-/// once reported as fsynced (checker 10). This is required because a power loss at this point would not exclude the
-/// node from read quorums again.
+/// Checks a node that has just rejoined read quorums after possible data loss (checker 10). Every write that the node
+/// ever reported as fsynced must be durable on its disk, because a power loss now would not exclude the node from read
+/// quorums again.
 pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
     let node = &sim.nodes[usize::from(node_idx)];
     // An exchange partner supplies only the items that it can read, and only for partitions that it owns.
@@ -186,11 +186,11 @@ pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
     sim.report_violation(Checker::Durability, message);
 }
 
-/// Checks that a put reply lists no copy that was lost so long ago that the coordinator must have noticed the replica's
-/// exit: checker 10, I7 (acknowledgments are accurate).
+/// Checks that a put reply does not list a replica that has stopped and lost the write: checker 10, I7 (acknowledgments
+/// are accurate). Such a replica is tolerated if the coordinator may not have noticed the exit yet.
 ///
-/// This runs when the reply is sent. The check that runs when the client receives it skips nodes that may have lost
-/// data.
+/// This check runs when the reply is sent. A separate check runs when the client receives the reply, but skips nodes
+/// that may have lost data.
 pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operation: u64, response: &Frame) {
     // With rebalancing, a node may also lack its copy because it has handed over the partition.
     if response.kind() != Some(Kind::PutReply) || sim.options.has_rebalancing() {

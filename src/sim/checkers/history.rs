@@ -29,8 +29,8 @@ pub(crate) struct ClockRange {
 #[derive(Debug)]
 pub(crate) struct WriteContext {
     pub(crate) context: CausalContext,
-    /// The siblings in the record in which the write was first observed. The write did not replace them, even if
-    /// `context` covers them.
+    /// The dots of the versions that were stored alongside this write when the checker first saw it. The write did not
+    /// replace those versions, even if `context` covers them.
     pub(crate) concurrent: Vec<Dot>,
 }
 
@@ -55,8 +55,8 @@ pub(crate) struct ObservedVersion {
     pub(crate) fingerprint: RequestFingerprint,
     pub(crate) checksum: u64,
     pub(crate) context: WriteContext,
-    /// The indices of the versions that replace this one. A version whose context covers one already listed is omitted
-    /// as redundant.
+    /// The versions that replace this one, as indices into the item's history. A version is omitted as redundant if its
+    /// causal context covers another version in this list.
     pub(crate) replaced_by: Vec<usize>,
     /// Whether tombstone GC has advanced far enough that a replica may keep no trace of this version.
     forgotten: bool,
@@ -139,8 +139,9 @@ impl ItemHistory {
         });
     }
 
-    /// Returns the dot of a write in `required` whose value every read must return, if there is one. The value must be
-    /// live and not replaced, and no retry may have given it a second dot under which it could have been replaced.
+    /// Returns the dot of a write in `required` whose value every read must return, if there is one. The value must not
+    /// be deleted, expired or replaced. A write that got a second dot from a retry is skipped, because it may have been
+    /// replaced under that dot.
     pub(crate) fn required_dot(&self, required: &VersionVector, clock_range: ClockRange) -> Option<Dot> {
         let has_one_dot = |of: &ObservedVersion| {
             self.versions.iter().filter(|observed| observed.write_id == of.write_id).count() == 1
@@ -162,13 +163,14 @@ impl ItemHistory {
         self.version(dot).is_some_and(|observed| observed.forgotten)
     }
 
-    /// Returns whether a version had to be gone from all nodes before `time`.
+    /// Returns whether tombstone GC required a replaced version to be gone from all nodes before `time`.
     pub(crate) fn was_extinct_at(&self, dot: Dot, time: u64) -> bool {
         self.version(dot).and_then(|observed| observed.extinct_at).is_some_and(|since| since < time)
     }
 
-    /// Marks the versions that a replica holding `copy` may forget under the tombstone GC cutoff `horizon`, and those
-    /// that no node may hold any longer. Returns whether any version has just entered the second group.
+    /// Updates an item's history for the tombstone GC cutoff `horizon`, given one replica's `copy` of the item. Marks
+    /// which versions a replica may now forget, and which must be gone from all nodes. Returns whether any version has
+    /// just been marked as required to be gone.
     pub(crate) fn apply_horizon(&mut self, copy: &Siblings, horizon: Hlc, now: u64) -> bool {
         let mut has_changed = false;
         // A last-writer-wins version keeps replacing earlier ones by its timestamp, without a vector entry.
@@ -226,10 +228,14 @@ impl ItemHistory {
         }
     }
 
-    /// Checks that a late retry does not replace writes that followed its acknowledged first attempt, `first`.
+    /// Checks that a delayed retry of a write does not overwrite newer writes, meaning those that superseded the
+    /// acknowledged first attempt, `first`.
     ///
-    /// A write that another write has replaced, under any of its dots, is skipped: the retry did not remove it, and the
-    /// replacing write is checked instead. The retry may replace the item's first `raced` writes.
+    /// Two kinds of write are exempt:
+    ///
+    /// - The first `raced` writes in the item's history, which may have raced with the retry.
+    /// - A write that some other write has already replaced, under any of its dots. The replacing write is checked
+    ///   instead.
     pub(crate) fn check_late_retry(
         &self,
         version: &Version,

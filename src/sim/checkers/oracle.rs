@@ -80,7 +80,8 @@ pub(crate) struct WriteHistory {
     pub(crate) coordinators: Vec<u16>,
     /// The acknowledgments that the client received, each with its dot and its copies as `(node, fsynced)`.
     pub(crate) acked: Vec<(Dot, Vec<(u16, bool)>)>,
-    /// The length of `coordinators` and the item's write count at the time of the latest acknowledgment.
+    /// Two counts taken when this write was last acknowledged: the coordinators that had received it, and the versions
+    /// in the item's history. They determine which versions a delayed retry may have raced with.
     pub(crate) acked_after: (usize, usize),
 }
 
@@ -96,8 +97,9 @@ pub(crate) struct Oracle {
     pub(crate) versions_max: usize,
     /// The dots that first appeared in the latest commit.
     pub(crate) newest: Vec<Dot>,
-    /// The number of owners that must acknowledge a write so that the quorum read before a retry is sure to recognize
-    /// it. `None` unless R owners always reply and remember their writes.
+    /// The number of replicas that must acknowledge a write to guarantee that a retry is recognized as a duplicate.
+    /// `None` if there is no such guarantee, because the simulation does not ensure that R replicas reply and remember
+    /// their writes.
     remembered_quorum: Option<usize>,
     /// Whether partition ownership can change during the run.
     rebalancing: bool,
@@ -223,10 +225,11 @@ impl Oracle {
             .map_err(|message| siblings_violation(&format!("{node} stored {message}")))
     }
 
-    /// Checks that a coordinator that held two dots of one write removed both when a client replaced either.
+    /// Checks that a put which replaces a version also removes its duplicates. A duplicate is the same write stored
+    /// under another dot because of a retry.
     ///
-    /// Applies only if nothing else was merged between `before` and `after`. The coordinator can then recognize the
-    /// duplicate from its own copy alone.
+    /// `before` and `after` are the coordinator's copies of the item. The check applies only if the put is the sole
+    /// change between them, so that the coordinator could recognize the duplicate from its own copy.
     pub(crate) fn check_duplicates_replaced(
         &self,
         at: usize,
@@ -347,7 +350,8 @@ impl Oracle {
         Self::check_read_causality(item, versions, context, clock_range, reader)
     }
 
-    /// Checks that the returned versions are concurrent, and that every other dot in `context` is replaced or hidden.
+    /// Checks that the versions returned by a read are mutually concurrent, and that none is missing. Every other
+    /// version that `context` covers must have been replaced or be invisible to clients, as a tombstone is.
     fn check_read_causality(
         item: &ItemHistory,
         versions: &[Version],
@@ -546,9 +550,9 @@ impl Oracle {
 impl WriteHistory {
     /// Returns the client request that produced `version`, among those sent with its write ID.
     ///
-    /// If the ID was reused, a delete with an empty causal context is indistinguishable from a delete whose coordinator
-    /// obtained the context by a quorum read. The latter is preferred, because its context is inferred from the stored
-    /// item, which is correct for both.
+    /// If the ID was reused, two deletes can match: one with an empty causal context, and one that deletes whatever a
+    /// quorum read finds. The second is preferred. The checker then infers the context from the stored item, which is
+    /// correct for either request.
     fn find_sent(&self, version: &Version) -> Option<&SentWrite> {
         let of = |sent: &&SentWrite| {
             let (of, is) = (

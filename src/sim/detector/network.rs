@@ -123,11 +123,12 @@ pub struct DetectorNetwork<D: Detector> {
 /// A record of which members have learned of one member's failure or restart, and when.
 struct PropagationTracker {
     subject: u32,
-    /// The boot generation whose spread is measured, or `None` to measure the detection of a failure.
+    /// The boot counter of the restarted member, when measuring how fast news of a restart spreads. `None` when
+    /// measuring how fast a failure is detected.
     generation: Option<u64>,
     since: u64,
     informed: Vec<bool>,
-    /// The times at which members learned of the event, in ascending order.
+    /// The times at which members learned of the tracked failure or restart, in ascending order.
     times: Vec<u64>,
 }
 

@@ -162,7 +162,8 @@ impl AdminWorkload {
         self.commit_layout(sim, node_idx, &metadata, MemberRegistry::default(), remaining);
     }
 
-    /// Commits a layout that consists of exactly `owners`, at the first of those nodes.
+    /// Commits a layout that assigns all partitions to the nodes in `owners`. The change is submitted at the first node
+    /// of that list.
     pub(crate) fn assign_to(&mut self, sim: &mut SimCluster, owners: &[u16]) {
         let metadata = sim.nodes[usize::from(owners[0])].metadata.clone();
         let mut nodes = self.remaining_nodes(sim);
@@ -170,9 +171,10 @@ impl AdminWorkload {
         self.commit_layout(sim, owners[0], &metadata, MemberRegistry::default(), nodes);
     }
 
-    /// Destroys up to N nodes simultaneously, and removes them with `--dead --accept-loss`.
+    /// Destroys up to N nodes simultaneously, and removes them as an administrator would with `--dead --accept-loss`.
     ///
-    /// Earlier writes may be lost. The cluster must still converge, keep causality and not undo a purged delete.
+    /// Earlier writes may be lost. The cluster must still converge and preserve causality. It must not resurrect an
+    /// item whose tombstone was garbage-collected.
     pub(crate) fn accept_loss(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let (n, remaining) = (usize::from(sim.options.n), self.remaining_nodes(sim));
         let others = remaining.iter().map(|it| sim.index_of(it.node)).filter(|other| *other != node_idx);
@@ -280,8 +282,8 @@ pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &A
     sim.push_input_all(node_idx, || ShardInput::View(view.clone()));
 }
 
-/// Gives every node the merged metadata of all nodes. Replaces a layout that contains a removed node, and resumes a
-/// paused one.
+/// Merges the cluster metadata of all simulated nodes and gives the result to each node. Also replaces the partition
+/// layout if it contains a removed node, and resumes a paused rebalance.
 pub(crate) fn converge_metadata(sim: &mut SimCluster) {
     if let Some(node_idx) = sim.declared_dead {
         remove_node(sim, node_idx, "shut down after being declared dead");

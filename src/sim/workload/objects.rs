@@ -50,8 +50,8 @@ const GC_GRACE_PERIODS: GcGracePeriods = GcGracePeriods {
 };
 /// The duration of the object workload, in nanoseconds. It is long enough for abandoned uploads to be collected.
 const OBJECT_LOAD_NS: u64 = 60_000_000_000;
-/// The number of distinct object names. Half of all actions target a few hot names, which are replaced constantly. The
-/// others rarely change, so a manifest that appears late stays visible.
+/// The number of distinct object names in the simulated workload. Half of all actions target a few hot objects, which
+/// are replaced constantly. The other objects rarely change, so a delayed write of an object's manifest stays visible.
 const OBJECT_NAMES: u64 = 60;
 const HOT_OBJECT_NAMES: u64 = 5;
 /// The size of every simulated object. It is too large to be stored inline in a manifest.
@@ -101,7 +101,8 @@ struct RequestQueue {
     wall_time: WallTime,
     rng: SimRng,
     replicas: u8,
-    /// Whether to inject the bug in which object GC relies on a majority read.
+    /// Whether to inject a bug in which the object garbage collector decides what to delete after reading only a
+    /// majority of the replicas.
     gc_by_majority: bool,
 }
 
@@ -189,7 +190,8 @@ impl ItemStore for SimItemStore {
     }
 }
 
-/// A running object operation. It yields the number of chunks collected, or a violation message.
+/// A running operation of the simulated object store workload. It yields the number of object chunks that it
+/// garbage-collected, or a description of an invariant violation.
 type ObjectTask = Pin<Box<dyn Future<Output = Result<u64, String>> + Send>>;
 
 /// A simulated client or garbage collector of the S3-style object store, which runs one async task at a time.

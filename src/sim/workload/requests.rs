@@ -21,12 +21,15 @@ use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 
 /// The time that a client keeps waiting for a response after the request's time budget has run out.
 const TIMEOUT_SLACK_NS: u64 = 200 * MS;
-/// The maximum delay between the completion of a write and its late retry, in milliseconds.
+/// The maximum delay before a simulated client resends an already completed write to test deduplication, in
+/// milliseconds.
 const LATE_RETRY_MS_MAX: u64 = 5_000;
-/// The age, in tombstone GC rounds, at which a simulated client's request is no longer delivered. It models that
-/// clients do not retry for longer than `purge_after`, and leaves two more rounds for an attempt to execute.
+/// The age, in tombstone GC rounds, at which the simulator stops delivering a client request. This models the rule that
+/// clients stop retrying within the tombstone grace period, `purge_after`. The limit is two rounds short of that
+/// period, so that the last attempt has time to execute.
 const RETRY_EPOCHS_MAX: u32 = QUIET_EPOCHS - 2;
-/// The attempt number that marks a late retry, whose response the client ignores.
+/// The special attempt number of a write that a simulated client resends after the write has completed or been
+/// abandoned. The client ignores the response.
 const LATE_ATTEMPT: u32 = u32::MAX;
 
 /// Starts a simulated client's next operation or batch of operations, unless the client is busy or the workload has
@@ -53,7 +56,8 @@ pub(crate) fn step_session(sim: &mut SimCluster, session_idx: usize) {
     }
 }
 
-/// Adds random reads and writes to the batch that a session has just started. They may address the same item.
+/// Adds random reads and writes to the request batch that a simulated client has just started. Several requests may
+/// address the same item.
 ///
 /// Half of the batches use a single coordinator, like an HTTP batch. The others choose a node per request, like the
 /// Rust client.
@@ -186,8 +190,8 @@ pub(crate) fn new_write(
     OperationKind::Put { item, mode, write_id, token, value, checksum: sum, expires_at }
 }
 
-/// Returns a new write ID or, to simulate a faulty client, the ID of the session's previous write if that had the same
-/// item.
+/// Chooses the deduplication ID for a simulated client's write. The ID is normally new. If the client's previous write
+/// was to the same item, that write's ID is sometimes reused to simulate a faulty client.
 fn choose_write_id(sim: &mut SimCluster, session_idx: usize, item: usize) -> WriteId {
     let last = sim.workload.sessions[session_idx].last_write.filter(|(of, _)| *of == item);
     let reused = last.filter(|_| sim.workload.rng.chance(sim.options.load.reused_ids));
@@ -433,7 +437,8 @@ pub(crate) fn new_scan(sim: &SimCluster, partition: PartitionId, after: Bytes) -
     OperationKind::Scan { partition, after, expected }
 }
 
-/// Returns the items that match `in_page`, each with the writes that a read starting now must reflect.
+/// Returns the items against which a scan or range read is checked, as selected by the predicate `in_page`. Each item
+/// comes with the writes that a read starting now must reflect.
 fn expected_items(sim: &SimCluster, in_page: impl Fn(&ItemHistory) -> bool) -> Vec<ExpectedItem> {
     let items = sim.oracle.items.iter().enumerate().filter(|(_, history)| in_page(history));
     items.map(|(item, history)| ExpectedItem { item, required: history.required.clone() }).collect()

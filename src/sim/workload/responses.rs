@@ -130,8 +130,8 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     requests::schedule_next_step(sim, operation.session);
 }
 
-/// Checks that a put reply lists at least W copies, that each exists, and that each copy reported as fsynced is
-/// durable: I7 (acknowledgments are accurate).
+/// Checks that a write acknowledgment is accurate (invariant I7). The reply must list at least W copies, each copy must
+/// exist, and each copy reported as fsynced must be durable.
 fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutReply) {
     let history = &sim.oracle.items[item];
     let write_quorum = sim.write_quorum();

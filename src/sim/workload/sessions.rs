@@ -29,8 +29,8 @@ pub(crate) enum SessionKind {
     ChainWriter,
     /// A simulated client that reads an item, then writes it with the causal context of that read.
     ReadModifyWriter,
-    /// A simulated client that deletes the versions of an item found either by its own read or by the coordinator's
-    /// quorum read.
+    /// A simulated client that deletes items. It either reads the item first to find the versions to delete, or lets
+    /// the coordinator find them with a quorum read.
     Deleter,
     /// A simulated client that lists the item keys of partitions.
     Scanner,
@@ -51,17 +51,18 @@ pub(crate) struct WorkloadSession {
     /// The node that receives most of the simulated client's first attempts. The clients that perform the final check
     /// store their attempt count here instead.
     pub(crate) preferred_node: u16,
-    /// The latest context token that the session received for each item, by item index.
+    /// The latest causal context token that the simulated client received for each item, by item index.
     pub(crate) tokens: BTreeMap<usize, Bytes>,
-    /// The item and mode of the write to send once the current read has returned a context.
+    /// The target item and write mode of the simulated client's next write, which is waiting for a read to return the
+    /// causal context.
     pub(crate) next_write: Option<(usize, WriteMode)>,
-    /// The item and write ID of the session's latest write.
+    /// The target item and write ID of the simulated client's latest write.
     pub(crate) last_write: Option<(usize, WriteId)>,
     pub(crate) busy: bool,
 }
 
 impl SessionKind {
-    /// Returns whether sessions of this kind use the object store.
+    /// Returns whether this kind of simulated client uses the S3-style object store.
     pub(crate) const fn uses_objects(self) -> bool {
         matches!(self, Self::ObjectClient | Self::ObjectGc)
     }
@@ -139,32 +140,34 @@ pub(crate) struct Workload {
     pub(crate) started: u64,
     /// The purge epoch (tombstone GC round) in which each operation began.
     pub(crate) start_epochs: BTreeMap<u64, PurgeEpoch>,
-    /// The number of operations started by object sessions. They are included in `started`.
+    /// The number of operations started by the simulated object store workload. These operations also count toward
+    /// `started`.
     pub(crate) started_for_objects: u64,
     /// The remaining reads of the final audit, as `(item, node, failed attempts)`.
     pub(crate) audits: VecDeque<(usize, u16, u32)>,
-    /// The number of times that each `(table, key)` has been rotated to a new key name.
+    /// How often the workload has replaced each key with a fresh one to keep item histories short, by table index and
+    /// key index.
     generations: BTreeMap<(u8, u64), u64>,
     pub(crate) rng: SimRng,
 }
 
-/// The workload's tables: one with siblings for all writers, one with siblings for read-modify-write only, and one with
-/// last-writer-wins.
+/// The names of the simulated workload's tables. The first keeps siblings and is used by all writers. The second keeps
+/// siblings and is updated only by read-modify-write clients. The third uses last-writer-wins.
 pub(crate) const TABLES: [&str; 3] = ["items", "carts", "latest"];
-/// The index in [`TABLES`] of the table that only read-modify-write sessions update.
+/// The index in [`TABLES`] of the table that only simulated read-modify-write clients update.
 pub(crate) const RMW_TABLE: usize = 1;
 /// The index in [`TABLES`] of the last-writer-wins table.
 pub(crate) const LWW_TABLE: usize = 2;
-/// The number of writes after which the workload switches to a new key, because checking a record takes time linear in
-/// its item's writes.
+/// The number of writes to one key after which the simulated workload switches to a new key. This keeps the checks
+/// fast, because their cost is linear in the number of writes to an item.
 pub(crate) const WRITES_PER_KEY_MAX: usize = 250;
-/// A value size just above the threshold up to which replicas always send a full item instead of its header.
+/// A value size just large enough that replicas may send only the item's version metadata instead of the full item.
 const LARGE_BYTES: u64 = 4_097;
 /// The largest value that simulated nodes accept, in bytes.
 pub(crate) const VALUE_BYTES_LIMIT: usize = 128 * 1024;
 const VALUE_BYTES_MAX: u64 = VALUE_BYTES_LIMIT as u64;
 const BULK_BYTES: u64 = BULK_FRAME_BYTES as u64;
-/// The number of concurrent sessions that read all items at the end of a run.
+/// The number of concurrent simulated clients that read back all items as the simulation's final check.
 const AUDITORS: usize = 16;
 
 impl Workload {
@@ -208,13 +211,13 @@ impl Workload {
         self.started - self.started_for_objects >= operations
     }
 
-    /// Adds the session that reads all objects at the end of the run, and returns its index.
+    /// Adds the simulated client that reads back all objects as a final check, and returns the client's index.
     pub(crate) fn add_object_auditor(&mut self) -> usize {
         self.sessions.push(WorkloadSession::new(SessionKind::ObjectClient, 0));
         self.sessions.len() - 1
     }
 
-    /// Adds the sessions that read all items at the end of the run, and returns their indices.
+    /// Adds the simulated clients that read back all items as a final check, and returns the clients' indices.
     pub(crate) fn add_auditors(&mut self) -> std::ops::Range<usize> {
         let first = self.sessions.len();
         for _ in 0..AUDITORS {
@@ -223,7 +226,7 @@ impl Workload {
         first..self.sessions.len()
     }
 
-    /// Returns a random table index and key index for a session's next operation.
+    /// Returns a random table index and key index for a simulated client's next operation.
     pub(crate) fn choose_key(&mut self, kind: SessionKind, load: &LoadOptions) -> (usize, u64) {
         let table = match kind {
             SessionKind::ReadModifyWriter => self.rng.pick(&[RMW_TABLE, RMW_TABLE, 0, LWW_TABLE]),
@@ -241,12 +244,13 @@ impl Workload {
         format!("key-{key}-{generation}")
     }
 
-    /// Gives a key index a new name, so that later operations use a fresh item.
+    /// Replaces the simulated workload's key number `key` in `table` with a fresh key, so that later operations use an
+    /// item with no history.
     pub(crate) fn rotate_key(&mut self, table: usize, key: u64) {
         *self.generations.entry((u8::try_from(table).unwrap_or(0), key)).or_default() += 1;
     }
 
-    /// Returns the number of read-modify-write sessions.
+    /// Returns the number of simulated read-modify-write clients.
     pub(crate) fn rmw_sessions(&self) -> usize {
         self.sessions.iter().filter(|session| session.kind == SessionKind::ReadModifyWriter).count()
     }

@@ -42,18 +42,18 @@ pub(super) enum NonMemberReason {
 /// The cluster-wide progress of a rebalance.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ChangeProgress {
-    /// The number of partition replicas that the rebalance moves, plus any other replicas that their assigned nodes do
-    /// not have yet.
+    /// The total number of partition replicas to transfer in a rebalance, including finished transfers. A replica that
+    /// is missing from its assigned node counts even if the assignment did not change.
     pub(super) copies: usize,
     pub(super) pending: Vec<PendingTransfer>,
     pub(super) bytes: u64,
     pub(super) bytes_transferred: u64,
-    /// The number of partitions that have no data left to transfer but whose owners have not yet reported the move as
-    /// complete.
+    /// The number of partitions whose data is fully transferred, but which no replica has yet reported as finished
+    /// rebalancing.
     pub(super) unsettled: usize,
     /// The number of partitions that are blocked until an administrator passes `--accept-loss`.
     pub(super) awaiting_loss_approval: usize,
-    /// The number of replicas that are still stored on former owners.
+    /// The number of partition replicas that remain on nodes to which the partition is no longer assigned.
     pub(super) draining: usize,
     pub(super) leaving: Vec<LeavingMember>,
     /// The members that the latest membership change removes and that have finished handing off their data.
@@ -215,8 +215,8 @@ impl ChangeProgress {
     }
 }
 
-/// Returns the partitions that have finished rebalancing, according to at least one owner that already uses the
-/// partition assignment `layout`.
+/// Returns the partitions that have finished moving to the nodes that `layout` assigns them to. A report from one
+/// replica is enough, provided that its node already uses `layout`.
 pub(in crate::cli::cluster) fn settled_partitions(
     layout: &Layout,
     reports: &BTreeMap<NodeId, MemberReport>,
