@@ -102,7 +102,8 @@ fn configuration(http_clients: &[HttpClient]) -> String {
 fn expanded(expression: &str) -> String {
     let variables = [("$__rate_interval", "10s"), ("$cluster", "dev"), ("$node", ".+"), ("$table", ".+")];
     let expanded = variables.iter().fold(expression.to_owned(), |text, (name, value)| text.replace(name, value));
-    assert!(!expanded.contains('$'), "unknown variable in {expression}");
+    // `$1` is a capture group of `label_replace`, which Grafana leaves alone.
+    assert!(!expanded.replace("$1", "").contains('$'), "unknown variable in {expression}");
     expanded
 }
 
