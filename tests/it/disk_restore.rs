@@ -339,7 +339,7 @@ fn volume_rollback_is_detected_after_isolated_restarts() {
     write_without_n1(&mut cluster, 100..120, &mut acked);
     let mut keys = 120..;
     advance_disk_epoch_of_n3(&cluster, || {
-        write_one(&cluster.http(2), keys.next().expect("the range is unbounded"), 2, &mut acked)
+        write_one(&cluster.http(2), keys.next().expect("the range is unbounded"), 2, &mut acked);
     });
     cluster.nodes[2].kill();
     cluster.nodes[1].kill();
