@@ -13,8 +13,8 @@
 //! A context *covers* the writes that its reply showed or wrote, and the writes that those replaced. A write that is
 //! never acknowledged may take effect at any later time, or never. The same goes for any sloppy write.
 //!
-//! If the reply to a write says that it was retried, a read that began before that reply may have shown an earlier
-//! attempt, and its context need not cover the acknowledged one. See `src/docs/consistency.md`.
+//! If the reply to a write says that it was retried, a sloppy read or one that began before that reply may have shown
+//! an earlier attempt, and its context need not cover the acknowledged one. See `src/docs/consistency.md`.
 //!
 //! # Usage
 //!
@@ -64,7 +64,7 @@ pub enum Quorum {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Context {
     writes: Vec<usize>,
-    /// The start time of the read that returned this causal context, or `NEVER` if a write returned it.
+    /// The start time of the strict read that returned this causal context; 0 for a sloppy read, `NEVER` for a write.
     read_at: u64,
 }
 
@@ -227,7 +227,8 @@ impl ItemHistory {
         {
             return Err(Anomaly::Lost(lost.summary()));
         }
-        Ok(Context { writes: shown, read_at: read.began })
+        // Only a strict read is as recent as its start. A sloppy one can return an arbitrarily old state.
+        Ok(Context { writes: shown, read_at: if read.quorum == Quorum::Strict { read.began } else { 0 } })
     }
 
     fn replaces_current(&self, entry: &Entry) -> bool {

@@ -150,15 +150,21 @@ fn unwritten_and_repeated_values_are_rejected() {
 }
 
 #[test]
-fn context_must_cover_a_retried_write_only_if_read_after_its_acknowledgment() {
-    for (retried, read_at, may_stay) in [(false, 12, false), (true, 12, true), (true, 18, false)] {
+fn context_must_cover_a_retried_write_only_if_read_strictly_after_its_acknowledgment() {
+    for (retried, quorum, read_at, may_stay) in [
+        (false, Quorum::Strict, 12, false),
+        (true, Quorum::Strict, 12, true),
+        (true, Quorum::Strict, 18, false),
+        (false, Quorum::Sloppy, 18, false),
+        (true, Quorum::Sloppy, 18, true),
+    ] {
         let mut history = ItemHistory::new(Policy::Siblings);
         let handle = history.begin_write(put(1, 10));
         if retried {
             history.mark_retried(handle);
         }
         history.acknowledge(handle, 15);
-        let context = history.check_read(&read(read_at, &[1])).unwrap();
+        let context = history.check_read(&Read { quorum, ..read(read_at, &[1]) }).unwrap();
         complete(&mut history, with(context, &delete(20)));
         assert_eq!(history.check_read(&read(30, &[1])).is_ok(), may_stay);
     }
