@@ -39,7 +39,7 @@ pub enum LoadError {
 #[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum SettingsError {
     /// The table name is invalid.
-    #[error("invalid table: {0}")]
+    #[error("table: {0}")]
     Table(#[from] AddressError),
     /// A setting is out of range or conflicts with another setting.
     #[error("{field}: {reason}")]

@@ -117,7 +117,7 @@ mod tests {
         let newer = error_for("{\"format\": 99, \"something\": \"else\"}");
         assert!(newer.contains("format 99") && newer.contains("upgrade quorate"), "{newer}");
         let missing = Report::read(Path::new("/nonexistent/a.json")).unwrap_err().to_string();
-        assert!(missing.starts_with("/nonexistent/a.json: "), "{missing}");
+        assert!(missing.starts_with("cannot access report /nonexistent/a.json: "), "{missing}");
     }
 
     #[test]

@@ -49,7 +49,10 @@ fn spawn_workers(processes: u16, script: &str) -> WorkerProcesses {
 async fn early_worker_exit_is_reported_with_its_stderr() {
     let mut dying = spawn_workers(2, "read assignment; echo 'no cluster there' >&2; exit 3");
     let error = dying.wait_ready().await.unwrap_err().to_string();
-    assert_eq!(error, "client process 1 exited early (exit status: 3); stderr: no cluster there");
+    assert_eq!(
+        error,
+        "the benchmark was aborted because client process 1 exited early (exit status: 3); stderr: no cluster there"
+    );
     // An exit during the run is reported too, even after output that is not a valid message.
     let mut late = spawn_workers(3, "read assignment; echo '\"Ready\"'; read go; echo 'thread main panicked'");
     late.wait_ready().await.unwrap();

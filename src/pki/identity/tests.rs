@@ -92,5 +92,8 @@ fn corrupt_certificates_never_cause_a_panic() {
     let mut long = der.to_vec();
     long.push(0);
     let error = Identity::from_certificate(&CertificateDer::from(long)).unwrap_err();
-    assert_eq!(error, IdentityError::Certificate("1 byte after the end of the certificate".to_owned()));
+    assert_eq!(
+        error,
+        IdentityError::Certificate("unexpected data: 1 byte after the end of the certificate".to_owned())
+    );
 }
