@@ -74,8 +74,7 @@ impl MemberArgs {
     /// Returns a `quorate cluster progress` command line to suggest to the user. It repeats the connection and
     /// credential flags of the current command.
     pub(super) fn progress_command(&self, connector: &Connector) -> String {
-        let mut words = vec!["quorate cluster progress".to_owned()];
-        words.extend(connector.arguments().iter().map(|word| word.to_string_lossy().into_owned()));
+        let mut words = vec![progress_command(connector)];
         words.extend(self.member.map(|member| format!("--member {member}")));
         words.join(" ") + &self.admin.flags()
     }
@@ -116,4 +115,11 @@ pub(super) async fn dial_any(
         }
     }
     bail!("cannot reach any member: {}", errors.join("; "))
+}
+
+/// Returns the `cluster progress` command line that uses the connector's profile.
+pub(super) fn progress_command(connector: &Connector) -> String {
+    let mut words = vec!["quorate cluster progress".to_owned()];
+    words.extend(connector.arguments().iter().map(|word| word.to_string_lossy().into_owned()));
+    words.join(" ")
 }

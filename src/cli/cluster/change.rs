@@ -175,7 +175,7 @@ pub(super) fn run(args: ChangeArgs, connector: &Connector) -> anyhow::Result<Com
 pub(in crate::cli) fn change_unconfirmed(desired: &DesiredChange, connector: &Connector) -> anyhow::Result<()> {
     let options = connector.options(None)?;
     let member = (options.nodes, options.credentials, options.timeouts.request);
-    block_on(change(desired, &Confirmation::Any, "quorate cluster progress", member)).map(drop)
+    block_on(change(desired, &Confirmation::Any, &super::admin::progress_command(connector), member)).map(drop)
 }
 
 /// Fails unless at least one node in the profile responds.
