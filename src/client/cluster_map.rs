@@ -33,8 +33,8 @@ pub(crate) struct ClusterMap {
     created_at: Instant,
 }
 
-/// How long the client avoids a replica that forwarded a request instead of coordinating it. During this time, the
-/// replica is tried last. Afterward, it may have finished taking over the partition.
+/// The time for which the client avoids a replica that forwarded a request instead of coordinating it. During this
+/// time, the replica is tried last. Afterward, it may have finished taking over the partition.
 const FORWARDING_PENALTY: Duration = Duration::from_secs(10);
 
 /// A subset of a partition's replicas, such as those that a request has tried. Each bit stands for one position in the

@@ -74,8 +74,8 @@ impl OrphanScan {
 pub(crate) struct OrphanHintRecovery {
     /// The hints that are being redirected from a former owner of their partition to the current owners, by hint key.
     redirects: BTreeMap<ItemKey, HintRedirect>,
-    /// Maps each outstanding disk read to the key of the hint being redirected. The read fetches the item or hint that
-    /// will receive the redirected data.
+    /// The keys of undeliverable hints that are being reassigned to the partition's current owners. Each is waiting for
+    /// a disk read of the record into which it will be merged.
     reads: TicketTable<ItemKey>,
     scan: OrphanScan,
 }

@@ -363,7 +363,7 @@ impl SimDisk {
         ScanPage { more: page.len() == range.limit && keys.next().is_some(), keys: page }
     }
 
-    /// Lists hints for a shard. The model stores hints in the same map as the items of their partition.
+    /// Lists hints for a shard. The simulated disk stores hints in the same map as the items of their partition.
     pub(crate) fn hints(&self, range: &HintRange) -> HintPage {
         let Some(map) = self.committed.get(&range.partition) else { return HintPage::default() };
         let prefix: Bytes = hint_prefix(range.target, range.partition).into();

@@ -52,7 +52,7 @@ const FRONT_SHARES_MAX: u64 = 24;
 const FRONT_SHARES_MIN: u64 = 4;
 /// Bytes of item cache capacity that move from small entries to large values for each cache miss of a large value.
 const RESIZE_STEP_BYTES: u64 = 2048;
-/// How many misses of large values it takes to offset one miss of a small entry, when the item cache redistributes
+/// The number of misses of large values needed to offset one miss of a small entry, when the item cache redistributes
 /// memory between the two kinds. A small entry is a small item or the version metadata of a large item.
 ///
 /// The split settles where small entries cause about one in `FRONT_MISS_WEIGHT` misses. That bounds the harm to small

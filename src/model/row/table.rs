@@ -11,7 +11,8 @@ use crate::item_store::{ItemStore, ItemsPage, QuorumOptions, read_page};
 /// The number of cells that are deleted concurrently.
 const DELETE_CONCURRENCY: usize = 32;
 
-/// A handle for reading and writing the cells of one row through an [`ItemStore`].
+/// A handle for reading and writing one Bigtable-style row, whose cells are stored as separate items in an
+/// [`ItemStore`].
 #[derive(Debug, Clone)]
 pub struct RowStore<I> {
     /// The item store that holds the cells.

@@ -18,8 +18,9 @@ pub struct VectorEntry {
 }
 
 impl VectorEntry {
-    /// A placeholder for the time at which a version was overwritten. A causal context uses it for versions that were
-    /// still current when the client read them. A write with that context substitutes its own timestamp.
+    /// The sentinel for "not overwritten yet" in a version vector entry's overwrite time. A causal context uses it for
+    /// versions that were still current when the client read them. A write with that context substitutes its own
+    /// timestamp.
     pub const UNREPLACED: Hlc = Hlc::MAX;
 }
 

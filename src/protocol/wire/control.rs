@@ -150,8 +150,8 @@ pub struct ViewReply {
     pub write_quorum: u8,
 }
 
-/// A marker of one process's write progress in a data directory. Peers remember it to detect a replaced or rolled-back
-/// disk (see `crate::epoch`).
+/// A random ID of one server run with a counter that rises as it writes. Peers remember it to detect a replaced or
+/// rolled-back disk (see `crate::epoch`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct DiskEpoch {
     /// The random ID, chosen at startup, of the process that wrote to the data directory.
@@ -165,8 +165,8 @@ pub struct DiskEpoch {
 /// directory's write progress with what the peer saw earlier.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochCheck {
-    /// How far writes to the sender's data directory have progressed. The peer remembers this marker to detect a later
-    /// disk rollback.
+    /// The write progress of the sender's data directory. The peer remembers this marker to detect a later disk
+    /// rollback.
     pub current: DiskEpoch,
     /// The write progress markers that the peer no longer needs for detecting a rollback of the sender's disk. Each is
     /// either an earlier marker of that disk, or one that the sender has already recorded as lost.

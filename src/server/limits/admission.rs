@@ -37,8 +37,8 @@ pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
 pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
 /// The retry delay suggested to a rejected client. Requests in flight typically finish within milliseconds.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// How long a client's large requests wait in the admission queue without progress. The timeout restarts whenever one
-/// of them is admitted.
+/// The time for which a client's large requests wait in the admission queue without progress. The timeout restarts
+/// whenever one of them is admitted.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which the first request in the admission queue checks for capacity. Writing one chunk of an object
 /// takes longer than this.

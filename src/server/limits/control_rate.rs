@@ -33,8 +33,8 @@ const CLIENTS_RATE: Rate = Rate { per_second: 2_000, burst: 4_000 };
 /// The control request rate allowed for all administrators together. Clients cannot use up this separate limit.
 const ADMINS_RATE: Rate = Rate { per_second: 1_000, burst: 2_000 };
 
-/// How long the node stops reading from a connection that exceeded its rate limit. Rejecting the requests is not
-/// enough, because that still costs about 1 ms per thousand requests.
+/// The time for which the node stops reading from a connection that exceeded its rate limit. Rejecting the requests is
+/// not enough, because that still costs about 1 ms per thousand requests.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The token buckets that limit the rate of status and administration requests across all connections to a node.

@@ -76,7 +76,8 @@ pub(crate) struct CompletedRead {
     copy: LocalCopy,
 }
 
-/// A state machine's access to the current time, the shard's state and the storage while it handles one input.
+/// The argument that gives replication code the current time, the shard's shared state and the storage while it handles
+/// one input.
 pub(crate) struct ShardContext<'a> {
     now: Now,
     env: &'a mut ShardEnv,

@@ -36,9 +36,10 @@ pub(super) fn fill_read_quorum(cx: &mut ShardContext<'_>, operation: &mut Operat
     }
 }
 
-/// Sends a read to the best owner that has not been contacted yet, or to a fallback if there is no such owner.
+/// Sends a read to the highest-ranked owner that has not been contacted yet, or to a fallback if there is no such
+/// owner.
 ///
-/// An owner that is down is recorded as unknown and skipped. Returns `false` if no request was sent.
+/// An owner that is down is skipped and does not count toward R. Returns `false` if no request was sent.
 pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> bool {
     // A verified owner reads its full local copy, so its peers need to send only the header of a large item.
     let has_full_local_copy = operation.role == CoordinatorRole::Owner && !cx.is_unverified(operation.partition);

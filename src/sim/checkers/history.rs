@@ -10,7 +10,7 @@ use quorate_protocol::version::{
     CausalContext, ConflictPolicy, Dot, RequestFingerprint, Siblings, Version, VersionVector,
 };
 
-/// The range of wall-clock times across all nodes, used to check expiry under clock skew.
+/// The earliest and latest wall-clock time among all simulated nodes, used to check TTL expiry under clock skew.
 ///
 /// A client computes an expiry time from the true time, but a node returns the value until its own clock reaches that
 /// time. Reads must return the value while no clock has reached the expiry, and must not once all clocks have. In

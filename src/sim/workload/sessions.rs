@@ -145,8 +145,8 @@ pub(crate) struct Workload {
     pub(crate) started_for_objects: u64,
     /// The remaining reads of the final audit, as `(item, node, failed attempts)`.
     pub(crate) audits: VecDeque<(usize, u16, u32)>,
-    /// How often the workload has replaced each key with a fresh one to keep item histories short, by table index and
-    /// key index.
+    /// The number of times that the workload has replaced each key with a fresh one to keep item histories short, by
+    /// table index and key index.
     generations: BTreeMap<(u8, u64), u64>,
     pub(crate) rng: SimRng,
 }
