@@ -413,12 +413,14 @@ impl Siblings {
     /// That is safe because items are always replicated whole. Each earlier write was therefore either already
     /// replaced, or is still a version of this item and stays.
     ///
-    /// Last-writer-wins versions are exempt. Under that policy, one attempt of a write may have replaced another, so
-    /// removing the winner would erase the write.
+    /// A last-writer-wins version, which has siblings only after a policy change, is removed only if it is older than
+    /// the overwrite. A newer one may have won against that overwrite, so removing it could lose both writes.
     fn drop_replaced_attempts(&mut self, initial_policy: ConflictPolicy) {
         while !self.receipts.is_empty() && self.versions.len() > 1 {
-            let siblings = self.versions.iter().filter(|it| it.policy(initial_policy) == ConflictPolicy::Siblings);
-            let replaced: Vec<_> = siblings.filter_map(|it| Some((it, self.replacement_stamp(it)?))).collect();
+            let attempts = self.versions.iter().filter_map(|it| Some((it, self.replacement_stamp(it)?)));
+            let replaced: Vec<_> = attempts
+                .filter(|(it, stamp)| it.policy(initial_policy) == ConflictPolicy::Siblings || it.hlc < *stamp)
+                .collect();
             // Attempts of two overwrites can replace each other on different coordinators. Both writes then stay.
             let is_final = |(version, stamp): &&(&Version, Hlc)| {
                 !replaced.iter().any(|(other, _)| other.dot != version.dot && other.hlc == *stamp)

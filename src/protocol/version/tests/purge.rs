@@ -213,3 +213,19 @@ fn open_receipt_drops_no_attempt_until_a_write_covers_its_dot() {
     assert!(joined(&b, &a, KeepSiblings).has_replaced(dot(2, 1)));
     assert!(!CausalContext::of(&a).has_open_receipt);
 }
+
+/// The first attempt of a write runs under last-writer-wins, and its retry after the table has changed to siblings.
+#[test]
+fn lww_attempt_is_dropped_only_if_older_than_the_overwrite_of_its_retry() {
+    for (hlc, stays) in [(10, false), (40, true)] {
+        let first = version(dot(1, 1), hlc);
+        let retry = Version { dot: dot(2, 1), hlc: Hlc::ZERO, policy_flipped: true, ..first.clone() };
+        let overwrite = Version { policy_flipped: true, ..version(dot(2, 2), 30) };
+        let (a, mut b) = (item(&[], vec![first]), item(&[], vec![retry.clone()]));
+        b.add_receipt(receipt_of(&retry), LastWriterWins);
+        b.put(&CausalContext::of(&b), overwrite, LastWriterWins);
+        let both = joined(&a, &b, LastWriterWins);
+        assert_eq!((both.version(dot(1, 1)).is_some(), both.version(dot(2, 2)).is_some()), (stays, true));
+        assert_laws(&a, &b, &both, LastWriterWins);
+    }
+}
