@@ -87,6 +87,8 @@ pub(crate) struct ItemHistory {
     pub(crate) acked: VersionVector,
     /// The nodes that have lost this item's record without any error, and so could not take themselves out of quorums.
     pub(crate) vanished_on: Vec<u16>,
+    /// Whether all durable copies of the item were on nodes that were destroyed and removed with `--accept-loss`.
+    pub(crate) destroyed: bool,
     /// The lowest timestamp in any copy of the item that the tombstone GC cutoff has not passed yet.
     pub(crate) oldest_stamp: Hlc,
     /// For each version that has so far been stored only in hints, the purge epoch (tombstone GC round) in which it was

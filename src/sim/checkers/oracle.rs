@@ -158,6 +158,7 @@ impl Oracle {
             required: VersionVector::new(),
             acked: VersionVector::new(),
             vanished_on: Vec::new(),
+            destroyed: false,
             oldest_stamp: Hlc::MAX,
             hinted_only: BTreeMap::new(),
             rmw_sessions: None,

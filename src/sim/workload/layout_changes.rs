@@ -184,6 +184,14 @@ impl AdminWorkload {
         }
         let metadata = sim.nodes[usize::from(node_idx)].metadata.clone();
         let mut registry = MemberRegistry::default();
+        for item in &mut sim.oracle.items {
+            let (partition, key) = (item.partition, item.key.as_bytes());
+            let nodes = || (0..).zip(&sim.nodes).filter(|(_, node)| !node.removed);
+            let exists = nodes().any(|(_, node)| node.disk.stored(partition, key).is_some());
+            let survives = nodes()
+                .any(|(idx, node)| !victims.contains(&idx) && node.disk.stored_durably(partition, key).is_some());
+            item.destroyed |= exists && !survives;
+        }
         for victim in victims {
             remove_node(sim, victim, "destroyed, with data loss accepted");
             sim.nodes[usize::from(victim)].degraded_at = Some(sim.now);

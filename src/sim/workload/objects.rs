@@ -5,7 +5,8 @@
 //! had crashed. That leaves unacknowledged manifests on isolated owners or in hints, and these can appear long after
 //! chunks were collected.
 //!
-//! The workload checks that every visible object has all of its chunks, and that they come from a single put.
+//! The workload checks that every visible object has all of its chunks, and that they come from a single put. Only a
+//! chunk or part list whose every copy was destroyed, with the loss accepted by an administrator, may be missing.
 //!
 //! # Limitations
 //!
@@ -104,9 +105,15 @@ struct RequestQueue {
     /// Whether to inject a bug in which the object garbage collector decides what to delete after reading only a
     /// majority of the replicas.
     gc_by_majority: bool,
+    /// Whether the current object read has requested an item of which every copy was destroyed.
+    read_destroyed_item: bool,
 }
 
 impl SimItemStore {
+    fn objects(&self) -> ObjectStore<Self> {
+        ObjectStore::with_grace_periods(self.clone(), GC_GRACE_PERIODS)
+    }
+
     fn queue(&self) -> MutexGuard<'_, RequestQueue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -266,12 +273,15 @@ impl ObjectWorkload {
         let next = session_state.store.queue().waiting.pop_front();
         let (id, request) = next.expect("a pending object task has a queued request");
         session_state.store.queue().in_flight = Some(id);
+        let op_kind = to_operation(sim, request);
+        if let OperationKind::Get { item, .. } = op_kind {
+            session_state.store.queue().read_destroyed_item |= sim.oracle.items[item].destroyed;
+        }
         session_state.requests_left -= 1;
         if session_state.requests_left == 0 {
             (session_state.task, session_state.store) = (None, self.new_session(sim, session_idx).store);
         }
         self.sessions.insert(session_idx, session_state);
-        let op_kind = to_operation(sim, request);
         let node = requests::choose_node(sim, session_idx);
         requests::start_operation(sim, session_idx, op_kind, node);
     }
@@ -296,14 +306,14 @@ impl ObjectWorkload {
             rng: SimRng::new(self.rng.next_u64(), "names"),
             replicas: sim.options.n,
             gc_by_majority: session_kind == SessionKind::ObjectGc && sim.options.bug == Some(SimBug::CollectByMajority),
+            read_destroyed_item: false,
         };
         ObjectSession { store: SimItemStore(Arc::new(Mutex::new(queue))), task: None, requests_left: u64::MAX }
     }
 
     fn choose_task(&mut self, sim: &SimCluster, session_idx: usize, store: &SimItemStore) -> ObjectTask {
-        let objects = ObjectStore::with_grace_periods(store.clone(), GC_GRACE_PERIODS);
         if sim.workload.sessions[session_idx].kind == SessionKind::ObjectGc {
-            return Box::pin(run_gc(objects));
+            return Box::pin(run_gc(store.objects()));
         }
         let action = self.rng.pick(&[
             ObjectAction::Put,
@@ -313,7 +323,7 @@ impl ObjectWorkload {
             ObjectAction::Read,
         ]);
         let names = self.rng.pick(&[HOT_OBJECT_NAMES, OBJECT_NAMES]);
-        Box::pin(run_action(objects, self.rng.below(names), action, self.rng.next_u64()))
+        Box::pin(run_action(store.clone(), self.rng.below(names), action, self.rng.next_u64()))
     }
 
     /// Starts the final check of the object store, in which a new simulated client reads every object.
@@ -324,8 +334,7 @@ impl ObjectWorkload {
         }
         let session_idx = sim.workload.add_object_auditor();
         let mut session_state = self.new_session(sim, session_idx);
-        let objects = ObjectStore::with_grace_periods(session_state.store.clone(), GC_GRACE_PERIODS);
-        session_state.task = Some(Box::pin(audit_objects(objects)));
+        session_state.task = Some(Box::pin(audit_objects(session_state.store.clone())));
         self.sessions.insert(session_idx, session_state);
         sim.events.push(sim.now + 1, SimEvent::SessionStep { session: session_idx });
     }
@@ -377,13 +386,8 @@ fn check_error(name: impl fmt::Display, error: &ObjectError<RequestFailed>) -> R
     }
 }
 
-async fn run_action(
-    objects: ObjectStore<SimItemStore>,
-    name: u64,
-    action: ObjectAction,
-    content_id: u64,
-) -> Result<u64, String> {
-    let (bucket, object) = (bucket(), object_name(name));
+async fn run_action(store: SimItemStore, name: u64, action: ObjectAction, content_id: u64) -> Result<u64, String> {
+    let (objects, bucket, object) = (store.objects(), bucket(), object_name(name));
     let result = match action {
         ObjectAction::Put => {
             let put = objects
@@ -392,7 +396,7 @@ async fn run_action(
         }
         ObjectAction::PutMultipart => put_multipart(&objects, (&bucket, &object), content_id).await,
         ObjectAction::Delete => objects.delete(&bucket, &object).await.map(drop),
-        ObjectAction::Read => match read(&objects, name).await {
+        ObjectAction::Read => match read(&store, name).await {
             Ok(verdict) => return verdict.map(|()| 0),
             Err(error) => Err(error),
         },
@@ -425,7 +429,15 @@ fn content(content_id: u64) -> impl futures_util::Stream<Item = io::Result<Bytes
 }
 
 /// Reads an object. The inner result is a violation message if the content does not match the ETag.
-async fn read(
+async fn read(store: &SimItemStore, name: u64) -> Result<Result<(), String>, ObjectError<RequestFailed>> {
+    store.queue().read_destroyed_item = false;
+    match read_and_verify(&store.objects(), name).await {
+        Err(ObjectError::Incomplete { .. }) if store.queue().read_destroyed_item => Ok(Ok(())),
+        result => result,
+    }
+}
+
+async fn read_and_verify(
     objects: &ObjectStore<SimItemStore>,
     name: u64,
 ) -> Result<Result<(), String>, ObjectError<RequestFailed>> {
@@ -444,10 +456,10 @@ async fn run_gc(objects: ObjectStore<SimItemStore>) -> Result<u64, String> {
     }
 }
 
-async fn audit_objects(objects: ObjectStore<SimItemStore>) -> Result<u64, String> {
+async fn audit_objects(store: SimItemStore) -> Result<u64, String> {
     for name in 0..OBJECT_NAMES {
         for _ in 0..AUDIT_ATTEMPTS_MAX {
-            match read(&objects, name).await {
+            match read(&store, name).await {
                 Ok(verdict) => verdict?,
                 Err(ObjectError::Store(_)) => continue,
                 Err(error) => check_error(name, &error)?,
