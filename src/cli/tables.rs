@@ -228,8 +228,9 @@ pub(super) async fn ensure_no_siblings(tables: &TableAdmin, name: &TableName) ->
     let size = tables.measure(name).await.context("cannot count the values of the table; nothing was changed")?;
     if !size.with_siblings.is_empty() {
         bail!(
-            "lww would discard the siblings of {} in table {}; nothing was changed; run `quorate table \
-             create` without --conflicts, then `quorate table set --conflicts lww`",
+            "cannot create the table: lww would discard the siblings of {} in table {}; nothing was changed; to review \
+             and confirm that loss, run `quorate table create` without --conflicts, then \
+             `quorate table set --conflicts lww`",
             plural(size.with_siblings.len(), "item"),
             name.as_str()
         );

@@ -37,7 +37,7 @@ pub struct ValueSet {
     first: Address,
 }
 
-/// A value found while iterating over a stored sorted set, with the position from which iteration continues.
+/// One member of a set (a sorted collection of user values under one key), with the cursor for resuming after it.
 #[derive(Debug, Clone)]
 pub struct SetEntry {
     value: Bytes,

@@ -311,7 +311,8 @@ impl RowBuilder {
         Self { versions: versions as usize, columns_max, columns: 0, cells: Vec::new(), bytes: 0, column_start: 0 }
     }
 
-    /// Adds the next cell in sort key order. Returns `false` if the page is full and the cell would start a new column.
+    /// Adds the next cell, which is one timestamped version of a column. Returns `false` if the page is full. The
+    /// versions of one column are never split across pages.
     pub fn push(&mut self, cell: Cell) -> bool {
         if self.cells.get(self.column_start).is_some_and(|first| first.column != cell.column) {
             self.finish_column();

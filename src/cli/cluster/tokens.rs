@@ -37,8 +37,7 @@ pub(super) struct RotateTokensArgs {
     timeout: Duration,
 }
 
-/// A cluster member whose keys for authenticating causal context tokens are being rotated. It holds the current keys
-/// and an administrative connection.
+/// The keys with which one cluster member signs causal context tokens, and the connection used to rotate them.
 struct MemberKeys {
     name: String,
     control: AdminClient,

@@ -27,7 +27,8 @@ pub struct Version {
     /// A hash of the causal context that the client sent with the write ([`CausalContext::fingerprint`]). It helps to
     /// distinguish a retry from another request with the same write ID.
     pub context_hash: u16,
-    /// Whether the version was written under the opposite of its table's initial conflict policy ([`Version::policy`]).
+    /// Whether the table's conflict policy (siblings or last-writer-wins) at the time of this write differed from the
+    /// one that the table started with. See [`Version::policy`].
     pub policy_flipped: bool,
     /// The time of the original write, if this version was imported or restored. See [`Version::write_time`].
     pub preserved_time: Option<Hlc>,

@@ -71,8 +71,7 @@ pub(super) struct ReadCoordinator {
     hint_reads: HintReads<u64>,
 }
 
-/// The action that the request coordinator must take after a quorum read has made progress: wait, continue a put or
-/// forward a get.
+/// The coordinator's next action for a request that is reading from replicas: a get, or a put that reads first.
 #[must_use]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
