@@ -44,7 +44,7 @@ ALL := --ignore-default-filter
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_)/)
 LONG_PROCESS := test(/^(bench_report::|bench_run::two_builds_|chaos::.*_in_one_direction_)/)
 
-.PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-moves clean \
+.PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system
 
@@ -149,6 +149,9 @@ soak-s3: deps-system ## back up 500 MiB over S3 while nodes are killed, and run 
 
 bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate bench suite`, such as ARGS=--quick
 	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)
+
+bench-scale: deps ## slow nodes, repair and data larger than the caches, in under 25 minutes; ARGS select scenarios
+	@exec cargo bench $(LOCKED) --bench scale -- $(ARGS)
 
 bench-moves: deps ## measure the speed of rebalancing and its effect on requests
 	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture rebalance_speed::

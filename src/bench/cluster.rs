@@ -16,8 +16,9 @@
 //! receives SIGKILL, the servers keep running; they can be found by `quorate-bench-` in their command lines.
 
 use std::fs;
+use std::io::Write as _;
 use std::net::SocketAddr;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -63,6 +64,10 @@ pub struct LocalClusterOptions {
     pub write_quorum: u8,
     /// Whether each node serves the S3 API, on the TCP port with the same number as its UDP control port.
     pub s3: bool,
+    /// Whether each node serves items over HTTP to clients that present [`LocalCluster::http_token`].
+    pub http_data: bool,
+    /// Additional settings for the `[storage]` section of each node's configuration, as names and string values.
+    pub storage: Vec<(&'static str, &'static str)>,
 }
 
 impl Default for LocalClusterOptions {
@@ -78,6 +83,8 @@ impl Default for LocalClusterOptions {
             read_quorum: 2,
             write_quorum: 2,
             s3: false,
+            http_data: false,
+            storage: Vec::new(),
         }
     }
 }
@@ -99,7 +106,8 @@ pub struct LocalCluster {
     addresses: Vec<SocketAddr>,
     client: Credentials,
     admin: Credentials,
-    _ports: PortBlock,
+    http_token: String,
+    ports: PortBlock,
 }
 
 impl LocalCluster {
@@ -129,6 +137,24 @@ impl LocalCluster {
     /// Returns the addresses of the nodes' S3 listeners. They are open only if [`LocalClusterOptions::s3`] is set.
     pub fn s3_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.addresses.iter().copied()
+    }
+
+    /// Returns the addresses of the nodes' HTTP listeners.
+    #[must_use]
+    pub fn http_addresses(&self) -> Vec<SocketAddr> {
+        (0..self.servers.len()).map(|node| self.ports.http(node)).collect()
+    }
+
+    /// Returns the bearer token for the HTTP API. It is accepted only if [`LocalClusterOptions::http_data`] is set.
+    #[must_use]
+    pub fn http_token(&self) -> &str {
+        &self.http_token
+    }
+
+    /// Returns the data directory of the node with this name.
+    #[must_use]
+    pub fn data_dir(&self, node: &str) -> PathBuf {
+        self.dir.0.join(node)
     }
 
     /// Creates an S3 access key, installs it on every node, and returns its ID and secret.
@@ -205,7 +231,9 @@ impl LocalCluster {
         let client = issue_credentials(&ca, &dir, "client", Role::Client("bench".to_owned()))?;
         let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".to_owned()))?;
         profile(&dir, &addresses).write(&dir.0.join(PROFILE_FILE))?;
-        Ok(Self { servers, dir, addresses, client, admin, _ports: ports })
+        let http_token = format!("{:016x}{:016x}", random_u64()?, random_u64()?);
+        dir.write(TOKEN_FILE, &http_token)?;
+        Ok(Self { servers, dir, addresses, client, admin, http_token, ports })
     }
 
     /// Creates the cluster by sending the same initial cluster definition to every node.
@@ -282,6 +310,7 @@ impl LocalCluster {
 }
 
 const PROFILE_FILE: &str = "client.toml";
+const TOKEN_FILE: &str = "http.token";
 
 fn check_options(options: &LocalClusterOptions) -> Result<(), LocalClusterError> {
     let LocalClusterOptions { nodes, replicas, read_quorum, write_quorum, .. } = options;
@@ -306,11 +335,18 @@ fn check_options(options: &LocalClusterOptions) -> Result<(), LocalClusterError>
 fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr, http: SocketAddr) -> String {
     let LocalClusterOptions { durability, shards, read_quorum, write_quorum, .. } = options;
     let s3 = if options.s3 { format!("[s3]\nlisten = \"{control}\"\ntls = \"off\"\n") } else { String::new() };
+    let http_data = match options.http_data {
+        true => format!("[http.data]\nmode = \"loopback\"\ntoken_file = \"{TOKEN_FILE}\"\n"),
+        false => String::new(),
+    };
+    let storage: Vec<_> = options.storage.iter().map(|(name, value)| format!("{name} = \"{value}\"\n")).collect();
+    let storage = storage.concat();
     format!(
         "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\nshards = {shards}\n\
          durability = \"{durability}\"\nread_quorum = {read_quorum}\nwrite_quorum = {write_quorum}\n\
          [tls]\ncertificate = \"{name}.crt\"\nkey = \"{name}.key\"\nca = \"{CERTIFICATE_FILE}\"\n\
-         [http]\nlisten = \"{http}\"\n[storage]\ndisk_reserve = \"64 MiB\"\n[log]\nlevel = \"error\"\n{s3}"
+         [http]\nlisten = \"{http}\"\n{http_data}[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\
+         [log]\nlevel = \"error\"\n{s3}"
     )
 }
 
@@ -368,7 +404,9 @@ impl ScratchDir {
 
     pub(crate) fn write(&self, name: &str, text: &str) -> Result<(), LocalClusterError> {
         let path = self.0.join(name);
-        fs::write(&path, text).map_err(|source| LocalClusterError::file(&path, source))
+        let file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        file.and_then(|mut file| file.write_all(text.as_bytes()))
+            .map_err(|source| LocalClusterError::file(&path, source))
     }
 }
 

@@ -1,0 +1,155 @@
+//! A local cluster with a connected client, and the resource usage of its servers (Linux only).
+
+use std::io::ErrorKind;
+use std::ops::Sub;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use procfs::process::Process;
+use quorate_bench::cluster::{LocalCluster, LocalClusterOptions};
+use quorate_client::Client;
+
+use crate::http::HttpConnection;
+use crate::{KIB, Options};
+
+/// The longest wait for any condition.
+const WAIT_MAX: Duration = Duration::from_secs(300);
+/// Servers count as idle if they read and write fewer than `IDLE_BYTES` during this period.
+const IDLE_PERIOD: Duration = Duration::from_secs(3);
+const IDLE_BYTES: usize = 1024 * KIB;
+
+/// Running server processes and a client that is connected to them.
+pub(crate) struct Cluster {
+    pub client: Client,
+    pub nodes: LocalCluster,
+}
+
+/// The resources that processes have used since they started.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Usage {
+    pub cpu_us: f64,
+    /// Bytes read from files, whether or not the page cache held them.
+    pub read: f64,
+    /// Bytes sent to the block layer.
+    pub written: f64,
+}
+
+impl Sub for Usage {
+    type Output = Self;
+
+    fn sub(self, earlier: Self) -> Self {
+        Self {
+            cpu_us: self.cpu_us - earlier.cpu_us,
+            read: self.read - earlier.read,
+            written: self.written - earlier.written,
+        }
+    }
+}
+
+impl Usage {
+    pub(crate) fn of(pids: impl IntoIterator<Item = u32>) -> Result<Self> {
+        let mut total = Self::default();
+        for pid in pids {
+            let process = Process::new(pid.try_into()?).context("a server has exited")?;
+            let (stat, io) = (process.stat()?, process.io()?);
+            total.cpu_us += (stat.utime + stat.stime) as f64 * 1e6 / procfs::ticks_per_second() as f64;
+            total.read += io.rchar as f64;
+            total.written += io.write_bytes as f64;
+        }
+        Ok(total)
+    }
+}
+
+/// Returns the options for three nodes with the server's default settings.
+pub(crate) fn default_nodes(options: &Options) -> LocalClusterOptions {
+    LocalClusterOptions {
+        server: Some(options.server.clone()),
+        dir: Some(options.dir.clone()),
+        durability: "sync".to_owned(),
+        http_data: true,
+        ..LocalClusterOptions::default()
+    }
+}
+
+/// Returns the options for `nodes` model nodes, each of which stores all data.
+pub(crate) fn model_nodes(options: &Options, nodes: u8) -> LocalClusterOptions {
+    LocalClusterOptions {
+        nodes: nodes.into(),
+        replicas: nodes,
+        read_quorum: nodes / 2 + 1,
+        write_quorum: nodes / 2 + 1,
+        partitions: 2,
+        storage: vec![("block_cache", "8 MiB"), ("item_cache", "2 MiB"), ("write_buffers", "32 MiB")],
+        ..default_nodes(options)
+    }
+}
+
+impl Cluster {
+    pub(crate) async fn start(options: &LocalClusterOptions) -> Result<Self> {
+        let nodes = LocalCluster::start(options).await?;
+        Ok(Self { client: Client::connect(nodes.client_options()).await?, nodes })
+    }
+
+    /// Returns the total usage of the running servers.
+    pub(crate) fn usage(&self) -> Result<Usage> {
+        Usage::of(self.nodes.monitored_processes().iter().map(|server| server.pid))
+    }
+
+    /// Opens an HTTP connection to the node with this index.
+    pub(crate) async fn http(&self, node: usize) -> Result<HttpConnection> {
+        HttpConnection::open(self.nodes.http_addresses()[node], self.nodes.http_token()).await
+    }
+
+    /// Returns the sum of a metric over its labels on the node with this index.
+    pub(crate) async fn metric(&self, node: usize, name: &str) -> Result<f64> {
+        let page = self.http(node).await?.request("GET", "/metrics", &[]).await?;
+        let samples = str::from_utf8(&page)?.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+        let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        values.reduce(|sum, value| sum + value).with_context(|| format!("the node has no metric {name}"))
+    }
+
+    /// Returns the total size of a node's table files and blob files.
+    pub(crate) fn stored_bytes(&self, node: &str) -> Result<f64> {
+        Ok(data_file_bytes(&self.nodes.data_dir(node))? as f64)
+    }
+
+    /// Waits until flushes, compactions and repairs have ended.
+    pub(crate) async fn wait_until_idle(&self) -> Result<()> {
+        wait_for("the servers to become idle", async || {
+            let before = self.usage()?;
+            tokio::time::sleep(IDLE_PERIOD).await;
+            let used = self.usage()? - before;
+            ensure!(used.read + used.written < IDLE_BYTES as f64, "they used {used:?}");
+            Ok(())
+        })
+        .await
+    }
+}
+
+/// Repeats `check` until it succeeds. Returns its last error after [`WAIT_MAX`].
+pub(crate) async fn wait_for(what: &str, mut check: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+    let started = Instant::now();
+    while let Err(error) = check().await {
+        ensure!(started.elapsed() < WAIT_MAX, "timed out waiting for {what}: {error:#}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
+
+fn data_file_bytes(dir: &Path) -> Result<u64> {
+    let mut bytes = 0;
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            bytes += data_file_bytes(&path)?;
+        } else if path.extension().is_some_and(|extension| extension == "sst" || extension == "blob") {
+            bytes += match path.metadata() {
+                // A compaction has just removed the file.
+                Err(error) if error.kind() == ErrorKind::NotFound => 0,
+                metadata => metadata?.len(),
+            };
+        }
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,44 @@
+//! A minimal HTTP/1.1 client, which takes little CPU time from the servers on the same machine.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result, ensure};
+use quorate_protocol::types::Address;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+
+/// A persistent connection to a node's HTTP listener.
+pub(crate) struct HttpConnection {
+    stream: BufReader<TcpStream>,
+    headers: String,
+}
+
+impl HttpConnection {
+    pub(crate) async fn open(address: SocketAddr, token: &str) -> Result<Self> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let headers = format!("host: {address}\r\nauthorization: Bearer {token}\r\n");
+        Ok(Self { stream: BufReader::new(stream), headers })
+    }
+
+    /// Sends a request and returns the response body. Fails unless the status is 200, or 300 for siblings.
+    pub(crate) async fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>> {
+        let head = format!("{method} {path} HTTP/1.1\r\n{}content-length: {}\r\n\r\n", self.headers, body.len());
+        self.stream.write_all(&[head.as_bytes(), body].concat()).await?;
+        let mut head = String::with_capacity(512);
+        while !head.ends_with("\r\n\r\n") {
+            ensure!(self.stream.read_line(&mut head).await? > 0, "{method} {path}: the connection was closed");
+        }
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+        let mut body = vec![0; length.context("the response has no content-length")?.parse()?];
+        self.stream.read_exact(&mut body).await?;
+        let is_success = matches!(head.split(' ').nth(1), Some("200" | "300"));
+        ensure!(is_success, "{method} {path}: {head}{}", String::from_utf8_lossy(&body));
+        Ok(body)
+    }
+}
+
+/// Returns the path of an item that has no sort key and needs no percent-encoding.
+pub(crate) fn item_path(address: &Address) -> String {
+    format!("/v1/kv/{}/{}", String::from_utf8_lossy(address.table().as_bytes()), String::from_utf8_lossy(address.key()))
+}

@@ -1,0 +1,107 @@
+//! Keys, values and closed-loop load.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::Client;
+use quorate_protocol::types::Address;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::MIB;
+use crate::cluster::{Cluster, Usage};
+
+/// The time limit of a write while data is loaded, which must outlast a write stall.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A numbering of the items of the named table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Keys {
+    /// Each item has its own key.
+    Distinct(&'static str),
+    /// All items are sort keys of one key.
+    Wide(&'static str),
+}
+
+impl Keys {
+    pub(crate) fn address(self, number: u64) -> Address {
+        let name = format!("{number:012}").into();
+        let address = match self {
+            Self::Distinct(table) => Address::new(table.into(), name, Bytes::new()),
+            Self::Wide(table) => Address::new(table.into(), "wide".into(), name),
+        };
+        address.expect("the names are within the limits")
+    }
+}
+
+/// Maps `number` to a uniformly distributed number below `bound`.
+pub(crate) fn scatter(number: u64, bound: u64) -> u64 {
+    xxh3_64(&number.to_le_bytes()) % bound
+}
+
+/// Returns an incompressible value that depends on `seed`. `bytes` must be a multiple of 8.
+pub(crate) fn value(seed: u64, bytes: usize) -> Bytes {
+    let seed = scatter(seed, u64::MAX);
+    let words: Vec<_> = (0..bytes / 8).map(|word| xxh3_64_with_seed(&word.to_le_bytes(), seed).to_le_bytes()).collect();
+    words.into_flattened().into()
+}
+
+/// Runs `operation` for each number, `in_flight` at a time.
+pub(crate) async fn for_each(
+    numbers: impl IntoIterator<Item = u64>,
+    in_flight: usize,
+    operation: impl AsyncFn(u64) -> Result<()>,
+) -> Result<()> {
+    stream::iter(numbers).map(Ok).try_for_each_concurrent(in_flight, |number| operation(number)).await
+}
+
+/// Inserts new items with values of `bytes` bytes.
+pub(crate) async fn fill(client: &Client, keys: Keys, numbers: Range<u64>, bytes: usize) -> Result<()> {
+    let replicas = client.view().parameters.replicas;
+    for_each(numbers, (MIB / bytes).clamp(1, 256), async |number| {
+        // Wait for all replicas, so that none falls behind and needs repair during a measurement.
+        let put = client.put(keys.address(number), value(number, bytes)).sibling().w(replicas);
+        put.timeout(LOAD_TIMEOUT).send().await?;
+        Ok(())
+    })
+    .await
+}
+
+/// Reads an item, and fails if it does not exist.
+pub(crate) async fn get(client: &Client, address: Address) -> Result<()> {
+    ensure!(!client.get(address).send().await?.is_absent(), "a stored item was not found");
+    Ok(())
+}
+
+/// The result of a round of closed-loop load.
+pub(crate) struct Round {
+    pub per_second: f64,
+    /// The usage of all servers, divided by the number of operations.
+    pub per_operation: Usage,
+}
+
+/// Has each worker run `operation` repeatedly for `duration`. Operations are numbered from 0.
+pub(crate) async fn closed_loop<W>(
+    cluster: &Cluster,
+    duration: Duration,
+    workers: &mut [W],
+    operation: impl AsyncFn(&mut W, u64) -> Result<()>,
+) -> Result<Round> {
+    let (before, started, count) = (cluster.usage()?, Instant::now(), Cell::new(0));
+    let run = async |worker: &mut W| {
+        while started.elapsed() < duration {
+            operation(worker, count.replace(count.get() + 1)).await?;
+        }
+        anyhow::Ok(())
+    };
+    workers.iter_mut().map(&run).collect::<FuturesUnordered<_>>().try_collect::<()>().await?;
+    let (Usage { cpu_us, read, written }, count) = (cluster.usage()? - before, count.get() as f64);
+    Ok(Round {
+        per_second: count / started.elapsed().as_secs_f64(),
+        per_operation: Usage { cpu_us: cpu_us / count, read: read / count, written: written / count },
+    })
+}

@@ -1,0 +1,157 @@
+//! Benchmarks of a slow node, repair, disk space and data that exceeds the caches (`make bench-scale`).
+//!
+//! ```text
+//!   make bench-scale
+//!   make bench-scale ARGS='repair listing --scale 0.1'
+//! ```
+//!
+//! Every result is a ratio of two measurements from the same run, printed as a row of a Markdown table with its target.
+//! Byte counts are reproducible. Latency and CPU time are medians of alternating rounds and need an otherwise idle
+//! machine. A missed target is reported in its row; only an error makes the program fail.
+//!
+//! Scenarios with large data use *model nodes*, which have 2 partitions instead of 64 and 1/32 of the memory. Each
+//! partition then has the LSM shape, cache share and Merkle leaf size of a node with 32 times the data.
+
+#![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
+
+mod cluster;
+mod http;
+mod load;
+mod repair;
+mod requests;
+mod slow_node;
+mod storage;
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail};
+use clap::{Parser, ValueEnum};
+use quorate_bench::report::MachineInfo;
+
+use crate::load::Keys;
+use crate::repair::Hints;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Measures a slow node, repair, disk space and data that exceeds the caches. Needs 5 GiB of disk space.
+#[derive(Debug, Parser)]
+struct Options {
+    /// Scenarios to run. Defaults to all.
+    scenarios: Vec<Scenario>,
+    /// Factor for data sizes, request rates and the duration of rounds. The targets apply to a factor of 1.
+    #[arg(long, default_value_t = 1.0)]
+    scale: f64,
+    /// Server executable, for measuring another build.
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
+    server: PathBuf,
+    /// Directory on the disk under test.
+    #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
+    dir: PathBuf,
+    /// Ignored flag that cargo passes to every benchmark.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+impl Options {
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+    fn scaled(&self, count: u64) -> u64 {
+        ((count as f64 * self.scale) as u64).max(1)
+    }
+
+    fn round(&self, seconds: u64) -> Duration {
+        Duration::from_secs(self.scaled(seconds))
+    }
+}
+
+/// A group of measurements that share a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Scenario {
+    /// Tail latency while one of three nodes runs a tenth of the time.
+    SlowNode,
+    /// 128 writers on one key.
+    HotKey,
+    /// CPU time of a get over HTTP.
+    Http,
+    /// Listing a small table next to a large one, and reverse ranges.
+    Listing,
+    /// A queue whose consumer keeps its cursor.
+    Queue,
+    /// Disk space after everything was deleted. The nodes idle while later scenarios run.
+    Space,
+    /// Bytes read after a crash, and to repair 2% of the keys.
+    Repair,
+    /// Bytes read to repair 2% of the sort keys of one key.
+    RepairWide,
+    /// Like repair, with anti-entropy alone.
+    AntiEntropy,
+    /// Like repair-wide, with anti-entropy alone.
+    AntiEntropyWide,
+    /// Write amplification of large objects.
+    Objects,
+    /// Bytes read per get as filters and indexes outgrow the block cache.
+    ColdReads,
+}
+
+/// The number of alternating rounds from which a median is taken.
+const ROUNDS: usize = 5;
+const KIB: usize = 1024;
+const MIB: usize = 1024 * KIB;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let (options, started) = (Options::parse(), Instant::now());
+    let MachineInfo { cpu, cores, .. } = MachineInfo::detect();
+    println!("{cpu}, {cores} cores, scale {}\n", options.scale);
+    println!("| Figure | Result | Target | Measurements |\n|---|---:|---|---|");
+    // Dropping the scenario stops its servers and removes their files.
+    tokio::select! {
+        result = Box::pin(run(&options)) => result?,
+        _ = tokio::signal::ctrl_c() => bail!("interrupted"),
+    }
+    println!("\nFinished in {} s.", started.elapsed().as_secs());
+    Ok(())
+}
+
+async fn run(options: &Options) -> Result<()> {
+    let scenarios = if options.scenarios.is_empty() { Scenario::value_variants() } else { &options.scenarios };
+    let mut idle_nodes = Vec::new();
+    for scenario in scenarios {
+        let result = match scenario {
+            Scenario::SlowNode => slow_node::tail_latency(options).await,
+            Scenario::HotKey => requests::hot_key(options).await,
+            Scenario::Http => requests::http_get(options).await,
+            Scenario::Listing => requests::listing_and_reverse_range(options).await,
+            Scenario::Queue => requests::queue(options).await,
+            Scenario::Space => storage::delete_everything(options).await.map(|tasks| idle_nodes.extend(tasks)),
+            Scenario::Repair => repair::missed_writes(options, Keys::Distinct("repair"), Hints::Enabled).await,
+            Scenario::RepairWide => repair::missed_writes(options, Keys::Wide("repair"), Hints::Enabled).await,
+            Scenario::AntiEntropy => repair::missed_writes(options, Keys::Distinct("repair"), Hints::Disabled).await,
+            Scenario::AntiEntropyWide => repair::missed_writes(options, Keys::Wide("repair"), Hints::Disabled).await,
+            Scenario::Objects => storage::write_amplification(options).await,
+            Scenario::ColdReads => storage::cold_reads(options).await,
+        };
+        result.with_context(|| format!("scenario {scenario:?} failed"))?;
+    }
+    for task in idle_nodes {
+        task.await??;
+    }
+    Ok(())
+}
+
+/// Prints one row of the result table. `target` is the highest acceptable result.
+fn report(figure: impl Display, result: f64, target: f64, measurements: impl Display) {
+    let verdict = if result <= target { "met" } else { "MISSED" };
+    println!("| {figure} | {result:.2} | {target}, {verdict} | {measurements} |");
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+fn mib(bytes: f64) -> String {
+    format!("{:.1} MiB", bytes / MIB as f64)
+}
