@@ -35,14 +35,16 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
         let Some(handle) = database.cf_handle(name) else { continue };
         let cf_property = |property| db.property_int_value_cf(&handle, property).ok().flatten().unwrap_or_default();
         let (tables, memtables) = (cf_property(LIVE_SST_FILES_SIZE), cf_property(CUR_SIZE_ALL_MEM_TABLES));
+        let blobs = db.property_int_value_cf(&handle, LIVE_BLOB_FILE_SIZE).ok().flatten().unwrap_or_default();
         stats.table_bytes += tables;
+        stats.blob_bytes += blobs;
         stats.memtable_bytes += memtables;
         stats.compaction_pending_bytes += cf_property(ESTIMATE_PENDING_COMPACTION_BYTES);
         let (delays, stops) = stalls(database, &handle);
         stats.write_delays += delays;
         stats.write_stops += stops;
         if let CfName::Partition(partition) = name {
-            stats.partitions.push((partition, tables + memtables));
+            stats.partitions.push((partition, tables + blobs + memtables));
         }
         // All column families share one block cache, so each reports the same values.
         stats.cache_bytes = cf_property(BLOCK_CACHE_USAGE);
@@ -93,6 +95,8 @@ fn disk_stats(path: &Path) -> Option<DiskStats> {
 
 /// The RocksDB property for a column family's write stalls. The `rocksdb` crate has no constant for it.
 const WRITE_STALLS: &str = "rocksdb.cf-write-stall-stats";
+/// The RocksDB property for the size of a column family's blob files, including their obsolete blobs.
+const LIVE_BLOB_FILE_SIZE: &str = "rocksdb.live-blob-file-size";
 
 #[cfg(test)]
 mod tests {

@@ -67,9 +67,10 @@ impl SharedStats {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
 pub struct StorageStats {
-    /// The size in bytes of each partition, including table files and memtables.
+    /// The size in bytes of each partition, including table files, blob files and memtables.
     pub partitions: Vec<(PartitionId, u64)>,
     pub table_bytes: u64,
+    pub blob_bytes: u64,
     pub memtable_bytes: u64,
     pub compactions: u64,
     pub flushes: u64,

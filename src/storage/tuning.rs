@@ -88,7 +88,23 @@ impl Tuning {
         // memtables are the 128 MiB at which level 0 is compacted for its size anyway, and far below the 20 files that
         // slow writes down. The cost is that a lookup checks up to four more filters.
         partitions.set_level_zero_file_num_compaction_trigger(8);
+        self.set_blob_files(&mut partitions);
         CfOptions { partitions, others }
+    }
+
+    /// Makes flushes write large records to blob files, so that compactions copy only a reference to them.
+    ///
+    /// Only partitions have blob files. Hints are read in key order and then deleted, so they would gain little, and
+    /// loading them at startup would take a random read for each.
+    fn set_blob_files(&self, options: &mut Options) {
+        options.set_enable_blob_files(true);
+        options.set_min_blob_size(BLOB_BYTES_MIN as u64);
+        // A blob file is the unit in which space is freed and in which data is lost, so keep it as small as a table
+        // file.
+        options.set_blob_file_size(32 * MIB);
+        options.set_blob_compression_type(DBCompressionType::Lz4);
+        // Without a cache, every read of a blob would go to the read pool. Blobs have the lowest priority in the cache.
+        options.set_blob_cache(&self.cache);
     }
 
     /// Returns the size limit of one memtable. Most memtables are flushed long before they reach this size, because the
@@ -189,6 +205,12 @@ fn set_files(options: &mut Options, table_files_max: Option<usize>) {
 }
 
 const MIB: u64 = 1024 * 1024;
+/// Size from which a record is stored in a blob file.
+///
+/// Such a record fills a disk page and half of a block, so it gains little from being read, cached and compressed with
+/// its neighbors. Smaller ones do: with values of 1 KiB, blob files cut the bytes written to a third, but gets took 60%
+/// more CPU and the data 10% more space. A range also needs one read per blob instead of one per block.
+pub(crate) const BLOB_BYTES_MIN: usize = 4096;
 /// Maximum number of memtables per column family, including the active one.
 pub(crate) const MEMTABLES_MAX: u8 = 4;
 const MEMTABLE_BYTES_MIN: usize = 1024 * 1024;
