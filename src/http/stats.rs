@@ -19,10 +19,10 @@ pub struct HttpCounters {
 }
 
 impl HttpCounters {
-    /// Records a completed request under the route that matches `path`.
-    pub(crate) fn record(&self, path: &str, status: StatusCode, elapsed: Duration) {
+    /// Records a completed request under its route, which is `None` for an unknown path.
+    pub(crate) fn record(&self, route: Option<Route>, status: StatusCode, elapsed: Duration) {
         // Unknown paths share one route name, so that clients cannot create arbitrary metric labels.
-        self.record_route(Route::from_path(path).map_or("(other)", Route::name), status, elapsed);
+        self.record_route(route.map_or("(other)", Route::name), status, elapsed);
     }
 
     /// Records a completed request under an explicit route name, for APIs with their own routes, such as S3.
@@ -70,9 +70,9 @@ mod tests {
     fn arbitrary_paths_map_to_a_fixed_set_of_routes() {
         let counters = HttpCounters::default();
         for path in ["/v1/kv/t/k", "/v1/kv/t/k/s", "/v1/kv", "/v1/range/t/k", "/metrics", "/x", "/v1/kvx", ""] {
-            counters.record(path, StatusCode::OK, Duration::from_millis(1));
+            counters.record(Route::from_path(path), StatusCode::OK, Duration::from_millis(1));
         }
-        counters.record("/v1/kv/t/k", StatusCode::SERVICE_UNAVAILABLE, Duration::from_millis(1));
+        counters.record(Some(Route::Items), StatusCode::SERVICE_UNAVAILABLE, Duration::from_millis(1));
         let stats = counters.stats().0;
         assert_eq!(stats.keys().copied().collect::<Vec<_>>(), ["(other)", "/metrics", "/v1/kv", "/v1/range"]);
         assert_eq!(stats["/v1/kv"].responses, [0, 3, 0, 0, 1]);

@@ -15,6 +15,7 @@
 //! send a reset, which can prevent the client from reading the error response. The write half is therefore shut down
 //! first, and incoming data is read and discarded for a short time.
 
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
@@ -22,7 +23,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
+use axum::body::Body;
+use axum::response::Response;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -39,7 +41,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-use tower::ServiceExt;
+use tower::{Service, ServiceExt};
 
 use super::activity::{ConnectionActivity, TrackedRequestBody};
 use super::body_budget::BodyBudget;
@@ -53,7 +55,7 @@ use super::{BoundListener, BoundSocket, Listeners};
 use crate::error::ApiError;
 use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
 use crate::log_limit::RateLimitedLog;
-use crate::router::router;
+use crate::router;
 use crate::state::AppState;
 use crate::{Backend, ClientIdentity, HttpTimeouts, TlsSource};
 
@@ -88,7 +90,11 @@ impl Listeners {
                 reply_memory: reply_memory.clone(),
             };
             let acceptor = Acceptor::from_socket(socket)?;
-            let (router, stop) = (router(Arc::new(state)), stop.clone());
+            let (state, stop) = (Arc::new(state), stop.clone());
+            let router = tower::service_fn(move |request| {
+                let state = state.clone();
+                async move { Ok(router::handle(state, request).await) }
+            });
             let (timeouts, header_memory) = (self.timeouts, header_memory.clone());
             let format = ErrorFormat::Json;
             let cx = ListenerContext {
@@ -206,8 +212,8 @@ fn connection_deadline(chain: Option<&[CertificateDer<'_>]>) -> Instant {
 
 /// The router, limits and shutdown signal shared by all connections of one listener.
 #[derive(Clone)]
-struct ListenerContext {
-    router: Router,
+struct ListenerContext<S> {
+    router: S,
     format: ErrorFormat,
     /// The maximum number of open connections of this listener.
     connections_max: usize,
@@ -224,7 +230,15 @@ struct ListenerLogs {
     handshake_failed: RateLimitedLog,
 }
 
-impl ListenerContext {
+impl<S> ListenerContext<S>
+where
+    S: Service<hyper::Request<Body>, Response = Response, Error = Infallible, Future: Send>
+        + Clone
+        + Send
+        + Sync
+        + Unpin
+        + 'static,
+{
     /// Accepts connections until shutdown, then drains them. Returns the number of connections that were aborted.
     async fn accept_loop(self, acceptor: Acceptor) -> usize {
         let limit = ConnectionLimit::new(self.connections_max);
@@ -355,7 +369,7 @@ impl ListenerContext {
         let (service_activity, service_client) = (activity.clone(), client.clone());
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             let (router, activity) = (router.clone(), service_activity.clone());
-            let mut request = request.map(|body| TrackedRequestBody::new(body, activity.clone()));
+            let mut request = request.map(|body| Body::new(TrackedRequestBody::new(body, activity.clone())));
             request.extensions_mut().insert(service_client.clone());
             Box::pin(async move { router.oneshot(request).await.map(|response| activity.on_response(response)) })
         });

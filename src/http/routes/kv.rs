@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
-use axum::extract::State;
 use axum::http::header::CONTENT_RANGE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Request};
@@ -42,7 +41,7 @@ use crate::{Backend, ClientIdentity, body, path, reply};
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 /// Handles HTTP requests to `/v1/kv/..`, which reads, writes or deletes a single item.
-pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match state.auth.check_data(&parts.headers) {
         Err(error) => Err(error),

@@ -96,17 +96,8 @@ impl Route {
         self.paths().iter().any(|path| path.contains('{'))
     }
 
-    /// Returns the patterns to register with the router. A route with parameters matches everything under its prefix,
-    /// so that its handler can explain what is wrong with a malformed path.
-    pub(crate) fn patterns(self) -> Vec<String> {
-        let name = self.name();
-        match self.has_params() {
-            false => vec![name.to_owned()],
-            true => vec![name.to_owned(), format!("{name}/"), format!("{name}/{{*parts}}")],
-        }
-    }
-
-    /// Returns the route that serves `path`, if any.
+    /// Returns the route that serves `path`, if any. A route with parameters matches everything under its prefix, so
+    /// that its handler can explain what is wrong with a malformed path.
     pub(crate) fn from_path(path: &str) -> Option<Self> {
         let matches = |route: &Self| match path.strip_prefix(route.name()) {
             Some("") => true,

@@ -13,7 +13,6 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{Method, Request};
 use axum::response::Response;
@@ -53,7 +52,7 @@ impl RecordJson {
 }
 
 /// Handles HTTP requests to `/v1/record/..`, which reads or updates the named attributes of an item.
-pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {
         (Err(error), _) => Err(error),

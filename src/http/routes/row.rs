@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{Method, Request, StatusCode};
 use axum::response::Response;
@@ -73,7 +72,7 @@ struct RowParams {
 }
 
 /// Handles HTTP requests for wide-column rows, under `/v1/row/..`.
-pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
     let (parts, _) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {
         (Err(error), _) => Err(error),
@@ -85,7 +84,7 @@ pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, req
 }
 
 /// Handles HTTP requests for single cells of wide-column rows, under `/v1/cell/..`.
-pub(crate) async fn serve_cell<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve_cell<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {
         (Err(error), _) => Err(error),
