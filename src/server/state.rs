@@ -324,7 +324,7 @@ impl NodeShared {
         let frame = Frame::new(map_header(Header::new(kind, 0, timeout_ms, view.layout.id())), body);
         let (tx, rx) = oneshot::channel();
         let (reply_to, arrived) = (ReplyTo::Local(tx, permit), self.clock.now().instant);
-        inbox.push(ShardInput::Request { reply_to, frame, arrived });
+        inbox.push_batched(ShardInput::Request { reply_to, frame, arrived }).await;
         match tokio::time::timeout(timeout + TIMEOUT_SLACK, rx).await {
             Ok(Ok(frame)) => Ok(frame),
             Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node")),

@@ -90,6 +90,17 @@ pub(crate) enum ShardInput {
 struct InputQueue {
     inputs: Vec<ShardInput>,
     bytes: usize,
+    /// Whether the shard has been notified since it last drained the queue.
+    notified: bool,
+}
+
+/// A guard that wakes a shard when it is dropped, so that a canceled task cannot leave its input unnoticed.
+struct WakeOnDrop<'a>(&'a Inbox);
+
+impl Drop for WakeOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.wake(self.0.lock());
+    }
 }
 
 /// A shard's multi-producer, single-consumer input queue. Pushes never block. Instead, a full inbox closes a gate that
@@ -115,17 +126,38 @@ impl Inbox {
         &self.status_cache
     }
 
+    /// Queues an input and wakes the shard.
     pub(crate) fn push(&self, input: ShardInput) {
+        self.wake(self.enqueue(input));
+    }
+
+    /// Queues an input, but wakes the shard only after the other ready tasks of the calling thread have run.
+    ///
+    /// Each HTTP request has its own task. Waking the shard for each one would cost a context switch, a turn and a
+    /// packet to a replica per request instead of per batch.
+    pub(crate) async fn push_batched(&self, input: ShardInput) {
+        // The producer of the first input is responsible for the wakeup.
+        let is_first = self.enqueue(input).inputs.len() == 1;
+        if is_first {
+            let _wake = WakeOnDrop(self);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn enqueue(&self, input: ShardInput) -> MutexGuard<'_, InputQueue> {
         let bytes = input_bytes(&input);
         let mut queue = self.lock();
-        let was_empty = queue.inputs.is_empty();
         queue.inputs.push(input);
         queue.bytes += bytes;
         if bytes > 0 && queue.bytes > INBOX_BYTES_MAX {
             self.gate.close();
         }
-        drop(queue);
-        if was_empty {
+        queue
+    }
+
+    fn wake(&self, mut queue: MutexGuard<'_, InputQueue>) {
+        if !queue.inputs.is_empty() && !std::mem::replace(&mut queue.notified, true) {
+            drop(queue);
             self.notify.notify_one();
         }
     }
@@ -134,6 +166,7 @@ impl Inbox {
     pub(crate) fn drain_into(&self, into: &mut Vec<ShardInput>) {
         let mut queue = self.lock();
         std::mem::swap(&mut queue.inputs, into);
+        queue.notified = false;
         if std::mem::take(&mut queue.bytes) > INBOX_BYTES_MAX {
             self.gate.open();
         }
@@ -172,10 +205,31 @@ fn input_bytes(input: &ShardInput) -> usize {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use futures_util::FutureExt as _;
     use quorate_protocol::ring::LayoutId;
     use quorate_protocol::wire::{Header, Kind};
 
     use super::*;
+
+    #[tokio::test]
+    async fn batched_push_wakes_the_shard_even_if_canceled() {
+        let inbox = Inbox::default();
+        let mut first = Box::pin(inbox.push_batched(ShardInput::Durable(1)));
+        assert!((&mut first).now_or_never().is_none());
+        inbox.push_batched(ShardInput::Durable(2)).await;
+        assert!(inbox.notified().now_or_never().is_none());
+        drop(first);
+        assert!(inbox.notified().now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn batched_push_does_not_delay_other_producers() {
+        let inbox = Inbox::default();
+        let mut batched = Box::pin(inbox.push_batched(ShardInput::Durable(1)));
+        assert!((&mut batched).now_or_never().is_none());
+        inbox.push(ShardInput::Durable(2));
+        assert!(inbox.notified().now_or_never().is_some());
+    }
 
     /// Regression test: a race between push and drain left the gate closed, so the shard received no more requests.
     #[test]
