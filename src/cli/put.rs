@@ -21,7 +21,7 @@ use super::request::{RequestArgs, replica_count_parser};
 ///
 /// Without --context, the value replaces the versions that a quorum read returns. With the context from
 /// `quorate get --print-context`, it replaces exactly the versions that the get returned. Concurrent writes are kept as
-/// siblings, unless the table uses last writer wins.
+/// siblings, unless the table uses last writer wins. Two writes without --context or --sibling may replace each other.
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     #[command(flatten)]

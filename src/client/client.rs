@@ -43,7 +43,7 @@ impl Client {
     ///
     /// Without a context, the value replaces the versions that a quorum has. With the context of a read, it replaces
     /// the versions that the read returned. With [`Put::sibling`], it replaces nothing. Concurrent writes are kept as
-    /// siblings unless the table is last-writer-wins.
+    /// siblings unless the table is last-writer-wins, but two writes without a context may replace each other.
     pub fn put(&self, address: Address, value: impl Into<Bytes>) -> Put<'_> {
         Put::new(&self.0, address, WriteMode::Replace, value.into())
     }

@@ -499,6 +499,7 @@ impl FakeCluster {
                 expires_at: put.expires_at.resolve(wall_clock_now()),
                 context_hash: 0,
                 policy_flipped: false,
+                replaceable: false,
                 preserved_time: put.preserved_time,
                 checksum,
                 value,

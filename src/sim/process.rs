@@ -431,6 +431,8 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     let (corrupt, slowdown) = (node.corrupt, node.slowdown);
     let Some(sim_shard) = node.shards.get_mut(usize::from(shard_id.shard)) else { return };
     let Some(shard) = &mut sim_shard.shard else { return };
+    sim.stats.concurrent_overwrites_max =
+        sim.stats.concurrent_overwrites_max.max(shard.counters().concurrent_overwrites);
     if shard.counters().corruptions_detected > 0 && !corrupt {
         let message = format!(
             "shard {} of n{} detected corruption, although none was injected",

@@ -75,6 +75,8 @@ pub struct SimStats {
     pub gc_chunks: u64,
     /// The highest number of versions that any item had.
     pub versions_max: u64,
+    /// The highest number of overwrites that replaced a concurrent one in any shard.
+    pub concurrent_overwrites_max: u64,
 }
 
 impl SimStats {
@@ -113,6 +115,7 @@ impl SimStats {
         self.pruned += run.pruned;
         self.gc_chunks += run.gc_chunks;
         self.versions_max = self.versions_max.max(run.versions_max);
+        self.concurrent_overwrites_max = self.concurrent_overwrites_max.max(run.concurrent_overwrites_max);
     }
 }
 

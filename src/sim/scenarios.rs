@@ -75,6 +75,13 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.load.keys, options.load.blind_writers, options.load.late_retries) = (10, 4, 500_000);
             (options.load.overwrite, options.load.sloppy, options.load.retries_need_log) = (1_000_000, 0, true);
         }
+        // Retried puts with a context run a pre-read, and sloppy overwrites continue when theirs fails.
+        InjectedBug::ReplaceableWithContext | InjectedBug::ReplaceableWithoutQuorum => {
+            with_faults(options, &[Fault::Partition], options.durability);
+            let load = &mut options.load;
+            (load.keys, load.blind_writers, load.think_us_max) = (1, 16, 100_000);
+            (load.overwrite, load.sloppy, load.late_retries) = (800_000, 500_000, 100_000);
+        }
         // Conflict policies change frequently during concurrent writes.
         InjectedBug::MergeByCurrentPolicy => {
             with_faults(options, &[Fault::ChangeTable, Fault::OneWayCut], options.durability);

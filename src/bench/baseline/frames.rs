@@ -59,6 +59,7 @@ impl SampleMessages {
                 expires_at,
                 context_hash,
                 policy_flipped,
+                replaceable: false,
                 preserved_time: None,
                 checksum,
                 value: value.clone(),

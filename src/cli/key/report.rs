@@ -314,6 +314,7 @@ mod tests {
             expires_at: Expiry::NEVER,
             context_hash: 0,
             policy_flipped: false,
+            replaceable: false,
             preserved_time: None,
             checksum: 0,
             value: Bytes::new(),

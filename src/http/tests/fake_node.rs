@@ -194,6 +194,7 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
         expires_at: request.expires_at.resolve(crate::system::wall_clock()),
         context_hash: 0,
         policy_flipped: false,
+        replaceable: false,
         preserved_time: None,
         checksum: request.checksum,
         value: request.value.clone(),

@@ -319,6 +319,13 @@ impl ReadQuorum {
         }
     }
 
+    /// Returns whether the quorum is met as a strict read requires: without any fallback.
+    #[must_use]
+    pub fn is_met_by_owners(&self) -> bool {
+        let (counting, uncounted) = self.classify_slots();
+        self.fallback_merged.is_empty() && self.quorums.status(counting, uncounted) == QuorumStatus::Met
+    }
+
     /// Returns whether every replica has replied or failed.
     #[must_use]
     pub fn all_replied(&self) -> bool {

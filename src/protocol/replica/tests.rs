@@ -31,6 +31,7 @@ fn version(dot: Dot, write_id: u128) -> Version {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        replaceable: false,
         preserved_time: None,
         checksum,
         value,

@@ -121,6 +121,7 @@ fn item() -> Siblings {
             expires_at: Expiry::NEVER,
             context_hash: 0,
             policy_flipped: false,
+            replaceable: false,
             preserved_time: None,
             checksum,
             value,

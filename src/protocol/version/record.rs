@@ -43,6 +43,8 @@ const FLAG_POLICY_FLIPPED: u8 = 2;
 /// The flag of an encoded version that was imported or restored. Its original write time, [`Version::preserved_time`],
 /// follows the fixed fields.
 const FLAG_PRESERVED_TIME: u8 = 4;
+/// The flag of an encoded version that is [`Version::replaceable`].
+const FLAG_REPLACEABLE: u8 = 8;
 /// The offset of the flags in an encoded version, after the dot, timestamp and write ID.
 const FLAGS_AT: usize = 40;
 /// The width in bits of the expiry time, which shares a `u64` with `context_hash`.
@@ -399,7 +401,7 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     let length = usize::try_from(header.get_u32()).map_err(|_| RecordError::Truncated)?;
     let checksum = header.get_u64();
     let preserved_time = (flags & FLAG_PRESERVED_TIME != 0).then(|| Hlc::from_bits(header.get_u64()));
-    if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED | FLAG_PRESERVED_TIME) != 0 {
+    if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED | FLAG_PRESERVED_TIME | FLAG_REPLACEABLE) != 0 {
         return Err(RecordError::Canonical("unknown version flag"));
     }
     if dot.counter() == 0 {
@@ -421,6 +423,7 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
             expires_at,
             context_hash,
             policy_flipped,
+            replaceable: flags & FLAG_REPLACEABLE != 0,
             preserved_time,
             checksum,
             value: Bytes::new(),
@@ -432,7 +435,8 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
 const fn flags_of(version: &Version) -> u8 {
     let tombstone = if version.tombstone { FLAG_TOMBSTONE } else { 0 };
     let preserved_time = if version.preserved_time.is_some() { FLAG_PRESERVED_TIME } else { 0 };
-    tombstone | preserved_time | if version.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 }
+    let replaceable = if version.replaceable { FLAG_REPLACEABLE } else { 0 };
+    tombstone | preserved_time | replaceable | if version.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 }
 }
 
 fn length_u32(length: usize) -> u32 {

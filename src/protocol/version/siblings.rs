@@ -30,6 +30,11 @@ pub struct Version {
     /// Whether the table's conflict policy (siblings or last-writer-wins) at the time of this write differed from the
     /// one that the table started with. See [`Version::policy`].
     pub policy_flipped: bool,
+    /// Whether a concurrent write without a context may replace this version without having read it from a quorum.
+    ///
+    /// The coordinator sets this for a write that has no context itself or is last-writer-wins, if it read a quorum of
+    /// owners first. Every copy with this version therefore has the [`Receipts`] that those owners had.
+    pub replaceable: bool,
     /// The time of the original write, if this version was imported or restored. See [`Version::write_time`].
     pub preserved_time: Option<Hlc>,
     /// The end-to-end [`checksum`] of the address, write ID, tombstone flag and value, computed where the value entered
@@ -51,6 +56,7 @@ impl Version {
             && self.expires_at == other.expires_at
             && self.context_hash == other.context_hash
             && self.policy_flipped == other.policy_flipped
+            && self.replaceable == other.replaceable
             && self.preserved_time == other.preserved_time
     }
 
@@ -318,6 +324,18 @@ impl Siblings {
         self.receipts.mark_covered(context, stamp);
         self.resolve_lww(initial_policy, stamp);
         self.drop_replaced_attempts(initial_policy);
+    }
+
+    /// Removes the versions that `is_replaced` selects, on behalf of a write with the timestamp `stamp` whose context
+    /// does not cover them. Returns their number. The caller must then [`put`](Self::put) that write.
+    ///
+    /// A context cannot select versions individually, because it covers all earlier dots of an actor.
+    pub fn replace_concurrent(&mut self, stamp: Hlc, is_replaced: impl Fn(&Version) -> bool) -> usize {
+        let count = self.versions.len();
+        for replaced in self.versions.extract_if(.., |version| is_replaced(version)) {
+            self.vector.add(replaced.dot, stamp);
+        }
+        count - self.versions.len()
     }
 
     /// Records that a retried write took effect as the version `receipt.dot`.

@@ -76,6 +76,7 @@ fn version(dot: Dot, hlc: u64) -> Version {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        replaceable: false,
         preserved_time: None,
         checksum: 0,
         value,

@@ -423,6 +423,7 @@ mod tests {
                 expires_at: Expiry::NEVER,
                 context_hash: 4,
                 policy_flipped: true,
+                replaceable: true,
                 preserved_time: None,
                 checksum: 11,
                 value: "value".into(),

@@ -60,7 +60,8 @@ pub enum WriteMode {
     Delete,
     /// Read a quorum first, and replace the versions found with a tombstone.
     DeleteCurrent,
-    /// Read a quorum first, and replace the versions found with the value. Concurrent writes become siblings.
+    /// Read a quorum first, and replace the versions found with the value. Concurrent writes become siblings, unless
+    /// they have no context either and reach the coordinator first.
     Replace,
 }
 
@@ -297,6 +298,7 @@ impl GetReply {
                 expires_at: Expiry::NEVER,
                 context_hash: 0,
                 policy_flipped: false,
+                replaceable: false,
                 preserved_time: None,
                 checksum: reader.u64("checksum")?,
                 value: reader.bytes_u32("value")?,

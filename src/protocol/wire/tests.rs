@@ -72,6 +72,7 @@ fn any_get_reply() -> impl Strategy<Value = GetReply> {
         expires_at: any_expiry(checksum),
         context_hash: 0,
         policy_flipped: false,
+        replaceable: false,
         preserved_time: (hlc % 3 == 1).then_some(Hlc::from_bits(hlc)),
         checksum,
         value,

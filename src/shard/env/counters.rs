@@ -38,6 +38,8 @@ counters! {
     write_backs: u64 => "quorate_write_backs_total",
     /// Number of writes without a causal context that proceeded without a quorum read of the old versions.
     overwrites_without_read_quorum: u64 => "quorate_overwrites_without_read_quorum_total",
+    /// Number of writes without a causal context that replaced a concurrent one. A high rate indicates a hot key.
+    concurrent_overwrites: u64 => "quorate_concurrent_overwrites_total",
     /// Number of values written with a TTL.
     expiring_writes: u64 => "quorate_expiring_writes_total",
     /// Number of values replaced by a tombstone because their TTL expired.

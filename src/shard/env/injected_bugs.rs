@@ -23,6 +23,11 @@ pub enum InjectedBug {
     /// Violates I3 (retries are idempotent): a coordinator relies on the quorum read that preceded a write although the
     /// item was overwritten in the meantime.
     UseStalePreRead,
+    /// A write with a context is marked as replaceable, so a concurrent write without a context can discard it.
+    ReplaceableWithContext,
+    /// Violates I3 (retries are idempotent): a write is marked as replaceable although it did not read a quorum of
+    /// owners, so a delayed attempt of an earlier write can discard it.
+    ReplaceableWithoutQuorum,
     /// A range read returns the coordinator's local items without comparing them with other owners.
     RangeWithoutQuorum,
     /// A partition scan returns the keys of the first owner that replies, instead of waiting for a quorum.
@@ -106,13 +111,15 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 36] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
         Self::OverwriteWithoutQuorum,
         Self::OmitEarlierAttempts,
         Self::UseStalePreRead,
+        Self::ReplaceableWithContext,
+        Self::ReplaceableWithoutQuorum,
         Self::RangeWithoutQuorum,
         Self::ScanWithoutQuorum,
         Self::TreatHeaderAsItem,

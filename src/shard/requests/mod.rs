@@ -48,7 +48,7 @@
 //!    tries to fetch them from the other owners and returns to step 4. If the pre-read may be out of date, it returns
 //!    to step 3.
 //! 7. **Apply.** `apply_write` mints a dot, removes the versions that the context covers and adds the new version.
-//!    Versions that the context does not cover remain as siblings, unless the table is last-writer-wins.
+//!    Other versions remain as siblings, unless the table is last-writer-wins or both writes have no context.
 //! 8. **Replicate.** The coordinator stores the resulting item, and `Replicator::replicate` sends it to all other
 //!    owners, which merge it into their copies. If an owner is down or slow, a fallback receives a hint for it.
 //! 9. **Reply.** `Replicator::poll_write` waits until W copies are committed, counting the coordinator's own. The
@@ -288,6 +288,7 @@ impl RequestCoordinator {
             prior_writes: Vec::new(),
             pre_read_vectors: Vec::new(),
             pre_read_epoch: cx.env().purge.epoch,
+            has_read_owners: false,
             fetched_context: false,
             is_repeat: header.is_repeat(),
             minted: None,

@@ -236,6 +236,8 @@ pub(crate) struct PutState {
     pub(super) pre_read_vectors: Vec<VersionVector>,
     /// The node's tombstone GC round when the put began its latest quorum read of the versions to replace.
     pub(super) pre_read_epoch: PurgeEpoch,
+    /// Whether `remote_item` includes the replies of a quorum of owners to the latest pre-read.
+    pub(super) has_read_owners: bool,
     /// Whether the put has tried to fetch the versions that its context covers.
     pub(super) fetched_context: bool,
     /// Whether an earlier attempt of this write may have been sent. The put then leaves a retry deduplication receipt
@@ -250,6 +252,26 @@ impl PutState {
     /// Returns the fingerprint that distinguishes a retry of this request from another request with the same write ID.
     pub(super) fn fingerprint(&self) -> RequestFingerprint {
         RequestFingerprint::new(self.request.checksum, self.client_context.fingerprint())
+    }
+
+    /// Returns whether every attempt of this write that could have overtaken this one leaves a receipt.
+    ///
+    /// Only the first attempt with a generated ID leaves none. With a caller's ID, all attempts are repeats.
+    pub(super) fn other_attempts_leave_receipts(&self) -> bool {
+        !self.is_repeat || self.request.write_id.created_at().is_none()
+    }
+
+    /// Returns whether the put replaces `version` although its context does not cover it (see `overwrite`).
+    pub(super) fn replaces_concurrent(&self, version: &Version) -> bool {
+        let mode = self.request.mode;
+        // A value survives a concurrent delete. Sets rely on this to let an addition win over a removal.
+        let is_eligible = version.replaceable && mode.reads_first() && (version.tombstone || !mode.is_delete());
+        is_eligible && self.other_attempts_leave_receipts() && !self.context.covers(version.dot)
+    }
+
+    /// Returns whether the put replaces `version`, in a table that keeps siblings.
+    pub(super) fn replaces(&self, version: &Version) -> bool {
+        self.context.covers(version.dot) || self.replaces_concurrent(version)
     }
 }
 

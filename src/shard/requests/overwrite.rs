@@ -7,7 +7,7 @@
 //! | Result of the pre-read      | Outcome                                                                          |
 //! |-----------------------------|----------------------------------------------------------------------------------|
 //! | An owner knows the write    | The put is a retry and gets the result of its first attempt (see `idempotency`). |
-//! | No owner knows the write    | The put replaces all that was read. A concurrent write becomes a sibling.        |
+//! | No owner knows the write    | The put replaces all that was read, and concurrent overwrites (see "Hot keys").  |
 //! | No quorum, sloppy put       | The put replaces what could be read. Other versions become siblings.             |
 //! | No quorum otherwise         | The request fails, because it would be unclear which versions it had replaced.   |
 //!
@@ -38,6 +38,21 @@
 //! stale as well. It is repeated again only if it was slow. Otherwise a put to a frequently written key would never
 //! finish.
 //!
+//! # Hot keys
+//!
+//! The pre-reads of concurrent overwrites miss each other's versions. If each added a sibling, an item would hold one
+//! value per writer, and every put would store and replicate them all. An overwrite therefore also replaces the
+//! *replaceable* versions that are in the coordinator's copy when it is applied (`PutState::replaces_concurrent`). That
+//! leaves one value per coordinator, and each put keeps its own dot, quorum and deadline.
+//!
+//! A version is replaceable if its write had no context or was last-writer-wins, and its pre-read reached a quorum of
+//! owners ([`is_replaceable`]). Replacing it needs no repeated pre-read. If it followed another attempt of this put,
+//! its own pre-read found that attempt's receipt. Items are replicated whole, so the receipt is in every copy that has
+//! the version, and the coordinator recognizes this put as a retry.
+//!
+//! The argument fails for the repeat of a write with a generated ID, whose first attempt left no receipt. Such a put
+//! replaces only what its pre-read found.
+//!
 //! # Limitations
 //!
 //! In these cases a retry is applied as a new write and replaces the writes made since its first attempt:
@@ -46,7 +61,7 @@
 //! - The write ID is no longer known (see `idempotency`).
 //! - The put is sloppy, and its pre-read does not reach a quorum.
 //! - In a last-writer-wins table, another attempt is acknowledged and then overwritten during a repeated pre-read that
-//!   completes within the normal read latency.
+//!   completes within the normal read latency, and the receipt does not arrive with the overwrite.
 
 use core::time::Duration;
 
@@ -60,7 +75,7 @@ use super::operation::{ClientRequest, Operation, PutState, ReadPurpose, ReadStat
 use super::replicate::Replicator;
 use super::timers::TimerKind;
 use super::validate::validate_item_limits;
-use crate::env::remaining_ms;
+use crate::env::{InjectedBug, remaining_ms};
 use crate::local::ShardContext;
 
 /// The timeout of the quorum read that precedes a put, as a multiple of the timeout for a replica write. The read may
@@ -129,10 +144,21 @@ pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
 /// `item` is everything that the coordinator now knows about the item. A last-writer-wins put replaces all of it,
 /// whereas any other put replaces only what its causal context covers.
 pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
+    // A replaceable version that followed another attempt would have brought that attempt's receipt.
+    if put.other_attempts_leave_receipts() && item.versions().iter().all(|version| version.replaceable) {
+        return false;
+    }
     put.pre_read_vectors.iter().any(|vector| match policy {
         ConflictPolicy::LastWriterWins => !vector.descends(&item.context()),
         ConflictPolicy::Siblings => put.request.mode.reads_first() && !vector.descends(&put.context.vector),
     })
+}
+
+/// Returns whether concurrent overwrites may replace the version that `put` creates.
+pub(super) fn is_replaceable(cx: &ShardContext<'_>, put: &PutState, policy: ConflictPolicy) -> bool {
+    let is_overwrite = put.request.mode.reads_first() || policy == ConflictPolicy::LastWriterWins;
+    (is_overwrite || cx.env().has_bug(InjectedBug::ReplaceableWithContext))
+        && (put.has_read_owners || cx.env().has_bug(InjectedBug::ReplaceableWithoutQuorum))
 }
 
 /// Extends an unconditional overwrite to replace every version in `item`, if concurrent writes would otherwise make it
@@ -141,8 +167,8 @@ pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: Conflic
 /// If this returns `true`, the caller must repeat the quorum read that detects retries. The additional versions may
 /// have been written after another attempt of the same put.
 pub(super) fn extend_context_if_full(put: &mut PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
-    let is_full =
-        put.request.mode.reads_first() && validate_item_limits(item, &put.context, &put.request, policy).is_err();
+    let is_full = put.request.mode.reads_first()
+        && validate_item_limits(item, |it| put.replaces(it), &put.request, policy).is_err();
     if is_full {
         put.context = CausalContext::of(item);
     }

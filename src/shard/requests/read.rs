@@ -657,6 +657,9 @@ fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation
     let mut merged = complete_item(&read, operation.local_slot);
     let quorum_missed = read.purpose == ReadPurpose::PreRead && read.quorum.status() != QuorumStatus::Met;
     cx.env_mut().counters.overwrites_without_read_quorum += u64::from(quorum_missed && put.remote_item.is_none());
+    if read.purpose == ReadPurpose::PreRead {
+        put.has_read_owners = read.quorum.is_met_by_owners() && read.quorum.is_complete();
+    }
     put.pre_read_vectors = std::mem::take(&mut read.peer_vectors);
     if let Some(previous) = put.remote_item.take() {
         // This is a context fetch, or a repeated pre-read whose only purpose is to find another attempt of the same

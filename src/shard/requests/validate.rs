@@ -7,7 +7,7 @@ use quorate_protocol::types::limits::{
     IMPORTED_ITEM_BYTES_MAX, ITEM_BYTES_MAX, REPLICAS_MAX, VECTOR_ENTRIES_WRITABLE, VERSIONS_MAX,
 };
 use quorate_protocol::types::{Address, plural};
-use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings, Version};
 use quorate_protocol::wire::{Failure, FailureCode, Header, PutRequest};
 
 /// Rejects a plain write to a table that belongs to a data model, such as the tables of the object store.
@@ -73,14 +73,14 @@ pub(super) fn validate_vector_size(item: &Siblings) -> Result<(), Failure> {
 /// Last-writer-wins tables keep no siblings and are exempt.
 pub(super) fn validate_item_limits(
     item: &Siblings,
-    context: &CausalContext,
+    is_replaced: impl Fn(&Version) -> bool,
     request: &PutRequest,
     policy: ConflictPolicy,
 ) -> Result<(), Failure> {
     if policy == ConflictPolicy::LastWriterWins {
         return Ok(());
     }
-    let surviving = item.versions().iter().filter(|version| !context.covers(version.dot));
+    let surviving = item.versions().iter().filter(|version| !is_replaced(version));
     let (count, bytes) = surviving.fold((0, 0), |(count, bytes), version| (count + 1, bytes + version.value.len()));
     // An import has to restore all siblings that the owners have accepted independently of each other.
     let (limit, bytes_max) = match request.preserved_time {
@@ -119,9 +119,8 @@ mod tests {
         let value = vec![0; ITEM_BYTES_MAX + 1].into();
         let put = PutRequest { value, ..put_request(&address("k"), 1, "", &Bytes::new()) };
         let import = PutRequest { preserved_time: Some(Hlc::from_bits(1)), ..put.clone() };
-        let is_valid = |put| {
-            validate_item_limits(&Siblings::default(), &CausalContext::default(), put, ConflictPolicy::Siblings).is_ok()
-        };
+        let is_valid =
+            |put| validate_item_limits(&Siblings::default(), |_| false, put, ConflictPolicy::Siblings).is_ok();
         assert_eq!([&put, &import].map(is_valid), [false, true]);
     }
 }

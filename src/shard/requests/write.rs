@@ -17,6 +17,7 @@ use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
 use super::lww::next_timestamp;
 use super::operation::{ClientRequest, CoordinatorRole, Operation, PutState};
+use super::overwrite::is_replaceable;
 use super::replicate::Replicator;
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
 use crate::env::{InjectedBug, Now, Ticket};
@@ -110,7 +111,7 @@ pub(super) fn apply_write(
     let hlc = next_timestamp(above_cut(cx, arrival), item.hlc().max(context.hlc), policy, may_have_lww_versions)?;
     let (partition, key, request) = (operation.partition, operation.key.clone(), &put.request);
     validate_vector_size(&item)?;
-    validate_item_limits(&item, &context, request, policy)?;
+    validate_item_limits(&item, |version| put.replaces(version), request, policy)?;
     let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
     // Estimate the new record's size in case it is a hint. `item` already includes the data read from peers, and the
     // version vector grows by at most the size of the client's token.
@@ -133,6 +134,7 @@ pub(super) fn apply_write(
         expires_at,
         context_hash: put.client_context.fingerprint(),
         policy_flipped: policy != initial_policy,
+        replaceable: is_replaceable(cx, put, policy),
         preserved_time: request.preserved_time,
         checksum: request.checksum,
         value: request.value.clone(),
@@ -143,6 +145,8 @@ pub(super) fn apply_write(
             vector
         });
     }
+    let replaced = item.replace_concurrent(hlc, |version| put.replaces_concurrent(version));
+    cx.env_mut().counters.concurrent_overwrites += u64::from(replaced > 0);
     item.put(&context, version, initial_policy);
     add_receipt(cx, put, dot, &mut item);
     let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env().view.token_keys);

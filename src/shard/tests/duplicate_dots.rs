@@ -159,6 +159,7 @@ fn put_over_two_duplicate_dots_replaces_third_written_under_lww() {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped,
+        replaceable: false,
         preserved_time: None,
         checksum: 7,
         value: Bytes::new(),

@@ -9,6 +9,7 @@ mod duplicate_dots;
 mod expiry_clock;
 mod headers;
 mod hinted_handoff;
+mod hot_keys;
 mod inspect;
 mod invariants;
 mod known_bugs;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Durability, Strictness};
+use quorate_protocol::types::{Address, Durability, Strictness, WriteId};
 use quorate_protocol::wire::{FailureCode, Kind, PutReply, PutRequest, WriteMode};
 
 use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
@@ -17,8 +17,13 @@ fn no_context() -> Bytes {
     Bytes::new()
 }
 
-fn overwrite_request(address: &Address, id: u128, value: &str) -> PutRequest {
+pub(super) fn overwrite_request(address: &Address, id: u128, value: &str) -> PutRequest {
     PutRequest { mode: WriteMode::Replace, ..put_request(address, id, value, &no_context()) }
+}
+
+/// Returns an overwrite with a generated write ID, whose first attempt leaves no receipt.
+pub(super) fn generated_overwrite(cluster: &TestCluster, address: &Address, value: &str) -> PutRequest {
+    overwrite_request(address, WriteId::generate(cluster.now.wall_time, 1).as_u128(), value)
 }
 
 fn three_nodes() -> TestCluster {
@@ -40,7 +45,7 @@ fn write_without_a_context_replaces_what_a_quorum_shows() {
 }
 
 #[test]
-fn concurrent_overwrites_create_siblings() {
+fn concurrent_overwrites_at_different_coordinators_create_siblings() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.put(0, &overwrite_request(&k, 1, "old")).unwrap_put();
@@ -181,17 +186,17 @@ fn retry_is_recognized_by_owner_where_lww_write_lost() {
     }
 }
 
-/// Regression test. While one owner waits for a pre-read reply, the client retries at another owner, receives an
-/// acknowledgment and writes again. The delayed reply then reports no earlier attempt. The first owner used to apply
-/// the write a second time, replacing the newer acknowledged value.
+/// Regression test. While a repeat waits for a pre-read reply, another owner stores the first attempt, which is then
+/// overwritten. The delayed reply reports no earlier attempt. The repeat used to be applied as a new write, replacing
+/// the newer acknowledged value.
 #[test]
 fn lww_attempt_with_stale_pre_read_does_not_beat_later_write() {
     for (bug, visible) in [(None, "since"), (Some(InjectedBug::UseStalePreRead), "first")] {
         let mut cluster = three_nodes();
         cluster.inject_bug(bug);
         let k = table_address("latest", "k");
-        let first = overwrite_request(&k, 1, "first");
-        let slow = cluster.send_put(2, &first);
+        let first = generated_overwrite(&cluster, &k, "first");
+        let slow = cluster.send_repeat(2, &first);
         let request = cluster.network.pop_front().expect("the put must start with a pre-read");
         cluster.deliver(request);
         let replies: Vec<Packet> = cluster.network.drain(..).collect();
@@ -207,8 +212,8 @@ fn lww_attempt_with_stale_pre_read_does_not_beat_later_write() {
     }
 }
 
-/// In a siblings table, a retry and a newer write overtake an attempt whose pre-read received only an item header. The
-/// delayed fetch of the value returns the newer write, which the attempt must not replace.
+/// In a siblings table, the first attempt and a newer write overtake a repeat whose pre-read received only a header.
+/// The delayed fetch of the value returns the newer write, which the repeat must not replace.
 #[test]
 fn attempt_overtaken_during_value_fetch_does_not_replace_later_write() {
     for (bug, visible) in [(None, "since"), (Some(InjectedBug::UseStalePreRead), "first")] {
@@ -218,8 +223,8 @@ fn attempt_overtaken_during_value_fetch_does_not_replace_later_write() {
         cluster.drop_filter = Box::new(|packet| packet.to == 2);
         cluster.put(0, &overwrite_request(&k, 1, &"large".repeat(100))).unwrap_put();
         cluster.drop_filter = Box::new(|_| false);
-        let first = overwrite_request(&k, 2, "first");
-        let slow = cluster.send_put(2, &first);
+        let first = generated_overwrite(&cluster, &k, "first");
+        let slow = cluster.send_repeat(2, &first);
         let peer = cluster.network[0].to;
         let fetch = run_until_packet(&mut cluster, Kind::Read, peer);
         cluster.network.clear();

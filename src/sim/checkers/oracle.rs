@@ -63,9 +63,11 @@ pub(crate) struct SentWrite {
     pub(crate) context_fingerprint: u16,
     pub(crate) expires_at: Expiry,
     pub(crate) context: ContextSource,
-    /// For a strict-quorum overwrite, the writes that were visible when it was sent. The coordinator's quorum read
-    /// before the write must find them all.
-    pub(crate) must_replace: Option<VersionVector>,
+    /// The writes that were visible to strict reads when this write was sent. A pre-read that reaches a quorum of
+    /// owners must find them all.
+    pub(crate) visible: VersionVector,
+    /// Whether the write is a strict overwrite, which must replace the `visible` writes.
+    pub(crate) is_strict_overwrite: bool,
 }
 
 /// The history of one write ID, which the simulator uses to check retries and durability: its requests, coordinators
@@ -406,10 +408,9 @@ impl Oracle {
 
     /// Records that a client is sending a strict overwrite, which must replace every write that a strict read would now
     /// have to reflect.
-    pub(crate) fn record_overwrite(&mut self, at: usize, write_id: WriteId) {
-        let required = self.items[at].required.clone();
+    pub(crate) fn record_overwrite(&mut self, write_id: WriteId) {
         if let Some(sent) = self.writes.get_mut(&write_id).and_then(|write| write.sent.last_mut()) {
-            sent.must_replace = Some(required);
+            sent.is_strict_overwrite = true;
         }
     }
 
@@ -515,8 +516,14 @@ impl Oracle {
             );
             return Err(siblings_violation(&message));
         }
-        if let (Some(must_replace), Some(w)) = (&sent.must_replace, self.remembered_quorum) {
-            item.check_overwrite(version, state, must_replace)
+        if version.replaceable {
+            // Requests that reuse an ID can be indistinguishable, so only the first gives a lower bound.
+            let first = write.sent.first().filter(|_| !self.unsafe_partitions.contains(&item.partition));
+            check_replaceable(item, version, state, &sent.context, first.map(|first| &first.visible))
+                .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
+        }
+        if let Some(w) = self.remembered_quorum.filter(|_| sent.is_strict_overwrite) {
+            item.check_overwrite(version, state, &sent.visible)
                 .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
             let confirmed = |(dot, copies): &&(Dot, Vec<(u16, bool)>)| {
                 let owners = copies.iter().filter(|(node, _)| item.owners.contains(node)).count();
@@ -565,6 +572,30 @@ impl WriteHistory {
         let uses_coordinator_context = |sent: &&SentWrite| matches!(sent.context, ContextSource::Coordinator);
         self.sent.iter().filter(of).find(uses_coordinator_context).or_else(|| self.sent.iter().find(of))
     }
+}
+
+/// Checks that a new `version` may be marked as replaceable. Its client must not expect it to be kept as a sibling, and
+/// its record `state` must reflect the `visible` writes, because it would otherwise lack their receipts.
+fn check_replaceable(
+    item: &ItemHistory,
+    version: &Version,
+    state: &Siblings,
+    context: &ContextSource,
+    visible: Option<&VersionVector>,
+) -> Result<(), String> {
+    let keeps_siblings = version.policy(item.initial_policy) == ConflictPolicy::Siblings;
+    let is_missed = |dot: &Dot| state.counter(dot.actor()) < dot.counter() && !item.is_forgotten(*dot);
+    let reason = if keeps_siblings && matches!(context, ContextSource::Client(_)) {
+        "has a context".to_owned()
+    } else if let Some(missed) = visible.and_then(|visible| visible.iter().find(is_missed)) {
+        format!("did not read {missed}, which was visible before it was sent")
+    } else {
+        return Ok(());
+    };
+    Err(format!(
+        "{:?} with {} marked as replaceable, but write {} {reason}",
+        item.address, version.dot, version.write_id
+    ))
 }
 
 fn siblings_violation(message: &str) -> Violation {

@@ -267,6 +267,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("failures", count(&|report| report.stats.failures > 10));
     reached("timeouts", count(&|report| report.stats.timeouts > 10));
     reached("siblings", count(&|report| report.stats.versions_max > 3));
+    reached("concurrent overwrites", count(&|report| report.stats.concurrent_overwrites_max > 3));
     reached("table changes", count(&|report| report.stats.tables > 3));
     reached("large clusters", count(&|report| report.options.nodes > 10));
     reached("several shards", count(&|report| report.options.shards.iter().any(|shards| *shards > 1)));
@@ -337,7 +338,9 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::DropSiblingValues), &[Checker::Siblings], 0, 60),
     (SimBug::KeepStaleHeader, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 12, 60),
     (SimBug::Shard(InjectedBug::OverwriteWithoutQuorum), &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::OmitEarlierAttempts), &[Checker::Siblings], 4, 400),
+    (SimBug::Shard(InjectedBug::OmitEarlierAttempts), &[Checker::Siblings], 1, 400),
+    (SimBug::Shard(InjectedBug::ReplaceableWithContext), &[Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::ReplaceableWithoutQuorum), &[Checker::Siblings], 0, 60),
     (SimBug::Shard(InjectedBug::CountDisconnectedAcks), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::CollectByMajority, &[Checker::AckedWrites], 99, 150),
@@ -349,7 +352,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::HideRecoveredPeers, &[Checker::Convergence, Checker::Termination], 13, 200),
     (SimBug::IgnoreWalCorruption, &[Checker::AckedWrites, Checker::Sessions, Checker::BlackBox], 12, 400),
     (SimBug::Shard(InjectedBug::OmitReceipts), &[Checker::BlackBox], 0, 200),
-    (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::BlackBox], 4, 200),
+    (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::BlackBox], 1, 200),
     (SimBug::Shard(InjectedBug::KeepContextStamps), &[Checker::Deletes], 1, 200),
     // The eight rules of the purge horizon.
     (SimBug::Shard(InjectedBug::StampBelowCut), &[Checker::Deletes], 0, 200),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_protocol::purge::QUIET_EPOCHS;
 use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Expiry, Instant, PartitionId, Strictness, WriteId};
+use quorate_protocol::types::{Address, Expiry, Instant, PartitionId, Strictness, WallTime, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, VersionVector, checksum};
 use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, WriteMode};
 
@@ -185,7 +185,8 @@ pub(crate) fn new_write(
         context_fingerprint,
         expires_at,
         context: context_source,
-        must_replace: None,
+        visible: sim.oracle.items[item].required.clone(),
+        is_strict_overwrite: false,
     });
     OperationKind::Put { item, mode, write_id, token, value, checksum: sum, expires_at }
 }
@@ -195,9 +196,19 @@ pub(crate) fn new_write(
 fn choose_write_id(sim: &mut SimCluster, session_idx: usize, item: usize) -> WriteId {
     let last = sim.workload.sessions[session_idx].last_write.filter(|(of, _)| *of == item);
     let reused = last.filter(|_| sim.workload.rng.chance(sim.options.load.reused_ids));
-    let write_id = reused.map_or_else(|| sim.workload.next_write_id(), |(_, write_id)| write_id);
+    let write_id = reused.map_or_else(|| new_write_id(sim), |(_, write_id)| write_id);
     sim.workload.sessions[session_idx].last_write = Some((item, write_id));
     write_id
+}
+
+/// Returns an unused write ID. Coordinators treat the repeats of generated and supplied IDs differently, so runs in
+/// which no caller supplies an ID use the generated form.
+fn new_write_id(sim: &mut SimCluster) -> WriteId {
+    let (high, low) = (sim.workload.rng.next_u64(), sim.workload.rng.next_u64());
+    match sim.options.load.late_retries {
+        0 => WriteId::generate(WallTime::from_millis(sim.wall_clock()), low),
+        _ => WriteId::new(u128::from(high) << 64 | u128::from(low)),
+    }
 }
 
 pub(crate) fn decode_token(sim: &SimCluster, item: usize, token: &Bytes) -> CausalContext {
@@ -233,7 +244,7 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         && (mode.reads_first() || sim.oracle.items[*item].is_always_lww())
         && !sloppy
     {
-        sim.oracle.record_overwrite(*item, *write_id);
+        sim.oracle.record_overwrite(*write_id);
     }
     let has_supplied_id = matches!(op_kind, OperationKind::Put { .. })
         && !session_kind.uses_objects()

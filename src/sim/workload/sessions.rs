@@ -255,10 +255,6 @@ impl Workload {
         self.sessions.iter().filter(|session| session.kind == SessionKind::ReadModifyWriter).count()
     }
 
-    pub(crate) fn next_write_id(&mut self) -> WriteId {
-        WriteId::new(u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64()))
-    }
-
     /// Returns a value of random length that starts with `serial`, which makes it unique.
     pub(crate) fn unique_value(&mut self, serial: u64, load: &LoadOptions) -> Bytes {
         let mut value = serial.to_be_bytes().to_vec();

@@ -104,6 +104,7 @@ pub(crate) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        replaceable: false,
         preserved_time: None,
         checksum: checksum(&address, write_id, false, &value),
         value,

@@ -31,6 +31,7 @@ fn record(sort: &str, value: Option<&str>) -> Bytes {
         expires_at: quorate_protocol::types::Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        replaceable: false,
         preserved_time: None,
         checksum: checksum(&address_of(sort), write_id, value.is_none(), &bytes),
         value: bytes,

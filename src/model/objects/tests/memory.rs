@@ -148,6 +148,7 @@ impl ItemStore for MemoryStore {
             expires_at: quorate_protocol::types::Expiry::NEVER,
             context_hash: context.fingerprint(),
             policy_flipped: false,
+            replaceable: false,
             preserved_time: None,
             checksum: request.checksum,
             value: request.value,
