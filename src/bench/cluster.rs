@@ -15,6 +15,7 @@
 //! There is no network latency or packet loss, and the servers share the CPUs with their clients. If the harness itself
 //! receives SIGKILL, the servers keep running; they can be found by `quorate-bench-` in their command lines.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -339,7 +340,10 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
         true => format!("[http.data]\nmode = \"loopback\"\ntoken_file = \"{TOKEN_FILE}\"\n"),
         false => String::new(),
     };
-    let storage: Vec<_> = options.storage.iter().map(|(name, value)| format!("{name} = \"{value}\"\n")).collect();
+    // The cache sizes are fixed, so that results do not depend on the memory of the machine.
+    let caches = [("block_cache", "256 MiB"), ("item_cache", "64 MiB"), ("write_buffers", "256 MiB")];
+    let storage: BTreeMap<_, _> = caches.iter().chain(&options.storage).copied().collect();
+    let storage: Vec<_> = storage.iter().map(|(name, value)| format!("{name} = \"{value}\"\n")).collect();
     let storage = storage.concat();
     format!(
         "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\nshards = {shards}\n\

@@ -29,6 +29,7 @@ pub mod document;
 mod environment;
 mod error;
 mod field;
+mod memory;
 pub mod profile;
 pub mod server;
 mod suggest;

@@ -17,8 +17,8 @@ use super::checked::{
 use super::raw::{self, Bytes, Text, Time};
 use crate::document::ConfigDocument;
 use crate::error::ConfigError;
-use crate::suggest;
 use crate::units::ByteSize;
+use crate::{memory, suggest};
 
 const INTERVAL_DEFAULT: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
@@ -32,8 +32,10 @@ const PURGE_AFTER_MAX: Duration = Duration::from_secs(30 * 86_400);
 const QUORUM_DEFAULT: u8 = 2;
 /// Default threshold of the slow-request log: far above healthy latency, but below what users are willing to wait.
 const SLOW_REQUESTS_DEFAULT: Duration = Duration::from_millis(500);
-const MEMORY_DEFAULT: ByteSize = ByteSize::new(256 << 20);
-const ITEM_CACHE_DEFAULT: ByteSize = ByteSize::new(64 << 20);
+/// The lowest `storage.memory`. An idle node needs about this much.
+const MEMORY_MIN: ByteSize = ByteSize::new(128 << 20);
+/// The highest default of `write_buffers`. More would lengthen recovery, and could exceed the disk reserve.
+const WRITE_BUFFERS_DEFAULT_MAX: ByteSize = ByteSize::new(256 << 20);
 const ITEM_CACHE_MIN: ByteSize = ByteSize::new(1 << 20);
 const HTTP_PORT_DEFAULT: u16 = 7480;
 const HINTS_DEFAULT: ByteSize = ByteSize::new(1 << 30);
@@ -382,10 +384,22 @@ fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, Confi
 }
 
 fn storage(document: &ConfigDocument, storage: &raw::Storage) -> Result<StorageConfig, ConfigError> {
+    let memory = match storage.memory {
+        Some(_) => size_in_range(document, &storage.memory, MEMORY_MIN, MEMORY_MIN, MEMORY_MAX)?,
+        // Without access to `/proc`, the field is required.
+        None => document
+            .require(memory::detect().ok(), "storage.memory", "memory = \"4 GiB\"")?
+            .clamp(MEMORY_MIN, MEMORY_MAX),
+    };
+    // The defaults leave two thirds of the memory for requests and for the page cache.
+    let size = |field, divisor, min, default_max| {
+        size_in_range(document, field, memory::share(memory, divisor).clamp(min, default_max), min, MEMORY_MAX)
+    };
     Ok(StorageConfig {
-        block_cache: size_in_range(document, &storage.block_cache, MEMORY_DEFAULT, BLOCK_CACHE_MIN, MEMORY_MAX)?,
-        item_cache: size_in_range(document, &storage.item_cache, ITEM_CACHE_DEFAULT, ITEM_CACHE_MIN, MEMORY_MAX)?,
-        write_buffers: size_in_range(document, &storage.write_buffers, MEMORY_DEFAULT, WRITE_BUFFERS_MIN, MEMORY_MAX)?,
+        memory,
+        block_cache: size(&storage.block_cache, 4, BLOCK_CACHE_MIN, MEMORY_MAX)?,
+        item_cache: size(&storage.item_cache, 32, ITEM_CACHE_MIN, MEMORY_MAX)?,
+        write_buffers: size(&storage.write_buffers, 16, WRITE_BUFFERS_MIN, WRITE_BUFFERS_DEFAULT_MAX)?,
         read_threads: document.int_in_range(
             storage.read_threads.as_ref(),
             READ_THREADS_DEFAULT,

@@ -151,14 +151,18 @@ pub enum S3Tls {
 /// The `[storage]` section: node-wide cache sizes, read threads and disk limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StorageConfig {
-    /// `block_cache`: the size of the `RocksDB` block cache, 8 MiB to 1 TiB. Default 256 MiB. A larger cache avoids
-    /// disk reads but leaves less memory for the page cache.
+    /// `memory`: the memory from which the next three defaults are derived, 128 MiB to 1 TiB. The default is the
+    /// machine's memory or the cgroup's limit, whichever is lower.
+    pub memory: ByteSize,
+    /// `block_cache`: the size of the `RocksDB` block cache, 8 MiB to 1 TiB. Default 1/4 of `memory`. A larger cache
+    /// avoids disk reads but leaves less memory for the page cache.
     pub block_cache: ByteSize,
-    /// `item_cache`: the memory for recently used items, summed over all shards, 1 MiB to 1 TiB. Default 64 MiB. A hit
-    /// avoids the `RocksDB` lookup, which is most of the cost of a read. Each item has about 300 bytes of overhead.
+    /// `item_cache`: the memory for recently used items, summed over all shards, 1 MiB to 1 TiB. Default 1/32 of
+    /// `memory`. A hit avoids the `RocksDB` lookup, which is most of the cost of a read. Each item has about 300 bytes
+    /// of overhead.
     pub item_cache: ByteSize,
-    /// `write_buffers`: the total size of the memtables, 16 MiB to 1 TiB. Default 256 MiB. Larger buffers mean fewer
-    /// SST files and less compaction, but a longer log replay after an unclean shutdown.
+    /// `write_buffers`: the total size of the memtables, 16 MiB to 1 TiB. Default 1/16 of `memory`, at most 256 MiB.
+    /// Larger buffers mean fewer SST files and less compaction, but a longer log replay after an unclean shutdown.
     pub write_buffers: ByteSize,
     /// `read_threads`: the number of threads for reads that miss the cache, 1 to 64. Default 2. Each thread allows one
     /// more concurrent disk read, at the cost of its stack.

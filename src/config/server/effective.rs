@@ -55,6 +55,7 @@ impl ServerConfig {
             ("s3.tls", s3_tls.map(|word| text(&word))),
             ("s3.certificate", s3_certificate),
             ("s3.key", s3_key),
+            ("storage.memory", Some(text(&self.storage.memory))),
             ("storage.block_cache", Some(text(&self.storage.block_cache))),
             ("storage.item_cache", Some(text(&self.storage.item_cache))),
             ("storage.write_buffers", Some(text(&self.storage.write_buffers))),

@@ -200,15 +200,22 @@ section! {
 section! {
     /// Caches, threads and disk limits of the storage engine. Sizes apply to the node, not to each shard.
     Storage "storage" {
-        /// Size of the RocksDB block cache, at least 8 MiB. A larger cache avoids more disk reads.
-        block_cache: Bytes = Default "\"256 MiB\"",
+        /// Memory from which the next three defaults are derived; it is not a limit. Defaults to the machine's memory
+        /// or the cgroup's limit (MemoryMax=), whichever is lower. Set it if the node shares that memory with other
+        /// nodes or services. See src/docs/sizing.md.
+        memory: Bytes = Example "\"4 GiB\"",
 
-        /// Size of the cache of recently used items, at least 1 MiB. A hit cuts the cost of a read to about a third.
-        item_cache: Bytes = Default "\"64 MiB\"",
+        /// Size of the RocksDB block cache, at least 8 MiB. Defaults to 1/4 of memory. A larger cache avoids more disk
+        /// reads.
+        block_cache: Bytes = Example "\"1 GiB\"",
 
-        /// Total size of the RocksDB memtables, at least 16 MiB. Larger buffers produce fewer files, but recovery after
-        /// a crash or power loss takes longer.
-        write_buffers: Bytes = Default "\"256 MiB\"",
+        /// Size of the cache of recently used items, at least 1 MiB. Defaults to 1/32 of memory. A hit cuts the cost of
+        /// a read to about a third.
+        item_cache: Bytes = Example "\"128 MiB\"",
+
+        /// Total size of the RocksDB memtables, at least 16 MiB. Defaults to 1/16 of memory, but at most 256 MiB.
+        /// Larger buffers produce fewer files, but recovery after a crash or power loss takes longer.
+        write_buffers: Bytes = Example "\"256 MiB\"",
 
         /// Number of threads for reads that miss the cache, 1 to 64.
         read_threads: Number = Default "2",

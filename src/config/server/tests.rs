@@ -57,6 +57,7 @@ certificate = "/etc/quorate/s3.crt"
 key = "/etc/quorate/s3.key"
 
 [storage]
+memory = "3 GiB"
 block_cache = "1 GiB"
 item_cache = "128 MiB"
 write_buffers = 67108864
@@ -120,12 +121,11 @@ fn minimal_file_uses_all_defaults() {
         http: HttpConfig { listen: "127.0.0.1:7480".parse().unwrap(), hosts: vec![], data: HttpData::Off },
         s3: None,
         storage: StorageConfig {
-            block_cache: ByteSize::new(256 << 20),
-            item_cache: ByteSize::new(64 << 20),
-            write_buffers: ByteSize::new(256 << 20),
+            memory: crate::memory::detect().unwrap().min(MEMORY_MAX),
             read_threads: 2,
             disk_reserve: None,
             hint_bytes_max: ByteSize::new(1 << 30),
+            ..config.storage
         },
         log: LogConfig {
             level: LogLevel::Info,
@@ -168,6 +168,7 @@ fn full_file_sets_every_field() {
             tls: S3Tls::Files { certificate: "/etc/quorate/s3.crt".into(), key: "/etc/quorate/s3.key".into() },
         }),
         storage: StorageConfig {
+            memory: ByteSize::new(3 << 30),
             block_cache: ByteSize::new(1 << 30),
             item_cache: ByteSize::new(128 << 20),
             write_buffers: ByteSize::new(64 << 20),
@@ -464,5 +465,15 @@ fn s3_rejects_public_plaintext_listener_and_unused_fields() {
     ] {
         let error = parse(&section(text)).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn default_cache_sizes_follow_the_memory() {
+    for (memory, mebibytes) in [("128 MiB", [32, 4, 16]), ("1000 MiB", [250, 31, 62]), ("64 GiB", [16_384, 2048, 256])]
+    {
+        let storage = parse(&with_section(&format!("[storage]\nmemory = \"{memory}\""))).unwrap().storage;
+        let sizes = [storage.block_cache, storage.item_cache, storage.write_buffers];
+        assert_eq!(sizes, mebibytes.map(|size| ByteSize::new(size << 20)), "{memory}");
     }
 }

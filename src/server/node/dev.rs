@@ -440,10 +440,11 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     let files = CredentialFiles::named(&certs, &name);
     let s3 = s3_address(options, number).map(|address| format!("[s3]\nlisten = \"{address}\"\ntls = \"off\"\n"));
     // Use the real parser, so that development nodes get the same defaults and validation as production nodes.
+    // The caches are small and fixed, because the nodes share a workstation.
     let text = format!(
         "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\npurge_after = \"{}\"\n\
          [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\n{}\
-         [storage]\nblock_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n",
+         [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n",
         quoted(&dir.join(&name)),
         control_address(options, number)?,
         options.shards,

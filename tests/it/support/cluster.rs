@@ -124,7 +124,7 @@ impl TestCluster {
              [tls]\ncertificate = \"certs/{name}.crt\"\nkey = \"certs/{name}.key\"\n\
              ca = \"certs/ca.crt\"\n\
              [http]\nlisten = \"{http}\"\n[http.data]\nmode = \"loopback\"\ntoken_file = \"token\"\n\
-             [storage]\nblock_cache = \"32 MiB\"\nwrite_buffers = \"64 MiB\"\n\
+             [storage]\nblock_cache = \"32 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"64 MiB\"\n\
              disk_reserve = \"64 MiB\"\n"
         )
     }
