@@ -28,6 +28,7 @@ use rocksdb::{
 
 use crate::column_family::{CfName, ColumnFamily, FORMAT, FORMAT_KEY};
 use crate::directory::mark_unsynced;
+use crate::range::SeekPoints;
 use crate::stats::SharedStats;
 use crate::sync_queue::SyncQueue;
 use crate::sync_watermark::SyncWatermark;
@@ -54,6 +55,7 @@ pub(crate) struct Database {
     tick: AtomicU32,
     /// The column families in which a read has found a corrupt block.
     corrupt_families: Mutex<BTreeSet<CfName>>,
+    seek_points: SeekPoints,
     stats: Arc<SharedStats>,
 }
 
@@ -84,6 +86,7 @@ impl Database {
             sync_queue: SyncQueue::default(),
             tick: AtomicU32::new(1),
             corrupt_families: Mutex::default(),
+            seek_points: SeekPoints::new(),
             stats,
         }
     }
@@ -103,6 +106,11 @@ impl Database {
         self.family_options.get(name)
     }
 
+    /// Returns the positions that recent reverse range reads have found.
+    pub(crate) fn seek_points(&self) -> &SeekPoints {
+        &self.seek_points
+    }
+
     /// Returns the queue of requests for the fsync thread.
     pub(crate) fn sync_queue(&self) -> &SyncQueue {
         &self.sync_queue
@@ -116,7 +124,7 @@ impl Database {
     }
 
     /// Returns a RocksDB prefix iterator, limited to the rows with the same row type and key hash as the seek key. Use
-    /// it only forward: reverse iteration silently misses rows, as the `range` module explains.
+    /// it only forward: reverse iteration misses rows or hangs, as the `range` module explains.
     pub(crate) fn iter_prefix(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
         options.set_prefix_same_as_start(true);
         self.db.raw_iterator_cf_opt(handle, options)
@@ -279,8 +287,8 @@ impl Database {
             tracing::error!(
                 family = %name,
                 message,
-                "a table file is corrupt; reads of the affected blocks will fail; restart this node to rebuild the \
-                 column family from its readable data"
+                "a table or blob file is corrupt; reads of the affected records will fail; restart this node to \
+                 rebuild the column family from its readable data"
             );
         }
     }
@@ -333,7 +341,7 @@ pub(crate) fn sync_wal(db: &DB) -> Result<(), String> {
     db.flush_wal(true).map_err(rocksdb::Error::into_string)
 }
 
-/// Returns whether `error` indicates corrupt data on disk. A missing table file counts as corruption, whereas other I/O
+/// Returns whether `error` indicates corrupt data on disk. A missing file counts as corruption, whereas other I/O
 /// errors may be transient.
 pub(crate) fn is_corruption(error: &rocksdb::Error) -> bool {
     let kind = error.kind();

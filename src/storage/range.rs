@@ -4,137 +4,231 @@
 //! bucket, which takes about 10 us for 100 items. `Database::iter_total_order` would first copy and sort the entire
 //! memtable, which takes milliseconds.
 //!
-//! **A prefix iterator must never move backward.** Buckets do not support that: the iterator becomes invalid without an
-//! error, and the memtable's items would be silently missing. A descending range is therefore read forward, keeping
-//! only the last items. Only a range that is too long for this uses a total-order iterator.
+//! # Reverse ranges
+//!
+//! **A prefix iterator must never move or seek backward.** Buckets do not support that: a small one silently omits its
+//! rows, and a large one can loop forever. Skip list memtables do support it, but double the cost of a commit.
+//!
+//! A descending range is therefore read in short *windows*, from the last to the first. Each window is read forward
+//! from a *seek point*, and then reversed. If a window is too long, a binary search for its last key divides it. The
+//! keys that the search finds become seek points, so the windows shrink toward the end of the range:
 //!
 //! ```text
-//!   until d, 2 items, reverse:   a b [c d]    a and b are discarded; c and d are kept and reversed
+//!   rows      a b c d e f g h i j k l m n o p
+//!   windows   [a .. h]        [i .. l][m n][o][p]      three items in reverse: read p, then o, then m and n
 //! ```
+//!
+//! The search takes about 50 seeks for a million rows. Seek points are cached, so that reading the latest items of a
+//! key again takes one seek, like a forward range. They affect only the cost: any keys divide a range correctly, so
+//! the cache is never invalidated.
 
+use bytes::Bytes;
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
 use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadError};
 use quorate_protocol::version::has_no_live_value;
-use rocksdb::ReadOptions;
+use rocksdb::{DBRawIterator, ReadOptions};
 
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::scan::missing_partition;
+use crate::tuning::KIND_AND_HASH_BYTES;
 
 /// Reads one page of the items in `range`. May block on the disk.
 pub(crate) fn read_range_page(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
     let name = CfName::Partition(range.partition);
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
-    let mut iter = database.iter_prefix(&handle, bounded_options(range));
-    iter.seek(&range.from);
-    let mut builder = PageBuilder::new(range);
-    let mut scanned = 0;
-    while let Some((key, record)) = iter.item() {
-        if !range.reverse && builder.is_full() {
-            builder.page.more = true;
-            break;
-        }
-        if range.reverse && scanned == RANGE_ROWS_MAX {
-            return read_reverse_page(database, range);
-        }
-        scanned += 1;
-        builder.push(key, record);
-        if range.reverse {
-            builder.trim_front();
-        }
-        iter.next();
-    }
-    // A corrupt block invalidates the iterator just like the end of the range, so check the status.
-    iter.status().map_err(|error| database.read_error(name, error))?;
-    if range.reverse {
-        builder.page.reverse();
-    }
-    Ok(builder.page)
-}
-
-/// Reads one page of `range` backward from its upper bound, with a total-order iterator.
-fn read_reverse_page(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
-    let name = CfName::Partition(range.partition);
-    let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
-    let mut iter = database.iter_total_order(&handle, bounded_options(range));
-    iter.seek_to_last();
-    let mut builder = PageBuilder::new(range);
-    while let Some((key, record)) = iter.item() {
-        if builder.is_full() {
-            builder.page.more = true;
-            break;
-        }
-        builder.push(key, record);
-        iter.prev();
-    }
-    iter.status().map_err(|error| database.read_error(name, error))?;
-    Ok(builder.page)
-}
-
-fn bounded_options(range: &KeyRange) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(range.from.to_vec());
     options.set_iterate_upper_bound(range.until.to_vec());
-    options
+    let mut iter = database.iter_prefix(&handle, options);
+    let page = match range.reverse {
+        true => read_reverse(&mut iter, range, database.seek_points()),
+        false => read_forward(&mut iter, range),
+    };
+    page.map_err(|error| database.read_error(name, error))
 }
 
-/// A builder that collects the rows of a range read into one page, within the item and byte limits.
+fn read_forward(iter: &mut DBRawIterator<'_>, range: &KeyRange) -> Result<RangePage, rocksdb::Error> {
+    let mut builder = PageBuilder::new(range);
+    iter.seek(&range.from);
+    while iter.item().is_some_and(|(key, record)| builder.try_push(key, record)) {
+        iter.next();
+    }
+    // A corrupt block invalidates the iterator just like the end of the range, so check the status.
+    iter.status().map(|()| builder.page)
+}
+
+fn read_reverse(
+    iter: &mut DBRawIterator<'_>,
+    range: &KeyRange,
+    cache: &SeekPoints,
+) -> Result<RangePage, rocksdb::Error> {
+    let mut builder = PageBuilder::new(range);
+    let mut points = cache.get(range);
+    let mut window = Window::default();
+    // The page has all rows from `end` on. The seek points ascend, and are all before `end`.
+    let mut end = range.until.clone();
+    loop {
+        // Deleted items do not count toward the limit, so let the windows grow with the page.
+        let rows_max = 2 * range.limit.clamp(builder.page.len(), RANGE_ROWS_MAX) + WINDOW_SPARE_ROWS;
+        if let Some(unread) = window.read(iter, points.last().unwrap_or(&range.from), &end, rows_max)? {
+            search_last_key(iter, unread, &end, &mut points)?;
+            continue;
+        }
+        if let Some((next, _)) = window.rows().rev().find(|(key, record)| !builder.try_push(key, record)) {
+            points.push(Bytes::copy_from_slice(next));
+            cache.insert(range, points);
+            return Ok(builder.page);
+        }
+        let Some(start) = points.pop() else { return Ok(builder.page) };
+        end = start;
+    }
+}
+
+/// Searches for the last key before `end`, starting at the existing `key`. Appends `key` and the ascending keys that it
+/// finds to `points`. The last of them is the last key before `end`, or a prefix of it.
+///
+/// Each step sets one zero bit of the highest known key, clears the following bits and seeks there. If it finds no
+/// row, the last key equals the known key up to that bit. After repeated failures the search skips ever more bits,
+/// because sort keys often have a long common prefix.
+fn search_last_key(
+    iter: &mut DBRawIterator<'_>,
+    mut key: Bytes,
+    end: &[u8],
+    points: &mut Vec<Bytes>,
+) -> Result<(), rocksdb::Error> {
+    let mask = |bit: usize| 0x80_u8 >> (bit % 8);
+    let mut known_bits = 8 * key.iter().zip(end).take_while(|(a, b)| a == b).count().max(KIND_AND_HASH_BYTES);
+    let mut failures = 0;
+    points.push(key.clone());
+    loop {
+        let is_zero = |bit: &usize| key.get(bit / 8).is_some_and(|byte| byte & mask(*bit) == 0);
+        let stride = 2_usize.saturating_pow(failures / 2);
+        let Some(bit) = (known_bits..8 * key.len()).filter(is_zero).take(stride).last() else { return Ok(()) };
+        let mut target = key.slice(..=bit / 8).to_vec();
+        let byte = target.last_mut().expect("the target contains the bit");
+        *byte = (*byte | mask(bit)) & !(mask(bit) - 1);
+        iter.seek(&target);
+        iter.status()?;
+        if let Some(found) = iter.key().filter(|found| *found < end) {
+            key = Bytes::copy_from_slice(found);
+            points.push(key.clone());
+            failures /= 2;
+        } else {
+            known_bits = bit + 1;
+            failures += 1;
+        }
+    }
+}
+
+/// A buffer for consecutive rows of a reverse range, in ascending order.
+#[derive(Default)]
+struct Window {
+    bytes: Vec<u8>,
+    /// The position of each row in `bytes`, and the length of its key.
+    rows: Vec<(std::ops::Range<usize>, usize)>,
+}
+
+impl Window {
+    /// Replaces the contents with the rows in `start..end`. Returns the first key that did not fit, if any.
+    fn read(
+        &mut self,
+        iter: &mut DBRawIterator<'_>,
+        start: &[u8],
+        end: &[u8],
+        rows_max: usize,
+    ) -> Result<Option<Bytes>, rocksdb::Error> {
+        self.bytes.clear();
+        self.rows.clear();
+        iter.seek(start);
+        while let Some((key, record)) = iter.item().filter(|(key, _)| *key < end) {
+            let offset = self.bytes.len();
+            if self.rows.len() == rows_max || offset >= WINDOW_BYTES {
+                return Ok(Some(Bytes::copy_from_slice(key)));
+            }
+            self.bytes.extend_from_slice(key);
+            self.bytes.extend_from_slice(record);
+            self.rows.push((offset..self.bytes.len(), key.len()));
+            iter.next();
+        }
+        iter.status().map(|()| None)
+    }
+
+    /// Returns the key and the record of each row.
+    fn rows(&self) -> impl DoubleEndedIterator<Item = (&[u8], &[u8])> {
+        self.rows.iter().map(|(row, key)| self.bytes.get(row.clone()).expect("the row is in the buffer").split_at(*key))
+    }
+}
+
+/// A cache of the seek points of recent reverse ranges, by their lower bound, which is the same for all pages.
+pub(crate) struct SeekPoints(Cache<Vec<u8>, Vec<Bytes>, SeekPointBytes>);
+
+impl SeekPoints {
+    pub(crate) fn new() -> Self {
+        Self(Cache::with_weighter(CACHE_BYTES / 1024, CACHE_BYTES as u64, SeekPointBytes))
+    }
+
+    /// Returns the known seek points within `range`, in ascending order.
+    fn get(&self, range: &KeyRange) -> Vec<Bytes> {
+        let mut points = self.0.get(range.from.as_ref()).unwrap_or_default();
+        points.retain(|point| *point < range.until);
+        points
+    }
+
+    fn insert(&self, range: &KeyRange, mut points: Vec<Bytes>) {
+        points.dedup();
+        self.0.insert(range.from.to_vec(), points.split_off(points.len().saturating_sub(CACHED_POINTS_MAX)));
+    }
+}
+
+/// The measure of the memory that one range uses in [`SeekPoints`].
+#[derive(Clone)]
+struct SeekPointBytes;
+
+impl Weighter<Vec<u8>, Vec<Bytes>> for SeekPointBytes {
+    fn weight(&self, from: &Vec<u8>, points: &Vec<Bytes>) -> u64 {
+        points.iter().map(Bytes::len).chain([from.len()]).map(|bytes| bytes as u64 + KEY_OVERHEAD_BYTES).sum()
+    }
+}
+
+/// A builder that collects the rows of a range read into one page, within the item, row and byte limits.
 struct PageBuilder<'a> {
     range: &'a KeyRange,
     page: RangePage,
-    size: PageSize,
-}
-
-/// The number of live items and of bytes in a page of a range read, which count toward the page's limits.
-#[derive(Clone, Copy, Default)]
-struct PageSize {
-    visible: usize,
-    bytes: usize,
-}
-
-impl PageSize {
-    /// Returns how much one row counts toward the item and byte limits of a range read's page. Rows count as zero if
-    /// the read returns only hashes.
-    fn of(range: &KeyRange, record: &[u8]) -> Self {
-        match range.only_hashes {
-            true => Self::default(),
-            false => Self { visible: usize::from(!has_no_live_value(record, range.now)), bytes: record.len() },
-        }
-    }
+    live_items: usize,
+    record_bytes: usize,
 }
 
 impl<'a> PageBuilder<'a> {
     fn new(range: &'a KeyRange) -> Self {
-        Self { range, page: RangePage::default(), size: PageSize::default() }
+        Self { range, page: RangePage::default(), live_items: 0, record_bytes: 0 }
     }
 
-    fn is_full(&self) -> bool {
-        is_full(self.range, self.page.len(), self.size)
-    }
-
-    fn push(&mut self, key: &[u8], record: &[u8]) {
-        let PageSize { visible, bytes } = PageSize::of(self.range, record);
-        self.size.visible += visible;
-        self.size.bytes += bytes;
-        self.page.push(key, record, self.range.only_hashes);
-    }
-
-    /// Drops surplus rows from the start of a range read's page, for as long as the remaining rows still fill the page.
-    fn trim_front(&mut self) {
-        loop {
-            let first = self.page.rows().next().map(|first| PageSize::of(self.range, first.record));
-            let Some(first) = first else { break };
-            let rest = PageSize { visible: self.size.visible - first.visible, bytes: self.size.bytes - first.bytes };
-            if !is_full(self.range, self.page.len() - 1, rest) {
-                break;
-            }
-            self.size = rest;
-            self.page.drop_first();
+    /// Appends a row. If the page is full, records that more rows follow and returns `false`. The byte limit never
+    /// excludes the first row, and only the row limit applies to a page of hashes.
+    fn try_push(&mut self, key: &[u8], record: &[u8]) -> bool {
+        let (range, rows) = (self.range, self.page.len());
+        if self.live_items >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && self.record_bytes >= range.bytes {
             self.page.more = true;
+            return false;
         }
+        if !range.only_hashes {
+            self.live_items += usize::from(!has_no_live_value(record, range.now));
+            self.record_bytes += record.len();
+        }
+        self.page.push(key, record, range.only_hashes);
+        true
     }
 }
 
-/// Returns whether a page has reached the item, row or byte limit. The byte limit never excludes the first row.
-fn is_full(range: &KeyRange, rows: usize, PageSize { visible, bytes }: PageSize) -> bool {
-    visible >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && bytes >= range.bytes
-}
+/// Number of rows that a window may have beyond twice the page. Reading them costs less than a search.
+const WINDOW_SPARE_ROWS: usize = 64;
+/// Size at which a window takes no more rows: a few milliseconds of disk time.
+const WINDOW_BYTES: usize = 4 << 20;
+/// Capacity of the cache of seek points, which is enough for about 8,000 ranges.
+const CACHE_BYTES: usize = 8 << 20;
+/// Number of seek points cached per range. The last one serves the same page again, and the others the next pages.
+const CACHED_POINTS_MAX: usize = 8;
+/// Approximate memory for the handle and the allocations of a cached key.
+const KEY_OVERHEAD_BYTES: u64 = 80;

@@ -218,7 +218,7 @@ const MEMTABLE_BYTES_MIN: usize = 1024 * 1024;
 /// or two entries. Idle partitions also pay for their buckets: 4 MiB for 64 partitions.
 const BUCKET_PER_BYTES: usize = 2048;
 /// Length of the prefix of a storage key: the kind byte and the key hash.
-const KIND_AND_HASH_BYTES: usize = 1 + 8;
+pub(crate) const KIND_AND_HASH_BYTES: usize = 1 + 8;
 const MEMTABLE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The table file format version, which is the newest that RocksDB 11.8 writes (table/format.h).
 const TABLE_FORMAT: i32 = 7;

@@ -8,8 +8,6 @@
 //! A page uses only two buffers, because a read pool thread allocates it and a shard frees it. With a buffer per key
 //! and record, freeing memory across threads cost more than the read itself.
 
-use std::collections::VecDeque;
-
 use crate::merkle::encode_and_hash_item;
 
 /// A borrowed item in a page of a range read.
@@ -27,7 +25,7 @@ pub struct RangeRow<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangePage {
     bytes: Vec<u8>,
-    spans: VecDeque<RowSpan>,
+    spans: Vec<RowSpan>,
     /// Whether more items follow this page.
     pub more: bool,
 }
@@ -89,28 +87,7 @@ impl RangePage {
         if only_hash {
             self.bytes.truncate(key_end);
         }
-        self.spans.push_back(RowSpan { start, key_end, end: self.bytes.len(), hash });
-    }
-
-    /// Removes the first item. The page must not have been reversed.
-    pub fn drop_first(&mut self) {
-        self.spans.pop_front();
-        let dropped = self.spans.front().map_or(self.bytes.len(), |first| first.start);
-        // Compact once half of the buffer is unused. This amortizes the copying, and bounds memory when many items are
-        // read to keep only the last ones.
-        if dropped > self.bytes.len() / 2 {
-            self.bytes.drain(..dropped);
-            for span in &mut self.spans {
-                span.start -= dropped;
-                span.key_end -= dropped;
-                span.end -= dropped;
-            }
-        }
-    }
-
-    /// Reverses the order of the items.
-    pub fn reverse(&mut self) {
-        self.spans.make_contiguous().reverse();
+        self.spans.push(RowSpan { start, key_end, end: self.bytes.len(), hash });
     }
 }
 
@@ -120,24 +97,16 @@ mod tests {
     use crate::merkle::item_hash;
 
     #[test]
-    fn dropping_first_rows_preserves_the_remaining_rows() {
+    fn rows_keep_their_hashes_with_or_without_records() {
         let mut page = RangePage::default();
         for number in 0..200_u8 {
             page.push(&[number], &vec![number; number.into()], number % 3 == 0);
-            if page.len() > 5 {
-                page.drop_first();
-            }
-            assert!(page.bytes.len() < 4_000, "{}", page.bytes.len());
         }
-        page.reverse();
-        for (row, number) in page.rows().zip((195..200_u8).rev()) {
+        for (row, number) in page.rows().zip(0..200_u8) {
             let record = vec![number; number.into()];
             assert_eq!((row.key, row.hash), (&[number][..], item_hash(&[number], &record)));
             assert_eq!(row.record, if number % 3 == 0 { &[][..] } else { &record });
         }
-        assert_eq!(page.len(), 5);
-        page.reverse();
-        (0..5).for_each(|_| page.drop_first());
-        assert_eq!(page, RangePage::default());
+        assert_eq!(page.len(), 200);
     }
 }

@@ -4,9 +4,11 @@ use std::time::Instant;
 
 use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadId, Storage};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use super::*;
 use crate::column_family::CfName;
+use crate::range::read_range_page;
 use crate::{ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
@@ -82,7 +84,7 @@ fn reverse_range_equals_the_reversed_forward_range() {
     let shard_handle = store.shard_handle(callbacks);
     let mut storage = shard_handle.storage();
     storage.commit(&batch(neighbor_keys())).unwrap();
-    // Grow the range beyond the limit for in-memory reversal, with rows in both table files and the memtable.
+    // Grow the range beyond the size of a window, with rows in both table files and the memtable.
     let mut expected = Vec::new();
     for (part, flushes) in [(0..100, false), (100..2_000, true), (2_000..RANGE_ROWS_MAX + 500, false)] {
         let sorts: Vec<String> = part.map(|number| format!("{number:05}")).collect();
@@ -145,50 +147,148 @@ fn page_limit_ignores_tombstones_and_always_admits_one_row() {
     assert_eq!(sorts(KeyRange { until: full_range().from, ..full_range() }), (String::new(), false));
 }
 
-/// Measures a page of 100 items in a memtable full of other keys, compared with a total-order iterator.
+fn flush(store: &Store) {
+    flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
+}
+
+/// Returns a mutation that removes an item's row, as purging its tombstone does.
+fn purge(key: &ItemKey) -> Mutation {
+    Mutation { value: None, ..put(0, key, b"") }
+}
+
+/// Reads a page, and returns it with the number of key comparisons that RocksDB made, as a measure of its cost.
+fn read_with_cost(store: &Store, range: &KeyRange) -> (RangePage, u64) {
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut context = PerfContext::default();
+    context.reset();
+    let page = read_range_page(&store.database, range).unwrap();
+    (page, context.metric(PerfMetric::UserKeyComparisonCount))
+}
+
+/// The rows change between the reads, so the cached seek points are often stale.
+#[test]
+fn reverse_pages_of_random_binary_keys_match_a_sorted_map() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    storage.commit(&batch(neighbor_keys())).unwrap();
+    let random_key = |seed: usize| {
+        let letter = |byte: &u8| [0, 1, 0x7f, 0xff][usize::from(byte % 4)];
+        item_key("t", HASH, &random_bytes(seed as u64, seed % 11).iter().map(letter).collect::<Vec<u8>>())
+    };
+    let mut is_live = std::collections::BTreeMap::new();
+    for round in 0..400 {
+        for seed in round * 20..round * 20 + 20 {
+            let (key, live, purged) = (random_key(seed), seed % 3 > 0, random_key(seed / 2));
+            storage.commit(&batch(vec![put(0, &key, &record("", live.then_some("v"))), purge(&purged)])).unwrap();
+            is_live.insert(key.as_bytes().clone(), live);
+            is_live.remove(purged.as_bytes());
+        }
+        if round % 90 == 50 {
+            flush(&store);
+        }
+        let mut range = KeyRange { reverse: true, limit: 1 + round % 70, ..full_range() };
+        if round % 4 > 1 {
+            range.until = random_key(round).as_bytes().clone();
+        }
+        if round % 5 == 0 {
+            range.from = random_key(round + 1).as_bytes().clone().min(range.until.clone());
+        }
+        let page = read_range_page(&store.database, &range).unwrap();
+        let (mut expected, mut live_items) = (is_live.range(range.from..range.until).rev(), 0);
+        for row in page.rows() {
+            let (key, live) = expected.next().unwrap();
+            assert!(row.key == key && live_items < range.limit, "round {round}");
+            live_items += usize::from(*live);
+        }
+        assert_eq!(page.more, expected.next().is_some(), "round {round}");
+        assert!(!page.more || live_items == range.limit, "round {round}");
+    }
+}
+
+#[test]
+fn reverse_range_searches_once_and_then_costs_like_a_forward_one() {
+    const ROWS: u64 = 20_000;
+    for is_flushed in [false, true] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = open(temp_dir.path(), Durability::Os);
+        let shard_handle = store.shard_handle(callbacks().0);
+        let mut storage = shard_handle.storage();
+        let value = record("", Some("v"));
+        let row = |n| put(0, &key(&format!("a long common prefix/{n:010}")), &value);
+        storage.commit(&batch((0..ROWS).map(row).collect())).unwrap();
+        if is_flushed {
+            flush(&store);
+        }
+        storage.commit(&batch((100..5000).map(|hash| put(0, &item_key("t", hash, b""), b"")).collect())).unwrap();
+        let latest = KeyRange { reverse: true, limit: 10, ..full_range() };
+        let (_, first) = read_with_cost(&store, &latest);
+        assert!(first < ROWS / 4, "{first} comparisons");
+        let (mut forward, mut reverse) = (0, 0);
+        for n in ROWS..ROWS + 20 {
+            storage.commit(&batch(vec![row(n)])).unwrap();
+            forward += read_with_cost(&store, &KeyRange { from: row(n - 10).key, limit: 10, ..full_range() }).1;
+            let (page, cost) = read_with_cost(&store, &latest);
+            reverse += cost;
+            assert_eq!(page.rows().next().unwrap().key, row(n).key);
+        }
+        assert!(reverse > 0 && reverse <= 2 * forward, "{reverse} comparisons, and {forward} forward");
+    }
+}
+
+#[test]
+fn range_from_a_cursor_does_not_visit_earlier_tombstones() {
+    const CONSUMED: u64 = 4000;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    let job = |n: u64| key(&format!("{n:05}"));
+    storage.commit(&batch((0..=CONSUMED).map(|n| put(0, &job(n), &record("", Some("v")))).collect())).unwrap();
+    let deletes = (0..CONSUMED).map(|n| put(0, &job(n), &record("", None))).collect();
+    let purges = (0..CONSUMED).map(|n| purge(&job(n))).collect();
+    for mutations in [deletes, purges] {
+        storage.commit(&batch(mutations)).unwrap();
+        for place in ["a memtable", "a file"] {
+            let head = KeyRange { limit: 1, ..full_range() };
+            let (_, from_start) = read_with_cost(&store, &head);
+            let (page, cost) = read_with_cost(&store, &KeyRange { from: job(CONSUMED).as_bytes().clone(), ..head });
+            assert_eq!(page.len(), 1);
+            assert!(
+                from_start >= CONSUMED && cost < 200,
+                "in {place}: {cost} comparisons, {from_start} from the start"
+            );
+            flush(&store);
+        }
+    }
+}
+
+/// Measures a page of 10 items of a wide key, with a memtable full of other keys.
 #[test]
 #[ignore = "benchmark; run it manually"]
 fn cost_of_a_range() {
-    for (others, sorts) in [(1_500_u64, 100), (20_000, 100), (50_000, 100), (20_000, 5_000)] {
+    for thousands in [5, 1000] {
         let temp_dir = tempfile::tempdir().unwrap();
         let store = open(temp_dir.path(), Durability::Os);
-        let (callbacks, events) = callbacks();
-        let shard_handle = store.shard_handle(callbacks);
+        let shard_handle = store.shard_handle(callbacks().0);
         let mut storage = shard_handle.storage();
-        let value = "v".repeat(100);
-        for turn in 0..others / 500 {
-            let foreign = (0..500).map(|n| put(0, &item_key("t", (turn * 500 + n + 9) << 20, b""), &[7; 200]));
-            storage.commit(&batch(foreign.collect())).unwrap();
+        let value = record("", Some(&"v".repeat(100)));
+        for turn in 0..thousands {
+            let rows = (0..1000).map(|n| put(0, &key(&format!("{turn:04}{n:03}")), &value));
+            storage.commit(&batch(rows.collect())).unwrap();
         }
-        let ours = (0..sorts).map(|n| format!("{n:05}")).map(|sort| put(0, &key(&sort), &record(&sort, Some(&value))));
-        storage.commit(&batch(ours.collect())).unwrap();
-        let mut median_time = |range: &KeyRange| {
-            let mut times: Vec<_> = (0..21)
-                .map(|_| {
-                    let start_time = Instant::now();
-                    assert_eq!(read(&mut storage, &events, range).len(), 100);
-                    start_time.elapsed()
-                })
-                .collect();
+        storage.commit(&batch((100..20_000).map(|hash| put(0, &item_key("t", hash, b""), b"")).collect())).unwrap();
+        for (name, reverse) in [("forward", false), ("first reverse", true), ("repeated reverse", true)] {
+            let time = |n| {
+                let from = key(&format!("{n:07}")).as_bytes().clone();
+                let (range, start_time) = (KeyRange { from, reverse, limit: 10, ..full_range() }, Instant::now());
+                assert_eq!(read_range_page(&store.database, &range).unwrap().len(), 10);
+                start_time.elapsed()
+            };
+            let mut times: Vec<_> = (0..101).map(time).collect();
             times.sort_unstable();
-            times[10]
-        };
-        let (forwards, backwards) = (
-            median_time(&KeyRange { limit: 100, ..full_range() }),
-            median_time(&KeyRange { limit: 100, reverse: true, ..full_range() }),
-        );
-        let database = &store.database;
-        let start_time = Instant::now();
-        let handle = database.cf_handle(CfName::Partition(ZERO)).unwrap();
-        let mut iter = database.iter_total_order(&handle, rocksdb::ReadOptions::default());
-        iter.seek(full_range().from);
-        for _ in 0..100 {
-            iter.next();
+            println!("{thousands},000 sort keys, {name}: {:?}", times[50]);
         }
-        println!(
-            "{others} other items, {sorts} of the key: {forwards:?} forwards, {backwards:?} backwards, {:?} in total \
-             order",
-            start_time.elapsed()
-        );
     }
 }
