@@ -218,6 +218,14 @@ groups:
           summary: "{{ $labels.cluster }}: RocksDB has stalled writes on {{ $labels.node }}"
           description: "Flushes or compactions cannot keep up: the disk is too slow for the write rate, or another process is using it."
           runbook: "On {{ $labels.node }}, run `iostat -xz 5 3` and `tail -50 /var/lib/quorate/rocksdb/LOG`. See deploy/README.md#slow-disk."
+      - alert: QuorateBlockCacheTooSmall
+        expr: quorate_filter_and_index_bytes > 0.8 * quorate_block_cache_capacity_bytes
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} is outgrowing its block cache"
+          description: "Filters and indexes need over 80% of the block cache. Once they no longer fit, gets and puts need additional disk reads."
+          runbook: "Check the memory with `free -h`, then raise storage.block_cache or add a node. See deploy/README.md#block-cache-too-small."
       - alert: QuorateFsyncSlow
         expr: histogram_quantile(0.99, sum by (cluster, node, le) (rate(quorate_fsync_seconds_bucket[10m]))) > 0.25
         for: 15m

@@ -741,6 +741,30 @@ tests:
           append to its write-ahead log.
         runbook: On n1, run `df -h /var/lib/quorate`. Grow the volume or add a node; never delete files
           in rocksdb/. See deploy/README.md#disk-full.
+- name: filters and indexes that nearly fill the block cache fire
+  interval: 1m
+  input_series:
+  - series: quorate_filter_and_index_bytes{cluster="c", node="n1"}
+    values: 70x70 90x70
+  - series: quorate_block_cache_capacity_bytes{cluster="c", node="n1"}
+    values: 100x140
+  alert_rule_test:
+  - eval_time: 100m
+    alertname: QuorateBlockCacheTooSmall
+    exp_alerts: []
+  - eval_time: 135m
+    alertname: QuorateBlockCacheTooSmall
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        severity: ticket
+      exp_annotations:
+        summary: 'c: n1 is outgrowing its block cache'
+        description: Filters and indexes need over 80% of the block cache.
+          Once they no longer fit, gets and puts need additional disk reads.
+        runbook: Check the memory with `free -h`, then raise storage.block_cache or add a node.
+          See deploy/README.md#block-cache-too-small.
 - name: a write stop fires
   interval: 1m
   input_series:

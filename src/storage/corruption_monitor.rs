@@ -2,13 +2,15 @@
 //!
 //! When a read finds a corrupt column family, the monitor persists its name and disables its compactions. For a failed
 //! flush or compaction, RocksDB reports only a count of background errors. The monitor then reads every column family,
-//! one slice per tick, to find the corrupt one.
+//! one slice per tick, to find the corrupt one. It verifies the blob files separately, because a compaction also moves
+//! the blobs of overwritten records, which a scan skips.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use rocksdb::ReadOptions;
 use rocksdb::properties::BACKGROUND_ERRORS;
 
+use crate::blob_file::BlobFile;
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::meta;
@@ -23,14 +25,17 @@ pub(crate) struct CorruptionMonitor {
     errors: u64,
     /// The column families that remain to be scanned, each with the key at which to resume.
     scan_queue: VecDeque<(CfName, Vec<u8>)>,
+    /// The blob files that remain to be verified.
+    blob_queue: Vec<(CfName, BlobFile)>,
 }
 
 impl CorruptionMonitor {
     pub(crate) fn tick(&mut self, database: &Database, round: u32) {
-        if round.is_multiple_of(ROUNDS_PER_POLL) && self.scan_queue.is_empty() {
+        if round.is_multiple_of(ROUNDS_PER_POLL) && self.scan_queue.is_empty() && self.blob_queue.is_empty() {
             self.poll_background_errors(database);
         }
         self.scan_slice(database);
+        self.verify_blob_files(database);
         self.record_corrupt_families(database);
     }
 
@@ -45,6 +50,21 @@ impl CorruptionMonitor {
         let corrupt = database.corrupt_families();
         let names = database.families().into_iter().map(|family| family.name());
         self.scan_queue = names.filter(|name| !corrupt.contains(name)).map(|name| (name, Vec::new())).collect();
+        for (name, _) in &self.scan_queue {
+            self.blob_queue.extend(BlobFile::list(database, *name).into_iter().map(|file| (*name, file)));
+        }
+    }
+
+    /// Verifies queued blob files until it has read at least `SLICE_BYTES`.
+    fn verify_blob_files(&mut self, database: &Database) {
+        let mut bytes = 0;
+        while bytes < SLICE_BYTES {
+            let Some((name, file)) = self.blob_queue.pop() else { return };
+            bytes += file.bytes;
+            if file.is_corrupt(database) {
+                database.record_corruption(name, &format!("{} failed verification", file.path.display()));
+            }
+        }
     }
 
     /// Continues the search for corrupt blocks by reading about `SLICE_BYTES` from the first queued column family.

@@ -15,7 +15,7 @@
 //!       hints                  writes held for unreachable owners
 //!       p0000 p0001 ..         one column family per local partition
 //!     rebuild/                 staging area for rebuilds of corrupt column families; empty while the node runs
-//!     quarantine/p0007/        corrupt table files that a rebuild set aside; the operator may inspect or remove them
+//!     quarantine/p0007/        corrupt files that a rebuild set aside; the operator may inspect or remove them
 //! ```
 //!
 //! In every column family, key `00` holds the format version as a `u16`. The key kinds from `01` are defined by
@@ -44,7 +44,7 @@
 //! - An unreadable value is reported as an error, never as absent: I4 (unknown is not absent).
 //! - When the syncer reports `s` as durable, all commits of all shards up to `s` are on disk.
 //! - After a failed fsync or commit, nothing more is committed or becomes durable: I6 (fsync errors are fatal).
-//! - A corrupt table file fails only the reads of its own contents. The next open rebuilds its column family.
+//! - A corrupt table or blob file fails only the reads of its own contents. The next open rebuilds its column family.
 //! - The clean-shutdown marker exists only between a clean close and the next open.
 //!
 //! # Limitations
@@ -70,8 +70,10 @@
 //! | `sync_watermark` | Detection of a recovery that dropped fsynced writes |
 //! | `flusher` | Background flushes, and creation and removal of column families |
 //! | `corruption_monitor`, `rebuild` | Detection and containment of corruption, and rebuilds of column families |
+//! | `blob_file` | Listing and verification of the files that hold large records |
 //! | `sampling`, `stats` | Background sampling of RocksDB and disk stats |
 
+mod blob_file;
 mod boot;
 mod callbacks;
 mod cf_writer;

@@ -7,6 +7,7 @@ use quorate_protocol::replica::KeyKind;
 use quorate_protocol::types::{PartitionId, plural};
 use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, Options, ReadOptions};
 
+use crate::blob_file::BlobFile;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::DirectoryError;
@@ -168,12 +169,25 @@ fn rebuild_corrupt_families(database: &Database) -> Result<(), OpenError> {
         return Ok(());
     }
     let names: Vec<CfName> = database.families().iter().map(|family| family.name()).collect();
-    let unreadable =
-        |name: &CfName| format_record(database, *name).is_err() || !is_startup_state_readable(database, *name);
+    let unreadable = |name: &CfName| {
+        format_record(database, *name).is_err()
+            || !is_startup_state_readable(database, *name)
+            || has_incomplete_blob_file(database, *name)
+    };
     let unreadable: Vec<CfName> = names.into_iter().filter(unreadable).collect();
     let data_dir = path.parent().unwrap_or(path);
     let rebuild = Rebuilder::new(database, data_dir);
     rebuild.run(&unreadable).map_err(|source| OpenError::Rebuild { path: data_dir.to_owned(), source })
+}
+
+/// Returns whether one of a column family's blob files is missing or has the wrong size.
+fn has_incomplete_blob_file(database: &Database, name: CfName) -> bool {
+    let found = BlobFile::list(database, name).into_iter().find(|file| file.is_incomplete(database));
+    if let Some(file) = &found {
+        let path = file.path.display();
+        tracing::error!(family = %name, %path, "a blob file is missing or truncated; rebuilding the column family");
+    }
+    found.is_some()
 }
 
 /// Checks that the rows that a shard loads at startup are free of corruption: a partition's change log, or all hints.
@@ -251,8 +265,8 @@ fn format_record(database: &Database, name: CfName) -> Result<(Option<Vec<u8>>, 
 /// Lists the column families on disk. The list is empty if no database exists yet.
 fn existing_families(options: &Options, path: &Path) -> Result<Vec<CfName>, OpenError> {
     if !path.join("CURRENT").exists() {
-        // Without `CURRENT`, RocksDB would treat the directory as new and delete the table files.
-        return match has_files(path, "sst") {
+        // Without `CURRENT`, RocksDB would treat the directory as new and delete the table and blob files.
+        return match has_files(path, "sst") || has_files(path, "blob") {
             true => {
                 Err(OpenError::Corrupt { path: path.to_owned(), message: "the CURRENT file is missing".to_owned() })
             }

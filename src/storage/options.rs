@@ -10,8 +10,8 @@ use quorate_protocol::types::Durability;
 pub struct StoreOptions {
     /// The data directory. It is created if it does not exist.
     pub path: PathBuf,
-    /// Size in bytes of the cache for blocks, filters and indexes, shared by all partitions. A larger cache saves disk
-    /// reads.
+    /// Size in bytes of the cache for blocks, blobs, filters and indexes, shared by all partitions. A larger cache
+    /// saves disk reads.
     pub block_cache_bytes: usize,
     /// Size in bytes of each shard's item cache. A larger cache saves RocksDB lookups.
     pub item_cache_bytes: usize,
@@ -26,7 +26,7 @@ pub struct StoreOptions {
     pub interval: Duration,
     /// Number of threads that perform blocking reads for the shards, which limits the concurrent disk reads.
     pub read_threads: usize,
-    /// Maximum number of open table files, or `None` for no limit. With a limit, some reads must reopen their file. The
-    /// process's file descriptor limit must allow this many, plus a few dozen.
+    /// Maximum number of open table and blob files, or `None` for no limit. With a limit, some reads must reopen their
+    /// file. The process's file descriptor limit must allow this many, plus a few dozen.
     pub table_files_max: Option<usize>,
 }

@@ -35,6 +35,9 @@
 //! *every* level, and is invalid if any of them fails. The search therefore iterates forward and backward until the
 //! iterator fails. It then bisects the remaining gap and probes both halves, a bounded number of times.
 //!
+//! A corrupt blob fails the iterator in the same way, but hides only its own key. The staged files contain the readable
+//! blobs inline, and later compactions move them to blob files again.
+//!
 //! Only the items of a partition with gaps are kept. Its change log and Merkle tree describe lost writes, so it starts
 //! as a new replica that anti-entropy completes. The expiry and purge indexes are derived from the items again, because
 //! a tombstone without an index row would never be purged.
@@ -45,6 +48,7 @@
 //! kept and the others are lost, so their writes survive only in the other acknowledged copies.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -54,6 +58,7 @@ use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::Siblings;
 use rocksdb::{DBRawIterator, IngestExternalFileOptions, ReadOptions, SstFileWriter, WriteBatch, WriteOptions};
 
+use crate::blob_file::BlobFile;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY};
 use crate::database::{Database, DiskFailure};
 use crate::meta;
@@ -256,7 +261,8 @@ impl<'a> Rebuilder<'a> {
         while let Some(gap) = gaps.pop_front() {
             probes += 1;
             let Some(rest) = self.probe(name, gap, &mut result)? else { continue };
-            match rest.bisect().filter(|_| probes < PROBES_MAX) {
+            let probes_max = PROBES_BASE + PROBES_PER_RANGE * result.readable.len();
+            match rest.bisect().filter(|_| probes < probes_max) {
                 Some(halves) => gaps.extend(halves),
                 None => result.gaps.push(rest),
             }
@@ -355,10 +361,12 @@ impl<'a> Rebuilder<'a> {
         Ok(kept)
     }
 
-    /// Preserves the corrupt SST files named in `errors` for inspection, by hard-linking them into the quarantine
-    /// directory. If the errors name no file, links all files of the column family.
+    /// Preserves the corrupt blob files and the SST files named in `errors` for inspection, by hard-linking them into
+    /// the quarantine directory. If neither explains the errors, links all SST files of the column family.
     fn quarantine(&self, name: CfName, errors: &BTreeSet<String>) -> Result<(), RebuildError> {
-        if errors.is_empty() {
+        let mut blobs = BlobFile::list(self.database, name);
+        blobs.retain(|file| file.is_corrupt(self.database));
+        if errors.is_empty() && blobs.is_empty() {
             return Ok(());
         }
         let text = name.to_string();
@@ -372,14 +380,15 @@ impl<'a> Rebuilder<'a> {
             .collect();
         let named: Vec<&String> =
             files.iter().filter(|file| errors.iter().any(|e| e.contains(file.as_str()))).collect();
-        let quarantined = if named.is_empty() { files.iter().collect() } else { named };
+        let quarantined = if named.is_empty() && blobs.is_empty() { files.iter().collect() } else { named };
         let dir = self.data_dir.join(QUARANTINE_DIR).join(&text);
         let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| RebuildError::Io { path, source }
         };
         fs::create_dir_all(&dir).map_err(io_error(&dir))?;
-        for file in quarantined {
+        for file in quarantined.into_iter().map(OsStr::new).chain(blobs.iter().filter_map(|blob| blob.path.file_name()))
+        {
             let link = dir.join(file);
             match fs::hard_link(self.database.db().path().join(file), &link) {
                 Ok(()) => {}
@@ -574,9 +583,12 @@ const QUARANTINE_DIR: &str = "quarantine";
 const REPORT_FILE: &str = "report";
 /// The file in a quarantine directory that holds RocksDB's error messages.
 const REASONS_FILE: &str = "reasons.txt";
-/// Maximum number of key ranges to try in the search for a corrupt column family's readable data. Isolating a corrupt 8
-/// KiB block takes about 30. The range of a completely lost file is searched to a resolution of about 1/4,000.
-const PROBES_MAX: u32 = 4096;
+/// Number of key ranges to try in the search for a corrupt column family's readable data. Isolating a corrupt block
+/// takes about 30. The range of a completely lost table file is searched to a resolution of about 1/4,000.
+const PROBES_BASE: usize = 4096;
+/// Number of additional key ranges to try for each readable range found. A lost blob file leaves thousands of
+/// unreadable keys all over the partition, and a fixed limit would discard the readable items between them.
+const PROBES_PER_RANGE: usize = 16;
 /// Maximum number of attempts to copy a column family whose blocks keep becoming unreadable.
 const ATTEMPTS_MAX: u32 = 3;
 /// Number of index rows per RocksDB write batch when a rebuilt column family is indexed. This is a few megabytes with

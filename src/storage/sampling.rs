@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use rocksdb::BoundColumnFamily;
 use rocksdb::properties::{
-    BACKGROUND_ERRORS, BLOCK_CACHE_CAPACITY, BLOCK_CACHE_USAGE, CUR_SIZE_ALL_MEM_TABLES,
+    BACKGROUND_ERRORS, BLOCK_CACHE_CAPACITY, BLOCK_CACHE_USAGE, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_NUM_KEYS,
     ESTIMATE_PENDING_COMPACTION_BYTES, IS_WRITE_STOPPED, LIVE_SST_FILES_SIZE, NUM_RUNNING_COMPACTIONS,
     NUM_RUNNING_FLUSHES,
 };
 
 use crate::column_family::CfName;
 use crate::database::Database;
+use crate::tuning::filter_and_index_bytes;
 use crate::{DiskStats, StorageStats};
 
 /// Collects the current storage stats. This can block, so do not call it on a shard thread.
@@ -38,6 +39,7 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
         let blobs = db.property_int_value_cf(&handle, LIVE_BLOB_FILE_SIZE).ok().flatten().unwrap_or_default();
         stats.table_bytes += tables;
         stats.blob_bytes += blobs;
+        stats.filter_and_index_bytes += filter_and_index_bytes(cf_property(ESTIMATE_NUM_KEYS), tables);
         stats.memtable_bytes += memtables;
         stats.compaction_pending_bytes += cf_property(ESTIMATE_PENDING_COMPACTION_BYTES);
         let (delays, stops) = stalls(database, &handle);

@@ -81,6 +81,7 @@ pub struct StorageStats {
     pub background_errors: u64,
     pub cache_bytes: u64,
     pub cache_capacity_bytes: u64,
+    pub filter_and_index_bytes: u64,
     pub log_files: u64,
     pub log_bytes: u64,
     pub fsync_times: Histogram<Seconds>,

@@ -10,10 +10,11 @@
 //! all, and the log already keeps column families consistent.
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, DataBlockIndexType, LogLevel, Options, SliceTransform,
-    WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, DataBlockIndexType, LogLevel,
+    Options, SliceTransform, WriteBufferManager,
 };
 
+use crate::blob_file::BLOB_COMPRESSION;
 use crate::column_family::CfName;
 use crate::options::StoreOptions;
 
@@ -102,7 +103,7 @@ impl Tuning {
         // A blob file is the unit in which space is freed and in which data is lost, so keep it as small as a table
         // file.
         options.set_blob_file_size(32 * MIB);
-        options.set_blob_compression_type(DBCompressionType::Lz4);
+        options.set_blob_compression_type(BLOB_COMPRESSION);
         // Without a cache, every read of a blob would go to the read pool. Blobs have the lowest priority in the cache.
         options.set_blob_cache(&self.cache);
     }
@@ -135,18 +136,34 @@ impl Tuning {
     fn table_options(&self) -> BlockBasedOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
-        table.set_block_size(8 * 1024);
+        // A cache miss reads a whole block. Delta encoding offsets the larger index of small blocks.
+        table.set_block_size(BLOCK_BYTES);
+        table.set_index_block_restart_interval(8);
         table.set_format_version(TABLE_FORMAT);
-        table.set_bloom_filter(10.0, false);
+        table.set_bloom_filter(FILTER_BITS_PER_KEY.into(), false);
         table.set_whole_key_filtering(true);
         // Keep filters and indexes in the block cache, so that its limit covers them. A lookup whose filter was evicted
         // returns `Incomplete` and goes to the read pool like any other miss.
         table.set_cache_index_and_filter_blocks(true);
-        table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        // A file's whole filter has hundreds of kilobytes, which every miss would read again. Split filters and indexes
+        // into small blocks, and pin only the list of those blocks, which is under 1% of their size. Blocks that cover
+        // rows without lookups, such as the change log, then need not stay in the cache either.
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_partition_filters(true);
+        table.set_metadata_block_size(BLOCK_BYTES / 2);
+        table.set_pin_top_level_index_and_filter(true);
         table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
         table.set_data_block_hash_ratio(0.75);
         table
     }
+}
+
+/// Estimates the size of the filter and index blocks that lookups need in table files with `rows` rows.
+///
+/// An item has two rows, its record and its digest, and two filter entries that reads use, its key and its prefix.
+/// RocksDB has exact sizes, but reads them from every closed file while it holds the database's mutex.
+pub(crate) fn filter_and_index_bytes(rows: u64, table_bytes: u64) -> u64 {
+    rows.saturating_mul(FILTER_BITS_PER_KEY.into()) / 8 + table_bytes / BLOCK_BYTES as u64 * INDEX_BYTES_PER_BLOCK
 }
 
 /// Returns options for hash table memtables, with one bucket per key hash and a short list in each bucket.
@@ -192,10 +209,8 @@ fn set_files(options: &mut Options, table_files_max: Option<usize>) {
     // is never copied. The other effects of paranoid checks are provided elsewhere: `replay_wal_strictly` enables them
     // for recovery, and `Database::commit` allows no write after a failed one.
     options.set_paranoid_checks(false);
-    // -1 keeps all table files open. Running out of file descriptors is an I/O error, which stops the node.
+    // -1 keeps all table and blob files open. Running out of file descriptors is an I/O error, which stops the node.
     options.set_max_open_files(table_files_max.map_or(-1, |limit| i32::try_from(limit).unwrap_or(i32::MAX)));
-    // Otherwise, opening reads the properties of every table file just to guide compaction.
-    options.set_skip_stats_update_on_db_open(true);
     // Keep up to 16 MiB of RocksDB's info log for post-mortem analysis.
     options.set_log_level(LogLevel::Info);
     options.set_keep_log_file_num(4);
@@ -207,10 +222,16 @@ fn set_files(options: &mut Options, table_files_max: Option<usize>) {
 const MIB: u64 = 1024 * 1024;
 /// Size from which a record is stored in a blob file.
 ///
-/// Such a record fills a disk page and half of a block, so it gains little from being read, cached and compressed with
+/// Such a record fills a block by itself, so it gains little from being read, cached and compressed with
 /// its neighbors. Smaller ones do: with values of 1 KiB, blob files cut the bytes written to a third, but gets took 60%
 /// more CPU and the data 10% more space. A range also needs one read per blob instead of one per block.
-pub(crate) const BLOB_BYTES_MIN: usize = 4096;
+pub(crate) const BLOB_BYTES_MIN: usize = BLOCK_BYTES;
+/// Size of a data block in a table file, before compression.
+const BLOCK_BYTES: usize = 4096;
+/// Size of a Bloom filter per key, which gives 1% false positives.
+const FILTER_BITS_PER_KEY: u8 = 10;
+/// Typical size of a data block's entry in the index of a table file.
+const INDEX_BYTES_PER_BLOCK: u64 = 8;
 /// Maximum number of memtables per column family, including the active one.
 pub(crate) const MEMTABLES_MAX: u8 = 4;
 const MEMTABLE_BYTES_MIN: usize = 1024 * 1024;

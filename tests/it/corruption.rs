@@ -16,14 +16,14 @@ const ITEMS: usize = 400;
 /// The size above which an SST file is assumed to hold items. A partition's file has about 25 KiB; the files of `meta`
 /// and of empty partitions are far smaller.
 const FILE_BYTES_MIN: u64 = 12_000;
-/// The number of SST files to corrupt.
+/// The number of SST files, and of blob files, to corrupt.
 const CORRUPT_FILES: usize = 8;
 
 fn value(key: usize) -> Vec<u8> {
+    // Every eighth value is large enough for a blob file.
+    let length = if key.is_multiple_of(8) { 8000 } else { 3800 };
     // The bytes depend on the key and compress poorly.
-    (0..4000_usize)
-        .map(|at| u8::try_from((at * at * (key + 7) / 13) % 251).expect("the remainder is below 251"))
-        .collect()
+    (0..length).map(|at| u8::try_from((at * at * (key + 7) / 13) % 251).expect("the remainder is below 251")).collect()
 }
 
 /// Asserts that reads through every node return the original value of every item.
@@ -60,11 +60,14 @@ fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
         .map(|entry| entry.expect("failed to read a directory entry"));
     let mut files: Vec<(u64, PathBuf)> =
         files.map(|entry| (entry.metadata().map_or(0, |metadata| metadata.len()), entry.path())).collect();
+    let blobs = files.iter().filter(|(_, path)| path.extension().is_some_and(|end| end == "blob"));
+    let blobs: Vec<_> = blobs.cloned().collect();
+    assert!(!blobs.is_empty(), "{files:?}");
     files.retain(|(bytes, path)| *bytes > FILE_BYTES_MIN && path.extension().is_some_and(|end| end == "sst"));
     files.sort();
     let corrupted: Vec<_> = files.into_iter().rev().take(CORRUPT_FILES).collect();
     assert_eq!(corrupted.len(), CORRUPT_FILES, "{corrupted:?}");
-    for (bytes, path) in &corrupted {
+    for (bytes, path) in corrupted.iter().chain(blobs.iter().take(CORRUPT_FILES)) {
         let mut content = fs::read(path).expect("failed to read the SST file");
         let middle = usize::try_from(bytes / 2).expect("the file size fits in usize");
         content[middle..middle + 100].fill(0xA5);

@@ -160,7 +160,7 @@ impl Writers {
 /// Returns the total size of the RocksDB table files in a data directory, in bytes.
 fn table_bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory.join("rocksdb")).expect("list the database directory").filter_map(Result::ok);
-    let tables = entries.filter(|entry| entry.path().extension().is_some_and(|end| end == "sst"));
+    let tables = entries.filter(|entry| entry.path().extension().is_some_and(|end| end == "sst" || end == "blob"));
     tables.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 

@@ -203,7 +203,7 @@ pub struct AbsentMember {
 pub struct PartitionCopy {
     /// The partition ID.
     pub partition: PartitionId,
-    /// The size of the copy's SST files and memtables in bytes, sampled every few seconds.
+    /// The size of the copy's SST files, blob files and memtables in bytes, sampled every few seconds.
     pub bytes: u64,
     /// The node's role in the partition: `owner`, `joining`, `learner` or `leaving`.
     pub role: String,
@@ -274,7 +274,7 @@ pub struct NodeStatus {
     pub disk_free: u64,
     /// The configured disk reserve in bytes.
     pub disk_reserve: u64,
-    /// The size of the node's items in SST files and memtables, in bytes, sampled every few seconds.
+    /// The size of the node's items in SST files, blob files and memtables, in bytes, sampled every few seconds.
     pub stored_bytes: u64,
     /// The number of hints that the node stores for other nodes.
     pub hints: u64,

@@ -407,7 +407,7 @@ const METRICS: &[Metric] = &[
         "quorate_partition_bytes",
         Gauge,
         &["partition"],
-        "Size of the partition on this node, including SST files and memtables.",
+        "Size of the partition on this node, including SST files, blob files and memtables.",
         |n, out| {
             for (partition, bytes) in &n.storage.partitions {
                 out.push(&[&partition.to_string()], *bytes as f64);
@@ -415,6 +415,12 @@ const METRICS: &[Metric] = &[
         },
     ),
     gauge("quorate_sst_bytes", "Total size of all SST files.", |n| n.storage.table_bytes as f64),
+    gauge("quorate_blob_bytes", "Total size of all blob files.", |n| n.storage.blob_bytes as f64),
+    gauge(
+        "quorate_filter_and_index_bytes",
+        "Estimated size of the SST filters and indexes that lookups need in the block cache.",
+        |n| n.storage.filter_and_index_bytes as f64,
+    ),
     gauge("quorate_memtables_bytes", "Total size of all memtables.", |n| n.storage.memtable_bytes as f64),
     gauge("quorate_block_cache_bytes", "Memory used by the RocksDB block cache.", |n| n.storage.cache_bytes as f64),
     gauge("quorate_block_cache_capacity_bytes", "Capacity of the RocksDB block cache.", |n| {

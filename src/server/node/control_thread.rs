@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::StorageConfig;
 use quorate_config::{ByteSize, ServerConfig};
 use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::verifier::ExpectedNode;
@@ -109,15 +110,17 @@ impl ControlPlane {
         let accepting = quic_server_config(&credentials)?;
         quic_client_config(&credentials, ExpectedNode::AnyNode)?;
         phase_reporter.enter(NodePhase::RecoveringStorage);
+        let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
+        tracing::info!(%memory, %block_cache, %item_cache, %write_buffers, "opening the store");
         let mut store = Store::open(StoreOptions {
             path: config.data_dir.clone(),
-            block_cache_bytes: to_usize(config.storage.block_cache),
-            item_cache_bytes: to_usize(config.storage.item_cache) / usize::from(config.shards).max(1),
-            write_buffer_bytes: to_usize(config.storage.write_buffers),
+            block_cache_bytes: to_usize(block_cache),
+            item_cache_bytes: to_usize(item_cache) / usize::from(config.shards).max(1),
+            write_buffer_bytes: to_usize(write_buffers),
             durability: config.durability,
             interval: config.interval,
             read_threads: config.storage.read_threads,
-            table_files_max: fd_limits.table_files,
+            table_files_max: Some(fd_limits.table_files),
         })?;
         let cluster = credentials.cluster();
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
@@ -424,7 +427,7 @@ fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
         tracing::error!(
             kept,
             gaps,
-            "{what}: an SST file was corrupt; recovered the readable records and moved the file to quarantine/"
+            "{what}: a data file was corrupt; recovered the readable records and moved the file to quarantine/"
         );
     }
     if rebuilt.iter().any(|rebuilt| rebuilt.partition.is_some() && rebuilt.gaps > 0) {

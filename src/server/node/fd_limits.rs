@@ -7,7 +7,7 @@
 //! (`quorate dev` runs several). Each node divides its share as follows:
 //!
 //! - A fixed reserve for the log, sockets, shard runtimes and occasional file reads.
-//! - Two thirds of the rest for SST files, which RocksDB closes and reopens as needed.
+//! - Two thirds of the rest for SST and blob files, which RocksDB closes and reopens as needed.
 //! - One third of the rest for HTTP connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -23,15 +23,13 @@ const SHARD_RESERVED_FDS: u64 = 6;
 const TABLE_FILES_MIN: u64 = 64;
 /// Minimum number of HTTP connections: enough for a scrape, a health probe and a few clients.
 const CONNECTIONS_MIN: u64 = 32;
-/// If at least this many file descriptors are available for SST files, RocksDB runs without a limit on open files. This
-/// many 32 MiB files hold 8 TiB.
-const TABLE_FILES_UNLIMITED_FROM: u64 = 262_144;
 
 /// A node's file descriptor budgets for SST files and HTTP connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FdLimits {
-    /// Maximum number of SST files that RocksDB keeps open, or `None` for no limit.
-    pub(crate) table_files: Option<usize>,
+    /// Maximum number of SST and blob files that RocksDB keeps open. No budget is large enough to do without this
+    /// limit, because every flush can add a small blob file.
+    pub(crate) table_files: usize,
     /// Maximum number of HTTP connections, across all listeners.
     pub(crate) connections: usize,
 }
@@ -59,10 +57,7 @@ impl FdLimits {
             return None;
         }
         let count = |number| usize::try_from(number).unwrap_or(usize::MAX);
-        Some(Self {
-            table_files: (table_files < TABLE_FILES_UNLIMITED_FROM).then(|| count(table_files)),
-            connections: count(connections),
-        })
+        Some(Self { table_files: count(table_files), connections: count(connections) })
     }
 }
 
@@ -117,10 +112,9 @@ mod tests {
     fn budgets_add_up_to_at_most_the_limit() {
         for (limit, nodes, shards) in [(1024, 1, 1), (1024, 3, 1), (1024, 1, 64), (4096, 3, 8), (20_000, 1, 2)] {
             let FdLimits { table_files, connections } = FdLimits::divide(limit, nodes, shards).unwrap();
-            let used = reserved_fds(shards) + (table_files.unwrap() + connections) as u64;
+            let used = reserved_fds(shards) + (table_files + connections) as u64;
             assert!(used * u64::from(nodes) <= limit, "{limit} for {nodes} nodes with {shards} shards: {used} each");
         }
-        assert_eq!(FdLimits::divide(1 << 20, 1, 2).unwrap().table_files, None);
     }
 
     #[test]

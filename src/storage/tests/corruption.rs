@@ -1,4 +1,4 @@
-//! Tests with corrupt table files: RocksDB's behavior, detection and rebuilds.
+//! Tests with corrupt table and blob files: RocksDB's behavior, detection and rebuilds.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,13 +11,14 @@ use rocksdb::{DB, FlushOptions, Options};
 
 use super::*;
 use crate::MetaStore;
+use crate::blob_file::BlobFile;
 use crate::column_family::CfName;
 use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::sync_wal;
 use crate::meta::CORRUPT_FAMILIES;
 use crate::open::open_database;
 use crate::rebuild::{RebuildReport, Rebuilder};
-use crate::tuning::Tuning;
+use crate::tuning::{BLOB_BYTES_MIN, Tuning};
 
 const ZERO: PartitionId = PartitionId::new(0);
 const ITEMS: u64 = 3000;
@@ -567,4 +568,78 @@ fn corrupt_cached_hint_marks_the_hints_column_family() {
 
     assert!(matches!(storage.read(ReadId::new(1), ZERO, &hint), Lookup::Ready(Err(_))));
     assert_eq!(store.database.corrupt_families(), [CfName::Hints].into());
+}
+
+/// Creates a closed store with generation 1 of all items in a table file and generation 2 of the even items in a blob
+/// file, whose path it returns.
+fn newest_generation_in_a_blob_file(temp_dir: &Path) -> PathBuf {
+    let store = open(temp_dir, Durability::Os);
+    write(&store, 0, 0..ITEMS, 1);
+    let large = |n| put(0, &key(n), &[value(n, 2), vec![0; BLOB_BYTES_MIN]].concat());
+    store.shard_handle(callbacks().0).storage().commit(&batch((0..ITEMS).step_by(2).map(large).collect())).unwrap();
+    flush(&store, 0);
+    let [file] = BlobFile::list(&store.database, CfName::Partition(ZERO)).try_into().unwrap();
+    assert!(!file.is_corrupt(&store.database));
+    assert_eq!(crate::sampling::sample(&store.database).blob_bytes, file.bytes as u64);
+    store.close().unwrap();
+    file.path
+}
+
+#[test]
+fn corrupt_blob_loses_only_its_item_and_is_quarantined() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = newest_generation_in_a_blob_file(temp_dir.path());
+    corrupt_file(&file, 300_000);
+    let unreadable = detect_corruption(temp_dir.path());
+    assert_eq!(count_lost_items(&open(temp_dir.path(), Durability::Os)), unreadable);
+    let quarantine = temp_dir.path().join("quarantine/p0000");
+    assert!(quarantine.join(file.file_name().unwrap()).exists());
+    assert_eq!(fs::read_dir(quarantine).unwrap().count(), 2, "only the blob file and the reasons");
+}
+
+#[test]
+fn missing_or_truncated_blob_file_is_rebuilt_at_the_first_open() {
+    for length in [None, Some(300_000)] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = newest_generation_in_a_blob_file(temp_dir.path());
+        match length {
+            Some(length) => fs::File::options().write(true).open(file).unwrap().set_len(length).unwrap(),
+            None => fs::remove_file(file).unwrap(),
+        }
+        let store = open(temp_dir.path(), Durability::Os);
+        assert!(matches!(store.rebuild_reports().unwrap()[..], [RebuildReport { gaps: 1.., .. }]));
+        let lost = count_lost_items(&store) as u64;
+        assert!((ITEMS / 2..ITEMS / 2 + ITEMS / 100).contains(&lost), "{lost} lost with length {length:?}");
+    }
+}
+
+#[test]
+fn scan_of_item_records_reports_a_corrupt_blob() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    corrupt_file(&newest_generation_in_a_blob_file(temp_dir.path()), 1000);
+    let store = open(temp_dir.path(), Durability::Os);
+    let from = Bytes::from_static(&[1]);
+    let range = ItemRange { partition: ZERO, from, after: Bytes::new(), until: None, limit: 100, record_bytes: 0 };
+    crate::scan::read_item_page(&store.database, &range).unwrap_err();
+    assert_eq!(store.corrupt_family_count(), 1);
+}
+
+/// No read reaches such a blob, but every compaction that moves it fails.
+#[test]
+fn corrupt_blob_of_an_overwritten_record_is_found_after_a_failed_compaction() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    corrupt_file(&newest_generation_in_a_blob_file(temp_dir.path()), 300_000);
+    let store = open(temp_dir.path(), Durability::Os);
+    let (db, handle) = (store.database.db(), store.database.cf_handle(CfName::Partition(ZERO)).unwrap());
+    // The snapshot makes the compaction keep the old records, as it does when the new ones are in a higher level.
+    let snapshot = db.snapshot();
+    write(&store, 0, (0..ITEMS).step_by(2), 2);
+    let collect_all = [("enable_blob_garbage_collection", "true"), ("blob_garbage_collection_age_cutoff", "1")];
+    db.set_options_cf(&handle, &collect_all).unwrap();
+    db.compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
+    drop((snapshot, handle));
+    wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
+    drop(store);
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 0 }]);
 }

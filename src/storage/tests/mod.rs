@@ -1,5 +1,6 @@
 //! Tests of the store on real directories, including disk failures and corruption.
 
+mod block_cache;
 mod boot;
 mod corruption;
 mod durable;
