@@ -120,5 +120,5 @@ pub(crate) async fn queue(options: &Options) -> Result<()> {
 
 fn report_cpu(figure: &str, measured: Vec<f64>, reference: Vec<f64>, target: f64) {
     let (measured, reference) = (median(measured), median(reference));
-    report(figure, measured / reference, target, format!("{measured:.1} µs, {reference:.1} µs"));
+    report(figure, measured / reference, target, format!("{measured:.1} us, {reference:.1} us"));
 }

@@ -93,7 +93,7 @@ pub(crate) async fn cold_reads(options: &Options) -> Result<()> {
         let read = async |(): &mut (), number| get(&cluster.client, keys.address(scatter(number, count))).await;
         let round = closed_loop(&cluster, options.round(5), &mut [(); 64], read).await?;
         let used = round.per_operation;
-        anyhow::Ok((used.read, format!("{:.0} B ({:.0} µs of CPU, {:.0}/s)", used.read, used.cpu_us, round.per_second)))
+        anyhow::Ok((used.read, format!("{:.0} B ({:.0} us of CPU, {:.0}/s)", used.read, used.cpu_us, round.per_second)))
     };
     let (few, many) = (options.scaled(1_000_000), options.scaled(3_800_000));
     let (small, small_text) = grow_and_read(0..few).await?;
