@@ -162,9 +162,8 @@ impl AntiEntropy {
         let now = Instant::from_nanos(0);
         let mut anti_entropy = Self { wake_at: Some(now), ..Self::default() };
         for pair in local.pairs(env) {
-            // A missing or outdated stored tree indicates an unclean shutdown, so the partition is compared first.
-            let is_dirty = !local.trees().is_ready(pair.partition);
-            anti_entropy.schedule.add(pair, now, is_dirty);
+            // The node may have missed writes while it was down.
+            anti_entropy.schedule.add(pair, now, true);
         }
         local.schedule_tree_builds();
         if env.config.unverified {

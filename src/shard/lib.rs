@@ -69,7 +69,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::membership::ClockBounds;
-use quorate_protocol::merkle::MerkleTree;
+use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
 use quorate_protocol::replica::{Batch, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, Storage};
 use quorate_protocol::ring::ReplicaConfig;
@@ -162,7 +162,7 @@ impl Shard {
     ) -> Result<(), ReadError> {
         // The creation may have been requested twice, so the partition may already be in use.
         if !self.local.has_partition(partition) {
-            self.local.add_partition(&mut self.env, partition, storage)?;
+            self.local.add_partition(&self.env, partition, storage)?;
         }
         self.with_context(now, storage, |dispatcher, cx| dispatcher.rebalancer.handle_created(cx, partition));
         Ok(())
@@ -377,7 +377,7 @@ impl Shard {
     /// The caller must then call [`Shard::handle_committed`], or stop the node if the commit fails.
     pub fn take_turn(&mut self, now: Now) -> Batch {
         self.turn_size = TurnSize::default();
-        self.local.take_batch(now)
+        self.local.take_batch(now, &self.env)
     }
 
     /// Records that the event-loop turn's batch was committed with number `sequence`, and releases the turn's outputs.
@@ -420,19 +420,11 @@ impl Shard {
         self.ready.drain(..)
     }
 
-    /// Returns the next batch of Merkle trees to persist at shutdown, so that the next process need not rebuild them.
-    ///
-    /// Call this only in a clean shutdown, after the last event-loop turn, and commit each batch until one is empty.
-    ///
-    /// # Panics
-    /// Panics if the current turn has writes. They would be committed after the trees that already include them.
+    /// Returns the number and size of the shard's items. It is too low while a Merkle tree is being built.
     #[must_use]
-    pub fn store_trees(&mut self) -> Batch {
-        assert!(!self.local.has_writes(), "Merkle trees must be stored after the last turn");
-        if self.disk_level() != DiskLevel::Normal {
-            return Batch::default();
-        }
-        self.local.store_trees(&self.env)
+    pub fn usage(&self) -> Usage {
+        let trees = self.local.partitions().filter_map(|partition| self.local.trees().get(partition));
+        trees.map(|tree| tree.usage().total()).sum()
     }
 
     /// Returns the time as of which `partition` is known to match the copies of all other owners, or `None` if unknown.

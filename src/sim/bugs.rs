@@ -74,7 +74,7 @@ pub enum SimBug {
     CountHintsAsOwners,
     /// Item listings omit the items under some leaves of the Merkle tree.
     SkipTreeLeaf,
-    /// A stored Merkle tree is still used after later writes have made it stale.
+    /// A stale tree checkpoint is used without the later deltas. Violates I15 (recovered trees match the disk).
     UseStaleTree,
     /// A write occasionally leaves the item's old header in the cache.
     KeepStaleHeader,

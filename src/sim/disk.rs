@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, item_hash, leaf_of};
+use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
 use quorate_protocol::replica::{
     Batch, DueIndex, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
     PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,
@@ -47,6 +47,7 @@ type PartitionData = BTreeMap<PartitionId, BTreeMap<Bytes, Bytes>>;
 pub(crate) struct DiskImage {
     partitions: PartitionData,
     created_partitions: BTreeSet<PartitionId>,
+    altered_partitions: BTreeSet<PartitionId>,
     boot_generation: u64,
     pub(crate) boot_record: BootRecord,
 }
@@ -59,6 +60,8 @@ pub(crate) struct SimDisk {
     durable: PartitionData,
     /// The partitions for which storage exists. Creating or dropping one is immediately durable.
     created_partitions: BTreeSet<PartitionId>,
+    /// The partitions in which a fault has ever changed or removed an item without a write.
+    pub(crate) altered_partitions: BTreeSet<PartitionId>,
     /// The number of process starts on this disk. It is incremented and fsynced before the process sends anything.
     boot_generation: u64,
     pub(crate) boot_record: BootRecord,
@@ -245,6 +248,7 @@ impl SimDisk {
         DiskImage {
             partitions,
             created_partitions,
+            altered_partitions: self.altered_partitions.clone(),
             boot_generation: self.boot_generation,
             boot_record: self.boot_record.clone(),
         }
@@ -268,6 +272,7 @@ impl SimDisk {
         DiskImage {
             partitions,
             created_partitions,
+            altered_partitions: std::mem::replace(&mut self.altered_partitions, image.altered_partitions),
             boot_generation: std::mem::replace(&mut self.boot_generation, image.boot_generation),
             boot_record,
         }
@@ -386,7 +391,7 @@ impl SimDisk {
         // Partition bits do not matter here: any subset of the items will do if it is the same on all nodes.
         let skipped = |key: &Bytes| bug == Some(SimBug::SkipTreeLeaf) && leaf_of(key, 0).is_multiple_of(4);
         let rows = map.range(from..until).filter(|(key, _)| **key > range.after && !skipped(key));
-        let listed = |(key, record): (&Bytes, &Bytes)| ListedItem { key: key.clone(), hash: item_hash(key, record) };
+        let listed = |(key, record): (&Bytes, &Bytes)| ListedItem::of(key.clone(), record);
         let (mut page, mut bytes) = (ItemPage::default(), 0);
         for (key, record) in rows {
             let is_full = range.record_bytes > 0 && bytes > 0 && bytes + record.len() > range.record_bytes;
@@ -476,9 +481,29 @@ impl SimDisk {
         true
     }
 
+    /// Loses or corrupts a few tree checkpoints, or the newest deltas, on a disk that was just opened. This destroys no
+    /// data, so it may happen on any number of nodes.
+    pub(crate) fn corrupt_checkpoints(&mut self, rng: &mut SimRng) {
+        for partition in self.created_partitions.clone() {
+            let Some(map) = self.committed.get(&partition).filter(|_| rng.chance(100_000)) else { continue };
+            let kind = rng.pick(&[KeyKind::Tree, KeyKind::Tree, KeyKind::Change]);
+            let Some((key, record)) = rows_of_kind(map, kind).next_back() else { continue };
+            let (key, mut corrupt) = (key.clone(), record.to_vec());
+            if kind == KeyKind::Tree && rng.chance(500_000) {
+                self.retain(partition, |other| *other != key);
+                continue;
+            }
+            // A log entry ends with the checksum of its deltas.
+            let byte = if kind == KeyKind::Tree { rng.index(corrupt.len()) } else { corrupt.len() - 1 };
+            corrupt[byte] ^= 1 << rng.below(8);
+            self.overwrite(partition, &key, &corrupt.into());
+        }
+    }
+
     /// Removes a stored item without leaving a trace, to simulate silent data loss.
     pub(crate) fn lose_record(&mut self, partition: PartitionId, key: &Bytes) {
         self.cached.remove(key);
+        self.altered_partitions.insert(partition);
         self.retain(partition, |other| other != key);
     }
 
@@ -524,6 +549,9 @@ impl SimDisk {
     }
 
     fn overwrite(&mut self, partition: PartitionId, key: &Bytes, record: &Bytes) {
+        if ![KeyKind::Change, KeyKind::Tree, KeyKind::Hint].iter().any(|kind| key[0] == *kind as u8) {
+            self.altered_partitions.insert(partition);
+        }
         if let Some(before) = self.stored(partition, key).cloned() {
             self.cache_record(key.clone(), before);
         }

@@ -14,7 +14,7 @@ use quorate_shard::{Now, Output, Shard, ShardConfig, Source, SourceId};
 
 use crate::bugs::SimBug;
 use crate::checkers::violation::{Checker, Violation};
-use crate::checkers::{deletes, disk_state};
+use crate::checkers::{convergence, deletes, disk_state};
 use crate::cluster::{RunPhase, SimCluster};
 use crate::disk::{PendingRead, ShardDisk};
 use crate::event::SimEvent;
@@ -22,6 +22,7 @@ use crate::event_queue::TurnTimer;
 use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
+use crate::rng::SimRng;
 use crate::workload::sessions::VALUE_BYTES_LIMIT;
 use crate::{epoch, gossip, links, purge, trace};
 
@@ -55,6 +56,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[at];
     let unverified = node.is_unverified() && !trust;
     let generation = node.disk.open();
+    node.disk.corrupt_checkpoints(&mut SimRng::new(sim.now, "checkpoints"));
     // At bootstrap, every node stores the initial layout. A node that loses its disk later must query its peers.
     let skips_admission = sim.options.bug == Some(SimBug::Purge(PurgeBug::SkipAdmission));
     if sim.now == 0 || skips_admission {
@@ -107,34 +109,21 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
         let after = sim.options.disk.interval_ms * 1_000_000;
         sim.events.push(sim.now + after, SimEvent::SyncTick { node: node_idx, incarnation });
     }
+    convergence::check_recovered_trees(sim, at);
     sim.exchange_clocks();
     gossip::start(sim, node_idx, generation);
     purge::start(sim, node_idx, origin);
     links::dial_all_peers(sim, node_idx);
 }
 
-/// Performs the last steps of a clean shutdown as the server does: commits the Merkle trees and fsyncs the disk.
+/// Performs the last steps of a clean shutdown as the server does: fsyncs the disk.
 pub(crate) fn stop_cleanly(sim: &mut SimCluster, node_idx: u16) {
     if !sim.nodes[usize::from(node_idx)].running {
         return;
     }
-    sim.log(|| format!("n{} stores its Merkle trees", node_idx + 1));
-    let mut clean = !sim.nodes[usize::from(node_idx)].disk.fail_sync;
-    for shard_idx in 0..sim.nodes[usize::from(node_idx)].shards.len() {
-        while let Some(shard) = &mut sim.nodes[usize::from(node_idx)].shards[shard_idx].shard {
-            let batch = shard.store_trees();
-            if batch.mutations.is_empty() {
-                break;
-            }
-            // If the disk is full, the next process rebuilds the trees.
-            if commit(sim, node_idx, batch).is_none() {
-                clean = false;
-                break;
-            }
-        }
-    }
-    if clean {
-        let disk = &mut sim.nodes[usize::from(node_idx)].disk;
+    sim.log(|| format!("n{} shuts down", node_idx + 1));
+    let disk = &mut sim.nodes[usize::from(node_idx)].disk;
+    if !disk.fail_sync {
         disk.make_durable(disk.sequence);
         disk.boot_record.clean = true;
     }
@@ -288,12 +277,6 @@ fn commit(sim: &mut SimCluster, node_idx: u16, mut batch: Batch) -> Option<u64> 
     }
     let mut stale_cached = None;
     match sim.options.bug {
-        Some(SimBug::UseStaleTree) => {
-            let outdates = |at: &quorate_protocol::replica::Mutation| {
-                at.value.is_none() && at.key.first() == Some(&(KeyKind::Tree as u8))
-            };
-            batch.mutations.retain(|mutation| !outdates(mutation));
-        }
         Some(SimBug::KeepStaleHeader) if sim.bug_rng.chance(100_000) => {
             let first = &batch.mutations[0];
             stale_cached = disk.stored(first.partition, &first.key).map(|old| (first.key.clone(), old.clone()));

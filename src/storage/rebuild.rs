@@ -347,7 +347,10 @@ impl<'a> Rebuilder<'a> {
                     files += 1;
                     writer = new_writer(files)?;
                 }
-                writer.put(key, value)?;
+                // The Merkle tree is always built again from the rows that were really copied.
+                if key != [KeyKind::Tree as u8] {
+                    writer.put(key, value)?;
+                }
                 kept += u64::from(is_counted(name, key));
                 iter.next();
             }

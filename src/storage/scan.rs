@@ -12,7 +12,7 @@
 //! most one step.
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{ListedItem, item_hash};
+use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ScanPage, ScanRange};
 use quorate_protocol::types::PartitionId;
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
@@ -156,7 +156,7 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
             if range.record_bytes > 0 {
                 page.records.push(Bytes::copy_from_slice(record));
             }
-            page.items.push(ListedItem { key: Bytes::copy_from_slice(key), hash: item_hash(key, record) });
+            page.items.push(ListedItem::of(Bytes::copy_from_slice(key), record));
         }
         iter.next();
     }

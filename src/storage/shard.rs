@@ -327,7 +327,7 @@ impl Storage for ShardStorage<'_> {
         let name = CfName::Partition(partition);
         let tree = database.db().get_pinned_cf(&writer.handle, [KeyKind::Tree as u8]);
         // An unreadable Merkle tree is not an error, because it can be rebuilt from the items.
-        let tree = tree.ok().flatten().map(|record| Bytes::copy_from_slice(&record));
+        let tree = tree.transpose().map(|read| read.map(|record| Bytes::copy_from_slice(&record)).unwrap_or_default());
         let rows = rows_of_kind(database, name, &writer.handle, KeyKind::Change)?;
         let sequence = |key: &[u8]| {
             change_sequence(key)

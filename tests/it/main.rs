@@ -24,7 +24,7 @@
 //! | `chaos` | Crashes, pauses and network partitions under load: no data is lost, and replicas converge |
 //! | `crash_recovery` | Crashes and restarts |
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
-//! | `merkle_restart` | Reuse of Merkle trees after a clean stop, and their rebuild after a crash |
+//! | `merkle_restart` | Recovery of Merkle trees from checkpoints after a crash |
 //! | `slow_peer` | A node that is paused but keeps its sockets open |
 //! | `sim_command` | `quorate sim`, which executes `quorate-sim` |
 //! | `clock_skew` | Incorrect wall clocks |

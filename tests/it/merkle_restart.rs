@@ -1,8 +1,7 @@
-//! Merkle trees are loaded from disk after a clean shutdown, and rebuilt after a crash.
+//! Merkle trees are recovered from their checkpoints and the change logs after a crash.
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::item_path;
-use crate::support::process::Signal;
 use crate::wait_for;
 
 /// Number of items to write, enough to reach all 64 partitions.
@@ -37,18 +36,17 @@ fn write(cluster: &TestCluster, what: &str) {
 }
 
 #[test]
-fn trees_are_loaded_after_shutdown_and_rebuilt_after_a_crash() {
+fn trees_are_recovered_after_a_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
-    write(&cluster, "first");
     let (loaded, built) = wait_for_trees(&cluster, 1);
     assert!(approx_eq(loaded, 0.0) && approx_eq(built, PARTITIONS), "{loaded} loaded, {built} built by a new node");
 
-    cluster.nodes[1].signal(Signal::TERM);
-    assert_eq!(cluster.nodes[1].wait().code(), Some(0), "{}", cluster.nodes[1].log());
+    write(&cluster, "first");
+    cluster.nodes[1].kill();
     cluster.start_node(1);
     cluster.wait_all_ready();
     let (loaded, built) = wait_for_trees(&cluster, 1);
-    assert!(approx_eq(loaded, PARTITIONS) && approx_eq(built, 0.0), "{loaded} loaded, {built} built after a shutdown");
+    assert!(approx_eq(loaded, PARTITIONS) && approx_eq(built, 0.0), "{loaded} loaded, {built} built after a crash");
     // The loaded trees are correct: anti-entropy compares every partition and finds no differences.
     wait_for("every partition was compared", || {
         let metrics = cluster.http(1).get("/metrics");
@@ -57,16 +55,8 @@ fn trees_are_loaded_after_shutdown_and_rebuilt_after_a_crash() {
         if known == 64 { Ok(()) } else { Err(format!("{known} of 64")) }
     });
     assert!(approx_eq(cluster.http(1).metric("quorate_exchange_differences_total"), 0.0));
-
-    // After a write to every partition and a crash, no stored tree may be used.
-    write(&cluster, "second");
-    cluster.nodes[1].kill();
-    cluster.start_node(1);
-    cluster.wait_all_ready();
-    let (loaded, built) = wait_for_trees(&cluster, 1);
-    assert!(approx_eq(loaded, 0.0) && approx_eq(built, PARTITIONS), "{loaded} loaded, {built} built after a crash");
-    for key in (0..ITEMS).step_by(50) {
-        let response = cluster.http(1).get(&item_path("trees", &format!("second {key}"))).expect(200);
-        assert_eq!(response.body, b"second".to_vec(), "item {key}");
+    // A wrong tree over equal items would start a scrub.
+    for metric in ["quorate_merkle_trees_scrubbed_total", "quorate_corruptions_detected_total"] {
+        assert!(approx_eq(cluster.http(1).metric(metric), 0.0), "{metric}");
     }
 }

@@ -27,7 +27,7 @@ fn hash(key: &Bytes, value: u64) -> u64 {
 fn tree(map: &Map) -> MerkleTree {
     let mut tree = MerkleTree::new();
     tree.start_page([]).unwrap();
-    let page = map.iter().map(|(key, value)| ListedItem { key: key.clone(), hash: hash(key, *value) }).collect();
+    let page = map.iter().map(|(key, value)| ListedItem::of(key.clone(), &value.to_be_bytes())).collect();
     tree.finish_page(page, false, 0);
     tree
 }

@@ -12,18 +12,22 @@
 //! its own items.
 //!
 //! A tree is built by listing the partition while writes continue. Writes at or below the listing's cursor update the
-//! tree directly, and keys above it are added when the listing reaches them. A tree takes 32 KiB and is persisted on a
-//! clean shutdown (see the `stored` module).
+//! tree directly, and keys above it are added when the listing reaches them. A tree takes 32 KiB. It also counts the
+//! items and bytes of each table (`usage`), and survives restarts and crashes (`checkpoint`).
 //!
 //! Invariant: a ready tree equals the one that a rescan would build.
 
-mod stored;
+mod checkpoint;
+mod delta;
 mod tree;
+mod usage;
 
-pub use stored::TreeMetadata;
+pub use checkpoint::TreeMetadata;
+pub use delta::{ItemSummary, TreeDelta};
 pub use tree::{
     FANOUT, LEAVES, ListedItem, MerkleTree, encode_and_hash_item, item_hash, leaf_of, leaf_range, running_hash,
 };
+pub use usage::{PartitionUsage, USAGE_TABLES_MAX, Usage};
 
 #[cfg(test)]
 mod tests;

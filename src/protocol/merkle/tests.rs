@@ -12,14 +12,23 @@ const BITS: u32 = 3;
 fn key(hash: u64, name: u8) -> Bytes {
     let mut out = vec![1];
     out.put_u64(hash);
-    out.push(name);
+    out.extend([b'a' + name, 0]);
     out.into()
+}
+
+/// Returns an item whose length and liveness are derived from its hash.
+fn listed(key: Bytes, hash: u64) -> ListedItem {
+    ListedItem { key, hash, bytes: u32::try_from(hash % 5).unwrap(), live: hash.is_multiple_of(2) }
+}
+
+fn summary(hash: u64) -> ItemSummary {
+    listed(Bytes::new(), hash).summary()
 }
 
 fn rescan(items: &BTreeMap<Bytes, u64>) -> MerkleTree {
     let mut tree = MerkleTree::new();
     tree.start_page([]).unwrap();
-    let page = items.iter().map(|(key, hash)| ListedItem { key: key.clone(), hash: *hash }).collect();
+    let page = items.iter().map(|(key, hash)| listed(key.clone(), *hash)).collect();
     tree.finish_page(page, false, BITS);
     tree
 }
@@ -75,8 +84,22 @@ proptest! {
         let mut items = BTreeMap::new();
         for (key, hash) in writes {
             let before = items.insert(key.clone(), hash);
-            tree.update(&key, BITS, before, hash);
+            tree.update(&key, BITS, before.map(summary), Some(summary(hash)));
         }
+        prop_assert_eq!(tree, rescan(&items));
+    }
+
+    #[test]
+    fn replayed_deltas_equal_a_rescan(first in writes(), later in writes()) {
+        let mut items: BTreeMap<Bytes, u64> = first.into_iter().collect();
+        let (checkpoint, mut deltas) = (rescan(&items), Vec::new());
+        for (key, hash) in later {
+            let before = if hash % 3 == 0 { items.remove(&key) } else { items.insert(key.clone(), hash) };
+            TreeDelta::new(&key, BITS, before.map(summary), items.get(&key).copied().map(summary)).encode(&mut deltas);
+        }
+        let tree = checkpoint.replay(&deltas).unwrap();
+        let usage = |it: ItemSummary| Usage { items: 1, live_items: it.live.into(), bytes: it.bytes.into() };
+        prop_assert_eq!(tree.usage().total(), items.values().copied().map(summary).map(usage).sum());
         prop_assert_eq!(tree, rescan(&items));
     }
 
@@ -92,7 +115,7 @@ proptest! {
         let write = |tree: &mut MerkleTree, items: &mut BTreeMap<Bytes, u64>, writes: Vec<(Bytes, u64)>| {
             for (key, hash) in writes {
                 let before = items.insert(key.clone(), hash);
-                tree.update(&key, BITS, before, hash);
+                tree.update(&key, BITS, before.map(summary), Some(summary(hash)));
             }
         };
         let mut rest = rest.into_iter();
@@ -101,7 +124,7 @@ proptest! {
             let above = |key: &&Bytes| cursor.as_ref().is_none_or(|cursor| *key > cursor);
             let page: Vec<ListedItem> = items.keys().filter(above).take(limit)
                 .map(|key| (key.clone(), items[key]))
-                .map(|(key, hash)| ListedItem { key, hash }).collect();
+                .map(|(key, hash)| listed(key, hash)).collect();
             let more = items.keys().filter(above).count() > limit;
             let (during, after) = rest.next().unwrap_or_default();
             write(&mut tree, &mut items, during);
@@ -134,7 +157,7 @@ fn tree_that_is_not_ready_is_not_stored() {
     assert_eq!(MerkleTree::new().to_record(metadata), None);
     let mut half = MerkleTree::new();
     half.start_page([]);
-    half.finish_page(vec![ListedItem { key: key(1, 1), hash: 5 }], true, BITS);
+    half.finish_page(vec![listed(key(1, 1), 5)], true, BITS);
     assert_eq!(half.to_record(metadata), None);
 }
 
@@ -161,7 +184,8 @@ proptest! {
 
     #[test]
     fn decoding_arbitrary_bytes_as_a_tree_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        let mut body = vec![1];
+        drop(MerkleTree::new().replay(&bytes));
+        let mut body = vec![2];
         body.extend_from_slice(&bytes);
         let checksum = xxhash_rust::xxh3::xxh3_64(&body).to_be_bytes();
         body.extend_from_slice(&checksum);

@@ -5,6 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
+use super::delta::{ItemSummary, TreeDelta};
+use super::usage::PartitionUsage;
+use crate::types::WallTime;
+use crate::version::has_no_live_value;
+
 /// The number of children of the root and of each inner node of a Merkle tree.
 pub const FANOUT: usize = 64;
 /// The number of leaves in a Merkle tree. A partition with a million items has about 244 per leaf.
@@ -25,6 +30,25 @@ pub struct ListedItem {
     pub key: Bytes,
     /// The hash of the item's storage key and encoded content, computed by [`item_hash`].
     pub hash: u64,
+    /// The length of the item record in bytes.
+    pub bytes: u32,
+    /// Whether the item has a version that is not a tombstone.
+    pub live: bool,
+}
+
+impl ListedItem {
+    /// Describes the record that is stored under `key`, even if it is corrupt.
+    #[must_use]
+    pub fn of(key: Bytes, record: &[u8]) -> Self {
+        let (hash, bytes) = (item_hash(&key, record), u32::try_from(record.len()).unwrap_or(u32::MAX));
+        Self { key, hash, bytes, live: !has_no_live_value(record, WallTime::from_millis(0)) }
+    }
+
+    /// Returns the item's contribution to a Merkle tree.
+    #[must_use]
+    pub const fn summary(&self) -> ItemSummary {
+        ItemSummary { hash: self.hash, bytes: self.bytes, live: self.live }
+    }
 }
 
 /// The progress of building a Merkle tree from a listing of its partition.
@@ -33,7 +57,7 @@ enum BuildProgress {
     /// The Merkle tree is being built by scanning the partition. It covers all items up to the key `cursor`, or no
     /// items if that is `None`. While a page of the scan is being read, `written` collects concurrent writes to later
     /// keys, which the page may miss.
-    Building { cursor: Option<Bytes>, written: Option<BTreeMap<Bytes, u64>> },
+    Building { cursor: Option<Bytes>, written: Option<BTreeMap<Bytes, Option<ItemSummary>>> },
     /// The Merkle tree is fully built and covers every item of its partition.
     Ready,
 }
@@ -43,6 +67,7 @@ enum BuildProgress {
 pub struct MerkleTree {
     sums: Vec<u64>,
     root: u64,
+    usage: PartitionUsage,
     progress: BuildProgress,
 }
 
@@ -118,14 +143,19 @@ impl MerkleTree {
     /// Creates a Merkle tree that has yet to be built.
     #[must_use]
     pub fn new() -> Self {
-        Self { sums: vec![0; LEAVES], root: 0, progress: BuildProgress::Building { cursor: None, written: None } }
+        Self {
+            sums: vec![0; LEAVES],
+            root: 0,
+            usage: PartitionUsage::default(),
+            progress: BuildProgress::Building { cursor: None, written: None },
+        }
     }
 
     /// Creates a fully built Merkle tree from its leaf hashes.
-    pub(super) fn ready(sums: Vec<u64>) -> Self {
+    pub(super) fn ready(sums: Vec<u64>, usage: PartitionUsage) -> Self {
         assert_eq!(sums.len(), LEAVES, "expected one sum per leaf");
         let root = sums.iter().fold(0, |root: u64, sum| root.wrapping_add(*sum));
-        Self { sums, root, progress: BuildProgress::Ready }
+        Self { sums, root, usage, progress: BuildProgress::Ready }
     }
 
     /// Returns the hashes of all leaves of the Merkle tree.
@@ -147,13 +177,16 @@ impl MerkleTree {
     /// Starts the next page of the partition scan that builds the Merkle tree, and returns the key after which the scan
     /// resumes. Returns `None` if the tree is complete or a page is already being read.
     ///
-    /// `uncommitted` holds the writes that the scan may not see yet.
-    pub fn start_page(&mut self, uncommitted: impl IntoIterator<Item = (Bytes, u64)>) -> Option<Option<Bytes>> {
+    /// `uncommitted` holds the writes that the scan may not see yet, with `None` for a removal.
+    pub fn start_page(
+        &mut self,
+        uncommitted: impl IntoIterator<Item = (Bytes, Option<ItemSummary>)>,
+    ) -> Option<Option<Bytes>> {
         let BuildProgress::Building { cursor, written } = &mut self.progress else { return None };
         if written.is_some() {
             return None;
         }
-        let above = |(key, _): &(Bytes, u64)| cursor.as_ref().is_none_or(|cursor| key > cursor);
+        let above = |(key, _): &(Bytes, _)| cursor.as_ref().is_none_or(|cursor| key > cursor);
         *written = Some(uncommitted.into_iter().filter(above).collect());
         Some(cursor.clone())
     }
@@ -172,7 +205,7 @@ impl MerkleTree {
         let BuildProgress::Building { cursor, written } = &mut self.progress else { return };
         let Some(written) = written.take() else { return };
         let last = page.last().map(|listed| listed.key.clone());
-        let mut counted: BTreeMap<Bytes, u64> = page.into_iter().map(|listed| (listed.key, listed.hash)).collect();
+        let mut counted: BTreeMap<_, _> = page.iter().map(|it| (it.key.clone(), Some(it.summary()))).collect();
         let reached = |key: &Bytes| !more || last.as_ref().is_some_and(|last| key <= last);
         // Concurrent writes take precedence over the page, which may be stale.
         counted.extend(written.into_iter().filter(|(key, _)| reached(key)));
@@ -181,13 +214,19 @@ impl MerkleTree {
         } else {
             self.progress = BuildProgress::Ready;
         }
-        for (key, hash) in counted {
-            self.apply_delta(&key, partition_bits, 0, hash);
+        for (key, item) in counted {
+            self.apply_delta(TreeDelta::new(&key, partition_bits, None, item));
         }
     }
 
-    /// Replaces an item's hash in the tree. `before` is `None` for a new item.
-    pub fn update(&mut self, key: &Bytes, partition_bits: u32, before: Option<u64>, after: u64) {
+    /// Replaces an item in the tree. `before` is `None` for a new item, and `after` for a removed one.
+    pub fn update(
+        &mut self,
+        key: &Bytes,
+        partition_bits: u32,
+        before: Option<ItemSummary>,
+        after: Option<ItemSummary>,
+    ) {
         if let BuildProgress::Building { cursor, written } = &mut self.progress
             && cursor.as_ref().is_none_or(|cursor| key > cursor)
         {
@@ -196,7 +235,7 @@ impl MerkleTree {
             }
             return;
         }
-        self.apply_delta(key, partition_bits, before.unwrap_or(0), after);
+        self.apply_delta(TreeDelta::new(key, partition_bits, before, after));
     }
 
     /// Returns the root: the wrapping sum of all item hashes.
@@ -217,11 +256,19 @@ impl MerkleTree {
         self.sums.get(inner * FANOUT..(inner + 1) * FANOUT).unwrap_or(&[])
     }
 
-    fn apply_delta(&mut self, key: &Bytes, partition_bits: u32, before: u64, after: u64) {
-        let change = after.wrapping_sub(before);
-        self.root = self.root.wrapping_add(change);
-        if let Some(sum) = self.sums.get_mut(leaf_of(key, partition_bits)) {
-            *sum = sum.wrapping_add(change);
+    /// Returns the number and size of the items that the tree covers so far.
+    #[must_use]
+    pub const fn usage(&self) -> &PartitionUsage {
+        &self.usage
+    }
+
+    pub(super) fn apply_delta(&mut self, delta: TreeDelta<'_>) {
+        self.root = self.root.wrapping_add(delta.hash);
+        if let Some(sum) = self.sums.get_mut(delta.leaf) {
+            *sum = sum.wrapping_add(delta.hash);
+        }
+        if let Some((table, usage)) = delta.usage {
+            self.usage.apply(table, usage);
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   key    03 | sequence u64
-//!   value  format u8 = 4 | wall ms u64 | (dot u128 | write id u128 | fingerprint u64 | hash of the item key u64)*
+//!   value  format u8 = 5 | wall ms u64 | write count u32 | write* | tree delta* | checksum of the deltas u64
+//!   write  dot u128 | write id u128 | fingerprint u64 | hash of the item key u64
 //! ```
 //!
 //! There is one entry per turn and partition, in the same batch as its items. The log is trimmed by age and by size.
@@ -10,6 +11,9 @@
 //! The log lets a coordinator recognize the retry of a write whose first attempt was stored and has since been
 //! replaced. A first attempt leaves no receipt in the record, so nothing else remembers it. The lookup is best effort,
 //! and no acknowledged write depends on it (see [`Receipts`](crate::version::Receipts)).
+//!
+//! An entry also has a [`TreeDelta`] for every record that its batch changes, including by a purge. At startup, these
+//! bring the checkpoint of the partition's Merkle tree up to date. Sharing the entry saves a row per turn.
 
 use std::collections::VecDeque;
 
@@ -18,6 +22,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::key::KeyKind;
 use super::{Batch, ItemKey, Mutation, ReadError};
+use crate::merkle::TreeDelta;
 use crate::types::{PartitionId, WallTime, WriteId};
 use crate::version::{Dot, RequestFingerprint, Version};
 
@@ -25,13 +30,20 @@ use crate::version::{Dot, RequestFingerprint, Version};
 #[expect(clippy::disallowed_types, reason = "the table is unseeded, and lookup results are sorted")]
 type UseIndex = hashbrown::HashTable<u32>;
 
-const FORMAT: u8 = 4;
+const FORMAT: u8 = 5;
+/// Size of an entry without writes and deltas.
+const EMPTY_ENTRY_BYTES: usize = 21;
 const USE_BYTES: usize = 48;
 /// Age in milliseconds at which a write is dropped from the log used to recognize retries: 15 minutes.
 pub const RETRY_WINDOW_MS: u64 = 15 * 60 * 1000;
-/// Maximum size in bytes of one partition's log of recent writes. It holds 8,000 to 11,000 writes, which take 25 MiB
-/// per 64 partitions.
+/// Maximum size in bytes of the writes in one partition's log. That is about 11,000 writes, which take 25 MiB per 64
+/// partitions.
 pub const LOG_BYTES_MAX: usize = 512 * 1024;
+/// Maximum size of the entire log, as a multiple of the limit for its writes. Headers and deltas stay below it even
+/// with the longest table names, so only tens of thousands of purges can shorten the time that a write is remembered.
+const TOTAL_BYTES_FACTOR: usize = 4;
+/// Capacity that the buffer of deltas keeps between turns, so that an ordinary turn does not allocate.
+const DELTAS_CAPACITY: usize = 4 * 1024;
 /// Maximum number of old change log entries deleted per event-loop iteration, so that the storage write batch stays
 /// small.
 const TRIM_PER_TURN: usize = 4;
@@ -56,6 +68,24 @@ struct LogEntry {
     changes: usize,
 }
 
+/// The parts of an encoded change log entry.
+struct EncodedEntry<'a> {
+    wall_time: WallTime,
+    uses: &'a [u8],
+    deltas: &'a [u8],
+    checksum: u64,
+}
+
+impl<'a> EncodedEntry<'a> {
+    fn parse(record: &'a [u8]) -> Option<Self> {
+        let (mut rest, checksum) = record.strip_prefix(&[FORMAT])?.split_last_chunk()?;
+        let wall_time = WallTime::from_millis(rest.try_get_u64().ok()?);
+        let count = usize::try_from(rest.try_get_u32().ok()?).ok()?;
+        let (uses, deltas) = rest.split_at_checked(count.checked_mul(USE_BYTES)?)?;
+        Some(Self { wall_time, uses, deltas, checksum: u64::from_be_bytes(*checksum) })
+    }
+}
+
 /// One partition's log of recent writes, indexed by write ID to recognize retries.
 #[derive(Debug)]
 pub struct ChangeLog {
@@ -73,6 +103,8 @@ pub struct ChangeLog {
     /// An index from write ID and item key to the serial numbers of the logged writes in `uses`. An element takes five
     /// bytes, so a lookup rarely misses the CPU cache.
     use_index: UseIndex,
+    /// The encoded tree deltas for the next entry.
+    deltas: Vec<u8>,
 }
 
 impl ChangeLog {
@@ -83,13 +115,21 @@ impl ChangeLog {
     /// Fails if an entry is malformed.
     pub fn load(stored: &[(u64, Bytes)], bytes_max: usize) -> Result<Self, ReadError> {
         let (entries, uses, use_index) = (VecDeque::new(), VecDeque::new(), UseIndex::new());
-        let mut log = Self { entries, bytes: 0, bytes_max, last: 0, uses, unflushed: 0, first_use: 0, use_index };
+        let mut log = Self {
+            entries,
+            bytes: 0,
+            bytes_max,
+            last: 0,
+            uses,
+            unflushed: 0,
+            first_use: 0,
+            use_index,
+            deltas: Vec::new(),
+        };
         for (sequence, record) in stored {
-            let mut rest = record.strip_prefix(&[FORMAT]).filter(|rest| rest.len() % USE_BYTES == 8);
-            let rest =
-                rest.as_mut().ok_or_else(|| ReadError(format!("entry {sequence} of the change log is corrupt")))?;
-            let wall_time = WallTime::from_millis(rest.get_u64());
-            for mut bytes in rest.chunks_exact(USE_BYTES) {
+            let EncodedEntry { wall_time, uses, .. } = EncodedEntry::parse(record)
+                .ok_or_else(|| ReadError(format!("entry {sequence} of the change log is corrupt")))?;
+            for mut bytes in uses.chunks_exact(USE_BYTES) {
                 let (dot, write_id) = (Dot::from_bits(bytes.get_u128()), WriteId::new(bytes.get_u128()));
                 let fingerprint = RequestFingerprint::from_bits(bytes.get_u64());
                 log.push(WriteIdUse { write_id, dot, fingerprint, key_hash: bytes.get_u64() });
@@ -97,6 +137,29 @@ impl ChangeLog {
             log.close_entry(*sequence, record.len(), wall_time);
         }
         Ok(log)
+    }
+
+    /// Returns the encoded tree deltas of the stored entries that follow the entry `checkpoint`. Returns `None` if any
+    /// are missing or corrupt, or if the log ends before `checkpoint`.
+    #[must_use]
+    pub fn deltas_after(stored: &[(u64, Bytes)], checkpoint: u64) -> Option<Vec<&[u8]>> {
+        // A gap before the checkpoint matters too, because the checkpoint includes the batch that was lost.
+        if !stored.is_sorted_by(|(a, _), (b, _)| a.checked_add(1) == Some(*b)) {
+            return None;
+        }
+        let trimmed = stored.first().map_or(Some(0), |(first, _)| first.checked_sub(1))?;
+        let later = stored.get(usize::try_from(checkpoint.checked_sub(trimmed)?).ok()?..)?;
+        let verified = later.iter().map(|(sequence, record)| {
+            let entry = EncodedEntry::parse(record)?;
+            (xxh3_64_with_seed(entry.deltas, *sequence) == entry.checksum).then_some(entry.deltas)
+        });
+        verified.collect()
+    }
+
+    /// Returns the sequence number of the newest entry that has been trimmed, or zero.
+    #[must_use]
+    pub fn last_trimmed(&self) -> u64 {
+        self.entries.front().map_or(0, |oldest| oldest.sequence.saturating_sub(1))
     }
 
     /// Returns the sequence number of the newest entry, or zero if the log has never had one.
@@ -111,21 +174,31 @@ impl ChangeLog {
         self.push(WriteIdUse { write_id, dot, fingerprint: version.fingerprint(), key_hash: key_hash(key) });
     }
 
+    /// Logs the effect of a changed record on the partition's Merkle tree.
+    pub fn record_delta(&mut self, delta: TreeDelta<'_>) {
+        delta.encode(&mut self.deltas);
+    }
+
     /// Adds the writes logged since the last flush to the storage write batch as one change log entry, and deletes old
     /// entries.
     pub fn flush_into(&mut self, partition: PartitionId, wall_time: WallTime, batch: &mut Batch) {
-        if self.unflushed == 0 {
+        if self.unflushed == 0 && self.deltas.is_empty() {
             return;
         }
-        let mut record = Vec::with_capacity(9 + self.unflushed * USE_BYTES);
+        let mut record = Vec::with_capacity(EMPTY_ENTRY_BYTES + self.unflushed * USE_BYTES + self.deltas.len());
         record.put_u8(FORMAT);
         record.put_u64(wall_time.as_millis());
+        record.put_u32(u32::try_from(self.unflushed).expect("a turn is bounded"));
         for used in self.uses.range(self.uses.len() - self.unflushed..) {
             record.put_u128(used.dot.to_bits());
             record.put_u128(used.write_id.as_u128());
             record.put_u64(used.fingerprint.to_bits());
             record.put_u64(used.key_hash);
         }
+        record.put_slice(&self.deltas);
+        record.put_u64(xxh3_64_with_seed(&self.deltas, self.last + 1));
+        self.deltas.clear();
+        self.deltas.shrink_to(DELTAS_CAPACITY);
         self.close_entry(self.last + 1, record.len(), wall_time);
         batch.mutations.push(Mutation { partition, key: change_key(self.last), value: Some(record.into()) });
         let trimmed = std::iter::from_fn(|| self.trim(wall_time)).take(TRIM_PER_TURN);
@@ -166,8 +239,9 @@ impl ChangeLog {
     fn trim(&mut self, wall_time: WallTime) -> Option<Bytes> {
         let oldest = self.entries.front()?;
         let expired = wall_time.as_millis().saturating_sub(oldest.wall_time.as_millis()) > RETRY_WINDOW_MS;
+        let is_full = (self.uses.len() * USE_BYTES).max(self.bytes / TOTAL_BYTES_FACTOR) > self.bytes_max;
         // The newest entry always stays, because it holds the sequence number.
-        if self.entries.len() < 2 || !(expired || self.bytes > self.bytes_max) {
+        if self.entries.len() < 2 || !(expired || is_full) {
             return None;
         }
         let entry = self.entries.pop_front()?;

@@ -3,7 +3,7 @@
 //! ```text
 //!   item               01 | hash u64 | table 00 | esc(key) 00 00 | esc(sort key) 00 00
 //!   change log         03 | sequence u64
-//!   Merkle tree        04
+//!   tree checkpoint    04
 //!   value chunk        05 | ..   (reserved)
 //!   quarantined item   06 | item key without its first byte
 //!   hint               07 | target node u128 | partition u16 | purge epoch u32 | item key
@@ -35,7 +35,7 @@ pub enum KeyKind {
     Item = 1,
     /// An entry of the log of recent writes that a replica keeps to recognize retries.
     Change = 3,
-    /// The Merkle tree, stored on a clean shutdown.
+    /// The checkpoint of the Merkle tree.
     Tree = 4,
     /// A chunk of a large value (reserved).
     Chunk = 5,

@@ -169,7 +169,7 @@ pub struct PartitionImage {
     /// The change log entries in ascending order. Recently trimmed entries may reappear, because the storage may defer
     /// deleting the oldest entries until it has many.
     pub log: Vec<(u64, Bytes)>,
-    /// The encoded Merkle tree, if the previous process stored one and nothing has been written since.
+    /// The checkpoint of the Merkle tree, if there is one. It is empty if it cannot be read.
     pub tree: Option<Bytes>,
     /// The last item key copied by a partition transfer, if one was started.
     pub transfer_progress: Option<Bytes>,

@@ -148,8 +148,17 @@ fn log_stays_within_its_size_limit_under_load() {
             disk.commit(&batch);
         }
     }
+    assert_eq!(disk.image.log.len(), LOG_BYTES_MAX / (4 * 48));
+
+    // Purges add deltas, but no writes.
+    for _ in 0..3_000 {
+        (0..100).for_each(|_| log.record_delta(crate::merkle::TreeDelta::new(&[], 0, None, None)));
+        let mut batch = Batch::default();
+        log.flush_into(PartitionId::new(0), WallTime::from_millis(1000), &mut batch);
+        disk.commit(&batch);
+    }
     let bytes: usize = disk.image.log.iter().map(|(_, record)| record.len()).sum();
-    assert!(bytes <= LOG_BYTES_MAX + 1024, "{bytes}");
+    assert!(bytes <= 4 * LOG_BYTES_MAX + 1024, "{bytes}");
 }
 
 #[test]

@@ -315,8 +315,7 @@ fn exchanges() {
     let metadata = TreeMetadata { partition: 3, partition_bits: 6, sequence: 5, verified_ms: 9 };
     let mut tree = MerkleTree::new();
     tree.start_page([]);
-    let items =
-        (1..9).map(|at: u8| ListedItem { key: Bytes::from(vec![1, at, at, 3, 4, 5, 6, 7, 8]), hash: u64::from(at) });
+    let items = (1..9).map(|at: u8| ListedItem::of(Bytes::from(vec![1, at, at, 3, 4, 5, 6, 7, 8]), &[at]));
     tree.finish_page(items.collect(), false, 6);
     let stored = tree.to_record(metadata).unwrap().to_vec();
     fuzz(&[body!(compare), body!(compared), body!(keys), body!(listed), stored], |bytes| {
@@ -333,7 +332,7 @@ fn exchanges() {
 #[test]
 fn records_tokens_and_keys() {
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().to_vec();
-    let (row, log_entry) = (DueIndex::Purge.row_key(9, &key).to_vec(), vec![4; 57]);
+    let (row, log_entry) = (DueIndex::Purge.row_key(9, &key).to_vec(), [&[5; 9][..], &[0, 0, 0, 1], &[4; 66]].concat());
     fuzz(&[item().to_record().to_vec(), token().to_vec(), key, row, log_entry], |bytes| {
         if let Ok(item) = Siblings::decode(bytes) {
             assert_eq!(item.to_record(), bytes, "an accepted record is canonical");
@@ -344,6 +343,7 @@ fn records_tokens_and_keys() {
         }
         drop(CausalContext::from_token(bytes, &address(), &keys()));
         drop(DueIndex::parse_row(bytes));
+        drop(ChangeLog::deltas_after(&[(1, bytes.clone())], 0));
         drop(ChangeLog::load(&[(1, bytes.clone())], BYTES_MAX));
         if let Some(key) = ItemKey::from_bytes(bytes.clone()) {
             assert!(key.parts().is_some());

@@ -76,6 +76,13 @@ impl TableName {
     }
 }
 
+/// A `TableName` compares and hashes like its bytes.
+impl std::borrow::Borrow<[u8]> for TableName {
+    fn borrow(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 impl fmt::Debug for TableName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())

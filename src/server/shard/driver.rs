@@ -159,10 +159,7 @@ impl<'db> ShardDriver<'db> {
             self.publish_report();
             self.publish_purge_progress();
             if self.is_finished() {
-                return match self.store_trees() {
-                    Ok(()) => ShardExit::Stopped,
-                    Err(error) => ShardExit::DiskFailed(error.to_string()),
-                };
+                return ShardExit::Stopped;
             }
         }
     }
@@ -321,18 +318,6 @@ impl<'db> ShardDriver<'db> {
             super::orphan_log::log(self.shard.view(), &orphan);
         }
         Ok(())
-    }
-
-    /// Persists the shard's Merkle trees at shutdown, after its last write, so that the next start need not rebuild
-    /// them.
-    fn store_trees(&mut self) -> Result<(), CommitError> {
-        loop {
-            let batch = self.shard.store_trees();
-            if batch.mutations.is_empty() {
-                return Ok(());
-            }
-            self.sequence = self.storage.commit(&batch)?;
-        }
     }
 
     fn flush_outputs(&mut self) {

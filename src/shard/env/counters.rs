@@ -104,9 +104,9 @@ counters! {
     exchange_items_sent: u64 => "quorate_exchange_items_sent_total",
     /// Bytes of requests sent for anti-entropy exchanges and other background work.
     exchange_bytes: u64 => "quorate_exchange_bytes_total",
-    /// Number of Merkle trees loaded from disk after a clean shutdown.
+    /// Number of Merkle trees recovered from a checkpoint at startup.
     merkle_trees_loaded: u64 => "quorate_merkle_trees_loaded_total",
-    /// Number of Merkle trees built by reading a partition because no valid tree was stored.
+    /// Number of Merkle trees built by reading a partition because it had no usable checkpoint.
     merkle_trees_built: u64 => "quorate_merkle_trees_built_total",
     /// Number of scrubs that found a partition's data to match its Merkle tree.
     merkle_trees_scrubbed: u64 => "quorate_merkle_trees_scrubbed_total",

@@ -4,20 +4,22 @@
 //! *is* on disk. If the two differ, data changed without a write. The second tree then replaces the first, the next
 //! exchange finds the differing leaf, and `repair` restores the corrupt item.
 //!
-//! Trees are persisted across clean restarts:
+//! At startup, a tree is recovered from its checkpoint and the deltas in the change log, or else built in the
+//! background. Three rules maintain I15 (recovered trees match the disk):
 //!
-//! 1. At a clean shutdown, after the last commit, every ready tree is stored in its partition's column family.
-//! 2. At startup, stored trees are loaded. Missing or invalid trees are built in the background.
-//! 3. The first batch that changes a partition also deletes its stored tree.
+//! 1. The batch that changes a record also logs its delta.
+//! 2. The batch that trims a delta that the checkpoint needs also writes a new checkpoint.
+//! 3. If a tree changes other than by a delta, the batch of that turn replaces or deletes the checkpoint.
 //!
-//! A stored tree therefore always matches the stored items, even after a crash or a power loss.
+//! Items, log and checkpoint share a column family, and a crash keeps a prefix of its batches. A checkpoint therefore
+//! needs no fsync, and is never ahead of the items.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{MerkleTree, TreeMetadata};
-use quorate_protocol::replica::{Batch, ItemPage, KeyKind, Mutation, is_in_hints_family};
+use quorate_protocol::merkle::{ItemSummary, MerkleTree, TreeMetadata};
+use quorate_protocol::replica::{Batch, ChangeLog, ItemPage, KeyKind, Mutation, PartitionImage};
 use quorate_protocol::types::{Instant, PartitionId, WallTime};
 
 use crate::env::{Now, Throttle};
@@ -29,8 +31,6 @@ const BUILD_PAGE_INTERVAL: Duration = Duration::from_millis(10);
 const SCRUB_PAGE_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between two scrubs of a partition.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
-/// Maximum number of Merkle trees persisted in one batch. Each takes up to 40 KiB.
-const TREES_PER_BATCH: usize = 64;
 /// Delay before a tree build or scrub continues after a page could not be read.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -57,12 +57,10 @@ pub(crate) struct MerkleTrees {
     not_before: Option<Instant>,
     /// The time at which each live tree was last built from disk.
     scrubbed_at: BTreeMap<PartitionId, WallTime>,
-    /// The partitions whose Merkle tree is saved on disk. The next write to such a partition must delete the saved
-    /// tree, which it makes outdated.
-    stored: BTreeSet<PartitionId>,
-    /// The partitions whose Merkle tree need not be saved again, because the disk already has the current tree and the
-    /// time of its last scrub.
-    stored_up_to_date: BTreeSet<PartitionId>,
+    /// The change log sequence number of each valid checkpoint.
+    checkpoints: BTreeMap<PartitionId, u64>,
+    /// The partitions whose checkpoint the current turn must replace, or delete if the tree is not ready.
+    outdated: BTreeSet<PartitionId>,
 }
 
 /// The outcome of adding a page of items to a Merkle tree that is being built or scrubbed.
@@ -87,8 +85,15 @@ impl MerkleTrees {
         self.live.get(&partition).is_some_and(MerkleTree::is_ready)
     }
 
-    /// Updates the Merkle trees of `partition` after an item's hash changed from `before` to `after`.
-    pub(super) fn update(&mut self, partition: PartitionId, key: &Bytes, bits: u32, before: Option<u64>, after: u64) {
+    /// Updates the Merkle trees of `partition` after an item changed from `before` to `after`.
+    pub(super) fn update(
+        &mut self,
+        partition: PartitionId,
+        key: &Bytes,
+        bits: u32,
+        before: Option<ItemSummary>,
+        after: Option<ItemSummary>,
+    ) {
         for trees in [&mut self.live, &mut self.scrubbing] {
             if let Some(tree) = trees.get_mut(&partition) {
                 tree.update(key, bits, before, after);
@@ -114,9 +119,8 @@ impl MerkleTrees {
             queue.retain(|waiting| *waiting != partition);
         }
         self.scrubbed_at.remove(&partition);
-        for partitions in [&mut self.stored, &mut self.stored_up_to_date] {
-            partitions.remove(&partition);
-        }
+        self.checkpoints.remove(&partition);
+        self.outdated.remove(&partition);
     }
 
     /// Rebuilds the Merkle tree of a partition whose data changed other than by a write.
@@ -124,72 +128,60 @@ impl MerkleTrees {
         self.scrubbing.remove(&partition);
         if let Some(tree) = self.live.get_mut(&partition) {
             tree.reset();
+            self.outdated.insert(partition);
         }
         self.stale |= self.reading.is_some_and(|(reading, _)| reading == partition);
         self.schedule_build(partition);
     }
 
-    /// Loads a Merkle tree that an earlier process persisted. Returns `false`, and loads nothing, if the tree is
-    /// corrupt or does not match the stored data.
-    pub(super) fn load_stored(&mut self, record: &Bytes, partition: PartitionId, bits: u32, sequence: u64) -> bool {
-        // The first write deletes the stored tree even if it is invalid.
-        self.stored.insert(partition);
-        let belongs = |metadata: &TreeMetadata| {
-            metadata.partition == partition.as_u16()
-                && u32::from(metadata.partition_bits) == bits
-                && metadata.sequence == sequence
-        };
-        let Some((tree, metadata)) = MerkleTree::from_record(record).filter(|(_, metadata)| belongs(metadata)) else {
+    /// Recovers a Merkle tree from its checkpoint and the change log. Returns `false` if the tree must be built.
+    pub(super) fn recover(&mut self, partition: PartitionId, image: &PartitionImage, bits: u32) -> bool {
+        let Some(record) = &image.tree else { return false };
+        let recovered = MerkleTree::from_record(record)
+            .filter(|(_, it)| it.partition == partition.as_u16() && u32::from(it.partition_bits) == bits)
+            .and_then(|(tree, metadata)| {
+                let deltas = ChangeLog::deltas_after(&image.log, metadata.sequence)?;
+                Some((deltas.into_iter().try_fold(tree, MerkleTree::replay)?, metadata))
+            });
+        let Some((tree, metadata)) = recovered else {
+            // A checkpoint that is ahead of the log would appear valid once the log has grown.
+            self.outdated.insert(partition);
             return false;
         };
         self.live.insert(partition, tree);
         self.scrubbed_at.insert(partition, WallTime::from_millis(metadata.verified_ms));
-        self.stored_up_to_date.insert(partition);
+        self.checkpoints.insert(partition, metadata.sequence);
         true
     }
 
-    /// Adds to the write batch a deletion of the persisted Merkle tree of each partition that the batch changes,
-    /// because that tree becomes outdated.
-    pub(super) fn invalidate_stored(&mut self, batch: &mut Batch) {
-        if self.stored.is_empty() {
-            return;
+    /// Schedules a checkpoint for the current turn if `log` no longer reaches back to the previous one.
+    pub(super) fn handle_log_trim(&mut self, partition: PartitionId, log: &ChangeLog) {
+        if self.checkpoints.get(&partition).is_some_and(|sequence| *sequence < log.last_trimmed()) {
+            self.outdated.insert(partition);
         }
-        let mut outdated = BTreeSet::new();
-        for mutation in &batch.mutations {
-            if !is_in_hints_family(&mutation.key) && self.stored.remove(&mutation.partition) {
-                self.stored_up_to_date.remove(&mutation.partition);
-                outdated.insert(mutation.partition);
-            }
-        }
-        let key = Bytes::from_static(&[KeyKind::Tree as u8]);
-        let delete = |partition| Mutation { partition, key: key.clone(), value: None };
-        batch.mutations.extend(outdated.into_iter().map(delete));
     }
 
-    /// Returns a write batch that persists up to `TREES_PER_BATCH` Merkle trees, or an empty batch if all fully built
-    /// trees are persisted.
-    pub(super) fn store_batch(&mut self, bits: u32, sequence: impl Fn(PartitionId) -> u64) -> Batch {
-        let mut batch = Batch::default();
-        for (partition, tree) in &self.live {
-            if batch.mutations.len() == TREES_PER_BATCH {
-                break;
-            }
-            if self.stored_up_to_date.contains(partition) {
-                continue;
-            }
+    pub(super) fn has_outdated_checkpoints(&self) -> bool {
+        !self.outdated.is_empty()
+    }
+
+    /// Replaces or deletes the outdated checkpoints in `batch`, into which `logs` must already have been flushed.
+    pub(super) fn write_checkpoints(&mut self, logs: &BTreeMap<PartitionId, ChangeLog>, bits: u32, batch: &mut Batch) {
+        while let Some(partition) = self.outdated.pop_first() {
+            let Some(log) = logs.get(&partition) else { continue };
             let metadata = TreeMetadata {
                 partition: partition.as_u16(),
                 partition_bits: u8::try_from(bits).unwrap_or(u8::MAX),
-                sequence: sequence(*partition),
-                verified_ms: self.scrubbed_at.get(partition).map_or(0, |wall_time| wall_time.as_millis()),
+                sequence: log.last(),
+                verified_ms: self.scrubbed_at.get(&partition).map_or(0, |wall_time| wall_time.as_millis()),
             };
-            let Some(record) = tree.to_record(metadata) else { continue };
-            let key = Bytes::from_static(&[KeyKind::Tree as u8]);
-            batch.mutations.push(Mutation { partition: *partition, key, value: Some(record) });
-            self.stored.insert(*partition);
-            self.stored_up_to_date.insert(*partition);
+            let record = self.live.get(&partition).and_then(|tree| tree.to_record(metadata));
+            match record {
+                Some(_) => self.checkpoints.insert(partition, metadata.sequence),
+                None => self.checkpoints.remove(&partition),
+            };
+            batch.mutations.push(checkpoint_mutation(partition, record));
         }
-        batch
     }
 
     /// Queues a scrub of every local partition.
@@ -226,7 +218,7 @@ impl MerkleTrees {
 
     /// Starts the next page of items for a Merkle tree build or scrub, if one is due. Returns the partition and the key
     /// after which to read.
-    pub(super) fn start_page<I: IntoIterator<Item = (Bytes, u64)>>(
+    pub(super) fn start_page<I: IntoIterator<Item = (Bytes, Option<ItemSummary>)>>(
         &mut self,
         now: Now,
         uncommitted: impl FnOnce(PartitionId) -> I,
@@ -280,7 +272,7 @@ impl MerkleTrees {
             return TreePageResult::InProgress;
         }
         self.scrubbed_at.insert(partition, now.wall_time);
-        self.stored_up_to_date.remove(&partition);
+        self.outdated.insert(partition);
         queue.retain(|waiting| *waiting != partition);
         if kind == TreeKind::Live {
             return TreePageResult::Built;
@@ -292,6 +284,11 @@ impl MerkleTrees {
             _ => TreePageResult::Scrubbed,
         }
     }
+}
+
+/// Returns the mutation that stores or deletes the checkpoint of a partition's Merkle tree.
+pub(super) fn checkpoint_mutation(partition: PartitionId, record: Option<Bytes>) -> Mutation {
+    Mutation { partition, key: Bytes::from_static(&[KeyKind::Tree as u8]), value: record }
 }
 
 #[cfg(test)]

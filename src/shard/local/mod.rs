@@ -45,7 +45,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
-use quorate_protocol::merkle::leaf_range;
+use quorate_protocol::merkle::{TreeDelta, leaf_range};
 use quorate_protocol::replica::{
     DotIssuer, HintId, ItemKey, ItemRange, Lookup, Mutation, ReadError, ReadId, Storage, UnreadableCopy,
     decode_verified,
@@ -238,12 +238,13 @@ impl ShardContext<'_> {
         for version in stored.item.versions().iter().filter(|it| before.is_none_or(|before| !before.item.knows(it.dot)))
         {
             log.record(key, version);
-            self.local.items.dirty_partitions.insert(partition);
         }
         let stored = Some(stored).filter(|stored| !stored.item.is_empty());
-        let (hash_before, hash) = (before.map(|it| it.stored_hash(key)), stored.as_ref().map(|it| it.stored_hash(key)));
+        let (old, new) = (before.map(|it| it.summary(key)), stored.as_ref().map(|it| it.summary(key)));
         let bits = self.env.view.layout.partition_bits();
-        self.local.trees.update(partition, key.as_bytes(), bits, hash_before, hash.unwrap_or(0));
+        self.local.trees.update(partition, key.as_bytes(), bits, old, new);
+        log.record_delta(TreeDelta::new(key.as_bytes(), bits, old, new));
+        self.local.items.dirty_partitions.insert(partition);
         let value = stored.as_ref().map(|stored| stored.record.clone());
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
         let due_times = |stored: Option<&StoredItem>| stored.map_or_else(DueTimes::default, |it| it.item.due_times());

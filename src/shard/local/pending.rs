@@ -4,7 +4,7 @@ use core::hash::{BuildHasherDefault, Hasher};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::merkle::item_hash;
+use quorate_protocol::merkle::{ItemSummary, item_hash};
 use quorate_protocol::replica::{ItemKey, ReadId, RecordDigest, UnreadableCopy};
 use quorate_protocol::ring::partition_of;
 use quorate_protocol::types::{Address, PartitionId};
@@ -52,9 +52,13 @@ impl StoredItem {
         self.full_digest.map_or(self.record.len(), |digest| digest.bytes)
     }
 
-    /// Returns the Merkle tree hash of the full record on disk.
-    pub(super) fn stored_hash(&self, key: &ItemKey) -> u64 {
-        self.full_digest.map_or_else(|| item_hash(key.as_bytes(), &self.record), |digest| digest.hash)
+    /// Returns the contribution of the full record on disk to the Merkle tree.
+    pub(super) fn summary(&self, key: &ItemKey) -> ItemSummary {
+        ItemSummary {
+            hash: self.full_digest.map_or_else(|| item_hash(key.as_bytes(), &self.record), |digest| digest.hash),
+            bytes: u32::try_from(self.stored_bytes()).unwrap_or(u32::MAX),
+            live: self.item.versions().iter().any(|version| !version.tombstone),
+        }
     }
 
     /// Returns whether `self` was loaded without its values although `item` retains at least one of them.
@@ -124,16 +128,20 @@ impl PendingItems {
         self.written.contains_key(key)
     }
 
-    /// Returns the keys and new hashes of the items in `partition` that this event-loop turn changes, with hash 0 for a
+    /// Returns the keys and summaries of the items in `partition` that this event-loop turn changes, with `None` for a
     /// removal. A listing from the storage may not include these changes yet.
-    pub(super) fn uncommitted_items(&self, partition: PartitionId, view: &View) -> BTreeMap<Bytes, u64> {
+    pub(super) fn uncommitted_items(
+        &self,
+        partition: PartitionId,
+        view: &View,
+    ) -> BTreeMap<Bytes, Option<ItemSummary>> {
         let bits = view.layout.partition_bits();
         let in_partition = |key: &&ItemKey| {
             !key.is_hint() && key.parts().is_some_and(|(hash, _)| partition_of(hash, bits) == partition)
         };
-        let removed = self.removed.iter().filter(in_partition).map(|key| (key.as_bytes().clone(), 0));
+        let removed = self.removed.iter().filter(in_partition).map(|key| (key.as_bytes().clone(), None));
         let written = self.written.iter().filter(|(key, _)| in_partition(key));
-        let written = written.map(|(key, stored)| (key.as_bytes().clone(), stored.stored_hash(key)));
+        let written = written.map(|(key, stored)| (key.as_bytes().clone(), Some(stored.summary(key))));
         removed.chain(written).collect()
     }
 

@@ -21,7 +21,7 @@ use super::events::ShardEvent;
 use super::hint_usage::HintUsage;
 use super::hints::Hints;
 use super::incarnations::Incarnations;
-use super::merkle::MerkleTrees;
+use super::merkle::{MerkleTrees, checkpoint_mutation};
 use super::pending::PendingItems;
 use super::readiness::PartitionReadiness;
 use crate::env::{InjectedBug, Now, ShardEnv};
@@ -67,7 +67,10 @@ impl LocalState {
         // This includes partitions that the node is about to own or still has to hand over.
         for partition in env.partitions() {
             if storage.has_partition(partition) {
-                let (log, cursor) = load_partition(env, &mut trees, partition, storage)?;
+                let image = storage.load(partition)?;
+                let is_recovered = trees.recover(partition, &image, env.view.layout.partition_bits());
+                env.counters.merkle_trees_loaded += u64::from(is_recovered);
+                let (log, cursor) = (ChangeLog::load(&image.log, env.config.log_bytes_max)?, image.transfer_progress);
                 let is_lost = env.config.unverified && log.last() == 0;
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
                 // A new owner finishes its transfer before its promotion, so an unfinished one indicates data loss.
@@ -189,11 +192,11 @@ impl LocalState {
     /// Fails if the stored state of the partition cannot be read.
     pub(crate) fn add_partition(
         &mut self,
-        env: &mut ShardEnv,
+        env: &ShardEnv,
         partition: PartitionId,
         storage: &mut dyn Storage,
     ) -> Result<(), ReadError> {
-        let (log, _) = load_partition(env, &mut self.trees, partition, storage)?;
+        let log = ChangeLog::load(&storage.load(partition)?.log, env.config.log_bytes_max)?;
         self.partitions.insert(partition, log);
         self.readiness.start_transfer(partition);
         self.due_rows.add_partition(partition);
@@ -204,7 +207,10 @@ impl LocalState {
 
     /// Discards the in-memory state of a partition whose storage is being deleted.
     pub(crate) fn drop_partition(&mut self, partition: PartitionId) {
-        self.partitions.remove(&partition);
+        // The deltas of this turn are discarded with the log, and the process may crash before the storage is deleted.
+        if self.partitions.remove(&partition).is_some() {
+            self.batch.mutations.push(checkpoint_mutation(partition, None));
+        }
         self.trees.remove(partition);
         self.due_rows.remove_partition(partition);
         self.rotate_actors(partition);
@@ -350,31 +356,28 @@ impl LocalState {
         }
     }
 
-    /// Returns the next batch of Merkle trees to persist at shutdown.
-    pub(crate) fn store_trees(&mut self, env: &ShardEnv) -> Batch {
-        let sequence = |partition: PartitionId| self.partitions.get(&partition).map_or(0, ChangeLog::last);
-        self.trees.store_batch(env.view.layout.partition_bits(), sequence)
-    }
-
     /// Returns the mutations queued for the shard's next commit, which do not include its change log entries yet.
     pub(crate) fn mutations(&self) -> &[Mutation] {
         &self.batch.mutations
     }
 
-    /// Returns whether the shard has mutations or change log entries to commit.
+    /// Returns whether the shard has mutations, change log entries or checkpoints to commit.
     pub(crate) fn has_writes(&self) -> bool {
-        !self.batch.mutations.is_empty() || !self.items.dirty_partitions.is_empty()
+        !self.batch.mutations.is_empty()
+            || !self.items.dirty_partitions.is_empty()
+            || self.trees.has_outdated_checkpoints()
     }
 
-    /// Removes and returns the write batch for the shard's next commit, including its change log entries.
-    pub(crate) fn take_batch(&mut self, now: Now) -> Batch {
+    /// Removes and returns the write batch for the shard's next commit, including change log entries and checkpoints.
+    pub(crate) fn take_batch(&mut self, now: Now, env: &ShardEnv) -> Batch {
         for partition in std::mem::take(&mut self.items.dirty_partitions) {
             if let Some(log) = self.partitions.get_mut(&partition) {
                 log.flush_into(partition, now.wall_time, &mut self.batch);
+                self.trees.handle_log_trim(partition, log);
             }
         }
         let mut batch = std::mem::take(&mut self.batch);
-        self.trees.invalidate_stored(&mut batch);
+        self.trees.write_checkpoints(&self.partitions, env.view.layout.partition_bits(), &mut batch);
         batch
     }
 
@@ -394,21 +397,4 @@ pub(crate) fn transfer_cursor_mutation(partition: PartitionId, after: Bytes) -> 
 /// Returns one anti-entropy pair (partition and peer) for each other owner of `partition`.
 pub(crate) fn pairs_of(env: &ShardEnv, partition: PartitionId) -> impl Iterator<Item = ExchangePair> + use<> {
     env.other_owners(partition).into_iter().map(move |peer| ExchangePair { partition, peer })
-}
-
-/// Loads a partition's persisted Merkle tree, if any, and returns its change log and transfer progress.
-fn load_partition(
-    env: &mut ShardEnv,
-    trees: &mut MerkleTrees,
-    partition: PartitionId,
-    storage: &mut dyn Storage,
-) -> Result<(ChangeLog, Option<Bytes>), ReadError> {
-    let image = storage.load(partition)?;
-    let log = ChangeLog::load(&image.log, env.config.log_bytes_max)?;
-    if let Some(record) = &image.tree {
-        let (bits, sequence) = (env.view.layout.partition_bits(), log.last());
-        let loaded = trees.load_stored(record, partition, bits, sequence);
-        env.counters.merkle_trees_loaded += u64::from(loaded);
-    }
-    Ok((log, image.transfer_progress))
 }

@@ -287,20 +287,6 @@ impl TestCluster {
         panic!("a timer is always due");
     }
 
-    /// Shuts a node down gracefully, storing its Merkle trees as the last commits.
-    pub(super) fn stop(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        let shard = node.shard.as_mut().unwrap();
-        loop {
-            let batch = shard.store_trees();
-            if batch.mutations.is_empty() {
-                break;
-            }
-            node.disk.commit(&batch);
-        }
-        self.crash(at);
-    }
-
     /// Sets or clears the injected bug on all running nodes.
     pub(super) fn inject_bug(&mut self, bug: Option<InjectedBug>) {
         for shard in self.nodes.iter_mut().filter_map(|node| node.shard.as_mut()) {

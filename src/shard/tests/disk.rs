@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{ListedItem, item_hash};
+use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
     Batch, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, PartitionImage, RANGE_ROWS_MAX,
     RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage, hint_prefix, is_in_hints_family,
@@ -90,8 +90,7 @@ impl TestDisk {
                 && range.until.as_ref().is_none_or(|until| key < until)
         };
         let rows = self.items.iter().filter(|((partition, key), _)| *partition == range.partition && fits(key));
-        let mut items: Vec<ListedItem> =
-            rows.map(|((_, key), record)| ListedItem { key: key.clone(), hash: item_hash(key, record) }).collect();
+        let mut items: Vec<ListedItem> = rows.map(|((_, key), record)| ListedItem::of(key.clone(), record)).collect();
         let record = |listed: &ListedItem| self.items[&(range.partition, listed.key.clone())].clone();
         let mut bytes = 0;
         let fits = |listed: &&ListedItem| {

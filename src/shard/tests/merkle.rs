@@ -1,10 +1,11 @@
-//! Tests of Merkle trees across restarts: they are loaded after a clean shutdown and rebuilt after a crash.
+//! Tests of Merkle trees across restarts: they are recovered from checkpoints, or rebuilt if that is not safe.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{MerkleTree, TreeMetadata};
-use quorate_protocol::replica::KeyKind;
+use quorate_protocol::replica::{KeyKind, RETRY_WINDOW_MS, change_key};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Durability, PartitionId};
 
@@ -42,9 +43,8 @@ fn trees(cluster: &TestCluster, at: usize) -> Vec<Option<MerkleTree>> {
     (0..u16::try_from(PARTITIONS).unwrap()).map(|of| shard(cluster, at).tree(PartitionId::new(of)).cloned()).collect()
 }
 
-fn stored_trees(cluster: &TestCluster, at: usize) -> Vec<PartitionId> {
-    let tree = |(partition, key): &(PartitionId, Bytes)| (key[..] == [KeyKind::Tree as u8]).then_some(*partition);
-    cluster.nodes[at].disk.items.keys().filter_map(tree).collect()
+fn checkpoint_key(partition: PartitionId) -> (PartitionId, Bytes) {
+    (partition, Bytes::from_static(&[KeyKind::Tree as u8]))
 }
 
 fn partition(cluster: &TestCluster, address: &Address) -> PartitionId {
@@ -57,91 +57,91 @@ fn loaded_and_built(cluster: &TestCluster, at: usize) -> (u64, u64) {
     (counters.merkle_trees_loaded, counters.merkle_trees_built)
 }
 
-#[test]
-fn trees_are_loaded_after_clean_shutdown() {
-    let mut cluster = three_nodes();
-    let before = trees(&cluster, 1);
-    assert!(before.iter().all(Option::is_some));
-    cluster.stop(1);
-    assert_eq!(stored_trees(&cluster, 1).len() as u64, PARTITIONS);
-    cluster.boot(1, false);
-    assert_eq!(trees(&cluster, 1), before, "the trees must be available immediately");
-    run_background_work(&mut cluster);
-    assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0));
-    assert_eq!(shard(&cluster, 1).counters().exchanges_failed, 0);
+/// The rows of a test disk.
+type Rows = BTreeMap<(PartitionId, Bytes), Bytes>;
+
+fn checkpoint_sequence(rows: &Rows, partition: PartitionId) -> u64 {
+    MerkleTree::from_record(&rows[&checkpoint_key(partition)]).unwrap().1.sequence
 }
 
 #[test]
-fn tree_of_modified_partition_is_rebuilt_after_crash() {
-    let mut cluster = three_nodes();
-    cluster.stop(1);
-    cluster.boot(1, false);
-    let k = address("another");
-    put(&mut cluster, 99, &k);
-    let written = partition(&cluster, &k);
-    assert!(!stored_trees(&cluster, 1).contains(&written), "a write must delete its partition's stored tree");
-    assert_eq!(stored_trees(&cluster, 1).len() as u64, PARTITIONS - 1, "the other stored trees must remain");
-    let before = trees(&cluster, 1);
-    cluster.crash(1);
-    cluster.boot(1, false);
-    assert!(shard(&cluster, 1).tree(written).is_none());
-    run_background_work(&mut cluster);
-    assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS - 1, 1));
-    assert_eq!(trees(&cluster, 1), before);
-}
-
-#[test]
-fn all_trees_are_rebuilt_without_prior_clean_shutdown() {
-    let mut cluster = three_nodes();
-    cluster.crash(1);
-    cluster.boot(1, false);
-    run_background_work(&mut cluster);
-    assert_eq!(loaded_and_built(&cluster, 1), (0, PARTITIONS));
-}
-
-/// A function that returns a corrupt or mismatched variant of a stored Merkle tree record.
-type Corruption = Box<dyn Fn(&Bytes) -> Bytes>;
-
-#[test]
-fn corrupt_or_mismatched_stored_tree_is_rebuilt() {
-    let cluster = three_nodes();
-    let other = |change: fn(TreeMetadata) -> TreeMetadata| {
-        move |record: &Bytes| {
-            let (tree, stamp) = MerkleTree::from_record(record).unwrap();
-            tree.to_record(change(stamp)).unwrap()
-        }
-    };
-    let corruptions: [(&str, Corruption); 5] = [
-        ("truncated", Box::new(|record| record.slice(..record.len() / 2))),
-        (
-            "flipped bit",
-            Box::new(|record| {
-                let mut record = record.to_vec();
-                record[30] ^= 4;
-                record.into()
-            }),
-        ),
-        ("sequence", Box::new(other(|stamp| TreeMetadata { sequence: stamp.sequence + 1, ..stamp }))),
-        ("partition", Box::new(other(|stamp| TreeMetadata { partition: stamp.partition ^ 1, ..stamp }))),
-        ("bits", Box::new(other(|stamp| TreeMetadata { partition_bits: stamp.partition_bits + 1, ..stamp }))),
-    ];
-    let k0 = partition(&cluster, &address("k0"));
-    drop(cluster);
-    for (case, corruption) in corruptions {
-        let mut cluster = three_nodes();
+fn i15_trees_are_recovered_after_a_crash_while_the_log_is_trimmed() {
+    let (mut cluster, k) = (three_nodes(), address("k0"));
+    let mut checkpoints = Vec::new();
+    for id in 100..112 {
+        cluster.advance(Duration::from_millis(RETRY_WINDOW_MS / 3 + 1));
+        cluster.deliver_all();
+        put(&mut cluster, id, &k);
         let before = trees(&cluster, 1);
-        cluster.stop(1);
-        let record = cluster.nodes[1].disk.items.get_mut(&(k0, Bytes::from_static(&[KeyKind::Tree as u8]))).unwrap();
-        *record = corruption(record);
+        cluster.crash(1);
+        checkpoints.push(checkpoint_sequence(&cluster.nodes[1].disk.items, partition(&cluster, &k)));
         cluster.boot(1, false);
+        assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0));
+        assert_eq!(trees(&cluster, 1), before);
+    }
+    assert_eq!(shard(&cluster, 1).usage().live_items, 50);
+    checkpoints.dedup();
+    assert!((3..=5).contains(&checkpoints.len()), "expected a checkpoint per length of the log: {checkpoints:?}");
+}
+
+fn flip_bit(record: &mut Bytes) {
+    let mut bytes = record.to_vec();
+    bytes[record.len() - 20] ^= 4;
+    *record = bytes.into();
+}
+
+fn edit_metadata(rows: &mut Rows, partition: PartitionId, edit: fn(&mut TreeMetadata)) {
+    let (tree, mut metadata) = MerkleTree::from_record(&rows[&checkpoint_key(partition)]).unwrap();
+    edit(&mut metadata);
+    rows.insert(checkpoint_key(partition), tree.to_record(metadata).unwrap());
+}
+
+#[test]
+fn i15_unusable_checkpoint_or_log_causes_a_rebuild() {
+    /// A change to the rows of a partition, given the sequence number of its checkpoint.
+    type Fault = fn(&mut Rows, PartitionId, u64);
+    let faults: [(&str, Fault); 10] = [
+        ("lost checkpoint", |rows, of, _| drop(rows.remove(&checkpoint_key(of)))),
+        ("corrupt checkpoint", |rows, of, _| flip_bit(rows.get_mut(&checkpoint_key(of)).unwrap())),
+        ("ahead of the log", |rows, of, _| edit_metadata(rows, of, |it| it.sequence += 4)),
+        ("other partition", |rows, of, _| edit_metadata(rows, of, |it| it.partition ^= 1)),
+        ("other bits", |rows, of, _| edit_metadata(rows, of, |it| it.partition_bits += 1)),
+        ("corrupt delta", |rows, of, at| flip_bit(rows.get_mut(&(of, change_key(at + 2))).unwrap())),
+        ("gap after", |rows, of, at| drop(rows.remove(&(of, change_key(at + 2))))),
+        ("gap before", |rows, of, at| drop(rows.remove(&(of, change_key(at - 1))))),
+        ("trimmed log", |rows, of, at| (0..=at + 1).for_each(|it| drop(rows.remove(&(of, change_key(it)))))),
+        ("lost log", |rows, of, _| rows.retain(|(it, key), _| *it != of || key[0] != KeyKind::Change as u8)),
+    ];
+    for (case, fault) in faults {
+        let (mut cluster, k) = (three_nodes(), address("k0"));
+        (100..103).for_each(|id| put(&mut cluster, id, &k));
+        let (before, partition) = (trees(&cluster, 1), partition(&cluster, &k));
+        cluster.crash(1);
+        let rows = &mut cluster.nodes[1].disk.items;
+        let sequence = checkpoint_sequence(rows, partition);
+        fault(rows, partition, sequence);
+        cluster.boot(1, false);
+        put(&mut cluster, 102, &k);
+        assert!(!cluster.nodes[1].disk.items.contains_key(&checkpoint_key(partition)), "{case}");
         run_background_work(&mut cluster);
         assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS - 1, 1), "{case}");
         assert_eq!(trees(&cluster, 1), before, "{case}");
-        // The next clean shutdown replaces the invalid record.
-        cluster.stop(1);
-        cluster.boot(1, false);
-        assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0), "{case}");
+        assert!(cluster.nodes[1].disk.items.contains_key(&checkpoint_key(partition)), "{case}");
     }
+}
+
+#[test]
+fn i15_checkpoint_is_deleted_in_the_turn_that_discards_its_tree() {
+    let mut cluster = three_nodes();
+    let node = &mut cluster.nodes[1];
+    let shard = node.shard.as_mut().unwrap();
+    shard.local.trees_mut().rebuild(PartitionId::new(0));
+    assert!(shard.has_turn());
+    shard.local.drop_partition(PartitionId::new(1));
+    node.disk.commit(&shard.take_turn(cluster.now));
+    cluster.crash(1);
+    cluster.boot(1, false);
+    assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS - 2, 0));
 }
 
 /// A node that restarts every hour must still be scrubbed once a day.
@@ -150,7 +150,7 @@ fn last_scrub_time_survives_restart() {
     let mut cluster = three_nodes();
     for _ in 0..25 {
         assert_eq!(shard(&cluster, 1).counters().merkle_trees_scrubbed, 0);
-        cluster.stop(1);
+        cluster.crash(1);
         cluster.boot(1, false);
         assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0));
         if cluster.now.wall_time.as_millis() < 1_700_000_000_000 + 23 * 3_600_000 {

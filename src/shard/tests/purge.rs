@@ -515,16 +515,18 @@ fn old_context_replaces_its_own_write_on_an_owner_without_the_record() {
     }
 }
 
-/// A purge adds nothing to the change log, so the log's sequence number cannot show that a stored tree is out of date.
 #[test]
-fn purge_updates_the_tree_and_invalidates_its_checkpoint() {
+fn i15_recovered_tree_includes_purges() {
     let (mut cluster, k, _) = with_value();
     delete(&mut cluster, 0, &k, 2);
-    cluster.stop(2);
-    cluster.boot(2, false);
+    run_exchanges(&mut cluster);
+    restart(&mut cluster, 2);
+    let usage = shard(&cluster, 2).usage();
+    assert_eq!((usage.items, usage.live_items), (1, 0));
     cluster.purge();
     restart(&mut cluster, 2);
-    assert!(shard(&cluster, 2).tree(locate(&cluster, &k).0).is_none());
+    let tree = shard(&cluster, 2).tree(locate(&cluster, &k).0).unwrap();
+    assert_eq!((tree.root(), tree.usage().tables().len()), (0, 0));
     run_exchanges(&mut cluster);
     assert!((0..3).all(|at| counters(&cluster, at).corruptions_detected == 0));
     assert_converged(&cluster, &[k]);

@@ -175,6 +175,21 @@ fn differing_tree(sim: &SimCluster) -> Option<String> {
     None
 }
 
+/// Checks I15 (recovered trees match the disk) on a node that has just started. Skips the partitions in which a fault
+/// has changed an item without a write, which only a scrub can detect.
+pub(crate) fn check_recovered_trees(sim: &mut SimCluster, node_idx: usize) {
+    let node = &sim.nodes[node_idx];
+    let wrong = node.view.layout.partitions().find(|partition| {
+        shard_of(node, *partition).is_some_and(|shard| shard.tree(*partition).is_some())
+            && !node.disk.altered_partitions.contains(partition)
+            && !tree_matches_disk(sim, node_idx, *partition)
+    });
+    if let Some(partition) = wrong {
+        let message = format!("n{} recovered a Merkle tree of {partition} that does not match its disk", node_idx + 1);
+        sim.report_violation(Checker::Convergence, message);
+    }
+}
+
 /// Returns whether a node has a Merkle tree of a partition, and it matches the disk.
 pub(crate) fn tree_matches_disk(sim: &SimCluster, node_idx: usize, partition: PartitionId) -> bool {
     let node = &sim.nodes[node_idx];

@@ -26,7 +26,7 @@ const fn enabled(checker: Checker, scope: &'static str) -> CheckerCoverage {
 pub const CHECKER_COVERAGE: [CheckerCoverage; 12] = [
     enabled(Checker::AckedWrites, "strict reads during and after the load, and the contents of the disks"),
     enabled(Checker::Siblings, "every committed record and every reply"),
-    enabled(Checker::Convergence, "records, Merkle trees, hints, verification, expiry and purging"),
+    enabled(Checker::Convergence, "records, Merkle trees (also at startup), hints, verification, expiry and purging"),
     enabled(Checker::Deletes, "every purge, every later commit, and every read that begins after the purge"),
     enabled(
         Checker::Sessions,

@@ -46,8 +46,8 @@ fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
         let is_logged = |write: u64| log.uses_of(WriteId::new(write.into()), &key(write)).next().is_some();
         assert!(is_logged(write) && !is_logged(found[0] - 1), "an untrimmed entry was deleted");
         assert_eq!(ChangeLog::load(&image.log, LOG_BYTES).unwrap().last(), log.last());
-        max_bytes =
-            max_bytes.max(image.log.iter().map(|(_, entry)| entry.len()).sum::<usize>().saturating_sub(LOG_BYTES));
+        let trimmed = image.log.iter().filter(|(sequence, _)| *sequence <= log.last_trimmed());
+        max_bytes = max_bytes.max(trimmed.map(|(_, entry)| entry.len()).sum());
     }
     max_bytes
 }

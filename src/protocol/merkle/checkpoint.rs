@@ -1,19 +1,20 @@
-//! The on-disk format of a Merkle tree, written on a clean shutdown and loaded at the next start.
+//! The checkpoint of a Merkle tree: its leaves and usage as of one entry of the change log.
 //!
 //! ```text
-//!   format u8 = 1 | partition u16 | partition bits u8 | change log sequence u64 | verified u64 (Unix ms)
-//!   | leaf count u16 | (leaf u16 | nonzero sum u64)*, ascending | checksum u64 (XXH3-64)
+//!   format u8 = 2 | partition u16 | partition bits u8 | change log sequence u64 | verified u64 (Unix ms)
+//!   | leaf count u16 | (leaf u16 | nonzero sum u64)*, ascending | usage | checksum u64 (XXH3-64)
 //! ```
 //!
-//! The first batch that writes to the partition also deletes the stored tree, so a crash never leaves a stale one. The
-//! sequence number is checked as a second safeguard.
+//! Replaying the [`TreeDelta`]s of all later entries yields the current tree.
 
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::delta::TreeDelta;
 use super::tree::{LEAVES, MerkleTree};
+use super::usage::PartitionUsage;
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const CHECKSUM_BYTES: usize = 8;
 
 /// The metadata saved with a Merkle tree that identifies the data it describes: the partition and the position in that
@@ -50,6 +51,7 @@ impl MerkleTree {
             out.put_u16(leaf);
             out.put_u64(sum);
         }
+        out.put_slice(&self.usage().to_record());
         let checksum = xxh3_64(&out);
         out.put_u64(checksum);
         Some(out.into())
@@ -70,9 +72,6 @@ impl MerkleTree {
             verified_ms: body.try_get_u64().ok()?,
         };
         let count = usize::from(body.try_get_u16().ok()?);
-        if body.len() != count * 10 {
-            return None;
-        }
         let mut sums = vec![0; LEAVES];
         let mut next = 0;
         for _ in 0..count {
@@ -83,6 +82,15 @@ impl MerkleTree {
             *sums.get_mut(leaf)? = sum;
             next = leaf + 1;
         }
-        Some((Self::ready(sums), metadata))
+        Some((Self::ready(sums, PartitionUsage::from_record(body)?), metadata))
+    }
+
+    /// Applies the encoded [`TreeDelta`]s of a change log entry. Returns `None` if they are malformed.
+    #[must_use]
+    pub fn replay(mut self, mut deltas: &[u8]) -> Option<Self> {
+        while !deltas.is_empty() {
+            self.apply_delta(TreeDelta::decode(&mut deltas)?);
+        }
+        Some(self)
     }
 }
