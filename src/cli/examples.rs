@@ -394,7 +394,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     (
         "table list",
         &[
-            ("quorate table list", "List the tables that have settings"),
+            ("quorate table list", "List the tables with their sizes and settings"),
             ("quorate table list --json", "Print JSON, including the author and time of the last change"),
         ],
     ),

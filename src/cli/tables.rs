@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use quorate_client::{Client, ClientOptions, TableAdmin, TableChangeResult, TableSize};
-use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
+use quorate_client::{Client, ClientOptions, ClusterUsage, TableAdmin, TableChangeResult, TableSize, Usage};
+use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 use serde_json::json;
 
@@ -23,9 +23,9 @@ use super::cluster::{ConflictPolicyArg, MemberArgs};
 use super::confirm::confirm;
 use super::connection::{Connector, block_on};
 use super::exit_code::{CommandOutcome, UsageError};
-use super::output;
 use super::output::Colors;
 use super::text_table::{TableCell, TableColumn, TextTable};
+use super::{output, units};
 
 /// Create, configure, list and drop tables.
 ///
@@ -79,7 +79,10 @@ struct TableSetArgs {
     member: MemberArgs,
 }
 
-/// List the tables that have settings.
+/// List the tables that have items or settings.
+///
+/// Item counts and sizes are approximate, and count one replica. The size includes version metadata and recent
+/// tombstones, but not keys, and is measured before compression.
 #[derive(Debug, Args)]
 struct TableListArgs {
     /// Print JSON.
@@ -319,8 +322,17 @@ async fn delete_all(tables: &TableAdmin, name: &TableName) -> anyhow::Result<u64
 
 async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     let all = client.tables().all().await?;
+    let usage = client.tables().usage().await;
+    if let Some(error) = usage.missing.values().next() {
+        let missing = plural(usage.missing.len(), "partition");
+        output::print_stderr(&format!("warning: the list does not include the items of {missing}: {error}"));
+    }
+    if usage.other.live_items > 0 {
+        let items = plural(usage.other.live_items, "item");
+        output::print_stderr(&format!("warning: the list does not include {items}, because there are too many tables"));
+    }
     if json {
-        output::print_json(&tables_json(&all))?;
+        output::print_json(&tables_json(&all, &usage))?;
         return Ok(CommandOutcome::Success);
     }
     let columns = [
@@ -328,17 +340,21 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
         TableColumn::text("CONFLICTS", 0),
         TableColumn::text("TTL", 0),
         TableColumn::number("VERSIONS", 1),
+        TableColumn::number("ITEMS", 0),
+        TableColumn::number("SIZE", 0),
     ];
-    let rows = all.iter().map(|(name, _, settings)| {
+    let rows = listed_tables(&all, &usage).into_iter().map(|(name, usage)| {
+        let settings = all.settings(name);
         let ttl = settings
             .ttl()
             .map_or_else(TableCell::none, |ttl| TableCell::new(humantime::format_duration(ttl).to_string()));
         let versions = settings.versions.map_or_else(TableCell::none, |versions| TableCell::new(versions.to_string()));
-        vec![TableCell::new(name), TableCell::new(settings.conflicts.as_str()), ttl, versions]
+        let (items, size) = (TableCell::new(usage.live_items.to_string()), TableCell::new(units::bytes(usage.bytes)));
+        vec![TableCell::new(name), TableCell::new(settings.conflicts.as_str()), ttl, versions, items, size]
     });
     let rows: Vec<_> = rows.collect();
     if rows.is_empty() {
-        output::print_stderr("no table has settings; by default, tables keep siblings and have no TTL");
+        output::print_stderr("found no table with items or settings");
         return Ok(CommandOutcome::Success);
     }
     let (lines, _) = TextTable::new(&columns, rows).render(output::terminal_width(), Colors::for_stdout());
@@ -346,19 +362,39 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     Ok(CommandOutcome::Success)
 }
 
+/// Returns the tables that have settings or live items. A dropped table has only tombstones, and is left out.
+fn listed_tables<'a>(all: &'a Tables, usage: &'a ClusterUsage) -> BTreeMap<&'a str, Usage> {
+    let mut listed: BTreeMap<_, _> = all.iter().map(|(name, ..)| (name, Usage::default())).collect();
+    for (name, usage) in &usage.tables {
+        if usage.live_items > 0 || listed.contains_key(name.as_str()) {
+            listed.insert(name.as_str(), *usage);
+        }
+    }
+    listed
+}
+
 /// Builds the output of `table list --json`, keyed by table name.
-fn tables_json(all: &Tables) -> serde_json::Value {
-    let table = |(name, entry, settings): (&str, &TableEntry, &TableSettings)| {
+fn tables_json(all: &Tables, usage: &ClusterUsage) -> serde_json::Value {
+    let table = |(name, usage): (&str, Usage)| {
+        let settings = all.settings(name);
+        let change = all.entry(name).filter(|entry| entry.settings.is_some() && !entry.author.is_empty());
         let fields = json!({
             "conflicts": settings.conflicts.as_str(),
             "ttl_ms": settings.ttl_ms,
             "versions": settings.versions,
-            "changed_at": (!entry.author.is_empty()).then(|| output::format_time(entry.stamp.wall_time())),
-            "changed_by": (!entry.author.is_empty()).then_some(&entry.author),
+            "changed_at": change.map(|entry| output::format_time(entry.stamp.wall_time())),
+            "changed_by": change.map(|entry| &entry.author),
+            "items": usage.live_items,
+            "deleted_items": usage.items.saturating_sub(usage.live_items),
+            "bytes": usage.bytes,
         });
         (name.to_owned(), fields)
     };
-    json!({ "tables": all.iter().map(table).collect::<BTreeMap<_, _>>() })
+    json!({
+        "tables": listed_tables(all, usage).into_iter().map(table).collect::<BTreeMap<_, _>>(),
+        "other": { "items": usage.other.live_items, "bytes": usage.other.bytes },
+        "missing_partitions": usage.missing.len(),
+    })
 }
 
 fn print_change(

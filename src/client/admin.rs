@@ -245,6 +245,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::Get => "the get request",
         Kind::Put => "the put request",
         Kind::Scan => "the scan request",
+        Kind::Usage => "the usage request",
         Kind::View => "the cluster view request",
         Kind::Status => "the status request",
         Kind::Stats => "the stats request",

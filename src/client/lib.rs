@@ -121,6 +121,7 @@ pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Time
 pub use quorate_model::records::{Attributes, RecordError};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
 pub use quorate_pki::Credentials;
+pub use quorate_protocol::merkle::Usage;
 pub use quorate_protocol::replica::KeysCursor;
 pub use quorate_protocol::types::Address;
 pub use quorate_protocol::wire::{Cursor, CursorError};
@@ -130,7 +131,7 @@ pub use request::{Get, Put};
 pub use row::{CellPut, Cells, CellsPage, Row};
 pub use scan::Scan;
 pub use set::{SetEntry, ValueSet};
-pub use tables::{TableAdmin, TableChangeResult, TableSize};
+pub use tables::{ClusterUsage, TableAdmin, TableChangeResult, TableSize};
 pub use versions::{Context, Value, Versions, WriteResult};
 
 #[cfg(test)]

@@ -5,14 +5,16 @@
 //! Items are scanned by key and then read or written individually. There is no operation that drops all of them in one
 //! step, because a node that missed it would resurrect the items.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
-use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::types::{Address, PartitionId, TableName};
 use quorate_protocol::version::Version;
-use quorate_protocol::wire::TableChange;
+use quorate_protocol::wire::{Kind, TableChange, UsageRequest, decode_usage_reply};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -20,12 +22,16 @@ use crate::admin::AdminClient;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::range::RangeItem;
+use crate::retry::{RequestSpec, RetryingRequest};
 use crate::versions::Context;
 
 /// Maximum number of keys that a table operation processes concurrently.
 const KEY_CONCURRENCY: usize = 16;
 /// Maximum number of items of one key that are written concurrently.
 const ITEM_CONCURRENCY: usize = 16;
+/// Maximum number of partitions whose usage is requested concurrently. It is high because a partition without a
+/// reachable owner occupies its slot until the request times out.
+const USAGE_CONCURRENCY: usize = 256;
 /// Time to wait for a settings change to reach all members. A member that takes longer is probably down.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which a member is polled until it has received a settings change.
@@ -44,6 +50,17 @@ pub struct TableChangeResult {
     /// The names of the members that do not report the new table settings yet. They receive them when they become
     /// reachable.
     pub lagging: Vec<String>,
+}
+
+/// The approximate number and size of the items in a cluster, counting one replica of each.
+#[derive(Debug, Default)]
+pub struct ClusterUsage {
+    /// The tables that have items, including deleted ones that have not been purged.
+    pub tables: BTreeMap<TableName, Usage>,
+    /// The items that are not attributed to a table, because their partition has had more than 1,024 tables.
+    pub other: Usage,
+    /// The partitions that are not included because no owner could report them, each with the reason.
+    pub missing: BTreeMap<PartitionId, ClientError>,
 }
 
 /// The item and value counts of a table.
@@ -115,6 +132,35 @@ impl TableAdmin {
         let tables = member.change_table(&change).await?;
         let lagging = self.lagging_members(name, &tables).await;
         Ok(TableChangeResult { tables, lagging })
+    }
+
+    /// Returns the usage of all tables without reading any item. Check [`ClusterUsage::missing`] for failures.
+    ///
+    /// One owner reports each partition, so the result lacks the writes that this owner has yet to receive.
+    pub async fn usage(&self) -> ClusterUsage {
+        let partitions = self.0.0.map().ring().partitions();
+        let fetch = |partition| async move { (partition, self.partition_usage(partition).await) };
+        let mut replies = stream::iter(partitions).map(fetch).buffer_unordered(USAGE_CONCURRENCY);
+        let mut total = ClusterUsage::default();
+        while let Some((partition, reply)) = replies.next().await {
+            match reply {
+                Ok(usage) => {
+                    total.other += usage.other();
+                    for (name, table) in usage.tables() {
+                        *total.tables.entry(name.clone()).or_default() += *table;
+                    }
+                }
+                Err(error) => drop(total.missing.insert(partition, error)),
+            }
+        }
+        total
+    }
+
+    async fn partition_usage(&self, partition: PartitionId) -> Result<PartitionUsage, ClientError> {
+        let shared = &self.0.0;
+        let retrying = RetryingRequest::for_partition(shared, partition, Kind::Usage.into(), shared.timeouts.request);
+        let decode = |body: Bytes| Ok(decode_usage_reply(&body)?);
+        retrying.run(RequestSpec { body: &UsageRequest { partition }, reply_kind: Kind::UsageReply, decode }).await
     }
 
     /// Counts the items and values of a table by scanning it.

@@ -24,7 +24,7 @@ use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
 use crate::recheck::Recheck;
 use crate::repair;
-use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans};
+use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans, accept_usage};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
 use crate::transfer::PartitionTransfer;
 
@@ -161,6 +161,7 @@ impl Dispatcher {
             Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
             Some(Kind::RangeDigest) => self.ranges.handle_digest_request(cx, source, frame),
             Some(Kind::Scan) => self.scans.accept(cx, source, frame),
+            Some(Kind::Usage) => accept_usage(cx, source, frame),
             Some(Kind::Inspect) => self.replica_reads.accept_inspect(cx, source, frame),
             Some(Kind::Read) => self.replica_reads.accept_read(cx, source, frame),
             Some(Kind::PreRead) => self.replica_reads.accept_pre_read(cx, source, frame),

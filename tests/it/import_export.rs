@@ -203,7 +203,10 @@ fn restore_keeps_write_times_and_table_settings() {
     let read = || {
         let item = cluster.http(1).request("GET", "/v1/kv/default/other", &[("accept", "application/json")], &[]);
         let written_at = item.expect(200).json()["versions"][0]["written_at"].clone();
-        (["row get row", "record get ann", "table list"].map(|line| run(line).text()), written_at)
+        // The sizes in the last columns change with the version metadata.
+        let settings = |line: &str| line.split_whitespace().take(4).collect::<Vec<_>>().join(" ");
+        let tables: Vec<_> = run("table list").text().lines().map(settings).collect();
+        (["row get row", "record get ann"].map(|line| run(line).text()), tables, written_at)
     };
     let before = read();
     std::fs::write(cluster.path("all.jsonl.part"), "left by an earlier export").expect("write the file");

@@ -11,6 +11,7 @@ use serde_json::{Value as Json, json};
 
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::command::{CliCommand, CommandOutput};
+use crate::support::http::item_path;
 use crate::support::workload::address;
 use crate::{DEADLINE, wait_for};
 
@@ -47,6 +48,37 @@ fn read(cluster: &TestCluster, key: &str) -> CommandOutput {
 
 fn put(cluster: &TestCluster, key: &str, value: &str, more: &[&str]) {
     cluster.quorate().args(["put", key, value, "--table", TABLE]).args(more).run().expect_code(0);
+}
+
+#[test]
+fn list_counts_each_item_once_despite_crashes() {
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    cluster.wait_all_writable();
+    table(&cluster, 0, &["create", "empty"]).expect_code(0);
+    for (name, key) in (0..40).map(|key| (TABLE, key)).chain([("deleted", 0)]) {
+        cluster.http(0).put(&format!("{}?w=3", item_path(name, &key.to_string())), None, &[7; 1_000]).expect(200);
+    }
+    for name in [TABLE, "deleted"] {
+        cluster.quorate().args(["delete", "0", "--table", name, "-w", "3"]).run().expect_code(0);
+    }
+    let listed = table(&cluster, 0, &["list", "--json"]).expect_code(0).json();
+    let (tables, carts) = (listed["tables"].as_object().unwrap(), &listed["tables"][TABLE]);
+    assert_eq!(tables.keys().collect::<Vec<_>>(), [TABLE, "empty"]);
+    assert_eq!([&carts["items"], &carts["deleted_items"], &listed["missing_partitions"]], [39, 1, 0]);
+    assert!((39_000..50_000).contains(&carts["bytes"].as_u64().unwrap()), "{carts}");
+
+    // Only the counters that n1 recovers are left.
+    cluster.nodes[0].kill();
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    assert_eq!(table(&cluster, 0, &["list", "--json"]).expect_code(0).json(), listed);
+    let text = table(&cluster, 0, &["list"]).expect_code(0).text();
+    assert!(
+        text.lines().any(|line| line.starts_with(TABLE) && line.contains(" 39 ") && line.contains("KiB")),
+        "{text}"
+    );
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub enum WireError {
     /// The frame contains an invalid description of a partition's current and pending replica sets.
     #[error(transparent)]
     ReplicaConfig(#[from] ReplicaConfigError),
-    /// The named control message cannot be deserialized from the `postcard` format.
+    /// The named control message cannot be deserialized.
     #[error("the {0} message is malformed")]
     Control(&'static str),
 }

@@ -118,6 +118,10 @@ kinds! {
     Range = 40,
     /// One page of the result of a range read over the items that share a partition key.
     RangeReply = 41,
+    /// Requests the number and size of the items in one node's copy of a partition.
+    Usage = 42,
+    /// The usage of a partition by table: a [`crate::merkle::PartitionUsage`].
+    UsageReply = 43,
     /// Sends S3 access key updates to a member and requests its keys.
     AccessKeys = 44,
     /// The access keys that the member knows.
@@ -188,6 +192,7 @@ impl Kind {
             | Self::Get
             | Self::Put
             | Self::Scan
+            | Self::Usage
             | Self::Range => true,
             Self::Inspect => matches!(sender, SenderRole::Client | SenderRole::Admin),
             Self::Create | Self::State | Self::Rekey | Self::Change | Self::ChangeTable | Self::Join => {
@@ -224,6 +229,7 @@ impl Kind {
             | Self::GetReply
             | Self::PutReply
             | Self::ScanReply
+            | Self::UsageReply
             | Self::InspectReply
             | Self::ReadReply
             | Self::PreReadReply
@@ -259,6 +265,7 @@ impl Kind {
                 | Self::GetReply
                 | Self::PutReply
                 | Self::ScanReply
+                | Self::UsageReply
                 | Self::InspectReply
                 | Self::ReadReply
                 | Self::PreReadReply

@@ -26,6 +26,7 @@ mod replica_config;
 mod replication;
 mod request;
 mod stats;
+mod usage;
 
 pub use access_keys::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest, AccessSecret};
 pub use body::{Body, Sink};
@@ -51,6 +52,7 @@ pub use request::{
     GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, StoredCopies, StoredCopy, WriteMode,
 };
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
+pub use usage::{UsageRequest, decode_usage_reply};
 
 #[cfg(test)]
 mod tests;
@@ -66,6 +68,8 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         PutReply::decode(body.clone()).is_ok(),
         ScanRequest::decode(body.clone()).is_ok(),
         ScanReply::decode(body.clone()).is_ok(),
+        UsageRequest::decode(body.clone()).is_ok(),
+        decode_usage_reply(body).is_ok(),
         InspectRequest::decode(body.clone()).is_ok(),
         InspectReply::decode(body.clone()).is_ok(),
         ReadRequest::decode(body.clone()).is_ok(),

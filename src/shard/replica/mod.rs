@@ -8,9 +8,11 @@
 mod compare;
 mod merge;
 mod scan;
+mod usage;
 pub(super) use compare::AntiEntropyServer;
 pub(super) use merge::ReplicaWriter;
 pub(super) use scan::Scans;
+pub(super) use usage::accept_usage;
 
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{HEADER_THRESHOLD_BYTES, ItemKey, UnreadableCopy};

@@ -1,0 +1,23 @@
+//! Replies to requests for the number and size of a partition's items, which its Merkle tree keeps in memory.
+
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, UsageRequest};
+
+use crate::env::{Source, decode_failure};
+use crate::local::ShardContext;
+
+/// Replies with the usage of this node's copy of a partition, or fails if that copy or its tree is incomplete.
+pub(crate) fn accept_usage(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
+    let UsageRequest { partition } =
+        UsageRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+    let Some(header) = cx.env_mut().route_partition(source, partition, frame)? else { return Ok(()) };
+    let is_complete = !cx.is_unverified(partition) && !cx.env().is_catching_up(partition);
+    let Some(tree) = cx.local().trees().get(partition).filter(|tree| is_complete && tree.is_ready()) else {
+        let message =
+            format!("this node has not yet counted all items of partition {partition}; retry on another owner");
+        return Err(Failure::new(FailureCode::Unreadable, message));
+    };
+    let header = cx.env().response_header(Kind::UsageReply, header.correlation);
+    let reply = Frame::new(header, tree.usage().to_record().into());
+    cx.env_mut().reply(source, reply.to_bytes());
+    Ok(())
+}
