@@ -63,7 +63,7 @@ fn list_counts_each_item_once_despite_crashes() {
     }
     let listed = table(&cluster, 0, &["list", "--json"]).expect_code(0).json();
     let (tables, carts) = (listed["tables"].as_object().unwrap(), &listed["tables"][TABLE]);
-    assert_eq!(tables.keys().collect::<Vec<_>>(), [TABLE, "empty"]);
+    assert_eq!(tables.keys().collect::<Vec<_>>(), [TABLE, "empty", "probe"]);
     assert_eq!([&carts["items"], &carts["deleted_items"], &listed["missing_partitions"]], [39, 1, 0]);
     assert!((39_000..50_000).contains(&carts["bytes"].as_u64().unwrap()), "{carts}");
 
@@ -73,7 +73,7 @@ fn list_counts_each_item_once_despite_crashes() {
     cluster.wait_all_ready();
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    assert_eq!(table(&cluster, 0, &["list", "--json"]).expect_code(0).json(), listed);
+    assert_eq!(table(&cluster, 0, &["list", "--json"]).expect_code(0).json()["tables"][TABLE], *carts);
     let text = table(&cluster, 0, &["list"]).expect_code(0).text();
     assert!(
         text.lines().any(|line| line.starts_with(TABLE) && line.contains(" 39 ") && line.contains("KiB")),

@@ -154,9 +154,10 @@ impl MerkleTrees {
         true
     }
 
-    /// Schedules a checkpoint for the current turn if `log` no longer reaches back to the previous one.
-    pub(super) fn handle_log_trim(&mut self, partition: PartitionId, log: &ChangeLog) {
-        if self.checkpoints.get(&partition).is_some_and(|sequence| *sequence < log.last_trimmed()) {
+    /// Schedules a checkpoint for the current turn if `log` no longer reaches back to the previous one, or has just
+    /// received its first entry. A checkpoint of an empty log would appear current if the entire log were lost.
+    pub(super) fn handle_log_flush(&mut self, partition: PartitionId, log: &ChangeLog) {
+        if self.checkpoints.get(&partition).is_some_and(|sequence| *sequence < log.last_trimmed().max(1)) {
             self.outdated.insert(partition);
         }
     }

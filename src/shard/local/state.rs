@@ -373,7 +373,7 @@ impl LocalState {
         for partition in std::mem::take(&mut self.items.dirty_partitions) {
             if let Some(log) = self.partitions.get_mut(&partition) {
                 log.flush_into(partition, now.wall_time, &mut self.batch);
-                self.trees.handle_log_trim(partition, log);
+                self.trees.handle_log_flush(partition, log);
             }
         }
         let mut batch = std::mem::take(&mut self.batch);

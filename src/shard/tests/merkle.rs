@@ -43,7 +43,7 @@ fn trees(cluster: &TestCluster, at: usize) -> Vec<Option<MerkleTree>> {
     (0..u16::try_from(PARTITIONS).unwrap()).map(|of| shard(cluster, at).tree(PartitionId::new(of)).cloned()).collect()
 }
 
-fn checkpoint_key(partition: PartitionId) -> (PartitionId, Bytes) {
+pub(super) fn checkpoint_key(partition: PartitionId) -> (PartitionId, Bytes) {
     (partition, Bytes::from_static(&[KeyKind::Tree as u8]))
 }
 

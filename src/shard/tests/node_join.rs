@@ -14,6 +14,7 @@ use super::anti_entropy::{locate, shard};
 use super::cluster::{Response, TestCluster, address, put_request, table_address, values};
 use super::hinted_handoff::{hint_count, run_handoff, sloppy_put};
 use super::known_bugs::shift_clocks;
+use super::merkle::checkpoint_key;
 use super::purge::{delete, delete_request};
 use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
 use crate::{DiskLevel, DiskSpace, InjectedBug};
@@ -52,6 +53,7 @@ fn unreadable_copies_delay_each_move_stage_by_about_15_seconds() {
         let (partition, key) = locate(&cluster, &k);
         cluster.crash(at);
         cluster.nodes[at].disk.items.insert((partition, key.clone()), Bytes::from_static(b"no record"));
+        cluster.nodes[at].disk.items.remove(&checkpoint_key(partition));
         cluster.nodes[at].disk.failing_keys.push(key);
         cluster.boot(at, false);
     }

@@ -15,6 +15,7 @@ use super::anti_entropy::{
 use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
 use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_get, sloppy_put};
 use super::known_bugs::shift_clocks;
+use super::merkle::checkpoint_key;
 use crate::{Counters, InjectedBug};
 
 pub(super) fn delete_request(address: &Address, id: u128, token: &Bytes) -> PutRequest {
@@ -96,10 +97,11 @@ fn set_links(cluster: &mut TestCluster, at: usize, up: bool) {
     (0..cluster.nodes.len()).filter(|peer| *peer != at).for_each(|peer| cluster.set_peer_up(at, peer, up));
 }
 
-/// Removes a record and restarts its node, which then has no trace of the loss.
+/// Removes a record and the tree checkpoint, and restarts the node, which then has no trace of the loss.
 pub(super) fn lose_record(cluster: &mut TestCluster, at: usize, address: &Address) {
     let location = locate(cluster, address);
     cluster.nodes[at].disk.items.remove(&location).unwrap();
+    cluster.nodes[at].disk.items.remove(&checkpoint_key(location.0));
     restart(cluster, at);
 }
 
