@@ -1,6 +1,6 @@
 //! `quorate export`: writes all items as JSON lines, in the format that `quorate import` reads.
 //!
-//! A scan lists the addresses in key hash order, which is the same in every export of a cluster. While the scan
+//! A scan lists the addresses in an order that is the same in every export of a cluster. While the scan
 //! continues, concurrent quorum reads fetch the values, which are written in scan order. Consecutive items of one key
 //! are fetched by a range read, which costs about as much as two gets:
 //!

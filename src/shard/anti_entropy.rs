@@ -7,19 +7,17 @@
 use core::time::Duration;
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use quorate_protocol::anti_entropy::{
-    Exchange, ExchangeOutcome, ExchangePair, ExchangeSchedule, ExchangeSide, ExchangeStep, ItemDiff, LeafRange,
-    RUNNING_MAX, SyncResult,
+    Exchange, ExchangeOutcome, ExchangePair, ExchangeSchedule, ExchangeStep, ItemDiff, RUNNING_MAX, SyncResult,
 };
-use quorate_protocol::merkle::{ListedItem, MerkleTree};
-use quorate_protocol::replica::{ItemKey, ItemPage, ItemRange, KeyKind, ReadError, ReadId, decode_verified};
+use quorate_protocol::merkle::MerkleTree;
+use quorate_protocol::replica::{DigestRange, ItemKey, ItemPage, ReadError, ReadId, decode_verified};
 use quorate_protocol::ring::ReplicaRole;
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    CompareReply, CompareRequest, Failure, FailureCode, Frame, KeysReply, KeysRequest, Kind, MergeRequest, PageStatus,
-    ReadReply, ReadRequest, ReadResult, decode_control,
+    CompareReply, CompareRequest, DiffReply, Failure, FailureCode, Frame, Kind, MergeRequest, ReadReply, ReadRequest,
+    ReadResult, decode_control,
 };
 use rand_core::Rng;
 
@@ -78,9 +76,9 @@ struct RunningExchange {
 #[derive(Debug)]
 enum ExchangeRpc {
     Compare { exchange: u64 },
-    Keys { exchange: u64 },
+    Diff { exchange: u64 },
     Fetch { exchange: u64, key: ItemKey },
-    Push { exchange: u64, on_success: SyncResult },
+    Push { exchange: u64, key: ItemKey, on_success: SyncResult },
 }
 
 impl ExchangeRpc {
@@ -88,7 +86,7 @@ impl ExchangeRpc {
     const fn exchange(&self) -> u64 {
         match self {
             Self::Compare { exchange }
-            | Self::Keys { exchange }
+            | Self::Diff { exchange }
             | Self::Fetch { exchange, .. }
             | Self::Push { exchange, .. } => *exchange,
         }
@@ -126,17 +124,9 @@ impl AntiEntropy {
     fn build_trees(&mut self, cx: &mut ShardContext<'_>) {
         let Some((partition, after)) = cx.start_tree_page() else { return };
         let id = cx.next_read_id();
-        let first = Bytes::from_static(&[KeyKind::Item as u8]);
-        let range = ItemRange {
-            partition,
-            from: first,
-            after: after.unwrap_or_default(),
-            until: None,
-            limit: PAGE_ITEMS,
-            record_bytes: 0,
-        };
+        let range = DigestRange::all(partition, after.unwrap_or_default(), PAGE_ITEMS);
         self.tree_page = Some(id);
-        cx.list_items(id, range);
+        cx.list_digests(id, range);
     }
 
     /// Handles a page of items that was read for a Merkle tree build or scrub.
@@ -147,11 +137,7 @@ impl AntiEntropy {
             TreePageResult::InProgress => {}
             TreePageResult::Built => cx.env_mut().counters.merkle_trees_built += 1,
             TreePageResult::Scrubbed => cx.env_mut().counters.merkle_trees_scrubbed += 1,
-            TreePageResult::Mismatch(partition) => {
-                cx.env_mut().counters.corruptions_detected += 1;
-                cx.invalidate_cache();
-                cx.handle_lost_records(partition);
-            }
+            TreePageResult::Mismatch(partition) => cx.handle_scrub_mismatch(partition),
         }
         self.wake_by(cx.now().instant);
     }
@@ -285,7 +271,7 @@ impl AntiEntropy {
         cx.env_mut().last_rpc_id += 1;
         let exchange_id = cx.env().last_rpc_id;
         let deadline = cx.now().instant.after(EXCHANGE_TIMEOUT);
-        let exchange = Exchange::new();
+        let exchange = Exchange::new(pair.partition, cx.env().view.layout.partition_bits());
         let (pause_until, throttled_until, is_driving) = (None, None, false);
         let running = RunningExchange {
             pair,
@@ -339,16 +325,14 @@ impl AntiEntropy {
                     running.pause_until = Some(until);
                     self.wake_by(until);
                 }
-                ExchangeStep::ListLocal(leaf, after) => {
+                ExchangeStep::ListLocal(range) => {
                     let id = cx.next_read_id();
-                    let range = cx.leaf_item_range(pair.partition, leaf, after);
                     self.pages.insert(id, exchange_id);
-                    cx.list_items(id, range);
+                    cx.list_digests(id, range);
                 }
-                ExchangeStep::MatchRemote(LeafRange { leaf, after, until, hash }) => {
-                    let request = KeysRequest { partition: pair.partition, leaf, after, until, hash };
-                    let rpc = ExchangeRpc::Keys { exchange: exchange_id };
-                    let rpc_id = cx.send_rpc(pair, Kind::Keys, &request);
+                ExchangeStep::Diff(request) => {
+                    let rpc = ExchangeRpc::Diff { exchange: exchange_id };
+                    let rpc_id = cx.send_rpc(pair, Kind::Diff, &request);
                     self.rpcs.insert(rpc_id, rpc);
                 }
                 ExchangeStep::Sync(difference) => self.sync_item(cx, exchange_id, pair, difference),
@@ -364,7 +348,7 @@ impl AntiEntropy {
         cx.env_mut().counters.differences += 1;
         let key = ItemKey::from_bytes(difference.key);
         let Some((key, (_, address))) = key.and_then(|key| Some((key.clone(), key.parts()?))) else {
-            return self.finish_item(cx, exchange_id, SyncResult::Failed);
+            return self.fail_exchange(cx, exchange_id);
         };
         if difference.on_remote {
             let request = ReadRequest { address, dots: Vec::new() };
@@ -391,7 +375,7 @@ impl AntiEntropy {
             LocalRead::Pending => {
                 self.pending_merges.insert(PendingMerge { exchange: exchange_id, address: address.clone(), theirs });
             }
-            LocalRead::QueueFull => self.finish_item(cx, exchange_id, SyncResult::Failed),
+            LocalRead::QueueFull => self.fail_exchange(cx, exchange_id),
         }
     }
 
@@ -420,13 +404,14 @@ impl AntiEntropy {
         copy: LocalCopy,
     ) {
         // The `repair` module handles corrupt copies. This exchange cannot report that the replicas match.
-        let Ok(ours) = copy else { return self.finish_item(cx, exchange_id, SyncResult::Unreadable) };
+        let Ok(ours) = copy else { return self.finish_item(cx, exchange_id, key, SyncResult::Unreadable) };
         // The exchange may have been canceled by a new purge epoch while the copy was being read.
         let Some(pair) = self.running.get(&exchange_id).map(|running| running.pair) else { return };
         let their_item = theirs.as_ref().map(|theirs| theirs.item.clone());
         let joined = theirs.and_then(|theirs| cx.joined(address, ours.as_ref(), theirs));
+        let is_identical = ours.as_ref().map(|ours| &ours.item) == their_item.as_ref();
         // The result to report once the peer has the merged item.
-        let mut on_success = SyncResult::Synced;
+        let mut on_success = if is_identical { SyncResult::Identical } else { SyncResult::Synced };
         if let Some(joined) = &joined {
             let before = ours.as_ref().map_or(0, |stored| stored.record.len());
             let takes_over = cx.awaits_exchange(pair) && !is_leaving(cx, partition);
@@ -434,7 +419,7 @@ impl AntiEntropy {
                 Ok(()) => cx.store(partition, key, ours.as_ref(), joined.clone()),
                 // A replica that could not store the item must not become ready or verified.
                 Err(_) if takes_over || cx.is_unverified(partition) => {
-                    return self.finish_item(cx, exchange_id, SyncResult::Failed);
+                    return self.fail_exchange(cx, exchange_id);
                 }
                 // The peer still receives the local versions.
                 Err(_) => on_success = SyncResult::Unreadable,
@@ -443,12 +428,12 @@ impl AntiEntropy {
             // The other side may have purged this record, and its index row may be lost here.
             cx.store_if_due(partition, key, ours);
         }
-        let Some(stored) = joined.or(ours) else { return self.finish_item(cx, exchange_id, SyncResult::Synced) };
+        let Some(stored) = joined.or(ours) else { return self.finish_item(cx, exchange_id, key, on_success) };
         if Some(&stored.item) == their_item.as_ref() {
-            return self.finish_item(cx, exchange_id, on_success);
+            return self.finish_item(cx, exchange_id, key, on_success);
         }
         let request = MergeRequest { address: address.clone(), record: stored.record };
-        let rpc = ExchangeRpc::Push { exchange: exchange_id, on_success };
+        let rpc = ExchangeRpc::Push { exchange: exchange_id, key: key.clone(), on_success };
         cx.env_mut().counters.exchange_items_sent += 1;
         let rpc_id = cx.send_rpc(pair, Kind::Merge, &request);
         self.rpcs.insert(rpc_id, rpc);
@@ -489,14 +474,10 @@ impl AntiEntropy {
                 }
                 self.drive(cx, exchange);
             }
-            ExchangeRpc::Keys { exchange } => {
-                let reply = (kind == Some(Kind::KeysReply)).then(|| KeysReply::decode(body()).ok()).flatten();
+            ExchangeRpc::Diff { exchange } => {
+                let reply = (kind == Some(Kind::DiffReply)).then(|| DiffReply::decode(body()).ok()).flatten();
                 let Some(reply) = reply else { return self.fail_exchange(cx, exchange) };
-                match reply.status {
-                    PageStatus::All => self.handle_listing(cx, exchange, ExchangeSide::Remote, reply.items, false),
-                    PageStatus::More => self.handle_listing(cx, exchange, ExchangeSide::Remote, reply.items, true),
-                    PageStatus::Same => self.handle_match(cx, exchange),
-                }
+                self.resume(cx, exchange, |exchange| exchange.handle_diff(reply));
             }
             ExchangeRpc::Fetch { exchange, key } => {
                 let reply = (kind == Some(Kind::ReadReply)).then(|| ReadReply::decode(body()).ok()).flatten();
@@ -507,20 +488,20 @@ impl AntiEntropy {
                     Some(ReadResult::Absent) => None,
                     Some(ReadResult::Found(record)) => match decode_verified(&address, &record) {
                         Ok(item) => Some(StoredItem::new(item, record)),
-                        Err(_) => return self.finish_item(cx, exchange, SyncResult::Failed),
+                        Err(_) => return self.fail_exchange(cx, exchange),
                     },
                     Some(ReadResult::Unreadable | ReadResult::Corrupt) => {
-                        return self.finish_item(cx, exchange, SyncResult::Unreadable);
+                        return self.finish_item(cx, exchange, &key, SyncResult::Unreadable);
                     }
                     // The request was for the complete item.
                     Some(ReadResult::Header(_) | ReadResult::Partial(_)) | None => {
-                        return self.finish_item(cx, exchange, SyncResult::Failed);
+                        return self.fail_exchange(cx, exchange);
                     }
                 };
                 cx.env_mut().counters.exchange_items_fetched += 1;
                 self.read_and_merge(cx, exchange, partition, &key, &address, theirs);
             }
-            ExchangeRpc::Push { exchange, on_success } => {
+            ExchangeRpc::Push { exchange, key, on_success } => {
                 let failure = (kind == Some(Kind::Error)).then(|| decode_control::<Failure>(&body(), "error").ok());
                 let result = match (kind, failure.flatten().map(|failure| failure.code)) {
                     (Some(Kind::MergeReply), _) => on_success,
@@ -528,7 +509,7 @@ impl AntiEntropy {
                     (_, Some(FailureCode::Unreadable)) => SyncResult::Unreadable,
                     _ => SyncResult::Failed,
                 };
-                self.finish_item(cx, exchange, result);
+                self.finish_item(cx, exchange, &key, result);
             }
         }
     }
@@ -541,40 +522,20 @@ impl AntiEntropy {
         let Some(exchange_id) = self.pages.remove(&id) else { return };
         match page {
             Err(_) => self.fail_exchange(cx, exchange_id),
-            Ok(page) => {
-                let items = page.items.into_iter().map(|ListedItem { key, hash, .. }| (key, hash)).collect();
-                self.handle_listing(cx, exchange_id, ExchangeSide::Local, items, page.more);
-            }
+            Ok(page) => self.resume(cx, exchange_id, |exchange| exchange.handle_page(page)),
         }
     }
 
-    fn handle_listing(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        exchange_id: u64,
-        side: ExchangeSide,
-        items: Vec<(Bytes, u64)>,
-        more: bool,
-    ) {
+    /// Passes an input to an exchange, if it is still running, and executes its next steps.
+    fn resume(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, input: impl FnOnce(&mut Exchange)) {
         if let Some(running) = self.running.get_mut(&exchange_id) {
-            running.exchange.handle_items(side, items, more);
+            input(&mut running.exchange);
             self.drive(cx, exchange_id);
         }
     }
 
-    /// Handles the peer's reply that its items in a key range match the local items.
-    fn handle_match(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
-        if let Some(running) = self.running.get_mut(&exchange_id) {
-            running.exchange.handle_match();
-            self.drive(cx, exchange_id);
-        }
-    }
-
-    fn finish_item(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, result: SyncResult) {
-        if let Some(running) = self.running.get_mut(&exchange_id) {
-            running.exchange.handle_synced(result);
-            self.drive(cx, exchange_id);
-        }
+    fn finish_item(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, key: &ItemKey, result: SyncResult) {
+        self.resume(cx, exchange_id, |exchange| exchange.handle_synced(key.as_bytes(), result));
     }
 
     fn fail_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
@@ -623,7 +584,7 @@ impl AntiEntropy {
         let pair = running.pair;
         // The peer detects the mismatch in its own exchange and scrubs its own disk.
         if running.exchange.found_corruption() {
-            cx.local_mut().trees_mut().schedule_scrub(pair.partition);
+            cx.local_mut().scrubs_mut().request(pair.partition);
         }
         self.rpcs.retain(|_, rpc| rpc.exchange() != exchange_id);
         if running.incarnation != cx.local().incarnation(pair.partition) {

@@ -168,7 +168,7 @@ impl Dispatcher {
             Some(Kind::Merge) => self.replica_writes.accept_merge(cx, source, frame),
             Some(Kind::Hint) => self.replica_writes.accept_hint(cx, source, frame),
             Some(Kind::Compare) => AntiEntropyServer::accept_compare(cx, source, frame),
-            Some(Kind::Keys) => self.anti_entropy_server.accept_keys(cx, source, frame),
+            Some(Kind::Diff) => self.anti_entropy_server.accept_diff(cx, source, frame),
             Some(Kind::Page) => self.anti_entropy_server.accept_page(cx, source, frame),
             Some(Kind::ReplicaConfig) => self.rebalancer.accept_config(cx, source, frame),
             _ => Err(Failure::new(
@@ -245,7 +245,7 @@ impl Dispatcher {
         }
         let hints = Handoff::next_wake(env, local).into_iter().chain(self.orphan_hints.next_wake(local));
         let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
-        let background = background.chain(self.purger.next_wake());
+        let background = background.chain(self.purger.next_wake()).chain(local.scrubs().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
         let moves = moves.chain(self.anti_entropy_server.next_wake()).chain(self.recheck.next_wake());
         requests.chain(hints).chain(background).chain(moves).min()
@@ -273,6 +273,7 @@ impl Dispatcher {
             self.anti_entropy.handle_tick(cx);
             self.process_events(cx);
         }
+        cx.poll_scrubs();
         self.purger.handle_tick(cx);
         self.confirmation.handle_tick(cx, &self.requests, &self.rebalancer);
         self.process_events(cx);

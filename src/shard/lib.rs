@@ -71,7 +71,9 @@ use bytes::Bytes;
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
-use quorate_protocol::replica::{Batch, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, Storage};
+use quorate_protocol::replica::{
+    Batch, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, Storage,
+};
 use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
@@ -344,9 +346,20 @@ impl Shard {
         self.dispatcher.scans.handle_page(&mut self.env, id, result);
     }
 
-    /// Handles the result of a `Storage::list_items` call.
+    /// Handles the result of a `Storage::list_items` or `Storage::list_digests` call.
     pub fn handle_items(&mut self, now: Now, id: ReadId, page: Result<ItemPage, ReadError>, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_items(cx, id, page));
+    }
+
+    /// Handles the result of a `Storage::scrub` call.
+    pub fn handle_scrub(
+        &mut self,
+        now: Now,
+        id: ReadId,
+        page: Result<ScrubPage, ReadError>,
+        storage: &mut dyn Storage,
+    ) {
+        self.with_context(now, storage, |_, cx| cx.finish_scrub_page(id, page));
     }
 
     /// Handles the result of a `Storage::list_hints` call.
@@ -448,8 +461,13 @@ impl Shard {
     /// Starts a throttled background scrub, which checks all stored items against the Merkle trees to detect
     /// corruption.
     pub fn scrub(&mut self, now: Now) {
-        self.local.trees_mut().scrub_all();
-        self.dispatcher.anti_entropy.wake_by(now.instant);
+        self.local.scrubs_mut().request_all(now.instant);
+    }
+
+    /// Returns the longest time for which one of the shard's partitions has not been scrubbed.
+    #[must_use]
+    pub fn oldest_scrub_age(&self, now: Now) -> Duration {
+        self.local.scrubs().oldest_age(now.wall_time)
     }
 
     /// Returns the current and pending owners of one of this shard's partitions, as known to this node.

@@ -3,7 +3,8 @@
 //! A node is *degraded* from the moment that it may have lost data until the loss has been repaired. Fewer than W
 //! owners of a partition are degraded at a time, but any number may be degraded in turn.
 
-use quorate_protocol::replica::decode_verified;
+use quorate_protocol::merkle::ListedItem;
+use quorate_protocol::replica::{DigestCodec, decode_verified};
 use quorate_protocol::version::{Dot, Siblings};
 
 use crate::checkers::convergence::{pending_rebalance, tree_matches_disk};
@@ -40,7 +41,7 @@ pub(crate) fn try_degrade(sim: &mut SimCluster, node_idx: u16) -> bool {
     is_tolerable
 }
 
-/// Removes one item from a simulated disk without any error, as a bug in the storage engine would.
+/// Removes one item's record, its digest index row or both without any error, as a bug in the storage engine would.
 ///
 /// The replica does not notice the loss and still counts toward R. An item is therefore removed only if W other owners
 /// have it, so that every read quorum still finds it.
@@ -52,8 +53,12 @@ pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     let has_same = |node: &&SimNode| !node.is_degraded() && node.disk.stored_durably(partition, &key) == record;
     let others = owners(sim, item).filter(|node| node.view.me != sim.nodes[at].view.me).filter(has_same).count();
     if others >= usize::from(sim.options.w) && pending_rebalance(sim).is_none() && try_degrade(sim, node_idx) {
-        sim.trace(|| Some(format!("n{} loses {}", node_idx + 1, key.escape_ascii())));
-        sim.nodes[at].disk.lose_record(partition, &key);
+        let row = DigestCodec::default().encode(partition, &ListedItem::absent(key.clone())).key;
+        let rows = [key, row];
+        for key in sim.disk_rng.pick(&[&rows[..1], &rows[1..], &rows[..]]) {
+            sim.trace(|| Some(format!("n{} loses {}", node_idx + 1, key.escape_ascii())));
+            sim.nodes[at].disk.lose_record(partition, key);
+        }
         sim.nodes[at].corrupt = true;
         sim.oracle.items[item_idx].vanished_on.push(node_idx);
     }
@@ -83,11 +88,14 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
     let node = &sim.nodes[at];
     let is_readable =
         |item: &ItemHistory| item.vector_of(node.disk.stored(item.partition, item.key.as_bytes())).is_some();
-    let is_intact = || {
-        node.disk.stored_hints().next().is_none()
-            && sim.oracle.items.iter().all(is_readable)
-            && node.view.layout.owned_by(node.view.me).all(|partition| tree_matches_disk(sim, at, partition))
-    };
+    let is_intact =
+        || {
+            node.disk.stored_hints().next().is_none()
+                && sim.oracle.items.iter().all(is_readable)
+                && node.view.layout.owned_by(node.view.me).all(|partition| {
+                    node.disk.index_matches_records(partition) && tree_matches_disk(sim, at, partition)
+                })
+        };
     let will_lose_more = node.disk.fail_sync || node.disk.boot_record.change_log_lost || node.restore_loop.is_some();
     !node.is_unverified() && node.purge_epoch == sim.purge.epoch && !will_lose_more && (!node.corrupt || is_intact())
 }

@@ -20,9 +20,10 @@ use std::ops::Bound;
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
 use quorate_protocol::replica::{
-    Batch, DueIndex, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
-    PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,
-    change_sequence, hint_prefix, is_in_hints_family, replica_config_key, verified_header,
+    Batch, DigestRange, DueIndex, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup,
+    MapCursor, Mutation, PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage,
+    ScanRange, ScrubPage, ScrubRange, Storage, change_sequence, hint_prefix, is_in_hints_family, replica_config_key,
+    verified_header,
 };
 use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
@@ -35,6 +36,10 @@ use crate::rng::SimRng;
 
 /// The number of trimmed change log entries that are deleted together.
 const LOG_TRIM_BATCH: u64 = 16;
+
+/// The page limits of index listings and scrubs in odd-numbered partitions. No run has enough items to fill real pages.
+const SHORT_PAGE_ITEMS: usize = 8;
+const SHORT_PAGE_BYTES: u64 = 2048;
 
 /// The number of recent batches that exist only in the write-ahead log.
 const UNDO_BATCHES_MAX: usize = 64;
@@ -123,6 +128,10 @@ enum DiskRead {
     Hints(ReadId, HintRange),
     /// A request for one page of a partition's items with their hashes.
     Items(ReadId, ItemRange),
+    /// A request for one page of a partition's digest index.
+    Digests(ReadId, DigestRange),
+    /// A request to compare one page of records with the digest index.
+    Scrub(ReadId, ScrubRange),
     /// A request for one page of the items that share a key, ordered by sort key.
     Range(ReadId, KeyRange),
 }
@@ -142,7 +151,9 @@ impl DiskRead {
             }
             Self::Scan(id, partition, range) => ShardInput::Scan { id: *id, page: disk.scan(*partition, range) },
             Self::Hints(id, range) => ShardInput::Hints { id: *id, page: disk.hints(range) },
-            Self::Items(id, range) => ShardInput::Items { id: *id, page: disk.items(bug, range) },
+            Self::Items(id, range) => ShardInput::Items { id: *id, page: disk.items(range) },
+            Self::Digests(id, range) => ShardInput::Items { id: *id, page: disk.digests(bug, range) },
+            Self::Scrub(id, range) => ShardInput::Scrub { id: *id, page: disk.scrub(range) },
             Self::Range(id, range) => ShardInput::Range { id: *id, page: disk.range(range) },
         }
     }
@@ -351,21 +362,35 @@ impl SimDisk {
     /// Reads one page of a partition's item keys from the simulated disk.
     pub(crate) fn scan(&self, partition: PartitionId, range: &ScanRange) -> ScanPage {
         let Some(map) = self.committed.get(&partition) else { return ScanPage::default() };
-        let from = range.after.as_ref().map_or_else(
-            || Bytes::from_static(&[KeyKind::Item as u8]),
-            |key| {
-                let mut next = key.as_bytes().to_vec();
-                next.push(0);
-                next.into()
-            },
-        );
-        let end = Bytes::from_static(&[KeyKind::Item as u8 + 1]);
-        let in_table = |key: &Bytes| {
-            range.table.is_empty() || table_of(key).is_some_and(|table| table.as_slice() == range.table.as_ref())
-        };
-        let mut keys = map.range(from..end).map(|(key, _)| key.clone()).filter(in_table);
-        let page: Vec<Bytes> = keys.by_ref().take(range.limit).collect();
-        ScanPage { more: page.len() == range.limit && keys.next().is_some(), keys: page }
+        range.read(&mut MapCursor::new(map))
+    }
+
+    /// Lists a page of the digest index for a shard.
+    fn digests(&self, bug: Option<SimBug>, range: &DigestRange) -> ItemPage {
+        let Some(map) = self.committed.get(&range.partition) else { return ItemPage::default() };
+        if bug == Some(SimBug::SkipTreeLeaf) {
+            let mut page = range.read(&mut MapCursor::new(map));
+            // Partition bits do not matter here: any subset of the items will do if it is the same on all nodes.
+            page.items.retain(|item| !leaf_of(&item.key, 0).is_multiple_of(4));
+            return page;
+        }
+        let limit = if range.partition.as_u16() % 2 == 1 { SHORT_PAGE_ITEMS } else { range.limit };
+        DigestRange { limit, ..range.clone() }.read(&mut MapCursor::new(map))
+    }
+
+    /// Compares a page of records with the digest index for a shard.
+    fn scrub(&self, range: &ScrubRange) -> ScrubPage {
+        let Some(map) = self.committed.get(&range.partition) else { return ScrubPage::default() };
+        let bytes = if range.partition.as_u16() % 2 == 1 { SHORT_PAGE_BYTES } else { range.bytes };
+        ScrubRange { bytes, ..range.clone() }.read(&mut MapCursor::new(map))
+    }
+
+    /// Returns whether the digest index of a partition has exactly the rows that its records call for.
+    pub(crate) fn index_matches_records(&self, partition: PartitionId) -> bool {
+        let Some(map) = self.committed.get(&partition) else { return true };
+        let mut rows = DigestRange::all(partition, Bytes::new(), usize::MAX).read(&mut MapCursor::new(map)).items;
+        rows.sort_by(|a, b| a.key.cmp(&b.key));
+        rows_of_kind(map, KeyKind::Item).map(|(key, record)| ListedItem::of(key.clone(), record)).eq(rows)
     }
 
     /// Lists hints for a shard. The simulated disk stores hints in the same map as the items of their partition.
@@ -381,16 +406,14 @@ impl SimDisk {
     }
 
     /// Lists items and their hashes for a shard.
-    pub(crate) fn items(&self, bug: Option<SimBug>, range: &ItemRange) -> ItemPage {
+    pub(crate) fn items(&self, range: &ItemRange) -> ItemPage {
         let Some(map) = self.committed.get(&range.partition) else { return ItemPage::default() };
         let until = range.until.clone().unwrap_or(Bytes::from_static(&[KeyKind::Item as u8 + 1]));
         let from = range.from.clone().max(range.after.clone());
         if from >= until {
             return ItemPage::default();
         }
-        // Partition bits do not matter here: any subset of the items will do if it is the same on all nodes.
-        let skipped = |key: &Bytes| bug == Some(SimBug::SkipTreeLeaf) && leaf_of(key, 0).is_multiple_of(4);
-        let rows = map.range(from..until).filter(|(key, _)| **key > range.after && !skipped(key));
+        let rows = map.range(from..until).filter(|(key, _)| **key > range.after);
         let listed = |(key, record): (&Bytes, &Bytes)| ListedItem::of(key.clone(), record);
         let (mut page, mut bytes) = (ItemPage::default(), 0);
         for (key, record) in rows {
@@ -500,7 +523,7 @@ impl SimDisk {
         }
     }
 
-    /// Removes a stored item without leaving a trace, to simulate silent data loss.
+    /// Removes a stored row without leaving a trace, to simulate silent data loss.
     pub(crate) fn lose_record(&mut self, partition: PartitionId, key: &Bytes) {
         self.cached.remove(key);
         self.altered_partitions.insert(partition);
@@ -587,12 +610,6 @@ fn rows_of_kind(map: &BTreeMap<Bytes, Bytes>, kind: KeyKind) -> btree_map::Range
     map.range::<[u8], _>((Bound::Included(&[kind as u8][..]), Bound::Excluded(&[kind as u8 + 1][..])))
 }
 
-fn table_of(key: &Bytes) -> Option<Vec<u8>> {
-    let rest = key.get(9..)?;
-    let end = rest.iter().position(|byte| *byte == 0)?;
-    rest.get(..end).map(<[u8]>::to_vec)
-}
-
 fn apply(image: &mut PartitionData, mutations: &[Mutation]) {
     for mutation in mutations {
         let map = image.entry(mutation.partition).or_default();
@@ -660,6 +677,14 @@ impl Storage for ShardDisk<'_> {
         self.queue_read(DiskRead::Items(id, range));
     }
 
+    fn list_digests(&mut self, id: ReadId, range: DigestRange) {
+        self.queue_read(DiskRead::Digests(id, range));
+    }
+
+    fn scrub(&mut self, id: ReadId, range: ScrubRange) {
+        self.queue_read(DiskRead::Scrub(id, range));
+    }
+
     fn read_range(&mut self, id: ReadId, range: KeyRange) {
         self.queue_read(DiskRead::Range(id, range));
     }
@@ -699,6 +724,7 @@ impl Storage for ShardDisk<'_> {
         Ok(PartitionImage {
             log: rows_of_kind(map, KeyKind::Change).map(entry).collect::<Result<_, ReadError>>()?,
             tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.stored_tree(record, map)),
+            scrub_progress: map.get([KeyKind::ScrubProgress as u8].as_slice()).cloned(),
             transfer_progress: map.get([KeyKind::TransferProgress as u8].as_slice()).cloned(),
         })
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_protocol::purge::PurgeState;
-use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
+use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::Frame;
@@ -51,6 +51,10 @@ pub(crate) enum ShardInput {
     Items {
         id: ReadId,
         page: ItemPage,
+    },
+    Scrub {
+        id: ReadId,
+        page: ScrubPage,
     },
     Range {
         id: ReadId,

@@ -249,6 +249,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
             ShardInput::Scan { id, page } => shard.handle_scan(id, Ok(page)),
             ShardInput::Hints { id, page } => shard.handle_hints(now, id, Ok(page), &mut shard_disk),
             ShardInput::Items { id, page } => shard.handle_items(now, id, Ok(page), &mut shard_disk),
+            ShardInput::Scrub { id, page } => shard.handle_scrub(now, id, Ok(page), &mut shard_disk),
             ShardInput::Range { id, page } => shard.handle_range(now, id, Ok(page), &mut shard_disk),
             ShardInput::Durable(sequence) => shard.handle_durable(now, sequence, &mut shard_disk),
             ShardInput::Link { peer, up } => shard.handle_peer(now, PeerIndex::new(peer), up, &mut shard_disk),

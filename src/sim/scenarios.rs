@@ -95,6 +95,10 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.scanners, options.network.loss) = (200, 4, 50_000);
         }
+        InjectedBug::TrustDigestIndex => {
+            with_faults(options, &[Fault::LoseRecord, Fault::CorruptValue], options.durability);
+            options.load.keys = 200;
+        }
         InjectedBug::KeepActorAfterRecordLoss => {
             with_faults(options, &[Fault::CorruptValue, Fault::CorruptHeader, Fault::Reset], options.durability);
             (options.nemesis.interval_ms, options.load.keys, options.load.blind_writers) = (20, 1, 4);

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
+use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage};
 use quorate_protocol::types::PartitionId;
 
 /// The callbacks that notify a shard of completed reads, completed fsyncs and disk failure.
@@ -44,6 +44,13 @@ pub enum ReadCompletion {
         id: ReadId,
         /// The page of items, or the read error.
         result: Result<ItemPage, ReadError>,
+    },
+    /// The result of comparing one page of records with the digest index.
+    Scrub {
+        /// The ID that the shard assigned to the read.
+        id: ReadId,
+        /// The mismatches in the page, or the read error.
+        result: Result<ScrubPage, ReadError>,
     },
     /// The result of a range read: one page of the items that share a key.
     Range {

@@ -51,6 +51,7 @@ impl<'db> CfWriter<'db> {
 
     /// Adds a mutation to `batch`. Deletes of change log entries are deferred and combined into range deletions.
     pub(crate) fn write(&mut self, Mutation { key, value, .. }: &Mutation, batch: &mut WriteBatch) {
+        self.family.written_buckets().record(key);
         match (change_sequence(key), value) {
             (sequence, Some(value)) => {
                 self.logged_bytes = self.logged_bytes.saturating_add(sequence.map_or(0, |_| value.len()));

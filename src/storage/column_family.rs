@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use quorate_protocol::types::PartitionId;
 
+use crate::digest_index::WrittenBuckets;
+
 /// The name of a RocksDB column family: `meta`, `hints` or a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CfName {
@@ -51,15 +53,26 @@ pub(crate) struct ColumnFamily {
     first_unflushed: AtomicU32,
     /// The number of memtable entries that scans have sorted since the last flush was requested.
     sorted_entries: AtomicU64,
+    written_buckets: WrittenBuckets,
 }
 
 impl ColumnFamily {
     pub(crate) fn new(name: CfName) -> Self {
-        Self { name, text: name.to_string(), first_unflushed: AtomicU32::new(0), sorted_entries: AtomicU64::new(0) }
+        Self {
+            name,
+            text: name.to_string(),
+            first_unflushed: AtomicU32::new(0),
+            sorted_entries: AtomicU64::new(0),
+            written_buckets: WrittenBuckets::default(),
+        }
     }
 
     pub(crate) fn name(&self) -> CfName {
         self.name
+    }
+
+    pub(crate) fn written_buckets(&self) -> &WrittenBuckets {
+        &self.written_buckets
     }
 
     /// Returns the column family's name in RocksDB.

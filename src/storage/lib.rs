@@ -80,6 +80,7 @@ mod cf_writer;
 mod column_family;
 mod corruption_monitor;
 mod database;
+mod digest_index;
 mod dir_identity;
 mod directory;
 mod flusher;

@@ -9,15 +9,18 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
-use quorate_protocol::replica::{HintRange, ItemKey, ItemRange, KeyRange, ReadError, ReadId};
+use quorate_protocol::replica::{
+    DigestRange, HintRange, ItemKey, ItemRange, KeyRange, ReadError, ReadId, ScanRange, ScrubRange,
+};
 use quorate_protocol::types::PartitionId;
 
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::column_family::CfName;
 use crate::database::Database;
+use crate::digest_index::{read_digest_page, read_scan_page, read_scrub_page};
 use crate::hints::read_hint_page;
 use crate::range::read_range_page;
-use crate::scan::{KeyScan, ScanStep, missing_partition, read_item_page};
+use crate::scan::{missing_partition, read_item_page};
 
 /// A disk read queued for the read pool, with the callback that receives its result.
 #[derive(Debug)]
@@ -31,7 +34,9 @@ pub(crate) struct ReadJob {
 #[derive(Debug)]
 pub(crate) enum ReadTask {
     Read { partition: PartitionId, key: ItemKey },
-    Scan(KeyScan),
+    Scan(PartitionId, ScanRange),
+    Digests(DigestRange),
+    Scrub(ScrubRange),
     Hints(HintRange),
     Items(ItemRange),
     Range(KeyRange),
@@ -66,7 +71,7 @@ impl ReadPool {
             let (database, queue) = (Arc::clone(database), Arc::clone(&pool.queue));
             let run = move || {
                 while let Some(job) = queue.pop() {
-                    job.run(&database, &queue);
+                    job.run(&database);
                 }
             };
             pool.threads.push(thread::Builder::new().name(format!("read-{index}")).spawn(run)?);
@@ -119,20 +124,6 @@ impl ReadQueue {
         Ok(())
     }
 
-    /// Queues the next step of a disk read that is already running. This can exceed the queue limit `JOBS_MAX` by at
-    /// most the number of threads.
-    fn requeue(&self, job: ReadJob) {
-        let mut state = self.lock();
-        if state.stopping {
-            drop(state);
-            job.reject(&stopped_error());
-            return;
-        }
-        state.jobs.push_back(job);
-        drop(state);
-        self.not_empty.notify_one();
-    }
-
     /// Waits for the next queued disk read. Returns `None` when the thread pool stops.
     fn pop(&self) -> Option<ReadJob> {
         let mut state = self.lock();
@@ -153,7 +144,7 @@ impl ReadQueue {
 }
 
 impl ReadJob {
-    fn run(self, database: &Database, queue: &ReadQueue) {
+    fn run(self, database: &Database) {
         let Self { id, task, callbacks } = self;
         match task {
             ReadTask::Read { partition, key } => {
@@ -172,11 +163,18 @@ impl ReadJob {
                 let result = read_hint_page(database, &range);
                 (callbacks.completed)(ReadCompletion::Hints { id, result });
             }
-            ReadTask::Scan(scan) => match scan.step(database) {
-                Ok(ScanStep::Page(page)) => (callbacks.completed)(ReadCompletion::Scan { id, result: Ok(page) }),
-                Ok(ScanStep::Continue(scan)) => queue.requeue(Self { id, task: ReadTask::Scan(scan), callbacks }),
-                Err(error) => (callbacks.completed)(ReadCompletion::Scan { id, result: Err(error) }),
-            },
+            ReadTask::Scan(partition, range) => {
+                let result = read_scan_page(database, partition, &range);
+                (callbacks.completed)(ReadCompletion::Scan { id, result });
+            }
+            ReadTask::Digests(range) => {
+                let result = read_digest_page(database, &range);
+                (callbacks.completed)(ReadCompletion::Items { id, result });
+            }
+            ReadTask::Scrub(range) => {
+                let result = read_scrub_page(database, &range);
+                (callbacks.completed)(ReadCompletion::Scrub { id, result });
+            }
         }
     }
 
@@ -185,9 +183,10 @@ impl ReadJob {
         let (id, error) = (self.id, error.clone());
         let completion = match self.task {
             ReadTask::Read { .. } => ReadCompletion::Read { id, result: Err(error) },
-            ReadTask::Scan(_) => ReadCompletion::Scan { id, result: Err(error) },
+            ReadTask::Scrub(_) => ReadCompletion::Scrub { id, result: Err(error) },
+            ReadTask::Scan(..) => ReadCompletion::Scan { id, result: Err(error) },
             ReadTask::Hints(_) => ReadCompletion::Hints { id, result: Err(error) },
-            ReadTask::Items(_) => ReadCompletion::Items { id, result: Err(error) },
+            ReadTask::Items(_) | ReadTask::Digests(_) => ReadCompletion::Items { id, result: Err(error) },
             ReadTask::Range(_) => ReadCompletion::Range { id, result: Err(error) },
         };
         (self.callbacks.completed)(completion);

@@ -39,8 +39,8 @@
 //! blobs inline, and later compactions move them to blob files again.
 //!
 //! Only the items of a partition with gaps are kept. Its change log and Merkle tree describe lost writes, so it starts
-//! as a new replica that anti-entropy completes. The expiry and purge indexes are derived from the items again, because
-//! a tombstone without an index row would never be purged.
+//! as a new replica that anti-entropy completes. All indexes are derived from the items again. An old digest index
+//! would hide the loss from anti-entropy, and a tombstone without a purge index row would never be purged.
 //!
 //! # Limitations
 //!
@@ -53,7 +53,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::replica::{DueIndex, KeyKind};
+use bytes::Bytes;
+use quorate_protocol::merkle::ListedItem;
+use quorate_protocol::replica::{DigestCodec, DueIndex, KeyKind};
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::Siblings;
 use rocksdb::{DBRawIterator, IngestExternalFileOptions, ReadOptions, SstFileWriter, WriteBatch, WriteOptions};
@@ -427,16 +429,21 @@ impl<'a> Rebuilder<'a> {
         self.index_items(name)
     }
 
-    /// Recreates the index rows that schedule TTL expiry and tombstone removal for all items of a rebuilt column
+    /// Recreates the rows of the digest, expiry and purge indexes for all items of a rebuilt column
     /// family. The rows are fsynced later, by `record_report`.
     fn index_items(&self, name: CfName) -> Result<(), RebuildError> {
+        let Some(partition) = partition_of(name) else { return Ok(()) };
+        let mut codec = DigestCodec::default();
         let missing_cf = || RebuildError::RocksDb(format!("column family {name} is missing"));
         let (handle, family) = self.database.cf_handle(name).zip(self.database.family(name)).ok_or_else(missing_cf)?;
         let mut iter = self.iter_range(name, &[KeyKind::Item as u8], &[KeyKind::Item as u8 + 1])?;
         iter.seek_to_first();
         let mut batch = WriteBatch::default();
         while let Some((key, record)) = iter.item() {
-            // A corrupt record gets its rows when it is repaired.
+            let digest = codec.encode(partition, &ListedItem::of(Bytes::copy_from_slice(key), record));
+            family.written_buckets().record(&digest.key);
+            batch.put_cf(&handle, digest.key, digest.value.unwrap_or_default());
+            // A corrupt record gets its other rows when it is repaired.
             let due = Siblings::decode_copied(record).map(|item| item.due_times()).unwrap_or_default();
             for row in DueIndex::ALL.into_iter().filter_map(|index| Some(index.row_key(index.position(due)?, key))) {
                 batch.put_cf(&handle, row, b"");

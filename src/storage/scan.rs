@@ -1,19 +1,8 @@
-//! Lists item keys in bounded steps.
-//!
-//! The items of all tables share a partition in hash order, so the keys of a small table can be far apart. One step of
-//! a scan skips at most [`SKIPPED_MAX`] consecutive keys of other tables. At that limit:
-//!
-//! - If the step has found keys, it returns them with `more`. The next page starts after the last of them and skips the
-//!   same keys again, which leads to the second case.
-//! - If it has found none, an empty page would not advance the caller. The scan therefore keeps its own cursor, goes to
-//!   the back of the read queue and continues later.
-//!
-//! A page is thus empty only at the end of the range, every page makes progress, and a scan delays other reads by at
-//! most one step.
+//! Iteration over a partition's rows in key order.
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
-use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ScanPage, ScanRange};
+use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError};
 use quorate_protocol::types::PartitionId;
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 use rocksdb::{DBRawIterator, ReadOptions};
@@ -21,76 +10,6 @@ use rocksdb::{DBRawIterator, ReadOptions};
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::flusher;
-
-/// The state of an incremental scan over the item keys of one partition.
-#[derive(Debug)]
-pub(crate) struct KeyScan {
-    partition: PartitionId,
-    /// The table name with its terminator byte, or empty to match all tables.
-    table: Vec<u8>,
-    limit: usize,
-    /// The first key that has not been examined.
-    cursor: Vec<u8>,
-}
-
-/// The result of one bounded step of a scan over a partition's keys: a page of matching keys, or the state from which
-/// to continue.
-#[derive(Debug)]
-pub(crate) enum ScanStep {
-    /// A page of keys to return to the shard.
-    Page(ScanPage),
-    /// No matching key was found yet, and the scan must continue from its cursor.
-    Continue(KeyScan),
-}
-
-impl KeyScan {
-    pub(crate) fn new(partition: PartitionId, range: &ScanRange) -> Self {
-        let mut table = range.table.to_vec();
-        if !table.is_empty() {
-            table.push(0);
-        }
-        let cursor = range.after.as_ref().map_or_else(|| vec![KeyKind::Item as u8], |key| successor(key.as_bytes()));
-        Self { partition, table, limit: range.limit.clamp(1, PAGE_KEYS_MAX), cursor }
-    }
-
-    /// Runs one bounded step of the scan. May block on the disk.
-    pub(crate) fn step(mut self, database: &Database) -> Result<ScanStep, ReadError> {
-        let mut options = ReadOptions::default();
-        // A scan would evict hot blocks from the cache.
-        options.fill_cache(false);
-        options.set_iterate_upper_bound([KeyKind::Item as u8 + 1]);
-        let mut iter = iter_partition(database, self.partition, options)?;
-        iter.seek(&self.cursor);
-        let mut keys = Vec::new();
-        let mut skipped = 0;
-        while let Some(key) = iter.key() {
-            if keys.len() == self.limit || skipped == SKIPPED_MAX {
-                break;
-            }
-            if self.matches_table(key) {
-                keys.push(Bytes::copy_from_slice(key));
-                skipped = 0;
-            } else {
-                skipped += 1;
-            }
-            iter.next();
-        }
-        // A corrupt block invalidates the iterator just like the end of the range, so check the status.
-        iter.status().map_err(|error| database.read_error(CfName::Partition(self.partition), error))?;
-        match iter.key() {
-            Some(next) if keys.is_empty() => {
-                self.cursor = next.to_vec();
-                Ok(ScanStep::Continue(self))
-            }
-            next => Ok(ScanStep::Page(ScanPage { keys, more: next.is_some() })),
-        }
-    }
-
-    /// Returns whether an item key belongs to the scanned table.
-    fn matches_table(&self, key: &[u8]) -> bool {
-        key.get(TABLE_OFFSET..).is_some_and(|rest| rest.starts_with(&self.table))
-    }
-}
 
 /// Reads all rows of one type from a column family, and returns their keys and values in key order.
 pub(crate) fn rows_of_kind(
@@ -115,7 +34,7 @@ pub(crate) fn rows_of_kind(
 
 /// Returns a total-order iterator over a partition. Every such iterator sorts the memtable (see `tuning`), so this also
 /// starts a flush of a large memtable to speed up later pages.
-fn iter_partition(
+pub(crate) fn iter_partition(
     database: &Database,
     partition: PartitionId,
     options: ReadOptions,
@@ -123,7 +42,7 @@ fn iter_partition(
     let family = database.family(CfName::Partition(partition)).ok_or_else(|| missing_partition(partition))?;
     let handle = database.cf_handle(family.name()).ok_or_else(|| missing_partition(partition))?;
     let entries = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE);
-    // An exchange lists one Merkle leaf at a time, so even a small memtable can be sorted hundreds of times.
+    // Every page needs a new iterator, so even a small memtable can be sorted hundreds of times.
     let is_expensive = entries > SCAN_MEMTABLE_ENTRIES_MAX
         || entries > SCAN_MEMTABLE_ENTRIES_CHEAP && family.add_sorted_entries(entries) > SORTED_ENTRIES_MAX;
     // Do not flush while a flush is pending, or a long scan would add a small memtable every few pages.
@@ -166,7 +85,7 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
     Ok(page)
 }
 
-/// Number of memtable entries above which a scan triggers a flush: about 2,000 records with their change log entries.
+/// Number of memtable entries above which a scan triggers a flush: about 1,300 records with their index and log rows.
 /// Record size is irrelevant, because only pointers are sorted.
 pub(crate) const SCAN_MEMTABLE_ENTRIES_MAX: u64 = 4000;
 /// Number of memtable entries up to which a scan never triggers a flush. Sorting so few entries costs less than
@@ -181,18 +100,3 @@ const ITEM_PAGE_BYTES: usize = 4 * 1024 * 1024;
 pub(crate) fn missing_partition(partition: PartitionId) -> ReadError {
     ReadError(format!("partition {partition} has no column family on this node"))
 }
-
-/// Returns the smallest key that is greater than `key`.
-fn successor(key: &[u8]) -> Vec<u8> {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next
-}
-
-/// Offset of the table name in an item key, after the kind byte and the hash.
-const TABLE_OFFSET: usize = 1 + 8;
-/// Maximum number of consecutive keys of other tables that one scan step skips, which takes a few milliseconds.
-pub(crate) const SKIPPED_MAX: usize = 4096;
-/// Maximum number of keys in a scan page, which is 17 MiB with the longest keys.
-pub(crate) const PAGE_KEYS_MAX: usize = 4096;

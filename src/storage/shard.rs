@@ -26,8 +26,8 @@ use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
-    Batch, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage, ReadError, ReadId,
-    RecordDigest, ScanRange, Storage, change_sequence, is_in_hints_family,
+    Batch, DigestRange, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage, ReadError,
+    ReadId, RecordDigest, ScanRange, ScrubRange, Storage, change_sequence, is_in_hints_family,
 };
 use quorate_protocol::types::PartitionId;
 use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
@@ -41,7 +41,7 @@ use crate::flusher::FlusherTask;
 use crate::hints::visit_hints;
 use crate::item_cache::ItemCache;
 use crate::read_pool::{ReadJob, ReadQueue, ReadTask};
-use crate::scan::{KeyScan, missing_partition, rows_of_kind};
+use crate::scan::{missing_partition, rows_of_kind};
 
 /// An error from committing a shard's write batch to RocksDB.
 ///
@@ -278,7 +278,7 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
-        if let Err(error) = self.submit_read(id, ReadTask::Scan(KeyScan::new(partition, &range))) {
+        if let Err(error) = self.submit_read(id, ReadTask::Scan(partition, range)) {
             // A scan can only complete through the callback, which is safe to call here because it does not block.
             (self.callbacks.completed)(ReadCompletion::Scan { id, result: Err(error) });
         }
@@ -287,6 +287,18 @@ impl Storage for ShardStorage<'_> {
     fn list_items(&mut self, id: ReadId, range: ItemRange) {
         if let Err(error) = self.submit_read(id, ReadTask::Items(range)) {
             (self.callbacks.completed)(ReadCompletion::Items { id, result: Err(error) });
+        }
+    }
+
+    fn list_digests(&mut self, id: ReadId, range: DigestRange) {
+        if let Err(error) = self.submit_read(id, ReadTask::Digests(range)) {
+            (self.callbacks.completed)(ReadCompletion::Items { id, result: Err(error) });
+        }
+    }
+
+    fn scrub(&mut self, id: ReadId, range: ScrubRange) {
+        if let Err(error) = self.submit_read(id, ReadTask::Scrub(range)) {
+            (self.callbacks.completed)(ReadCompletion::Scrub { id, result: Err(error) });
         }
     }
 
@@ -337,7 +349,10 @@ impl Storage for ShardStorage<'_> {
         let transfer_cursor = database.db().get_pinned_cf(&writer.handle, [KeyKind::TransferProgress as u8]);
         // Without a cursor, the partition transfer restarts from the beginning.
         let transfer_cursor = transfer_cursor.ok().flatten().map(|key| Bytes::copy_from_slice(&key));
-        Ok(PartitionImage { log: log?, tree, transfer_progress: transfer_cursor })
+        // Unreadable progress is reported as an empty record, which is invalid and makes the shard scrub at once.
+        let scrub_progress = database.db().get_cf(&writer.handle, [KeyKind::ScrubProgress as u8]);
+        let scrub_progress = scrub_progress.map_or(Some(Bytes::new()), |record| record.map(Bytes::from));
+        Ok(PartitionImage { log: log?, tree, transfer_progress: transfer_cursor, scrub_progress })
     }
 }
 

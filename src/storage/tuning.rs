@@ -9,6 +9,7 @@
 //! statistics (they cost about 5% of a read) and no atomic flush. With atomic flush, one full memtable would flush them
 //! all, and the log already keeps column families consistent.
 
+use quorate_protocol::replica::{DigestKey, KeyKind};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, DataBlockIndexType, LogLevel,
     Options, SliceTransform, WriteBufferManager,
@@ -182,14 +183,25 @@ fn hash_memtable_options(memtable_bytes: usize) -> Options {
     let memtable = format!("memtable_factory={{id=hash_linkedlist;bucket_count={buckets};log_when_flash=false}}");
     let mut options = Options::default().get_options_from_string(memtable).expect("valid RocksDB option string");
     // Bloom filters now hold these prefixes as well as the full keys, so they take 20 bits per item instead of 10.
-    options.set_prefix_extractor(SliceTransform::create("quorate.kind-and-hash", kind_and_hash, None));
+    options.set_prefix_extractor(SliceTransform::create(
+        "quorate.kind-and-hash",
+        kind_and_hash,
+        Some(has_prefix_filter),
+    ));
     options
 }
 
 /// Extracts the RocksDB prefix of a storage key: the row type byte and the key hash. Items that differ only in their
-/// sort key have the same prefix.
+/// sort key have the same prefix. The prefix of a digest index row includes its table.
 fn kind_and_hash(key: &[u8]) -> &[u8] {
-    key.get(..KIND_AND_HASH_BYTES).unwrap_or(key)
+    let length = DigestKey::parse(key).map_or(KIND_AND_HASH_BYTES, |row| key.len() - row.suffix.len());
+    key.get(..length).unwrap_or(key)
+}
+
+/// Returns whether table files filter `key` by its prefix. Digest index rows use their prefix only as a memtable
+/// bucket, because a scan continues past the prefix that it seeks (see `digest_index`).
+fn has_prefix_filter(key: &[u8]) -> bool {
+    key.first() != Some(&(KeyKind::Digest as u8))
 }
 
 fn set_threads(options: &mut Options) {

@@ -7,8 +7,12 @@ use bytes::{BufMut, Bytes};
 use proptest::prelude::*;
 
 use super::*;
-use crate::merkle::{FANOUT, ListedItem, MerkleTree, item_hash, leaf_of, running_hash};
+use crate::merkle::{FANOUT, ListedItem, MerkleTree};
+use crate::replica::{DigestCodec, DigestRange, ItemPage, MapCursor};
 use crate::types::{Instant, PartitionId};
+use crate::wire::{Body, DiffReply};
+
+const PARTITION: PartitionId = PartitionId::new(0);
 
 type Map = BTreeMap<Bytes, u64>;
 
@@ -16,69 +20,64 @@ fn key(at: u64) -> Bytes {
     let mut out = vec![1];
     // Groups of four share a key hash, like items that differ only in their sort key.
     out.put_u64((at / 4) << 50);
+    out.put_slice(if at.is_multiple_of(3) { b"a\0" } else { b"b\0" });
     out.put_u64(at);
     out.into()
 }
 
-fn hash(key: &Bytes, value: u64) -> u64 {
-    item_hash(key, &value.to_be_bytes())
+fn listed(map: &Map) -> Vec<ListedItem> {
+    map.iter().map(|(key, value)| ListedItem::of(key.clone(), &value.to_be_bytes())).collect()
 }
 
 fn tree(map: &Map) -> MerkleTree {
     let mut tree = MerkleTree::new();
     tree.start_page([]).unwrap();
-    let page = map.iter().map(|(key, value)| ListedItem::of(key.clone(), &value.to_be_bytes())).collect();
+    let page = listed(map);
     tree.finish_page(page, false, 0);
     tree
 }
 
-fn page(map: &Map, leaf: u16, after: &Bytes, until: &Bytes, limit: usize) -> (Vec<(Bytes, u64)>, bool) {
-    let within = |key: &Bytes| key > after && (until.is_empty() || key <= until);
-    let of = |(key, _): &(&Bytes, &u64)| leaf_of(key, 0) == usize::from(leaf) && within(key);
-    let all: Vec<_> = map.iter().filter(of).map(|(key, value)| (key.clone(), hash(key, *value))).collect();
-    let more = all.len() > limit;
-    (all.into_iter().take(limit).collect(), more)
+fn index(map: &Map) -> BTreeMap<Bytes, Bytes> {
+    let mut codec = DigestCodec::default();
+    listed(map).iter().map(|item| codec.encode(PARTITION, item)).map(|row| (row.key, row.value.unwrap())).collect()
 }
 
 /// Runs an exchange to completion, syncing an item by copying the greater value to both maps. Returns the outcome, the
-/// synced keys and the number of items that the peer listed.
-fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (ExchangeOutcome, Vec<Bytes>, usize) {
-    let mut exchange = Exchange::new();
-    let mut synced = Vec::new();
-    let mut listed = 0;
+/// synced keys and the bytes of each `Diff` round trip.
+fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (ExchangeOutcome, Vec<Bytes>, Vec<usize>) {
+    let mut exchange = Exchange::new(PARTITION, 0);
+    let (mut synced, mut round_trips) = (Vec::new(), Vec::new());
+    let (our_index, their_index, our_tree, their_tree) = (index(ours), index(theirs), tree(ours), tree(theirs));
+    let read = |range: DigestRange, index| {
+        DigestRange { limit: limit.min(range.limit), ..range }.read(&mut MapCursor::new(index))
+    };
     for _ in 0..100_000 {
         match exchange.next_step().expect("an unfinished exchange has a next step") {
             ExchangeStep::Compare(inner) => {
-                let theirs = tree(theirs);
+                let theirs = &their_tree;
                 let sums = match inner.is_empty() {
-                    true if theirs.root() == tree(ours).root() => Vec::new(),
+                    true if theirs.root() == our_tree.root() => Vec::new(),
                     true => theirs.inner(),
                     false => inner.iter().flat_map(|at| theirs.leaves(usize::from(*at)).to_vec()).collect(),
                 };
-                exchange.handle_sums(&tree(ours), &sums);
+                exchange.handle_sums(&our_tree, &sums);
             }
             ExchangeStep::Pause => exchange.handle_pause(),
-            ExchangeStep::ListLocal(leaf, after) => {
-                let (items, more) = page(ours, leaf, &after, &Bytes::new(), limit);
-                exchange.handle_items(ExchangeSide::Local, items, more);
-            }
-            ExchangeStep::MatchRemote(LeafRange { leaf, after, until, hash }) => {
-                let (items, more) = page(theirs, leaf, &after, &until, limit);
-                if !more && running_hash(items.iter().map(|(key, hash)| (key, *hash))) == hash {
-                    exchange.handle_match();
-                } else {
-                    listed += items.len();
-                    exchange.handle_items(ExchangeSide::Remote, items, more);
-                }
+            ExchangeStep::ListLocal(range) => exchange.handle_page(read(range, &our_index)),
+            ExchangeStep::Diff(request) => {
+                let reply = request.reply(read(request.range(0), &their_index));
+                round_trips.push(request.to_body().len() + reply.to_body().len());
+                exchange.handle_diff(reply);
             }
             ExchangeStep::Sync(difference) => {
+                assert_eq!(difference.on_remote, theirs.contains_key(&difference.key));
                 let value = ours.get(&difference.key).max(theirs.get(&difference.key)).copied().unwrap();
                 ours.insert(difference.key.clone(), value);
                 theirs.insert(difference.key.clone(), value);
+                exchange.handle_synced(&difference.key, SyncResult::Synced);
                 synced.push(difference.key);
-                exchange.handle_synced(SyncResult::Synced);
             }
-            ExchangeStep::Done(outcome) => return (outcome, synced, listed),
+            ExchangeStep::Done(outcome) => return (outcome, synced, round_trips),
         }
     }
     panic!("the exchange did not terminate");
@@ -108,38 +107,35 @@ proptest! {
     }
 }
 
-/// One of 100,000 items under a single key differs. The peer must list only the page that contains it.
+fn wide(at: u64) -> Bytes {
+    [&key(0)[..], &at.to_be_bytes()].concat().into()
+}
+
 #[test]
-fn only_the_page_that_differs_is_listed() {
-    let wide = |at: u64| {
-        let mut out = vec![1];
-        out.put_u64(7 << 50);
-        out.put_u64(at);
-        Bytes::from(out)
-    };
-    let mut ours: Map = (0..100_000).map(|at| (wide(at), 1)).collect();
-    for (what, other) in [("changed", Some(2)), ("missing", None)] {
-        let mut theirs = ours.clone();
-        match other {
-            Some(value) => drop(theirs.insert(wide(70_000), value)),
-            None => drop(theirs.remove(&wide(70_000))),
-        }
-        let (outcome, synced, listed) = run(&mut ours, &mut theirs, 1_024);
-        assert_eq!(outcome, ExchangeOutcome::Completed { synced: 1, unreadable: 0 });
-        assert_eq!(synced, [wide(70_000)]);
-        assert!(listed <= 1_024, "{listed} items were listed for one that is {what}");
+fn one_missed_item_of_a_wide_key_costs_little_traffic() {
+    let all: Map = (0..50_000).map(|at| (wide(at), 1)).collect();
+    let mut stale = all.clone();
+    stale.remove(&wide(30_000));
+    for (mut ours, mut theirs) in [(all.clone(), stale.clone()), (stale, all)] {
+        let (_, synced, round_trips) = run(&mut ours, &mut theirs, usize::MAX);
+        assert_eq!(synced, [wide(30_000)]);
+        assert!(round_trips.len() <= 4 && round_trips.iter().sum::<usize>() < 13_000, "{round_trips:?}");
     }
-    let mut theirs = ours.clone();
-    theirs.insert(wide(200_000), 1);
-    let (_, synced, listed) = run(&mut ours, &mut theirs, 1_024);
-    assert_eq!(synced, [wide(200_000)]);
-    assert!(listed <= 1_024, "{listed} items were listed for one appended item");
+}
+
+#[test]
+fn differences_beyond_the_size_of_a_reply_are_found() {
+    let mut ours: Map = (0..10_000).filter(|at| at % 200 != 1).map(|at| (wide(at), 1)).collect();
+    let mut theirs: Map = (0..10_000).map(|at| (wide(at), 1 + u64::from(at % 100 == 0))).collect();
+    let (_, synced, round_trips) = run(&mut ours, &mut theirs, usize::MAX);
+    assert!(round_trips.len() > 1 && ours == theirs);
+    assert_eq!(synced.len(), 150);
 }
 
 #[test]
 fn equal_roots_complete_the_exchange_in_one_request() {
     let map: Map = [(key(1), 1)].into();
-    let mut exchange = Exchange::new();
+    let mut exchange = Exchange::new(PARTITION, 0);
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(vec![])));
     exchange.handle_sums(&tree(&map), &[]);
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0 })));
@@ -147,7 +143,7 @@ fn equal_roots_complete_the_exchange_in_one_request() {
 
 #[test]
 fn in_flight_write_is_not_synced() {
-    let mut exchange = Exchange::new();
+    let mut exchange = Exchange::new(PARTITION, 0);
     let ours: Map = [(key(1), 1)].into();
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(vec![])));
     exchange.handle_sums(&tree(&ours), &tree(&Map::new()).inner());
@@ -161,66 +157,69 @@ fn in_flight_write_is_not_synced() {
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0 })));
 }
 
-/// A silently lost record is in the Merkle tree but not in the listing, and the replicas must not count as repaired. A
-/// write between the sums and the listings looks similar, except that it changes the sums.
+/// Returns 64 sums, of which only the first is not zero.
+fn sums(first: u64) -> Vec<u64> {
+    [[first].as_slice(), &[0; FANOUT - 1]].concat()
+}
+
+/// Returns an exchange that has listed `ours` and waits for the peer's items. The peer's first leaf has the sum 7.
+fn awaiting_diff(ours: &Map, more: bool) -> Exchange {
+    let mut exchange = Exchange::new(PARTITION, 0);
+    for _ in 0..3 {
+        exchange.handle_sums(&tree(ours), &sums(7));
+        exchange.handle_pause();
+    }
+    exchange.handle_page(ItemPage { items: listed(ours), records: Vec::new(), more });
+    exchange
+}
+
+/// After a silent loss, trees or index rows differ although the records do not, and the replicas must not count as
+/// repaired. A concurrent repair looks similar, except that it changes the sums.
 #[test]
-fn idle_differing_leaf_with_equal_listings_is_corruption() {
-    for (sums, unreadable) in [([7, 7], 1), ([7, 8], 0)] {
+fn i14_unchanged_differing_leaf_with_equal_records_is_corruption() {
+    for (rows_differ, last_sum, unreadable) in [(false, 7, 1), (true, 7, 1), (false, 8, 0), (true, 8, 0)] {
         let ours: Map = [(key(1), 1)].into();
-        let mut exchange = Exchange::new();
-        exchange.handle_sums(&tree(&ours), &[[7].as_slice(), &[0; FANOUT - 1]].concat());
-        for sum in sums {
-            exchange.handle_sums(&tree(&ours), &[[sum].as_slice(), &[0; FANOUT - 1]].concat());
-            exchange.handle_pause();
+        let mut exchange = awaiting_diff(&ours, false);
+        exchange.handle_diff(DiffReply { more: false, groups: vec![0; rows_differ.into()], items: Vec::new() });
+        if rows_differ {
+            exchange.handle_synced(&key(1), SyncResult::Identical);
         }
-        exchange.handle_items(ExchangeSide::Local, vec![(key(1), 1)], false);
-        exchange.handle_match();
-        let last = std::iter::from_fn(|| exchange.next_step()).last();
-        assert_eq!(last, Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable })), "{sums:?}");
+        exchange.handle_sums(&tree(&ours), &sums(last_sum));
+        assert_eq!(
+            exchange.next_step(),
+            Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable }))
+        );
+        assert_eq!(exchange.found_corruption(), unreadable > 0);
     }
 }
 
 #[test]
 fn wrong_sum_count_or_unready_tree_fails_the_exchange() {
     for sums in [vec![1; 1], vec![1; FANOUT - 1], vec![1; FANOUT + 1]] {
-        let mut exchange = Exchange::new();
+        let mut exchange = Exchange::new(PARTITION, 0);
         exchange.next_step();
         exchange.handle_sums(&tree(&Map::new()), &sums);
         assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)), "{} sums", sums.len());
     }
-    let mut exchange = Exchange::new();
+    let mut exchange = Exchange::new(PARTITION, 0);
     exchange.next_step();
     exchange.handle_sums(&MerkleTree::new(), &[0; FANOUT]);
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)), "local tree is not ready");
 }
 
 #[test]
-fn unsorted_listing_fails_the_exchange() {
-    let ours: Map = [(key(1), 1)].into();
-    let mut exchange = Exchange::new();
-    exchange.handle_sums(&tree(&ours), &tree(&Map::new()).inner());
-    exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
-    exchange.handle_pause();
-    exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
-    exchange.handle_items(ExchangeSide::Local, vec![(key(1), 1)], false);
-    exchange.handle_items(ExchangeSide::Remote, vec![(key(3), 1), (key(2), 1)], true);
-    let steps: Vec<ExchangeStep> = std::iter::from_fn(|| exchange.next_step()).collect();
-    assert_eq!(steps.last(), Some(&ExchangeStep::Done(ExchangeOutcome::Failed)));
-}
-
-#[test]
-fn listing_beyond_its_range_fails_the_exchange() {
-    let ours: Map = [(key(1), 1), (key(2), 1)].into();
-    let mut exchange = Exchange::new();
-    exchange.handle_sums(&tree(&ours), &tree(&Map::new()).inner());
-    exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
-    exchange.handle_pause();
-    exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
-    exchange.handle_items(ExchangeSide::Local, vec![(key(1), 1)], true);
-    let range = std::iter::from_fn(|| exchange.next_step()).last();
-    assert!(matches!(range, Some(ExchangeStep::MatchRemote(LeafRange { until, .. })) if until == key(1)));
-    exchange.handle_items(ExchangeSide::Remote, vec![(key(2), 1)], false);
-    assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)));
+fn reply_that_does_not_fit_the_request_fails_the_exchange() {
+    for (case, more, group, keys) in [
+        ("unsorted", false, 0, vec![2, 1]),
+        ("beyond the range", false, 0, vec![4]),
+        ("no progress", true, 0, vec![]),
+        ("unknown group", false, 1, vec![]),
+    ] {
+        let mut exchange = awaiting_diff(&[(key(2), 1)].into(), true);
+        let items = keys.into_iter().map(|at| (key(at), 1)).collect();
+        exchange.handle_diff(DiffReply { more, groups: vec![group], items });
+        assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)), "{case}");
+    }
 }
 
 fn pair(partition: u16, peer: u16) -> ExchangePair {

@@ -1,7 +1,7 @@
 //! The checkpoint of a Merkle tree: its leaves and usage as of one entry of the change log.
 //!
 //! ```text
-//!   format u8 = 2 | partition u16 | partition bits u8 | change log sequence u64 | verified u64 (Unix ms)
+//!   format u8 = 2 | partition u16 | partition bits u8 | change log sequence u64
 //!   | leaf count u16 | (leaf u16 | nonzero sum u64)*, ascending | usage | checksum u64 (XXH3-64)
 //! ```
 //!
@@ -27,8 +27,6 @@ pub struct TreeMetadata {
     pub partition_bits: u8,
     /// The sequence number of the newest entry in the partition's change log.
     pub sequence: u64,
-    /// The time at which the tree was last rebuilt from disk, in Unix milliseconds.
-    pub verified_ms: u64,
 }
 
 impl MerkleTree {
@@ -40,12 +38,11 @@ impl MerkleTree {
         }
         let leaves: Vec<(u16, u64)> =
             (0_u16..).zip(self.all_leaves().iter().copied()).filter(|leaf| leaf.1 != 0).collect();
-        let mut out = Vec::with_capacity(22 + leaves.len() * 10 + CHECKSUM_BYTES);
+        let mut out = Vec::with_capacity(14 + leaves.len() * 10 + CHECKSUM_BYTES);
         out.put_u8(FORMAT);
         out.put_u16(metadata.partition);
         out.put_u8(metadata.partition_bits);
         out.put_u64(metadata.sequence);
-        out.put_u64(metadata.verified_ms);
         out.put_u16(u16::try_from(leaves.len()).expect("LEAVES fits in a u16"));
         for (leaf, sum) in leaves {
             out.put_u16(leaf);
@@ -69,7 +66,6 @@ impl MerkleTree {
             partition: body.try_get_u16().ok()?,
             partition_bits: body.try_get_u8().ok()?,
             sequence: body.try_get_u64().ok()?,
-            verified_ms: body.try_get_u64().ok()?,
         };
         let count = usize::from(body.try_get_u16().ok()?);
         let mut sums = vec![0; LEAVES];

@@ -11,7 +11,7 @@
 //! probability of 2^-64 per comparison. Sums detect accidental differences, not collisions that a client crafts among
 //! its own items.
 //!
-//! A tree is built by listing the partition while writes continue. Writes at or below the listing's cursor update the
+//! A tree is built from the digest index while writes continue. Writes at or below the listing's cursor update the
 //! tree directly, and keys above it are added when the listing reaches them. A tree takes 32 KiB. It also counts the
 //! items and bytes of each table (`usage`), and survives restarts and crashes (`checkpoint`).
 //!
@@ -19,13 +19,15 @@
 
 mod checkpoint;
 mod delta;
+mod leaf_set;
 mod tree;
 mod usage;
 
 pub use checkpoint::TreeMetadata;
 pub use delta::{ItemSummary, TreeDelta};
+pub use leaf_set::LeafSet;
 pub use tree::{
-    FANOUT, LEAVES, ListedItem, MerkleTree, encode_and_hash_item, item_hash, leaf_of, leaf_range, running_hash,
+    FANOUT, LEAVES, ListedItem, MerkleTree, encode_and_hash_item, index_order, item_hash, leaf_of, running_hash,
 };
 pub use usage::{PartitionUsage, USAGE_TABLES_MAX, Usage};
 

@@ -48,21 +48,6 @@ fn leaf_is_selected_by_bits_after_the_partition_bits() {
 }
 
 #[test]
-fn leaf_range_contains_only_keys_of_that_leaf() {
-    for (bits, partition, leaf) in
-        [(0, 0, 0), (0, 0, 4_095), (3, 5, 17), (3, 7, 4_095), (16, 65_535, 4_095), (16, 1, 1)]
-    {
-        let (from, until) = leaf_range(partition, bits, leaf);
-        let first = u64::from_be_bytes(from[1..9].try_into().unwrap());
-        assert_eq!(leaf_of(&key(first, 0), bits), usize::from(leaf));
-        assert_eq!(first.checked_shr(64 - bits).unwrap_or(0), u64::from(partition));
-        let last = until.map_or(u64::MAX, |until| u64::from_be_bytes(until[1..9].try_into().unwrap()) - 1);
-        assert_eq!(leaf_of(&key(last, 9), bits), usize::from(leaf));
-        assert_eq!(last.checked_shr(64 - bits).unwrap_or(0), u64::from(partition));
-    }
-}
-
-#[test]
 fn item_hash_distinguishes_key_bytes_from_record_bytes() {
     assert_ne!(item_hash(b"ab", b"c"), item_hash(b"a", b"bc"));
 }
@@ -121,10 +106,10 @@ proptest! {
         let mut rest = rest.into_iter();
         while !tree.is_ready() {
             let cursor = tree.start_page([]).unwrap();
-            let above = |key: &&Bytes| cursor.as_ref().is_none_or(|cursor| *key > cursor);
-            let page: Vec<ListedItem> = items.keys().filter(above).take(limit)
-                .map(|key| (key.clone(), items[key]))
-                .map(|(key, hash)| listed(key, hash)).collect();
+            let above = |key: &&Bytes| cursor.as_ref().is_none_or(|cursor| index_order(key) > index_order(cursor));
+            let mut page: Vec<_> = items.keys().filter(above).map(|key| listed(key.clone(), items[key])).collect();
+            page.sort_by(|a, b| index_order(&a.key).cmp(&index_order(&b.key)));
+            page.truncate(limit);
             let more = items.keys().filter(above).count() > limit;
             let (during, after) = rest.next().unwrap_or_default();
             write(&mut tree, &mut items, during);
@@ -153,7 +138,7 @@ proptest! {
 
 #[test]
 fn tree_that_is_not_ready_is_not_stored() {
-    let metadata = TreeMetadata { partition: 1, partition_bits: 3, sequence: 9, verified_ms: 7 };
+    let metadata = TreeMetadata { partition: 1, partition_bits: 3, sequence: 9 };
     assert_eq!(MerkleTree::new().to_record(metadata), None);
     let mut half = MerkleTree::new();
     half.start_page([]);
@@ -163,9 +148,9 @@ fn tree_that_is_not_ready_is_not_stored() {
 
 proptest! {
     #[test]
-    fn stored_tree_round_trips(writes in writes(), sequence in any::<u64>(), verified_ms in any::<u64>()) {
+    fn stored_tree_round_trips(writes in writes(), sequence in any::<u64>()) {
         let tree = rescan(&writes.into_iter().collect());
-        let metadata = TreeMetadata { partition: 5, partition_bits: 3, sequence, verified_ms };
+        let metadata = TreeMetadata { partition: 5, partition_bits: 3, sequence };
         let record = tree.to_record(metadata).unwrap();
         prop_assert_eq!(MerkleTree::from_record(&record), Some((tree, metadata)));
     }
@@ -174,7 +159,7 @@ proptest! {
     fn corrupt_or_truncated_stored_tree_is_rejected(
         writes in writes(), at in any::<prop::sample::Index>(), bit in 0_u8..8, cut in any::<prop::sample::Index>(),
     ) {
-        let metadata = TreeMetadata { partition: 5, partition_bits: 3, sequence: 4, verified_ms: 6 };
+        let metadata = TreeMetadata { partition: 5, partition_bits: 3, sequence: 4 };
         let record = rescan(&writes.into_iter().collect()).to_record(metadata).unwrap();
         let mut corrupt = record.to_vec();
         corrupt[at.index(record.len())] ^= 1 << bit;

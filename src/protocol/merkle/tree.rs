@@ -15,7 +15,7 @@ pub const FANOUT: usize = 64;
 /// The number of leaves in a Merkle tree. A partition with a million items has about 244 per leaf.
 pub const LEAVES: usize = FANOUT * FANOUT;
 /// The number of key hash bits that select a leaf.
-const LEAF_BITS: u32 = 12;
+pub(super) const LEAF_BITS: u32 = 12;
 
 /// The estimated size of a key and its hash, for preallocation.
 const LISTED_BYTES: usize = 64;
@@ -48,6 +48,18 @@ impl ListedItem {
     #[must_use]
     pub const fn summary(&self) -> ItemSummary {
         ItemSummary { hash: self.hash, bytes: self.bytes, live: self.live }
+    }
+
+    /// Describes an item that has no record. It adds nothing to a Merkle tree.
+    #[must_use]
+    pub const fn absent(key: Bytes) -> Self {
+        Self { key, hash: 0, bytes: 0, live: false }
+    }
+
+    /// Returns whether the item has no record.
+    #[must_use]
+    pub const fn is_absent(&self) -> bool {
+        self.hash == 0 && self.bytes == 0
     }
 }
 
@@ -114,24 +126,13 @@ pub fn leaf_of(key: &[u8], partition_bits: u32) -> usize {
     usize::try_from(below >> (u64::BITS - LEAF_BITS)).unwrap_or(0)
 }
 
-/// Returns the inclusive lower and exclusive upper bound of a leaf's item keys. The last leaf of the hash space has no
-/// upper bound.
+/// Returns a value that sorts item keys in the order of the digest index: by table, and then by their bytes. The empty
+/// key sorts first.
 #[must_use]
-pub fn leaf_range(partition: u16, partition_bits: u32, leaf: u16) -> (Bytes, Option<Bytes>) {
-    let above = u64::BITS - partition_bits;
-    let base = u64::from(partition).checked_shl(above).unwrap_or(0);
-    let width = above.saturating_sub(LEAF_BITS);
-    let first = base | u64::from(leaf).checked_shl(width).unwrap_or(0);
-    let key = |hash: u64| {
-        let mut out = vec![ITEM_KIND];
-        out.extend_from_slice(&hash.to_be_bytes());
-        Bytes::from(out)
-    };
-    (key(first), first.checked_add(1 << width).map(key))
+pub fn index_order(key: &[u8]) -> (&[u8], &[u8]) {
+    let rest = key.get(9..).unwrap_or_default();
+    (rest.iter().position(|byte| *byte == 0).and_then(|end| rest.get(..end)).unwrap_or_default(), key)
 }
-
-/// The first byte of an item key. Duplicates `replica::KeyKind::Item`, because `replica` depends on this module.
-const ITEM_KIND: u8 = 1;
 
 impl Default for MerkleTree {
     fn default() -> Self {
@@ -186,7 +187,7 @@ impl MerkleTree {
         if written.is_some() {
             return None;
         }
-        let above = |(key, _): &(Bytes, _)| cursor.as_ref().is_none_or(|cursor| key > cursor);
+        let above = |(key, _): &(Bytes, _)| cursor.as_ref().is_none_or(|cursor| index_order(key) > index_order(cursor));
         *written = Some(uncommitted.into_iter().filter(above).collect());
         Some(cursor.clone())
     }
@@ -206,7 +207,7 @@ impl MerkleTree {
         let Some(written) = written.take() else { return };
         let last = page.last().map(|listed| listed.key.clone());
         let mut counted: BTreeMap<_, _> = page.into_iter().map(|it| (it.key.clone(), Some(it.summary()))).collect();
-        let reached = |key: &Bytes| !more || last.as_ref().is_some_and(|last| key <= last);
+        let reached = |key: &Bytes| !more || last.as_ref().is_some_and(|last| index_order(key) <= index_order(last));
         // Concurrent writes take precedence over the page, which may be stale.
         counted.extend(written.into_iter().filter(|(key, _)| reached(key)));
         if more {
@@ -228,7 +229,7 @@ impl MerkleTree {
         after: Option<ItemSummary>,
     ) {
         if let BuildProgress::Building { cursor, written } = &mut self.progress
-            && cursor.as_ref().is_none_or(|cursor| key > cursor)
+            && cursor.as_ref().is_none_or(|cursor| index_order(key) > index_order(cursor))
         {
             if let Some(written) = written {
                 written.insert(key.clone(), after);

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   item               01 | hash u64 | table 00 | esc(key) 00 00 | esc(sort key) 00 00
+//!   scrub progress     02
 //!   change log         03 | sequence u64
 //!   tree checkpoint    04
 //!   value chunk        05 | ..   (reserved)
@@ -12,6 +13,7 @@
 //!   transfer progress  0a
 //!   expiry index       0b | expiry time u64 | item key
 //!   purge index        0c | timestamp u64 | item key
+//!   digest index       0d | table 00 | hash u64 | esc(key) 00 00 | esc(sort key) 00 00
 //! ```
 //!
 //! Kinds 07 to 09 are in the column family `hints`, because they exist even if this node does not store the partition.
@@ -33,6 +35,8 @@ use crate::version::DueTimes;
 pub enum KeyKind {
     /// An item of user data, with all of its versions.
     Item = 1,
+    /// The time of the partition's last scrub and the position of the current one.
+    ScrubProgress = 2,
     /// An entry of the log of recent writes that a replica keeps to recognize retries.
     Change = 3,
     /// The checkpoint of the Merkle tree.
@@ -53,6 +57,8 @@ pub enum KeyKind {
     ExpiryIndex = 11,
     /// An entry in [`DueIndex::Purge`], the index of items that await tombstone garbage collection.
     PurgeIndex = 12,
+    /// A row of the digest index, with the hash and length of one item record.
+    Digest = 13,
 }
 
 /// An index of a partition's items by the time at which they are due for TTL expiry or for tombstone purging

@@ -1,6 +1,6 @@
 //! Iteration over the items of a table, one partition at a time, and the cursor for paginated key listings.
 //!
-//! Item keys have the same order on all nodes: by key hash, and within one key by sort key. [`Listing`] does no I/O. It
+//! All nodes list a partition in the same order: by table, key hash, key and sort key. [`Listing`] does no I/O. It
 //! returns scan requests, which the Rust client or the HTTP API executes. The shard decides which owners must reply
 //! (`shard/replica/scan.rs`).
 
@@ -13,6 +13,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
 use super::ItemKey;
+use crate::merkle::index_order;
 use crate::ring::{KeyHash, Layout, partition_of};
 use crate::types::limits::SORT_KEY_BYTES_MAX;
 use crate::types::{Address, PartitionId, TableName};
@@ -21,7 +22,7 @@ use crate::wire::{CursorError, ScanReply, ScanRequest};
 /// The number of keys per scan request. A reply takes about 30 KiB with short keys and never more than 5 MiB.
 const PAGE_KEYS: u16 = 1_024;
 
-/// A state machine that lists the items of one table, or of all tables, in storage key order.
+/// A state machine that lists the items of one table, or of all tables, in the order of the digest index.
 #[derive(Debug)]
 pub struct Listing {
     table: Bytes,
@@ -81,7 +82,7 @@ impl Listing {
             self.skip_partition();
         }
         self.cursor = last_item_key(address, self.hash_seed);
-        self.keys.drain(..self.keys.partition_point(|key| *key <= self.cursor));
+        self.keys.drain(..self.keys.partition_point(|key| index_order(key) <= index_order(&self.cursor)));
     }
 
     /// Returns the next item. If a page is needed first, keeps returning the same request until [`Self::add_page`] is

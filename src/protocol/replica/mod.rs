@@ -3,6 +3,7 @@
 mod actors;
 mod change_log;
 mod copy;
+mod digest_index;
 mod key;
 mod listing;
 mod page;
@@ -11,6 +12,7 @@ mod storage;
 pub use actors::DotIssuer;
 pub use change_log::{ChangeLog, LOG_BYTES_MAX, RETRY_WINDOW_MS, change_key, change_sequence};
 pub use copy::{UnreadableCopy, decode_verified, decode_verified_row, verified_header};
+pub use digest_index::{DigestCodec, DigestKey, DigestRange, MapCursor, RowCursor, ScrubPage, ScrubRange};
 pub use key::{
     DueIndex, HintId, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, hint_prefix,
     is_in_hints_family, replica_config_key, sort_key_suffix,

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::ItemKey;
+use super::{DigestRange, ItemKey, ScrubRange};
 use crate::merkle::{ListedItem, item_hash};
 use crate::types::{NodeId, PartitionId, WallTime};
 
@@ -76,7 +76,7 @@ pub struct ScanRange {
     pub limit: usize,
 }
 
-/// A page of item keys in key order.
+/// A page of item keys in the order of the digest index.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScanPage {
     /// The encoded item keys.
@@ -127,8 +127,7 @@ pub struct ItemRange {
     pub record_bytes: usize,
 }
 
-/// One page of a storage listing of a partition's items and their hashes, in key order. A corrupt item is listed with
-/// the hash of its raw bytes, so that it does not appear absent.
+/// One page of a partition's items with their hashes, in the order of the rows that were listed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ItemPage {
     /// The key and hash of each item.
@@ -173,6 +172,8 @@ pub struct PartitionImage {
     pub tree: Option<Bytes>,
     /// The last item key copied by a partition transfer, if one was started.
     pub transfer_progress: Option<Bytes>,
+    /// The encoded progress of the partition's scrub, if any was stored.
+    pub scrub_progress: Option<Bytes>,
 }
 
 /// A put or delete of one storage key.
@@ -227,6 +228,12 @@ pub trait Storage {
 
     /// Starts listing items with their hashes. The page is passed to `Shard::handle_items` with `id`.
     fn list_items(&mut self, id: ReadId, range: ItemRange);
+
+    /// Starts listing rows of the digest index. The page is passed to `Shard::handle_items` with `id`.
+    fn list_digests(&mut self, id: ReadId, range: DigestRange);
+
+    /// Starts comparing records with the digest index. The page is passed to `Shard::handle_scrub` with `id`.
+    fn scrub(&mut self, id: ReadId, range: ScrubRange);
 
     /// Starts reading a range of items under one key. The page is passed to `Shard::handle_range` with `id`.
     fn read_range(&mut self, id: ReadId, range: KeyRange);

@@ -27,13 +27,13 @@ use quorate_protocol::version::{
     Version, checksum,
 };
 use quorate_protocol::wire::{
-    AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, DiskEpoch, EncodedItems, EncodedPage,
-    EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, FrameDecoder, GetReply, GetRequest, HEADER_BYTES, Header,
-    Hello, InspectReply, InspectRequest, InspectResult, KeysReply, KeysRequest, Kind, MergeReplies, MergeRequest,
-    NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply, PreReadRequest, PutReply,
-    PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply, RangeRequest, ReadReply, ReadRequest, ReadResult,
-    ScanReply, ScanRequest, ShardStatsReply, StoredCopies, StoredCopy, TableRecord, ViewReply, WriteMode, buckets_of,
-    decode_control, decode_with_layout, encode_control, encode_with_layout,
+    AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, DiffReply, DiffRequest, DiskEpoch,
+    EncodedItems, EncodedPage, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, FrameDecoder, GetReply,
+    GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, InspectResult, KeysReply, Kind,
+    MergeReplies, MergeRequest, NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply,
+    PreReadRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply, RangeRequest, ReadReply,
+    ReadRequest, ReadResult, ScanReply, ScanRequest, ShardStatsReply, StoredCopies, StoredCopy, TableRecord, ViewReply,
+    WriteMode, buckets_of, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -310,9 +310,15 @@ fn exchanges() {
     let compare = CompareRequest { partition, root: 9, inner: vec![1, 63] };
     let compared = CompareReply { ready: true, unverified: true, incarnation: 4, sums: vec![5; 64] };
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
-    let keys = KeysRequest { partition, leaf: 4_095, after: key.clone(), until: key.clone(), hash: 8 };
-    let listed = KeysReply { status: PageStatus::More, items: vec![(key.clone(), 3), (key, 4)] };
-    let metadata = TreeMetadata { partition: 3, partition_bits: 6, sequence: 5, verified_ms: 9 };
+    let keys = DiffRequest {
+        partition,
+        leaves: [4_095].into_iter().collect(),
+        after: key.clone(),
+        until: key.clone(),
+        sums: vec![8],
+    };
+    let listed = DiffReply { more: true, groups: vec![0], items: vec![(key.clone(), 3), (key, 4)] };
+    let metadata = TreeMetadata { partition: 3, partition_bits: 6, sequence: 5 };
     let mut tree = MerkleTree::new();
     tree.start_page([]);
     let items = (1..9).map(|at: u8| ListedItem::of(Bytes::from(vec![1, at, at, 3, 4, 5, 6, 7, 8]), &[at]));
@@ -321,8 +327,8 @@ fn exchanges() {
     fuzz(&[body!(compare), body!(compared), body!(keys), body!(listed), stored], |bytes| {
         drop(CompareRequest::decode(bytes.clone()));
         drop(CompareReply::decode(bytes.clone()));
-        drop(KeysRequest::decode(bytes.clone()));
-        drop(KeysReply::decode(bytes.clone()));
+        drop(DiffRequest::decode(bytes.clone()));
+        drop(DiffReply::decode(bytes.clone()));
         if let Some((tree, metadata)) = MerkleTree::from_record(bytes) {
             assert_eq!(tree.to_record(metadata).as_ref(), Some(bytes), "an accepted record is canonical");
         }

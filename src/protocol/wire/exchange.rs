@@ -3,20 +3,22 @@
 //! ```text
 //!   Compare       partition u16 | root u64 | count u8 | inner node u8*
 //!   CompareReply  flags u8 (1 ready, 2 unverified) | incarnation u64 | count u16 | sum u64*
-//!   Keys          partition u16 | leaf u16 | after len u16 | after | until len u16 | until | running hash u64
+//!   Diff          partition u16 | leaves u64*64 | after len u16 | after | until len u16 | until | count u16 | sum u64*
+//!   DiffReply     more u8 | count u16 | group u8* | count u16 | (key len u16 | key | hash u64)*
 //!   KeysReply     status u8 (0 all, 1 more, 2 same) | count u16 | (key len u16 | key | hash u64)*
 //!   Page          partition u16 | after len u16 | after
 //!   PageReply     more u8 | count u16 | (key len u16 | key | record len u32 | record)*
 //! ```
 //!
 //! A `Compare` that lists no inner nodes requests the sums of all inner nodes, which are omitted if the roots are
-//! equal.
+//! equal. A `KeysReply` is part of a `RangeDigestReply`.
 
 use bytes::Bytes;
 
 use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
+use crate::merkle::LeafSet;
 use crate::types::PartitionId;
 
 /// An anti-entropy request for a replica's Merkle tree hashes, with which the sender finds where their copies of a
@@ -44,20 +46,30 @@ pub struct CompareReply {
     pub sums: Vec<u64>,
 }
 
-/// An anti-entropy request for the keys and hashes of a replica's items in one Merkle leaf.
+/// An anti-entropy request for the keys and hashes of the items in a range that may differ from the sender's.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeysRequest {
+pub struct DiffRequest {
     /// The partition to compare.
     pub partition: PartitionId,
-    /// The index of the Merkle leaf.
-    pub leaf: u16,
-    /// The exclusive lower bound of the item keys to list, or empty for the start of the Merkle leaf.
+    /// The Merkle leaves to compare.
+    pub leaves: LeafSet,
+    /// The exclusive lower bound of the item keys in the order of the digest index, or empty for no bound.
     pub after: Bytes,
-    /// The inclusive upper bound of the item keys to list, or empty for the end of the Merkle leaf.
+    /// The inclusive upper bound, or empty for no bound.
     pub until: Bytes,
-    /// The combined hash of the sender's items in the key range. If the receiver's items have the same hash, the reply
-    /// does not list them.
-    pub hash: u64,
+    /// The sum of the sender's item hashes in each group. An item's group is its hash modulo the number of sums.
+    pub sums: Vec<u64>,
+}
+
+/// The reply to a [`DiffRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiffReply {
+    /// Whether the reply covers the range only up to its last item.
+    pub more: bool,
+    /// The groups that may differ.
+    pub groups: Vec<u8>,
+    /// The key and hash of each item in those groups, in the order of the digest index.
+    pub items: Vec<(Bytes, u64)>,
 }
 
 /// A page of item keys and hashes, with which two replicas find the items that differ.
@@ -87,7 +99,7 @@ pub struct PageReply {
     pub items: Vec<(Bytes, Bytes)>,
 }
 
-/// The status of a page of keys in an anti-entropy reply: complete, partial, or omitted because the hashes match.
+/// The status of a page of keys: complete, partial, or omitted because the hashes match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum PageStatus {
@@ -151,36 +163,74 @@ impl CompareReply {
     }
 }
 
-impl Body for KeysRequest {
+impl Body for DiffRequest {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
-        out.put_u16(self.leaf);
+        self.leaves.0.iter().for_each(|word| out.put_u64(*word));
         put_bytes_u16(out, &self.after);
         put_bytes_u16(out, &self.until);
-        out.put_u64(self.hash);
+        out.put_u16(u16::try_from(self.sums.len()).expect("a request has at most 256 groups"));
+        self.sums.iter().for_each(|sum| out.put_u64(*sum));
     }
 }
 
-impl KeysRequest {
+impl DiffRequest {
+    /// The maximum number of groups, which a reply identifies by one byte.
+    pub const GROUPS_MAX: usize = 256;
+
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let partition = PartitionId::new(reader.u16("partition")?);
-        let (leaf, after) = (reader.u16("leaf")?, reader.bytes_u16("cursor")?);
-        let out = Self { partition, leaf, after, until: reader.bytes_u16("end")?, hash: reader.u64("hash")? };
+        let (partition, mut leaves) = (PartitionId::new(reader.u16("partition")?), LeafSet::default());
+        for word in leaves.0.iter_mut() {
+            *word = reader.u64("leaves")?;
+        }
+        let (after, until) = (reader.bytes_u16("cursor")?, reader.bytes_u16("end")?);
+        let count = reader.count(8, "groups")?;
+        if !(1..=Self::GROUPS_MAX).contains(&count) {
+            return Err(WireError::Field { what: "group count", found: count as u64 });
+        }
+        let sums = (0..count).map(|_| reader.u64("sum")).collect::<Result<_, _>>()?;
         reader.finish()?;
-        Ok(out)
+        Ok(Self { partition, leaves, after, until, sums })
     }
+}
+
+impl Body for DiffReply {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u8(u8::from(self.more));
+        put_bytes_u16(out, &self.groups);
+        put_items(out, &self.items);
+    }
+}
+
+impl DiffReply {
+    /// Decodes the message from a frame body. Fails if the body is malformed.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let (more, groups) = (reader.u8("more")? != 0, reader.bytes_u16("groups")?.to_vec());
+        let items = read_items(&mut reader)?;
+        reader.finish()?;
+        Ok(Self { more, groups, items })
+    }
+}
+
+fn put_items(out: &mut impl Sink, items: &[(Bytes, u64)]) {
+    out.put_u16(u16::try_from(items.len()).expect("the page limits keep the count within a u16"));
+    for (key, hash) in items {
+        put_bytes_u16(out, key);
+        out.put_u64(*hash);
+    }
+}
+
+fn read_items(reader: &mut Reader) -> Result<Vec<(Bytes, u64)>, WireError> {
+    (0..reader.count(10, "items")?).map(|_| Ok((reader.bytes_u16("key")?, reader.u64("hash")?))).collect()
 }
 
 impl Body for KeysReply {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u8(self.status as u8);
-        out.put_u16(u16::try_from(self.items.len()).expect("a page is bounded by 1,024 items"));
-        for (key, hash) in &self.items {
-            put_bytes_u16(out, key);
-            out.put_u64(*hash);
-        }
+        put_items(out, &self.items);
     }
 }
 
@@ -194,11 +244,7 @@ impl KeysReply {
             2 => PageStatus::Same,
             other => return Err(WireError::Field { what: "page status", found: u64::from(other) }),
         };
-        let count = reader.count(10, "items")?;
-        let mut items = Vec::with_capacity(count);
-        for _ in 0..count {
-            items.push((reader.bytes_u16("key")?, reader.u64("hash")?));
-        }
+        let items = read_items(&mut reader)?;
         reader.finish()?;
         Ok(Self { status, items })
     }

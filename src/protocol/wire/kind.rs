@@ -147,10 +147,10 @@ kinds! {
     Compare = 56,
     /// The Merkle tree hashes that another replica requested for anti-entropy.
     CompareReply = 57,
-    /// Requests the keys and hashes of a replica's items in one Merkle leaf.
-    Keys = 58,
-    /// A page of the item keys and hashes in a Merkle leaf.
-    KeysReply = 59,
+    /// Requests the keys and hashes of a replica's items that may differ from the sender's.
+    Diff = 58,
+    /// A page of the item keys and hashes that may differ between two replicas.
+    DiffReply = 59,
     /// Requests a replica's copy of an item before a write. It also asks for earlier attempts of that write, so that a
     /// retry is not executed twice.
     PreRead = 62,
@@ -205,7 +205,7 @@ impl Kind {
             | Self::Merge
             | Self::Hint
             | Self::Compare
-            | Self::Keys
+            | Self::Diff
             | Self::ReplicaConfig
             | Self::Page
             | Self::EpochCheck
@@ -238,7 +238,7 @@ impl Kind {
             | Self::MergeReply
             | Self::HintReply
             | Self::CompareReply
-            | Self::KeysReply
+            | Self::DiffReply
             | Self::ReplicaConfigReply
             | Self::PageReply => false,
         }
@@ -274,7 +274,7 @@ impl Kind {
                 | Self::MergeReply
                 | Self::HintReply
                 | Self::CompareReply
-                | Self::KeysReply
+                | Self::DiffReply
                 | Self::ReplicaConfigReply
                 | Self::PageReply
         )

@@ -36,7 +36,9 @@ pub use control::{
     PartitionCopy, PeerStatus, ProcessId, PurgeSummary, RekeyRequest, TableChange, TableRecord, ViewReply,
     decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
-pub use exchange::{CompareReply, CompareRequest, KeysReply, KeysRequest, PageReply, PageRequest, PageStatus};
+pub use exchange::{
+    CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,
+};
 pub use failure::{Failure, FailureCode};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
 pub use inspection::{InspectReply, InspectRequest, InspectResult};
@@ -82,8 +84,8 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         HintRequest::decode(body.clone()).is_ok_and(|hint| Siblings::decode(&hint.record).is_ok()),
         CompareRequest::decode(body.clone()).is_ok(),
         CompareReply::decode(body.clone()).is_ok(),
-        KeysRequest::decode(body.clone()).is_ok(),
-        KeysReply::decode(body.clone()).is_ok(),
+        DiffRequest::decode(body.clone()).is_ok(),
+        DiffReply::decode(body.clone()).is_ok(),
         PageRequest::decode(body.clone()).is_ok(),
         PageReply::decode(body.clone()).is_ok(),
         ReplicaConfigRequest::decode(body.clone()).is_ok(),

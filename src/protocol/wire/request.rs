@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
+use crate::merkle::index_order;
 use crate::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, SingleValue, TokenSigner, Version};
 
@@ -159,7 +160,7 @@ pub struct PutReply {
     pub stored: StoredCopies,
 }
 
-/// A request for a page of a partition's item keys, in key order.
+/// A request for a page of a partition's item keys, sorted by [`index_order`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanRequest {
     /// The partition to list.
@@ -465,8 +466,8 @@ impl ScanReply {
     /// owner could make the caller request the same page forever.
     pub fn decode_for(request: &ScanRequest, body: Bytes) -> Result<Self, WireError> {
         let page = Self::decode(body)?;
-        let advances = page.keys.first().is_none_or(|first| *first > request.after);
-        match advances && page.keys.is_sorted_by(|a, b| a < b) {
+        let advances = page.keys.first().is_none_or(|first| index_order(first) > index_order(&request.after));
+        match advances && page.keys.is_sorted_by(|a, b| index_order(a) < index_order(b)) {
             true => Ok(page),
             false => Err(WireError::Field { what: "key order", found: 0 }),
         }

@@ -185,8 +185,15 @@ proptest! {
         prop_assert_eq!(CompareRequest::decode(compare.to_body()).unwrap(), compare);
         let compared = CompareReply { ready: more, unverified: false, incarnation, sums };
         prop_assert_eq!(CompareReply::decode(compared.to_body()).unwrap(), compared);
-        let keys = KeysRequest { partition, leaf, after, until, hash };
-        prop_assert_eq!(KeysRequest::decode(keys.to_body()).unwrap(), keys);
+        let leaves = [leaf % 4_096].into_iter().collect();
+        let diff = DiffRequest { partition, leaves, after, until, sums: vec![hash] };
+        for count in [0, DiffRequest::GROUPS_MAX + 1] {
+            let invalid = DiffRequest { sums: vec![hash; count], ..diff.clone() };
+            prop_assert!(DiffRequest::decode(invalid.to_body()).is_err());
+        }
+        prop_assert_eq!(DiffRequest::decode(diff.to_body()).unwrap(), diff);
+        let differing = DiffReply { more, groups: vec![0, 255], items: items.clone() };
+        prop_assert_eq!(DiffReply::decode(differing.to_body()).unwrap(), differing);
         for reach in [PageStatus::All, PageStatus::More, PageStatus::Same] {
             let listed = KeysReply { status: reach, items: items.clone() };
             prop_assert_eq!(KeysReply::decode(listed.to_body()).unwrap(), listed);

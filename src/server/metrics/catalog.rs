@@ -251,6 +251,9 @@ const METRICS: &[Metric] = &[
     // Hinted handoff.
     gauge("quorate_hints_pending", "Number of hints awaiting handoff to other nodes.", |n| n.sum(|s| s.hints) as f64),
     gauge("quorate_hints_bytes", "Total size of the hints awaiting handoff.", |n| n.sum(|s| s.hint_bytes) as f64),
+    gauge("quorate_scrub_oldest_seconds", "Longest time for which a local partition has not been scrubbed.", |n| {
+        n.shards.iter().map(|shard| shard.oldest_scrub).max().unwrap_or_default().as_secs_f64()
+    }),
     gauge("quorate_hints_oldest_seconds", "Age of the oldest pending hint, at most the process uptime.", |n| {
         n.shards.iter().map(|shard| shard.oldest_hint).max().unwrap_or_default().as_secs_f64()
     }),

@@ -98,6 +98,8 @@ pub struct ShardStats {
     pub hint_bytes: u64,
     /// The age of the oldest pending hint, counted from when this process stored or loaded it.
     pub oldest_hint: Duration,
+    /// The longest time for which a partition has not been scrubbed.
+    pub oldest_scrub: Duration,
     /// The time since each partition last matched all its other replicas, or `None` if unknown.
     pub in_sync_ages: Vec<(PartitionId, Option<Duration>)>,
 }

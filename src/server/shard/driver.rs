@@ -218,6 +218,7 @@ impl<'db> ShardDriver<'db> {
             background_share: f64::from(self.shard.background_permille()) / 1_000.0,
             hints: self.shard.hint_usage(),
             oldest_hint: self.shard.oldest_hint_age(now),
+            oldest_scrub: self.shard.oldest_scrub_age(now),
             moves: self.shard.moves(),
             has_left: self.shard.has_left(),
         }
@@ -243,6 +244,9 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Completed(ReadCompletion::Scan { id, result }) => self.shard.handle_scan(id, result),
             ShardInput::Completed(ReadCompletion::Items { id, result }) => {
                 self.shard.handle_items(now, id, result, &mut self.storage);
+            }
+            ShardInput::Completed(ReadCompletion::Scrub { id, result }) => {
+                self.shard.handle_scrub(now, id, result, &mut self.storage);
             }
             ShardInput::Completed(ReadCompletion::Range { id, result }) => {
                 self.shard.handle_range(now, id, result, &mut self.storage);

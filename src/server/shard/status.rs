@@ -45,6 +45,8 @@ pub(crate) struct ShardReport {
     pub(crate) hints: (u64, u64),
     /// The age of the oldest pending hint when the report was created.
     pub(crate) oldest_hint: Duration,
+    /// The longest time for which a partition has not been scrubbed.
+    pub(crate) oldest_scrub: Duration,
     /// The partitions that are being rebalanced.
     pub(crate) moves: Vec<MoveStatus>,
     /// Whether the node is leaving the cluster and this shard has handed over all its data.
@@ -69,6 +71,7 @@ impl ShardReport {
             hints,
             hint_bytes,
             oldest_hint: self.oldest_hint + elapsed,
+            oldest_scrub: self.oldest_scrub,
             in_sync_ages: self.in_sync.iter().map(age).collect(),
         }
     }

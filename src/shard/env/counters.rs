@@ -110,7 +110,7 @@ counters! {
     merkle_trees_built: u64 => "quorate_merkle_trees_built_total",
     /// Number of scrubs that found a partition's data to match its Merkle tree.
     merkle_trees_scrubbed: u64 => "quorate_merkle_trees_scrubbed_total",
-    /// Number of scrubs that found that a partition's data had changed without a write.
+    /// Number of times that a scrub found that a partition's data had changed without a write.
     corruptions_detected: u64 => "quorate_corruptions_detected_total",
     /// Number of times that a partition lost an item or changed owners, which restarts the wait for tombstone GC.
     purge_disturbances: u64 => "quorate_purge_disturbances_total",

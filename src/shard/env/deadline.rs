@@ -46,7 +46,7 @@ pub(crate) const fn kind_label(kind: Kind) -> &'static str {
         Kind::Read | Kind::PreRead | Kind::RangeDigest => "read",
         Kind::Merge => "merge",
         Kind::Hint => "hint",
-        Kind::Compare | Kind::Keys => "exchange",
+        Kind::Compare | Kind::Diff => "exchange",
         _ => "other",
     }
 }

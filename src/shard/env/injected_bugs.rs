@@ -14,6 +14,8 @@ pub enum InjectedBug {
     /// Deliberately violates I1 (dots are unique): a node keeps writing under the same version vector actor ID after it
     /// has lost a stored item of the partition.
     KeepActorAfterRecordLoss,
+    /// Deliberately violates I14 (digests match records): a scrub ignores records that do not match their index rows.
+    TrustDigestIndex,
     /// A write without a context replaces only the versions in the coordinator's copy, instead of those in a read
     /// quorum.
     OverwriteWithoutQuorum,
@@ -111,10 +113,11 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
+        Self::TrustDigestIndex,
         Self::OverwriteWithoutQuorum,
         Self::OmitEarlierAttempts,
         Self::UseStalePreRead,

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
-use quorate_protocol::replica::{HintRange, ItemPage, ItemRange, KeyRange, Mutation, ReadId, ScanRange, Storage};
+use quorate_protocol::replica::{
+    DigestRange, HintRange, ItemPage, ItemRange, KeyRange, Mutation, ReadId, ScanRange, Storage,
+};
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Body, Failure, Header, Kind};
@@ -96,14 +98,17 @@ impl<'a> ShardContext<'a> {
         self.storage.scan(id, partition, range);
     }
 
-    pub(crate) fn invalidate_cache(&mut self) {
-        self.storage.invalidate_cache();
+    pub(crate) fn list_digests(&mut self, id: ReadId, range: DigestRange) {
+        self.storage.list_digests(id, range);
     }
 
     /// Starts the next page of items for a Merkle tree build or scrub, if one is due. Returns the partition and the key
     /// to read after.
     pub(crate) fn start_tree_page(&mut self) -> Option<(PartitionId, Option<Bytes>)> {
-        self.local.trees.start_page(self.now, |partition| self.local.items.uncommitted_items(partition, &self.env.view))
+        self.local.trees.start_page(self.now, |partition| {
+            super::uncommitted_digests(&self.local.batch, partition)
+                .map(|item| (item.key.clone(), (!item.is_absent()).then(|| item.summary())))
+        })
     }
 
     /// Adds a page of items to the Merkle tree being built or scrubbed. `page` is `None` if the read failed.

@@ -1,8 +1,8 @@
 //! The Merkle trees of a shard's partitions, including their background builds and periodic scrubs.
 //!
-//! Every write updates the live tree, so it describes what *should* be on disk. A scrub builds a second tree from what
-//! *is* on disk. If the two differ, data changed without a write. The second tree then replaces the first, the next
-//! exchange finds the differing leaf, and `repair` restores the corrupt item.
+//! Trees are built from the digest index. Every write updates the live tree, so it describes what *should* be on disk.
+//! The last step of a scrub (see `scrub`) builds a second tree. If the two differ, data changed without a write. The
+//! second tree then replaces the first, and the next exchange finds the differing leaf.
 //!
 //! At startup, a tree is recovered from its checkpoint and the deltas in the change log, or else built in the
 //! background. Three rules maintain I15 (recovered trees match the disk):
@@ -20,17 +20,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use quorate_protocol::merkle::{ItemSummary, MerkleTree, TreeMetadata};
 use quorate_protocol::replica::{Batch, ChangeLog, ItemPage, KeyKind, Mutation, PartitionImage};
-use quorate_protocol::types::{Instant, PartitionId, WallTime};
+use quorate_protocol::types::{Instant, PartitionId};
 
 use crate::env::{Now, Throttle};
 
-/// Pause between pages of 1,024 items while building a missing tree. It limits the build to about 100,000 items per
+/// Pause between pages of 1,024 items while building a tree. It limits the build to about 100,000 items per
 /// second and leaves time for requests.
 const BUILD_PAGE_INTERVAL: Duration = Duration::from_millis(10);
-/// Pause between pages during a scrub. It limits the scrub to about 5,000 items per second.
-const SCRUB_PAGE_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between two scrubs of a partition.
-const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// Delay before a tree build or scrub continues after a page could not be read.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -55,8 +51,6 @@ pub(crate) struct MerkleTrees {
     /// Whether the page of items being read belongs to a canceled Merkle tree build.
     stale: bool,
     not_before: Option<Instant>,
-    /// The time at which each live tree was last built from disk.
-    scrubbed_at: BTreeMap<PartitionId, WallTime>,
     /// The change log sequence number of each valid checkpoint.
     checkpoints: BTreeMap<PartitionId, u64>,
     /// The partitions whose checkpoint the current turn must replace, or delete if the tree is not ready.
@@ -118,7 +112,6 @@ impl MerkleTrees {
         for queue in [&mut self.build_queue, &mut self.scrub_queue] {
             queue.retain(|waiting| *waiting != partition);
         }
-        self.scrubbed_at.remove(&partition);
         self.checkpoints.remove(&partition);
         self.outdated.remove(&partition);
     }
@@ -149,7 +142,6 @@ impl MerkleTrees {
             return false;
         };
         self.live.insert(partition, tree);
-        self.scrubbed_at.insert(partition, WallTime::from_millis(metadata.verified_ms));
         self.checkpoints.insert(partition, metadata.sequence);
         true
     }
@@ -174,7 +166,6 @@ impl MerkleTrees {
                 partition: partition.as_u16(),
                 partition_bits: u8::try_from(bits).unwrap_or(u8::MAX),
                 sequence: log.last(),
-                verified_ms: self.scrubbed_at.get(&partition).map_or(0, |wall_time| wall_time.as_millis()),
             };
             let record = self.live.get(&partition).and_then(|tree| tree.to_record(metadata));
             match record {
@@ -185,9 +176,14 @@ impl MerkleTrees {
         }
     }
 
-    /// Queues a scrub of every local partition.
-    pub(crate) fn scrub_all(&mut self) {
-        self.scrub_queue = self.live.keys().copied().collect();
+    /// Returns whether a comparison of the partition's tree with its digest index is queued or running.
+    pub(super) fn is_scrubbing(&self, partition: PartitionId) -> bool {
+        self.scrub_queue.contains(&partition)
+    }
+
+    /// Returns the total size of a partition's records, or of those counted so far while its tree is being built.
+    pub(super) fn record_bytes(&self, partition: PartitionId) -> u64 {
+        self.live.get(&partition).map_or(0, |tree| tree.usage().total().bytes)
     }
 
     /// Queues a scrub of `partition`. Ignores a dropped partition, even though its data may still be on disk.
@@ -195,18 +191,6 @@ impl MerkleTrees {
         if self.live.contains_key(&partition) && !self.scrub_queue.contains(&partition) {
             self.scrub_queue.push_back(partition);
         }
-    }
-
-    /// Queues the partitions that have not been scrubbed for `SCRUB_INTERVAL`.
-    fn schedule_due_scrubs(&mut self, wall_time: WallTime) {
-        if !self.scrub_queue.is_empty() {
-            return;
-        }
-        let due = |(partition, at): (&PartitionId, &WallTime)| {
-            let age = wall_time.as_millis().saturating_sub(at.as_millis());
-            (u128::from(age) >= SCRUB_INTERVAL.as_millis()).then_some(*partition)
-        };
-        self.scrub_queue = self.scrubbed_at.iter().filter_map(due).collect();
     }
 
     /// Returns the time at which the next page of a tree build or scrub may be read.
@@ -227,7 +211,6 @@ impl MerkleTrees {
         if self.reading.is_some() || self.not_before.is_some_and(|at| at > now.instant) {
             return None;
         }
-        self.schedule_due_scrubs(now.wall_time);
         let (partition, kind) = match (self.build_queue.front(), self.scrub_queue.front()) {
             (Some(partition), _) => (*partition, TreeKind::Live),
             (None, Some(partition)) => (*partition, TreeKind::Scrub),
@@ -256,8 +239,9 @@ impl MerkleTrees {
             return TreePageResult::InProgress;
         }
         let (trees, queue, pause) = match kind {
-            TreeKind::Live => (&mut self.live, &mut self.build_queue, BUILD_PAGE_INTERVAL),
-            TreeKind::Scrub => (&mut self.scrubbing, &mut self.scrub_queue, SCRUB_PAGE_INTERVAL),
+            TreeKind::Live => (&mut self.live, &mut self.build_queue, throttle.pause(BUILD_PAGE_INTERVAL)),
+            // A scrub has a deadline, so it is not throttled.
+            TreeKind::Scrub => (&mut self.scrubbing, &mut self.scrub_queue, BUILD_PAGE_INTERVAL),
         };
         let Some(tree) = trees.get_mut(&partition) else { return TreePageResult::InProgress };
         let Some(page) = page else {
@@ -268,11 +252,10 @@ impl MerkleTrees {
             return TreePageResult::InProgress;
         };
         tree.finish_page(page.items, page.more, bits);
-        self.not_before = Some(now.instant.after(throttle.pause(pause)));
+        self.not_before = Some(now.instant.after(pause));
         if !tree.is_ready() {
             return TreePageResult::InProgress;
         }
-        self.scrubbed_at.insert(partition, now.wall_time);
         self.outdated.insert(partition);
         queue.retain(|waiting| *waiting != partition);
         if kind == TreeKind::Live {
@@ -294,6 +277,8 @@ pub(super) fn checkpoint_mutation(partition: PartitionId, record: Option<Bytes>)
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::types::WallTime;
+
     use super::*;
 
     #[test]
@@ -306,7 +291,6 @@ mod tests {
         assert_eq!(trees.finish_page(now, Some(page), 4, &Throttle::default()), TreePageResult::Built);
 
         trees.remove(partition);
-        // An exchange that finishes after the drop may still request a scrub.
         trees.schedule_scrub(partition);
         assert_eq!(trees.next_page_at(), None);
     }

@@ -27,6 +27,7 @@ mod merkle;
 mod orphans;
 mod pending;
 mod readiness;
+mod scrub;
 mod state;
 
 pub use disk_space::{DiskLevel, DiskSpace};
@@ -45,10 +46,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
-use quorate_protocol::merkle::{TreeDelta, leaf_range};
+use quorate_protocol::merkle::{ItemSummary, ListedItem, TreeDelta};
 use quorate_protocol::replica::{
-    DotIssuer, HintId, ItemKey, ItemRange, Lookup, Mutation, ReadError, ReadId, Storage, UnreadableCopy,
-    decode_verified,
+    Batch, DigestCodec, DigestKey, DotIssuer, HintId, ItemKey, Lookup, Mutation, ReadError, ReadId, Storage,
+    UnreadableCopy, decode_verified,
 };
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{VECTOR_ENTRIES_WARN, VERSIONS_WARN};
@@ -63,8 +64,7 @@ use self::hints::HINTS_FULL_RETRY_AFTER;
 use self::pending::LATCH_QUEUE_MAX;
 use crate::env::{InjectedBug, Now, Output, ShardEnv, Source, Ticket};
 
-/// Maximum number of items returned by one storage scan. Even a single Merkle tree leaf may need several scans, because
-/// any number of items can share a key and therefore a leaf.
+/// Maximum number of rows in a page of a Merkle tree build, a partition transfer or a purge.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
 
 /// The result of an asynchronous disk read of an item, together with the waiting operations that must now be resumed.
@@ -200,7 +200,7 @@ impl ShardContext<'_> {
     }
 
     /// Replaces the local item `before` with `stored` in the next commit, and updates the log of recent writes, the
-    /// expiry and tombstone GC indexes, and the Merkle tree.
+    /// digest, expiry and tombstone GC indexes, and the Merkle tree.
     ///
     /// Expired values are removed first, as are tombstones and other metadata older than the tombstone GC cutoff. An
     /// item that is then empty is not kept on disk.
@@ -247,6 +247,11 @@ impl ShardContext<'_> {
         self.local.items.dirty_partitions.insert(partition);
         let value = stored.as_ref().map(|stored| stored.record.clone());
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
+        let listed = match new {
+            Some(ItemSummary { hash, bytes, live }) => ListedItem { key: key.as_bytes().clone(), hash, bytes, live },
+            None => ListedItem::absent(key.as_bytes().clone()),
+        };
+        self.write_digest(partition, &listed);
         let due_times = |stored: Option<&StoredItem>| stored.map_or_else(DueTimes::default, |it| it.item.due_times());
         self.update_indexes(partition, key, due_times(before), due_times(stored.as_ref()));
         match stored {
@@ -305,6 +310,7 @@ impl ShardContext<'_> {
     pub(crate) fn quarantine_item(&mut self, partition: PartitionId, key: &ItemKey, corrupt: Bytes) {
         self.local.batch.mutations.push(Mutation { partition, key: key.quarantine_key(), value: Some(corrupt) });
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
+        self.write_digest(partition, &ListedItem::absent(key.as_bytes().clone()));
         self.local.items.record_removal(key);
     }
 
@@ -568,9 +574,14 @@ impl ShardContext<'_> {
     ) -> impl Iterator<Item = (Dot, RequestFingerprint)> {
         self.local.partitions.get(&partition).into_iter().flat_map(move |log| log.uses_of(write_id, key))
     }
+}
 
-    pub(crate) fn leaf_item_range(&self, partition: PartitionId, leaf: u16, after: Bytes) -> ItemRange {
-        let (from, until) = leaf_range(partition.as_u16(), self.env.view.layout.partition_bits(), leaf);
-        ItemRange { partition, from, after, until, limit: PAGE_ITEMS, record_bytes: 0 }
-    }
+/// Returns the changes that `batch` makes to the digest index of `partition`, in order. A read of the storage may not
+/// see them yet.
+fn uncommitted_digests(batch: &Batch, partition: PartitionId) -> impl Iterator<Item = ListedItem> {
+    let mut codec = DigestCodec::default();
+    let rows = batch.mutations.iter().filter(move |row| row.partition == partition);
+    rows.filter_map(move |row| {
+        Some(codec.decode(DigestKey::parse(&row.key)?, row.value.as_deref().unwrap_or_default()))
+    })
 }

@@ -6,10 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use quorate_protocol::merkle::{ItemSummary, item_hash};
 use quorate_protocol::replica::{ItemKey, ReadId, RecordDigest, UnreadableCopy};
-use quorate_protocol::ring::partition_of;
 use quorate_protocol::types::{Address, PartitionId};
 use quorate_protocol::version::{ItemHeader, Siblings, Version};
-use quorate_protocol::view::View;
 use quorate_protocol::wire::Failure;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -126,23 +124,6 @@ impl PendingItems {
 
     pub(crate) fn is_written(&self, key: &ItemKey) -> bool {
         self.written.contains_key(key)
-    }
-
-    /// Returns the keys and summaries of the items in `partition` that this event-loop turn changes, with `None` for a
-    /// removal. A listing from the storage may not include these changes yet.
-    pub(super) fn uncommitted_items(
-        &self,
-        partition: PartitionId,
-        view: &View,
-    ) -> BTreeMap<Bytes, Option<ItemSummary>> {
-        let bits = view.layout.partition_bits();
-        let in_partition = |key: &&ItemKey| {
-            !key.is_hint() && key.parts().is_some_and(|(hash, _)| partition_of(hash, bits) == partition)
-        };
-        let removed = self.removed.iter().filter(in_partition).map(|key| (key.as_bytes().clone(), None));
-        let written = self.written.iter().filter(|(key, _)| in_partition(key));
-        let written = written.map(|(key, stored)| (key.as_bytes().clone(), Some(stored.summary(key))));
-        removed.chain(written).collect()
     }
 
     /// Returns whether any item of `partition` is being read from disk.

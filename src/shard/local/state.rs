@@ -6,7 +6,8 @@ use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
-    Batch, ChangeLog, DotIssuer, HintId, KeyKind, Mutation, ReadError, Storage, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
+    Batch, ChangeLog, DigestCodec, DotIssuer, HintId, KeyKind, Mutation, ReadError, Storage, TRANSFER_COMPLETE,
+    TRANSFER_UNVERIFIED,
 };
 use quorate_protocol::ring::RemovedBy;
 use quorate_protocol::types::{Instant, PartitionId};
@@ -24,6 +25,7 @@ use super::incarnations::Incarnations;
 use super::merkle::{MerkleTrees, checkpoint_mutation};
 use super::pending::PendingItems;
 use super::readiness::PartitionReadiness;
+use super::scrub::Scrubs;
 use crate::env::{InjectedBug, Now, ShardEnv};
 
 /// The shard state that concerns stored data: uncommitted writes, change logs, Merkle trees and hints.
@@ -37,6 +39,8 @@ pub(crate) struct LocalState {
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
     pub(super) items: PendingItems,
     pub(super) trees: MerkleTrees,
+    pub(super) scrubs: Scrubs,
+    pub(super) digest_codec: DigestCodec,
     pub(super) incarnations: Incarnations,
     pub(super) readiness: PartitionReadiness,
     /// The peers, per partition, with which an anti-entropy exchange has completed while both nodes were in the current
@@ -63,6 +67,7 @@ impl LocalState {
     pub(crate) fn load(env: &mut ShardEnv, storage: &mut dyn Storage) -> Result<Self, ReadError> {
         let (mut partitions, mut trees) = (BTreeMap::new(), MerkleTrees::default());
         let (mut readiness, mut lost) = (PartitionReadiness::default(), BTreeSet::new());
+        let mut scrubs = Scrubs::default();
         let mut due_rows = DueRows::default();
         // This includes partitions that the node is about to own or still has to hand over.
         for partition in env.partitions() {
@@ -71,6 +76,7 @@ impl LocalState {
                 let is_recovered = trees.recover(partition, &image, env.view.layout.partition_bits());
                 env.counters.merkle_trees_loaded += u64::from(is_recovered);
                 let (log, cursor) = (ChangeLog::load(&image.log, env.config.log_bytes_max)?, image.transfer_progress);
+                scrubs.add_partition(partition, image.scrub_progress);
                 let is_lost = env.config.unverified && log.last() == 0;
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
                 // A new owner finishes its transfer before its promotion, so an unfinished one indicates data loss.
@@ -94,6 +100,8 @@ impl LocalState {
             issuers: BTreeMap::new(),
             items: PendingItems::default(),
             trees,
+            scrubs,
+            digest_codec: DigestCodec::default(),
             incarnations: Incarnations::new(env.rng.next_u64()),
             readiness,
             repaired_in_epoch: BTreeSet::new(),
@@ -131,6 +139,14 @@ impl LocalState {
 
     pub(crate) fn trees_mut(&mut self) -> &mut MerkleTrees {
         &mut self.trees
+    }
+
+    pub(crate) fn scrubs(&self) -> &Scrubs {
+        &self.scrubs
+    }
+
+    pub(crate) fn scrubs_mut(&mut self) -> &mut Scrubs {
+        &mut self.scrubs
     }
 
     pub(crate) fn hints(&self) -> &Hints {
@@ -199,6 +215,7 @@ impl LocalState {
         let log = ChangeLog::load(&storage.load(partition)?.log, env.config.log_bytes_max)?;
         self.partitions.insert(partition, log);
         self.readiness.start_transfer(partition);
+        self.scrubs.add_partition(partition, None);
         self.due_rows.add_partition(partition);
         self.trees.schedule_build(partition);
         self.incarnations.renew(partition);
@@ -212,6 +229,7 @@ impl LocalState {
             self.batch.mutations.push(checkpoint_mutation(partition, None));
         }
         self.trees.remove(partition);
+        self.scrubs.remove_partition(partition);
         self.due_rows.remove_partition(partition);
         self.rotate_actors(partition);
         self.readiness.drop_partition(partition);

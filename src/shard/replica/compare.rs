@@ -5,13 +5,12 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{FANOUT, LEAVES, ListedItem, MerkleTree, running_hash};
+use quorate_protocol::merkle::{FANOUT, MerkleTree, index_order};
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ReadId};
 use quorate_protocol::types::Instant;
 use quorate_protocol::wire::{
-    CompareReply, CompareRequest, Failure, FailureCode, Frame, Header, KeysReply, KeysRequest, Kind, PageReply,
-    PageRequest, PageStatus,
+    CompareReply, CompareRequest, DiffRequest, Failure, FailureCode, Frame, Header, Kind, PageReply, PageRequest,
 };
 
 use crate::env::{RETRY_AFTER, Source, decode_failure};
@@ -37,9 +36,8 @@ struct PendingListing {
 /// The content that a peer requested in a listing of items: keys with hashes, or full records.
 #[derive(Debug)]
 enum ListingKind {
-    /// The peer wants item keys and hashes for anti-entropy. The field is the combined hash of the peer's own items. If
-    /// the local items have the same hash, the reply omits the list.
-    Keys(u64),
+    /// The peer wants the keys and hashes of the items that may differ from its own.
+    Diff(DiffRequest),
     /// The peer wants complete items for a partition transfer. The field is the tombstone GC round in which they were
     /// requested, with which the reply is labeled.
     Records(PurgeEpoch),
@@ -147,35 +145,23 @@ impl AntiEntropyServer {
         }
     }
 
-    /// Starts listing the keys of a Merkle leaf for a peer.
-    fn serve_keys(
+    /// Starts reading the range of the digest index that a peer wants to compare.
+    fn serve_diff(
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
         header: &Header,
-        request: KeysRequest,
+        request: DiffRequest,
     ) -> Result<(), Failure> {
         self.admit()?;
-        if usize::from(request.leaf) >= LEAVES {
-            let message = format!("invalid Merkle tree leaf {}; it must be less than {}", request.leaf, LEAVES);
-            return Err(Failure::new(FailureCode::BadInput, message));
+        if !request.until.is_empty() && index_order(&request.until) <= index_order(&request.after) {
+            return Err(Failure::new(FailureCode::BadInput, "invalid key range: the end is not after the start"));
         }
-        let mut range = cx.leaf_item_range(request.partition, request.leaf, request.after);
-        if !request.until.is_empty() {
-            if request.until <= range.after || request.until < range.from {
-                let message = "invalid key range: the end is not after the start";
-                return Err(Failure::new(FailureCode::BadInput, message));
-            }
-            // Convert the inclusive bound into an exclusive one.
-            let until: Bytes = [request.until.as_ref(), &[0]].concat().into();
-            range.until = Some(range.until.map_or_else(|| until.clone(), |end| end.min(until.clone())));
-        }
+        let range = request.range(cx.env().view.layout.partition_bits());
         let id = cx.next_read_id();
-        self.listings.insert(
-            id,
-            PendingListing { source, correlation: header.correlation, kind: ListingKind::Keys(request.hash) },
-        );
-        cx.list_items(id, range);
+        self.listings
+            .insert(id, PendingListing { source, correlation: header.correlation, kind: ListingKind::Diff(request) });
+        cx.list_digests(id, range);
         Ok(())
     }
 
@@ -200,10 +186,10 @@ impl AntiEntropyServer {
                 }
                 cx.env_mut().reply(source, bytes);
             }
-            (Ok(page), ListingKind::Keys(hash)) => {
-                let reply = keys_reply(page, hash);
-                cx.env_mut().counters.pages_matched += u64::from(reply.status == PageStatus::Same);
-                let header = cx.env().response_header(Kind::KeysReply, correlation);
+            (Ok(page), ListingKind::Diff(request)) => {
+                let reply = request.reply(page);
+                cx.env_mut().counters.pages_matched += u64::from(reply.groups.is_empty());
+                let header = cx.env().response_header(Kind::DiffReply, correlation);
                 let bytes = Frame::encode(header, &reply);
                 cx.env_mut().reply(source, bytes);
             }
@@ -218,15 +204,15 @@ impl AntiEntropyServer {
         }
     }
 
-    pub(crate) fn accept_keys(
+    pub(crate) fn accept_diff(
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let request = KeysRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let request = DiffRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         match cx.env_mut().route_peer_partition(source, request.partition, frame)? {
-            Some(header) => self.serve_keys(cx, source, &header, request),
+            Some(header) => self.serve_diff(cx, source, &header, request),
             None => Ok(()),
         }
     }
@@ -243,14 +229,4 @@ impl AntiEntropyServer {
             None => Ok(()),
         }
     }
-}
-
-/// Builds the reply to a peer's anti-entropy request for item keys and hashes. If `page` is the last page and its
-/// combined hash equals the peer's `hash`, the reply reports a match instead of listing the items.
-fn keys_reply(page: ItemPage, hash: u64) -> KeysReply {
-    if !page.more && running_hash(page.items.iter().map(|listed| (&listed.key, listed.hash))) == hash {
-        return KeysReply { status: PageStatus::Same, items: Vec::new() };
-    }
-    let status = if page.more { PageStatus::More } else { PageStatus::All };
-    KeysReply { status, items: page.items.into_iter().map(|ListedItem { key, hash, .. }| (key, hash)).collect() }
 }

@@ -13,10 +13,11 @@
 //!
 //! An item that exists only in hints is not listed until they have been delivered.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::coordinator::{JointQuorum, QuorumStatus, SlotSet};
+use quorate_protocol::merkle::index_order;
 use quorate_protocol::replica::{ItemKey, ReadError, ReadId, ScanPage, ScanRange};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
@@ -261,12 +262,13 @@ fn scan_quorum(env: &ShardEnv) -> u8 {
 /// Merges the pages of keys that the owners returned for a scan into one page of at most `limit` keys. If some owners
 /// have more keys to send, the result stops at the earliest point where one of their pages ends.
 fn merge(pages: &[ScanReply], limit: usize) -> ScanReply {
-    let complete_up_to = pages.iter().filter(|list| list.more).filter_map(|list| list.keys.last()).min();
-    let all = pages.iter().flat_map(|list| &list.keys);
-    let keys: BTreeSet<&Bytes> = all.filter(|key| complete_up_to.is_none_or(|last| *key <= last)).collect();
+    let complete_up_to =
+        pages.iter().filter(|list| list.more).filter_map(|list| list.keys.last()).map(|key| index_order(key)).min();
+    let all = pages.iter().flat_map(|list| &list.keys).map(|key| (index_order(key), key));
+    let keys: BTreeMap<_, &Bytes> = all.filter(|(order, _)| complete_up_to.is_none_or(|last| *order <= last)).collect();
     ScanReply {
         more: complete_up_to.is_some() || keys.len() > limit,
-        keys: keys.into_iter().take(limit).cloned().collect(),
+        keys: keys.into_values().take(limit).cloned().collect(),
     }
 }
 

@@ -351,6 +351,12 @@ impl TestCluster {
                 let page = node.disk.range_page(&range);
                 shard.handle_range(now, id, Ok(page), &mut node.disk);
             }
+            for (id, page) in std::mem::take(&mut node.disk.digest_pages) {
+                shard.handle_items(now, id, Ok(page), &mut node.disk);
+            }
+            while let Some((id, page)) = node.disk.scrub_pages.pop_if(|_| !node.disk.hold_scrub_pages) {
+                shard.handle_scrub(now, id, Ok(page), &mut node.disk);
+            }
             node.disk.scans.drain(..).for_each(|(id, page)| shard.handle_scan(id, Ok(page)));
             let more = shard.has_turn();
             for output in outputs {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
-    Batch, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, PartitionImage, RANGE_ROWS_MAX,
-    RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage, hint_prefix, is_in_hints_family,
-    replica_config_key, verified_header,
+    Batch, DigestRange, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, MapCursor, PartitionImage,
+    RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage,
+    hint_prefix, is_in_hints_family, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
@@ -16,6 +16,7 @@ use quorate_protocol::view::View;
 
 /// An in-memory `Storage` implementation, backed by an ordered map.
 #[derive(Debug, Default, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct TestDisk {
     pub(super) items: BTreeMap<(PartitionId, Bytes), Bytes>,
     /// The partitions that exist on this disk.
@@ -32,6 +33,11 @@ pub(super) struct TestDisk {
     /// Pending range reads.
     pub(super) range_reads: Vec<(ReadId, KeyRange)>,
     pub(super) scans: Vec<(ReadId, ScanPage)>,
+    pub(super) digest_pages: Vec<(ReadId, ItemPage)>,
+    pub(super) scrub_pages: Vec<(ReadId, ScrubPage)>,
+    /// Whether scrub pages stay pending instead of completing at the end of the turn.
+    pub(super) hold_scrub_pages: bool,
+    pub(super) scrubbed_bytes: u64,
     /// Keys whose reads fail.
     pub(super) failing_keys: Vec<Bytes>,
     /// The number of calls to `invalidate_cache`.
@@ -65,6 +71,11 @@ impl TestDisk {
     pub(super) fn drop_partition(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
         self.items.retain(|(at, key), _| *at != partition || is_in_hints_family(key));
+    }
+
+    fn rows(&self, partition: PartitionId) -> BTreeMap<Bytes, Bytes> {
+        let rows = self.items.range((partition, Bytes::new())..).take_while(|((at, _), _)| *at == partition);
+        rows.map(|((_, key), value)| (key.clone(), value.clone())).collect()
     }
 
     pub(super) fn lookup(&self, partition: PartitionId, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
@@ -156,10 +167,17 @@ impl Storage for TestDisk {
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
-        let here = self.items.keys().filter(|(of, key)| *of == partition && key[0] == 1).map(|(_, key)| key);
-        let mut keys = here.filter(|key| range.after.as_ref().is_none_or(|after| *key > after.as_bytes())).cloned();
-        self.scans
-            .push((id, ScanPage { keys: keys.by_ref().take(range.limit).collect(), more: keys.next().is_some() }));
+        self.scans.push((id, range.read(&mut MapCursor::new(&self.rows(partition)))));
+    }
+
+    fn list_digests(&mut self, id: ReadId, range: DigestRange) {
+        self.digest_pages.push((id, range.read(&mut MapCursor::new(&self.rows(range.partition)))));
+    }
+
+    fn scrub(&mut self, id: ReadId, range: ScrubRange) {
+        let page = range.read(&mut MapCursor::new(&self.rows(range.partition)));
+        self.scrubbed_bytes += page.bytes;
+        self.scrub_pages.push((id, page));
     }
 
     fn list_items(&mut self, id: ReadId, range: ItemRange) {
@@ -196,6 +214,7 @@ impl Storage for TestDisk {
         for ((at, key), value) in &self.items {
             match (*at == partition, key.first()) {
                 (true, Some(4)) => image.tree = Some(value.clone()),
+                (true, Some(2)) => image.scrub_progress = Some(value.clone()),
                 (true, Some(10)) => image.transfer_progress = Some(value.clone()),
                 (true, Some(3)) => {
                     let sequence = u64::from_be_bytes(key[1..].try_into().unwrap());

@@ -143,28 +143,3 @@ fn i15_checkpoint_is_deleted_in_the_turn_that_discards_its_tree() {
     cluster.boot(1, false);
     assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS - 2, 0));
 }
-
-/// A node that restarts every hour must still be scrubbed once a day.
-#[test]
-fn last_scrub_time_survives_restart() {
-    let mut cluster = three_nodes();
-    for _ in 0..25 {
-        assert_eq!(shard(&cluster, 1).counters().merkle_trees_scrubbed, 0);
-        cluster.crash(1);
-        cluster.boot(1, false);
-        assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0));
-        if cluster.now.wall_time.as_millis() < 1_700_000_000_000 + 23 * 3_600_000 {
-            cluster.advance(Duration::from_secs(3_600));
-            cluster.deliver_all();
-        }
-    }
-    cluster.advance(Duration::from_secs(3_600));
-    run_background_work(&mut cluster);
-    let counters = shard(&cluster, 1).counters();
-    assert_eq!(
-        (counters.merkle_trees_scrubbed, counters.corruptions_detected),
-        (PARTITIONS, 0),
-        "every tree must be scrubbed without finding corruption"
-    );
-    assert_eq!(cluster.nodes[1].disk.cache_invalidations, 0);
-}

@@ -28,6 +28,7 @@ mod recheck;
 mod replica;
 mod retries;
 mod scan;
+mod scrub;
 mod slow_log;
 mod stats;
 mod transfer;

@@ -14,7 +14,6 @@ use super::anti_entropy::{locate, shard};
 use super::cluster::{Response, TestCluster, address, put_request, table_address, values};
 use super::hinted_handoff::{hint_count, run_handoff, sloppy_put};
 use super::known_bugs::shift_clocks;
-use super::merkle::checkpoint_key;
 use super::purge::{delete, delete_request};
 use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
 use crate::{DiskLevel, DiskSpace, InjectedBug};
@@ -53,10 +52,11 @@ fn unreadable_copies_delay_each_move_stage_by_about_15_seconds() {
         let (partition, key) = locate(&cluster, &k);
         cluster.crash(at);
         cluster.nodes[at].disk.items.insert((partition, key.clone()), Bytes::from_static(b"no record"));
-        cluster.nodes[at].disk.items.remove(&checkpoint_key(partition));
         cluster.nodes[at].disk.failing_keys.push(key);
         cluster.boot(at, false);
+        cluster.nodes[at].shard.as_mut().unwrap().scrub(cluster.now);
     }
+    (0..20).for_each(|_| cluster.advance(Duration::from_millis(100)));
     change_layout(&mut cluster, &[0, 1, 3]);
     let elapsed = time_to_rebalance(&mut cluster);
     assert!((3 * 15..3 * 18).contains(&elapsed.as_secs()), "{elapsed:?}");
@@ -427,7 +427,7 @@ fn joining_owner_does_not_serve_clients_from_incomplete_copy() {
         change_layout(&mut cluster, &[0, 1, 3]);
         run_handoff(&mut cluster);
         cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v", &Bytes::new()) }).unwrap_put();
-        cluster.drop_filter = Box::new(move |packet| stalls(packet) || packet.frame.kind() == Some(Kind::Keys));
+        cluster.drop_filter = Box::new(move |packet| stalls(packet) || packet.frame.kind() == Some(Kind::Diff));
         run_handoff(&mut cluster);
         let partition = locate(&cluster, &k).0;
         assert_eq!(owners(&cluster, 3, partition), [0, 1, 2, 3]);

@@ -97,10 +97,12 @@ fn set_links(cluster: &mut TestCluster, at: usize, up: bool) {
     (0..cluster.nodes.len()).filter(|peer| *peer != at).for_each(|peer| cluster.set_peer_up(at, peer, up));
 }
 
-/// Removes a record and the tree checkpoint, and restarts the node, which then has no trace of the loss.
+/// Removes a record, its index row and the tree checkpoint, and restarts the node, which then has no trace of the loss.
 pub(super) fn lose_record(cluster: &mut TestCluster, at: usize, address: &Address) {
     let location = locate(cluster, address);
     cluster.nodes[at].disk.items.remove(&location).unwrap();
+    let row = super::scrub::locate_row(cluster, address);
+    cluster.nodes[at].disk.items.remove(&row).unwrap();
     cluster.nodes[at].disk.items.remove(&checkpoint_key(location.0));
     restart(cluster, at);
 }

@@ -56,7 +56,7 @@ fn unverified_replica_repeats_the_exchange_with_a_partner_that_has_changed() {
         run_exchanges(&mut cluster);
 
         // Node 0 replies to the recheck, but no new exchange with it can complete.
-        cluster.drop_filter = Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::Merge | Kind::Keys)));
+        cluster.drop_filter = Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::Merge | Kind::Diff)));
         restart(&mut cluster, 0);
         cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_failure();
         cluster.boot(1, false);

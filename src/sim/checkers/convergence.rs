@@ -163,10 +163,13 @@ fn unverified_node(sim: &SimCluster) -> Option<String> {
     Some(format!("n{} is still unverified and does not count toward read quorums", node_idx + 1))
 }
 
-/// Describes a replica whose Merkle tree differs from a tree rebuilt from its disk, if there is one.
+/// Describes a replica whose digest index or Merkle tree does not match its records: I14 (digests match records).
 fn differing_tree(sim: &SimCluster) -> Option<String> {
     for (node, node_idx) in sim.nodes.iter().zip(1..).filter(|(node, _)| !node.removed) {
         for partition in node.view.layout.owned_by(node.view.me) {
+            if !node.disk.index_matches_records(partition) {
+                return Some(format!("the digest index of {partition} on n{node_idx} does not match the stored items"));
+            }
             if !tree_matches_disk(sim, node_idx - 1, partition) {
                 return Some(format!("the Merkle tree of {partition} on n{node_idx} does not match the stored items"));
             }
@@ -197,7 +200,7 @@ pub(crate) fn tree_matches_disk(sim: &SimCluster, node_idx: usize, partition: Pa
     let first = bytes::Bytes::from_static(&[KeyKind::Item as u8]);
     let after = bytes::Bytes::new();
     let range = ItemRange { partition, from: first, after, until: None, limit: usize::MAX, record_bytes: 0 };
-    let page = node.disk.items(None, &range);
+    let page = node.disk.items(&range);
     tree.start_page([]);
     tree.finish_page(page.items, false, node.view.layout.partition_bits());
     shard_of(node, partition).and_then(|shard| shard.tree(partition)) == Some(&tree)

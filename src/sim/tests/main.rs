@@ -332,6 +332,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
         18,
         200,
     ),
+    (SimBug::Shard(InjectedBug::TrustDigestIndex), &[Checker::Convergence], 0, 60),
     (SimBug::SkipTreeLeaf, &[Checker::Convergence], 0, 200),
     (SimBug::UseStaleTree, &[Checker::Convergence], 0, 400),
     (SimBug::Shard(InjectedBug::TreatHeaderAsItem), &[Checker::Siblings], 0, 400),

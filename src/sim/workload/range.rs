@@ -4,6 +4,7 @@
 //! one of its values was visible before the request and no write, acknowledged or not, has replaced it since. The value
 //! then existed for the entire duration of the request.
 
+use quorate_protocol::merkle::index_order;
 use quorate_protocol::version::{ConflictPolicy, VersionVector};
 use quorate_protocol::wire::{RangeReply, ScanReply};
 
@@ -63,8 +64,8 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectW
 pub(crate) fn handle_scan_reply(sim: &mut SimCluster, id: u64, reply: &ScanReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Scan { partition, after, expected } = operation.kind else { return };
-    let is_sorted = reply.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
-    let follows = reply.keys.first().is_none_or(|first| *first > after);
+    let is_sorted = reply.keys.is_sorted_by(|a, b| index_order(a) < index_order(b));
+    let follows = reply.keys.first().is_none_or(|first| index_order(first) > index_order(&after));
     if !is_sorted || !follows {
         let message = format!("scan {id} returned the keys of partition {partition} out of order");
         sim.report_violation(Checker::Siblings, message);
@@ -72,7 +73,8 @@ pub(crate) fn handle_scan_reply(sim: &mut SimCluster, id: u64, reply: &ScanReply
     let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
     for expected_item in &expected {
         let key = sim.oracle.items[expected_item.item].key.as_bytes();
-        if (!reply.more || Some(key) <= reply.keys.last()) && !reply.keys.contains(key) {
+        let is_covered = !reply.more || reply.keys.last().is_some_and(|last| index_order(key) <= index_order(last));
+        if is_covered && !reply.keys.contains(key) {
             check_omitted(sim, expected_item, clock_range, &format!("scan {id} (at n{})", operation.node + 1));
         }
     }

@@ -1,6 +1,7 @@
 //! Chooses and sends the requests of simulated clients, and reports them to the oracle.
 
 use bytes::Bytes;
+use quorate_protocol::merkle::index_order;
 use quorate_protocol::purge::QUIET_EPOCHS;
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Expiry, Instant, PartitionId, Strictness, WallTime, WriteId};
@@ -444,7 +445,9 @@ pub(crate) fn new_range(sim: &SimCluster, first: Address, until: Bytes, reverse:
 
 /// Creates a scan for the page of a partition's item keys that follows `after`.
 pub(crate) fn new_scan(sim: &SimCluster, partition: PartitionId, after: Bytes) -> OperationKind {
-    let expected = expected_items(sim, |item| item.partition == partition && *item.key.as_bytes() > after);
+    let expected = expected_items(sim, |item| {
+        item.partition == partition && index_order(item.key.as_bytes()) > index_order(&after)
+    });
     OperationKind::Scan { partition, after, expected }
 }
 

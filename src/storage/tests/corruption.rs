@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::replica::{DueIndex, HintId, ItemRange, Lookup, PartitionImage, ReadId, Storage};
+use quorate_protocol::replica::{DueIndex, HintId, ItemRange, Lookup, PartitionImage, ReadId, ScrubRange, Storage};
 use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{DB, FlushOptions, Options};
 
@@ -240,6 +240,9 @@ fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
         let rows: Vec<_> = page.items.iter().map(|row| DueIndex::parse_row(&row.key)).collect();
         assert_eq!(rows, [Some((7, key.clone()))], "{index:?}");
     }
+    let all = ScrubRange { partition: ZERO, after: Bytes::new(), bytes: u64::MAX };
+    let page = crate::digest_index::read_scrub_page(&store.database, &all).unwrap();
+    assert!(page.bytes > 0 && page.mismatches.is_empty(), "{page:?}");
 }
 
 /// Regression test: a shard that hit corruption while loading its change log stopped the node, and only the following

@@ -18,7 +18,8 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_protocol::replica::{Batch, ItemKey, Mutation, change_key};
+use quorate_protocol::merkle::ListedItem;
+use quorate_protocol::replica::{Batch, DigestCodec, ItemKey, Mutation, change_key};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{
     ActorId, Address, ClusterId, DiskId, Durability, Expiry, Hlc, NodeId, PartitionId, WriteId,
@@ -125,6 +126,19 @@ fn log_mutation(sequence: u64, entry: Option<Vec<u8>>) -> Mutation {
 
 fn batch(mutations: Vec<Mutation>) -> Batch {
     Batch { mutations, ..Batch::default() }
+}
+
+/// Returns a batch of item mutations with their digest index rows, as a shard writes it.
+fn indexed_batch(items: Vec<Mutation>) -> Batch {
+    let mut codec = DigestCodec::default();
+    let with_row = |item: Mutation| {
+        let listed = match &item.value {
+            Some(record) => ListedItem::of(item.key.clone(), record),
+            None => ListedItem::absent(item.key.clone()),
+        };
+        [codec.encode(item.partition, &listed), item]
+    };
+    batch(items.into_iter().flat_map(with_row).collect())
 }
 
 /// Returns deterministic, incompressible bytes.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use quorate_protocol::merkle::index_order;
 use quorate_protocol::replica::{Lookup, ReadId, ScanRange, Storage};
 
 use super::*;
@@ -110,7 +111,8 @@ fn apply_step(
             let found = scan_all(storage, events, PartitionId::new(*partition), &table, *limit);
             let wanted = |key: &Bytes| table.is_empty() || key[9..].starts_with(b"t2\0");
             let keys = model.keys().filter(|(stored_partition, key)| stored_partition == partition && wanted(key));
-            let expected: Vec<_> = keys.map(|(_, key)| key.clone()).collect();
+            let mut expected: Vec<_> = keys.map(|(_, key)| key.clone()).collect();
+            expected.sort_by(|a, b| index_order(a).cmp(&index_order(b)));
             prop_assert_eq!(found, expected);
         }
     }
@@ -127,7 +129,7 @@ fn commit(mutations: &[(u16, u8, Option<u8>)], storage: &mut ShardStorage<'_>, m
         };
         turn.mutations.push(Mutation { partition: PartitionId::new(*partition), key, value: value.map(Bytes::from) });
     }
-    storage.commit(&turn).unwrap();
+    storage.commit(&indexed_batch(turn.mutations)).unwrap();
 }
 
 fn scan_all(

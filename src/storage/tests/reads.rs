@@ -4,13 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use quorate_protocol::replica::{Lookup, PartitionImage, ReadError, ReadId, ScanPage, ScanRange, Storage};
+use quorate_protocol::replica::{Lookup, PartitionImage, ReadError, ReadId, ScanPage, ScanRange, ScrubRange, Storage};
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
 use crate::column_family::CfName;
 use crate::read_pool::JOBS_MAX;
-use crate::scan::{PAGE_KEYS_MAX, SCAN_MEMTABLE_ENTRIES_MAX, SKIPPED_MAX, SORTED_ENTRIES_MAX};
+use crate::scan::{SCAN_MEMTABLE_ENTRIES_MAX, SORTED_ENTRIES_MAX};
 use crate::{RebuildReport, ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
@@ -113,10 +113,12 @@ fn corrupt_table_file_is_an_error_and_never_absent() {
         }
         assert!((1..=16).contains(&unreadable), "{unreadable} unreadable; expected one or two blocks");
     }
-    // A scan must fail instead of ending early.
-    storage.scan(ReadId::new(5), ZERO, ScanRange { table: Bytes::new(), after: None, limit: 1000 });
-    let Event::Completed(ReadCompletion::Scan { result, .. }) = next_event(&events) else {
-        unreachable!("expected a scan completion")
+    let all = ScanRange { table: Bytes::new(), after: None, limit: 1000 };
+    assert_eq!(scan(&mut storage, &events, all).keys.len(), 200, "a scan must not read records");
+    // A scrub must fail instead of reporting the remaining records as lost.
+    storage.scrub(ReadId::new(5), ScrubRange { partition: ZERO, after: Bytes::new(), bytes: u64::MAX });
+    let Event::Completed(ReadCompletion::Scrub { result, .. }) = next_event(&events) else {
+        unreachable!("expected a scrub completion")
     };
     assert!(result.is_err(), "{result:?}");
 }
@@ -143,7 +145,7 @@ fn close_with_200_items(temp_dir: &Path) -> Vec<ItemKey> {
     let store = open(temp_dir, Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
     let puts = keys.iter().zip(0..).map(|(key, n)| put(0, key, &random_bytes(n, 1024))).collect();
-    shard_handle.storage().commit(&batch(puts)).unwrap();
+    shard_handle.storage().commit(&indexed_batch(puts)).unwrap();
     drop(shard_handle);
     store.close().unwrap();
     keys
@@ -166,21 +168,22 @@ fn largest_table(temp_dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn scan_of_a_sparse_table_finds_all_keys_and_advances() {
+fn scan_of_a_small_table_does_not_sort_the_memtable() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
     let shard_handle = store.shard_handle(callbacks);
     let mut storage = shard_handle.storage();
-    // In hash order: two matching keys, a gap of 2.5 steps, a match, a gap, a match, and a tail without matches.
-    let rare = [0, 1, 10_400, 15_000].map(|hash| item_key("rare", hash, b""));
-    let tail = 15_000 + 2 * u64::try_from(SKIPPED_MAX).unwrap();
-    let common: Vec<_> = (2..tail).map(|hash| put(0, &item_key("common", hash, b""), b"")).collect();
-    storage.commit(&batch(common)).unwrap();
-    storage.commit(&batch(rare.iter().map(|key| put(0, key, b"")).collect())).unwrap();
-    // The scan must ignore rows that are not items.
-    let other = Mutation { partition: ZERO, key: Bytes::from_static(&[2]), value: Some(Bytes::new()) };
-    storage.commit(&batch(vec![other])).unwrap();
+    // The table has rows in two files and in the memtable, which also deletes a row of each file.
+    let row = |hash| put(0, &item_key("rare", hash, b""), b"");
+    for hashes in [[1, 4, 8], [2, 6, 7]] {
+        storage.commit(&indexed_batch(hashes.map(row).into())).unwrap();
+        flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
+    }
+    storage.commit(&indexed_batch([0, 3, 6, 9].map(row).into())).unwrap();
+    storage.commit(&indexed_batch([2, 8].map(|hash| Mutation { value: None, ..row(hash) }).into())).unwrap();
+    storage.commit(&oversized_memtable_batch(0)).unwrap();
+    let rare = [0, 1, 3, 4, 6, 7, 9].map(|hash| item_key("rare", hash, b""));
 
     for limit in [0, 1, 2, 3, 100] {
         let (mut found, mut after) = (Vec::new(), None);
@@ -198,8 +201,10 @@ fn scan_of_a_sparse_table_finds_all_keys_and_advances() {
         let expected: Vec<_> = rare.iter().map(|key| key.as_bytes().clone()).collect();
         assert_eq!(found, expected, "limit {limit}");
     }
-    let all = scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: usize::MAX });
-    assert_eq!((all.keys.len(), all.more), (PAGE_KEYS_MAX, true));
+    let unflushed = store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
+    assert!(unflushed > SCAN_MEMTABLE_ENTRIES_MAX, "a scan that sorts this memtable also flushes it");
+    let large = scan(&mut storage, &events, ScanRange { table: "t".into(), after: None, limit: usize::MAX });
+    assert_eq!(large.keys.len() as u64, SCAN_MEMTABLE_ENTRIES_MAX + 1);
     let none = scan(&mut storage, &events, ScanRange { table: Bytes::from_static(b"rar"), after: None, limit: 9 });
     assert_eq!(none, ScanPage { keys: Vec::new(), more: false }, "a prefix of a table's name is another table");
 }
@@ -217,7 +222,7 @@ fn key_with_many_sort_keys_is_read_and_scanned_in_order() {
     let other = |n: u64| item_key("t", 1000 * n, b"");
     for generation in [b"1", b"2"] {
         for n in 0..1000 {
-            storage.commit(&batch(vec![put(0, &wide(n), generation), put(0, &other(n), generation)])).unwrap();
+            storage.commit(&indexed_batch(vec![put(0, &wide(n), generation), put(0, &other(n), generation)])).unwrap();
         }
     }
     let mut expected: Vec<Bytes> = (0..1000).flat_map(|n| [wide(n), other(n)]).map(|k| k.as_bytes().clone()).collect();
@@ -247,7 +252,7 @@ fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
     let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     let all = || ScanRange { table: Bytes::new(), after: None, limit: usize::MAX };
     storage
-        .commit(&batch((0..2).map(|n| put(0, &item_key("t", n, b""), &random_bytes(n, 1 << 20))).collect()))
+        .commit(&indexed_batch((0..2).map(|n| put(0, &item_key("t", n, b""), &random_bytes(n, 1 << 20))).collect()))
         .unwrap();
     assert_eq!(scan(&mut storage, &events, all()).keys.len(), 2);
     let few = unflushed();
@@ -302,7 +307,7 @@ fn scan_starts_no_flush_while_one_is_pending() {
     let number = |property| store.database.int_property(CfName::Partition(ZERO), property);
     // Keep the first flush from finishing.
     block_sst_files(temp_dir.path());
-    for unflushed in [0, 1 + SCAN_MEMTABLE_ENTRIES_MAX] {
+    for unflushed in [0, 2 * (1 + SCAN_MEMTABLE_ENTRIES_MAX)] {
         storage.commit(&oversized_memtable_batch(0)).unwrap();
         scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: 1 });
         assert_eq!(number(NUM_ENTRIES_ACTIVE_MEM_TABLE), unflushed);
@@ -312,7 +317,7 @@ fn scan_starts_no_flush_while_one_is_pending() {
 
 /// Returns a batch of `SCAN_MEMTABLE_ENTRIES_MAX + 1` small items, with hashes starting at `from`.
 fn oversized_memtable_batch(from: u64) -> Batch {
-    batch((from..=from + SCAN_MEMTABLE_ENTRIES_MAX).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())
+    indexed_batch((from..=from + SCAN_MEMTABLE_ENTRIES_MAX).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())
 }
 
 #[test]

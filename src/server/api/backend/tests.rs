@@ -70,6 +70,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         unverified_partitions: Vec::new(),
         in_sync: partitions.map(|p| (PartitionId::new(p), Some(Stopwatch::from_nanos(0)))).collect(),
         in_flight: 1,
+        oldest_scrub: Duration::ZERO,
         background_share: 1.0,
         hints: (1, 100),
         oldest_hint: Duration::from_secs(9),

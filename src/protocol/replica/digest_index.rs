@@ -1,0 +1,342 @@
+//! The digest index: one small row per item, written in the same batch as the item.
+//!
+//! ```text
+//!   item key   01 | key hash u64 | table 00 | key | sort key
+//!   row key    0d | table 00 | key hash u64 | key | sort key
+//!   row value  item hash u64 | record length u32 | has a value u8
+//! ```
+//!
+//! Exchanges, Merkle tree builds and scans read only this index, so their cost does not depend on the size of the
+//! values. The table comes first, so that a scan passes no rows of other tables. A Merkle leaf is therefore one range
+//! of rows per table. Listings return item keys, sorted by [`index_order`].
+//!
+//! The index describes what was written, which may differ from what the disk still has. A scrub finds such differences:
+//! I14 (digests match records).
+//!
+//! The reads are written against [`RowCursor`], so that RocksDB and the simulator run the same code.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::{ItemPage, KeyKind, Mutation, ScanPage, ScanRange};
+use crate::merkle::{LeafSet, ListedItem, index_order};
+use crate::types::PartitionId;
+
+const HASH_BYTES: usize = 8;
+const VALUE_BYTES: usize = 8 + 4 + 1;
+/// The size of the buffers from which rows and listed keys are cut, enough for about a hundred of them.
+const BUFFER_BYTES: usize = 4096;
+/// Maximum number of mismatches in a scrub page, which bounds the batch that corrects them.
+const MISMATCHES_MAX: usize = 1_024;
+
+/// An ordered cursor over a snapshot of one partition's rows.
+///
+/// A cursor that fails has no more rows. Its owner must check for that before it uses the result of a read.
+pub trait RowCursor {
+    /// Moves to the first row at or after `key`.
+    fn seek(&mut self, key: &[u8]);
+    /// Moves from the current row to the next.
+    fn advance(&mut self);
+    /// Returns the key and value of the current row, or `None` at the end.
+    fn row(&self) -> Option<(&[u8], &[u8])>;
+}
+
+/// A [`RowCursor`] over rows in memory.
+#[derive(Debug)]
+pub struct MapCursor<'a> {
+    rows: &'a BTreeMap<Bytes, Bytes>,
+    current: Option<(&'a Bytes, &'a Bytes)>,
+}
+
+impl<'a> MapCursor<'a> {
+    /// Creates a cursor that has no position yet.
+    #[must_use]
+    pub const fn new(rows: &'a BTreeMap<Bytes, Bytes>) -> Self {
+        Self { rows, current: None }
+    }
+
+    fn first_from(&self, bound: Bound<&[u8]>) -> Option<(&'a Bytes, &'a Bytes)> {
+        self.rows.range::<[u8], _>((bound, Bound::Unbounded)).next()
+    }
+}
+
+impl RowCursor for MapCursor<'_> {
+    fn seek(&mut self, key: &[u8]) {
+        self.current = self.first_from(Bound::Included(key));
+    }
+
+    fn advance(&mut self) {
+        self.current = self.current.and_then(|(key, _)| self.first_from(Bound::Excluded(key)));
+    }
+
+    fn row(&self) -> Option<(&[u8], &[u8])> {
+        self.current.map(|(key, value)| (&key[..], &value[..]))
+    }
+}
+
+/// The encoder and decoder of digest index rows. Its results share buffers, which saves an allocation for each.
+#[derive(Debug, Default)]
+pub struct DigestCodec(BytesMut);
+
+impl DigestCodec {
+    /// Returns the mutation that writes the index row of `item`, or deletes it if the item is absent.
+    pub fn encode(&mut self, partition: PartitionId, item: &ListedItem) -> Mutation {
+        self.reserve(item.key.len() + VALUE_BYTES);
+        put_row_key(&item.key, &mut self.0);
+        let key = self.0.split().freeze();
+        let value = (!item.is_absent()).then(|| {
+            self.0.put_u64(item.hash);
+            self.0.put_u32(item.bytes);
+            self.0.put_u8(item.live.into());
+            self.0.split().freeze()
+        });
+        Mutation { partition, key, value }
+    }
+
+    /// Decodes an index row. A missing or malformed value decodes as an absent item, which matches no record.
+    pub fn decode(&mut self, key: DigestKey<'_>, mut value: &[u8]) -> ListedItem {
+        self.reserve(HASH_BYTES + key.table_prefix.len() + key.suffix.len());
+        self.0.put_u8(KeyKind::Item as u8);
+        self.0.put_u64(key.hash);
+        self.0.put_slice(key.table_prefix.get(1..).unwrap_or_default());
+        self.0.put_slice(key.suffix);
+        let key = self.0.split().freeze();
+        match value.len() {
+            VALUE_BYTES => ListedItem { key, hash: value.get_u64(), bytes: value.get_u32(), live: value.get_u8() != 0 },
+            _ => ListedItem::absent(key),
+        }
+    }
+
+    fn reserve(&mut self, bytes: usize) {
+        if self.0.capacity() < bytes {
+            self.0.reserve(bytes.max(BUFFER_BYTES));
+        }
+    }
+}
+
+/// The parts of the key of a digest index row.
+#[derive(Debug, Clone, Copy)]
+pub struct DigestKey<'a> {
+    /// The prefix that all rows of the table share: the kind, the table name and its terminator.
+    pub table_prefix: &'a [u8],
+    /// The key hash.
+    pub hash: u64,
+    /// The escaped key and sort key.
+    pub suffix: &'a [u8],
+}
+
+impl<'a> DigestKey<'a> {
+    /// Splits a storage key, or returns `None` if it is not the key of an index row.
+    #[must_use]
+    pub fn parse(key: &'a [u8]) -> Option<Self> {
+        if key.first() != Some(&(KeyKind::Digest as u8)) {
+            return None;
+        }
+        let (table_prefix, rest) = key.split_at_checked(key.iter().position(|byte| *byte == 0)? + 1)?;
+        let (hash, suffix) = rest.split_first_chunk()?;
+        Some(Self { table_prefix, hash: u64::from_be_bytes(*hash), suffix })
+    }
+
+    /// Returns a lower bound of this table's rows with the key hash `hash`.
+    fn with_hash(self, hash: u64) -> Vec<u8> {
+        [self.table_prefix, &hash.to_be_bytes()].concat()
+    }
+
+    /// Returns a lower bound of the rows of all later tables.
+    fn next_table(self) -> Vec<u8> {
+        let mut key = self.table_prefix.to_vec();
+        key.pop();
+        key.push(1);
+        key
+    }
+}
+
+fn put_row_key(item_key: &[u8], out: &mut impl BufMut) {
+    let (table, _) = index_order(item_key);
+    out.put_u8(KeyKind::Digest as u8);
+    out.put_slice(table);
+    out.put_u8(0);
+    out.put_slice(item_key.get(1..=HASH_BYTES).unwrap_or_default());
+    out.put_slice(item_key.get(1 + HASH_BYTES + table.len() + 1..).unwrap_or_default());
+}
+
+/// Returns a lower bound of the index rows that follow the row of `item_key`, or of all rows if it is empty.
+fn row_key_after(item_key: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(item_key.len() + 1);
+    put_row_key(item_key, &mut key);
+    key.push(0);
+    key
+}
+
+/// Returns the index row at the cursor, or `None` at the end of the index. Skips malformed keys, which name no item.
+fn index_row(cursor: &mut impl RowCursor) -> Option<(DigestKey<'_>, &[u8])> {
+    let is_malformed = |key: &[u8]| key.first() == Some(&(KeyKind::Digest as u8)) && DigestKey::parse(key).is_none();
+    while cursor.row().is_some_and(|(key, _)| is_malformed(key)) {
+        cursor.advance();
+    }
+    let (key, value) = cursor.row()?;
+    Some((DigestKey::parse(key)?, value))
+}
+
+/// The parameters for listing one page of a partition's digest index.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DigestRange {
+    /// The partition to list.
+    pub partition: PartitionId,
+    /// The number of key hash bits that select a partition.
+    pub partition_bits: u32,
+    /// The Merkle leaves to list, or `None` for all.
+    pub leaves: Option<LeafSet>,
+    /// The item key after which to start, or empty to start at the first item.
+    pub after: Bytes,
+    /// The last item key to list, or empty for no bound.
+    pub until: Bytes,
+    /// The maximum number of items.
+    pub limit: usize,
+    /// The approximate limit on the total size of the keys in bytes.
+    pub key_bytes: usize,
+}
+
+impl DigestRange {
+    /// Selects up to `limit` items of any leaf that follow the item key `after`.
+    #[must_use]
+    pub const fn all(partition: PartitionId, after: Bytes, limit: usize) -> Self {
+        Self { partition, partition_bits: 0, leaves: None, after, until: Bytes::new(), limit, key_bytes: usize::MAX }
+    }
+
+    /// Reads the page. Seeks over the other leaves, at most once per table and selected leaf.
+    pub fn read(&self, cursor: &mut impl RowCursor) -> ItemPage {
+        let (mut page, mut codec, mut bytes) = (ItemPage::default(), DigestCodec::default(), 0);
+        let until = (!self.until.is_empty()).then(|| index_order(&self.until));
+        cursor.seek(&row_key_after(&self.after));
+        while let Some((key, value)) = index_row(cursor) {
+            let item = codec.decode(key, value);
+            if until.is_some_and(|until| index_order(&item.key) > until) {
+                break;
+            }
+            let next = self.leaves.as_ref().map_or(Some(key.hash), |it| it.next_hash(key.hash, self.partition_bits));
+            if next != Some(key.hash) {
+                let target = next.map_or_else(|| key.next_table(), |hash| key.with_hash(hash));
+                cursor.seek(&target);
+                continue;
+            }
+            if page.items.len() >= self.limit || bytes >= self.key_bytes {
+                page.more = true;
+                break;
+            }
+            bytes += item.key.len();
+            page.items.push(item);
+            cursor.advance();
+        }
+        page
+    }
+}
+
+impl ScanRange {
+    /// Returns the prefix of the index rows that the scan selects.
+    #[must_use]
+    pub fn prefix(&self) -> Vec<u8> {
+        let terminator: &[u8] = if self.table.is_empty() { &[] } else { &[0] };
+        [&[KeyKind::Digest as u8], &self.table[..], terminator].concat()
+    }
+
+    /// Reads the page from the digest index.
+    pub fn read(&self, cursor: &mut impl RowCursor) -> ScanPage {
+        let (mut page, mut codec, prefix) = (ScanPage::default(), DigestCodec::default(), self.prefix());
+        let after = self.after.as_ref().map_or_else(Vec::new, |key| row_key_after(key.as_bytes()));
+        cursor.seek((&after).max(&prefix));
+        while let Some((key, value)) = index_row(cursor).filter(|(key, _)| key.table_prefix.starts_with(&prefix)) {
+            if page.keys.len() >= self.limit.max(1) {
+                page.more = true;
+                break;
+            }
+            page.keys.push(codec.decode(key, value).key);
+            cursor.advance();
+        }
+        page
+    }
+}
+
+/// The parameters for comparing one page of a partition's records with their index rows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScrubRange {
+    /// The partition to scrub.
+    pub partition: PartitionId,
+    /// The item key after which to start, or empty to start at the first item.
+    pub after: Bytes,
+    /// The total record size in bytes at which the page ends.
+    pub bytes: u64,
+}
+
+/// The result of comparing a page of records with their index rows.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ScrubPage {
+    /// The items whose index rows do not match, as their records describe them. A lost record is listed as absent.
+    pub mismatches: Vec<ListedItem>,
+    /// The total size in bytes of the records that the scrub has now passed.
+    pub bytes: u64,
+    /// The item key after which to continue, or `None` at the end of the partition. A page with too many mismatches
+    /// does not advance, and is read again when those are corrected.
+    pub next: Option<Bytes>,
+}
+
+impl ScrubRange {
+    /// Reads a page of records, and then each table's index rows for the same range of item keys. Both come from one
+    /// snapshot, so a concurrent write cannot cause a mismatch.
+    pub fn read(&self, cursor: &mut impl RowCursor) -> ScrubPage {
+        let (mut page, mut records) = (ScrubPage::default(), BTreeMap::new());
+        cursor.seek(&[&self.after[..], &[0]].concat().max(vec![KeyKind::Item as u8]));
+        while let Some((key, record)) = cursor.row().filter(|(key, _)| key.first() == Some(&(KeyKind::Item as u8))) {
+            let key = Bytes::copy_from_slice(key);
+            records.insert(key.clone(), ListedItem::of(key.clone(), record));
+            page.bytes += record.len() as u64;
+            // Stop before advancing, which would read the next value.
+            if page.bytes >= self.bytes {
+                page.next = Some(key);
+                break;
+            }
+            cursor.advance();
+        }
+        let mut codec = DigestCodec::default();
+        cursor.seek(&[KeyKind::Digest as u8]);
+        while let Some((key, value)) = index_row(cursor).filter(|_| page.mismatches.len() < MISMATCHES_MAX) {
+            let row = codec.decode(key, value);
+            if row.key <= self.after {
+                let target = self.first_row_in_table(key, &row.key);
+                cursor.seek(&target);
+            } else if page.next.as_ref().is_some_and(|last| row.key > last) {
+                let target = key.next_table();
+                cursor.seek(&target);
+            } else {
+                match records.remove(&row.key) {
+                    Some(record) if record == row => {}
+                    record => page.mismatches.push(record.unwrap_or_else(|| ListedItem::absent(row.key))),
+                }
+                cursor.advance();
+            }
+        }
+        page.mismatches.extend(records.into_values().take(MISMATCHES_MAX - page.mismatches.len()));
+        if page.mismatches.len() == MISMATCHES_MAX {
+            (page.bytes, page.next) = (0, Some(self.after.clone()));
+        }
+        page
+    }
+
+    /// Returns a lower bound of the rows that follow `after` in the table of `row`, which itself does not follow it.
+    fn first_row_in_table(&self, row: DigestKey<'_>, item_key: &[u8]) -> Vec<u8> {
+        let hash = self.after.get(1..).and_then(<[u8]>::first_chunk).map_or(0, |hash| u64::from_be_bytes(*hash));
+        if row.hash < hash {
+            row.with_hash(hash)
+        } else if index_order(item_key).0 == index_order(&self.after).0 {
+            row_key_after(&self.after)
+        } else {
+            // The key hashes of two tables collide.
+            row_key_after(item_key)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
