@@ -17,6 +17,7 @@
 //! | [`wire`] | Frames and the encoding of messages |
 //! | [`view`] | An immutable snapshot of roster, layout, keys and defaults |
 //! | [`coordinator`] | Quorum decisions for one get or put (Dynamo 4.5) |
+//! | [`latency`] | Ranking of peers by latency, and the timing and budget of hedges |
 //! | [`replica`] | One node's copy of a partition, and the storage interface |
 //! | [`merkle`] | The Merkle tree of a partition (Dynamo 4.7) |
 //! | [`anti_entropy`] | Exchanges between replicas, and their schedule (Dynamo 4.7) |
@@ -27,6 +28,7 @@
 pub mod anti_entropy;
 pub mod coordinator;
 pub mod epoch;
+pub mod latency;
 pub mod membership;
 pub mod merkle;
 pub mod purge;

@@ -1,0 +1,322 @@
+//! Ranking of peers by recent latency, and the timing and budget of hedges (Dean and Barroso, "The Tail at Scale").
+//!
+//! Clients, forwarding nodes and coordinators each keep a [`LatencyTracker`]. They use the owner with the best
+//! [`PeerRank`], and preference-list order among equals. Ranks are coarse so that a key stays with its first owner
+//! while the owners are comparable.
+//!
+//! # Measurement
+//!
+//! The tracker times one read of a single item and one ping per peer at a time, as TCP times one segment (RFC 6298).
+//! The duration of a write, range or scan says more about the request than about the peer, so the caller sends a ping
+//! along with it. Large frames extend the time that a peer is allowed.
+//!
+//! The *baseline* is the latency that the faster half of the peers rarely exceeds. A slow minority cannot raise it,
+//! but it rises when all peers are overloaded. A reply is *late* after twice the baseline.
+//!
+//! # Slow peers
+//!
+//! ```text
+//!            a reply is late               late for over 5% of the time
+//!   Normal <-----------------> Overdue ----------------------------------> Slow
+//!     ^      the reply arrives                                               |
+//!     +------------------------ 3 s of punctual replies ---------------------+
+//! ```
+//!
+//! A slow peer is tested with pings, for which no request waits. Pings do not reveal a slow disk, so a peer returns
+//! with its penalty still at the limit, and one late read makes it slow again.
+//!
+//! # Limitations
+//!
+//! The tracker has no timer, and learns only while there are requests. At a few requests per second, recovery takes
+//! 30 pings instead of 3 s, and a peer with a slow disk gets one read after every 30 pings.
+
+use core::time::Duration;
+use std::collections::BTreeMap;
+
+use crate::types::Instant;
+use crate::types::limits::BULK_FRAME_BYTES;
+
+/// The correlation ID of pings, which matches no other request.
+pub const PING_CORRELATION: u64 = u64::MAX;
+
+/// Minimum interval between pings to one peer. It bounds their cost at high request rates.
+const PING_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum interval between updates of a baseline, each of which visits all peers.
+const BASELINE_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum time after which a reply is late. Delays of a few milliseconds are normal on a busy machine.
+const LATE_MIN: Duration = Duration::from_millis(5);
+/// A delay that is too long for scheduling noise. A peer whose reply is this late is presumed to have stopped.
+const STALL: Duration = Duration::from_millis(200);
+/// The largest latency sample. A timed read is given up at this age, because it may never have been sent.
+const SAMPLE_MAX: Duration = Duration::from_secs(1);
+/// Extra time allowed for each byte of a large frame. It corresponds to 50 MB/s.
+const TRANSFER_NANOS_PER_BYTE: u64 = 20;
+
+/// The punctual time that makes up for one unit of lateness, so that a peer may be late for 5% of the time.
+const PENALTY_FACTOR: u32 = 20;
+/// The penalty above which a peer is slow.
+const PENALTY_LIMIT: Duration = Duration::from_secs(2);
+/// Maximum penalty for one reply. It takes three to exceed the limit, so that one pause does not move a peer's keys.
+const PENALTY_PER_REPLY_MAX: Duration = Duration::from_secs(1);
+/// Maximum punctual time that one reply proves, so that a few lucky replies do not clear a peer.
+const CREDIT_PER_REPLY_MAX: Duration = Duration::from_millis(100);
+/// The punctual time after which a slow peer is used again. A needless return delays the requests of about `LATE_MIN`,
+/// which is under 0.3% of this.
+const RECOVERY: Duration = Duration::from_secs(3);
+/// Time without a measurement after which a peer is no longer considered slow.
+const SLOW_EXPIRY: Duration = Duration::from_secs(60);
+
+/// Minimum delay before a read is hedged. Timers have a resolution of one millisecond.
+const HEDGE_MIN: Duration = Duration::from_millis(2);
+/// Tokens that one hedge costs. Each read earns one token, so 5% of reads can be hedged.
+const HEDGE_COST: u32 = 20;
+/// Maximum token balance. A burst of 100 hedges covers the reads in flight when a peer stops.
+const HEDGE_TOKENS_MAX: u32 = 100 * HEDGE_COST;
+
+/// The responsiveness of a peer. The smallest rank is the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PeerRank {
+    /// The peer is about as fast as the others, or has not been measured.
+    Normal,
+    /// The peer is usually punctual, but an outstanding reply is late.
+    Overdue,
+    /// The peer has been late repeatedly and has not recovered yet.
+    Slow,
+    /// The peer is both slow and overdue, or appears to have stopped.
+    Stalled,
+}
+
+/// The recent latency of the peers of one client or shard, and its hedge budget. `P` identifies a peer.
+#[derive(Debug)]
+pub struct LatencyTracker<P> {
+    peers: BTreeMap<P, PeerLatency>,
+    /// The baseline of each `SampleKind`.
+    baselines: [Baseline; 2],
+    hedge_tokens: u32,
+}
+
+/// The kinds of requests that are timed. Each is compared only with its own kind.
+#[derive(Debug, Clone, Copy)]
+enum SampleKind {
+    Read,
+    Ping,
+}
+
+/// The latency that the faster half of the peers rarely exceeds.
+#[derive(Debug, Default)]
+struct Baseline {
+    latency: Option<Duration>,
+    update_at: Instant,
+}
+
+/// The measurements of one peer. The arrays are indexed by `SampleKind`.
+#[derive(Debug, Default)]
+struct PeerLatency {
+    timed: [Option<TimedRequest>; 2],
+    estimates: [Option<LatencyEstimate>; 2],
+    pinged_at: Option<Instant>,
+    sampled_at: Instant,
+    /// The time by which the large frames sent to the peer should have been transferred.
+    transfer_until: Instant,
+    /// The punctual time that would make up for the peer's late replies. It does not change while the peer is slow.
+    penalty: Duration,
+    /// The punctual time that a slow peer still needs. Zero if the peer is not slow.
+    recovery_left: Duration,
+}
+
+/// An outstanding request whose latency is being measured.
+#[derive(Debug, Clone, Copy)]
+struct TimedRequest {
+    correlation: u64,
+    sent_at: Instant,
+    /// The time from which the wait counts against the peer: `sent_at` plus the time allowed for large frames.
+    counts_from: Instant,
+}
+
+/// Moving averages of a latency and of its deviation.
+#[derive(Debug, Clone, Copy)]
+struct LatencyEstimate {
+    mean: Duration,
+    deviation: Duration,
+}
+
+impl<P> Default for LatencyTracker<P> {
+    fn default() -> Self {
+        Self { peers: BTreeMap::new(), baselines: Default::default(), hedge_tokens: HEDGE_TOKENS_MAX }
+    }
+}
+
+impl<P: Ord + Copy> LatencyTracker<P> {
+    /// Returns the current rank of `peer`.
+    ///
+    /// If an owner is not `Normal`, the caller must ping it and the owner that it uses instead. The pings detect the
+    /// recovery of the one by comparison with the other.
+    #[must_use]
+    pub fn rank(&self, peer: P, now: Instant) -> PeerRank {
+        let Some(state) = self.peers.get(&peer) else { return PeerRank::Normal };
+        let outstanding = state.timed.iter().zip(&self.baselines);
+        let lateness = outstanding.filter_map(|(timed, baseline)| baseline.lateness(timed.as_ref()?, now)).max();
+        match (state.is_slow(now), lateness) {
+            (false, None) => PeerRank::Normal,
+            (false, Some(lateness)) if lateness < STALL => PeerRank::Overdue,
+            (true, None) => PeerRank::Slow,
+            (_, Some(_)) => PeerRank::Stalled,
+        }
+    }
+
+    /// Returns the peers that are slow or stalled.
+    pub fn slow_peers(&self, now: Instant) -> impl Iterator<Item = P> {
+        self.peers.keys().copied().filter(move |peer| self.rank(*peer, now) >= PeerRank::Slow)
+    }
+
+    /// Discards the measurements of a peer whose outstanding requests will not be answered.
+    pub fn forget(&mut self, peer: P) {
+        self.peers.remove(&peer);
+    }
+
+    /// Records that a read of one item was sent to `peer`.
+    pub fn record_read(&mut self, peer: P, correlation: u64, now: Instant) {
+        self.peers.entry(peer).or_default().start_timing(SampleKind::Read, correlation, now);
+    }
+
+    /// Records that a frame of `bytes` was sent to `peer`. A large one may delay the requests that follow it.
+    pub fn record_transfer(&mut self, peer: P, bytes: usize, now: Instant) {
+        if let Some(time) = transfer_time(bytes) {
+            let state = self.peers.entry(peer).or_default();
+            state.transfer_until = state.transfer_until.max(now.after(time));
+        }
+    }
+
+    /// Returns whether a ping to `peer` is due. If so, the caller must send one with [`PING_CORRELATION`].
+    #[must_use]
+    pub fn try_ping(&mut self, peer: P, now: Instant) -> bool {
+        let state = self.peers.entry(peer).or_default();
+        // An unanswered ping is repeated, because a full stream may have rejected it.
+        let interval = if state.timed[SampleKind::Ping as usize].is_some() { STALL } else { PING_INTERVAL };
+        let is_due = state.pinged_at.is_none_or(|at| now.since(at) >= interval);
+        if is_due {
+            state.pinged_at = Some(now);
+            state.start_timing(SampleKind::Ping, PING_CORRELATION, now);
+        }
+        is_due
+    }
+
+    /// Records a reply of any kind from `peer`, even if its request has already finished. `bytes` is its size.
+    pub fn record_reply(&mut self, peer: P, correlation: u64, bytes: usize, now: Instant) {
+        let Some(state) = self.peers.get_mut(&peer) else { return };
+        if let Some(time) = transfer_time(bytes) {
+            state.timed.iter_mut().flatten().for_each(|timed| timed.counts_from = timed.counts_from.after(time));
+        }
+        let is_finished =
+            |timed: &mut TimedRequest| timed.correlation == correlation || now.since(timed.sent_at) >= SAMPLE_MAX;
+        for (kind, timed) in state.timed.each_mut().map(|timed| timed.take_if(is_finished)).iter().enumerate() {
+            if let Some(timed) = timed {
+                self.record_sample(peer, kind, timed, now);
+            }
+        }
+    }
+
+    fn record_sample(&mut self, peer: P, kind: usize, timed: &TimedRequest, now: Instant) {
+        let (state, baseline) = (self.peers.entry(peer).or_default(), &mut self.baselines[kind]);
+        state.update_penalty(baseline.lateness(timed, now), now);
+        let sample = now.since(timed.sent_at).min(SAMPLE_MAX);
+        let estimate = state.estimates[kind].get_or_insert(LatencyEstimate { mean: sample, deviation: sample / 2 });
+        estimate.deviation = (estimate.deviation * 7 + estimate.mean.abs_diff(sample)) / 8;
+        estimate.mean = (estimate.mean * 7 + sample) / 8;
+        if now >= baseline.update_at {
+            let estimates = self.peers.values().filter_map(|state| state.estimates[kind]);
+            let mut bounds: Vec<Duration> = estimates.map(|estimate| estimate.mean + estimate.deviation * 4).collect();
+            let lower_median = (bounds.len() - 1) / 2;
+            baseline.latency = Some(*bounds.select_nth_unstable(lower_median).1);
+            baseline.update_at = now.after(BASELINE_INTERVAL);
+        }
+    }
+
+    /// Returns the time after which a coordinator hedges the read of one item, if the budget allows it.
+    #[must_use]
+    pub fn hedge_delay(&self) -> Duration {
+        self.baselines[SampleKind::Read as usize].latency.unwrap_or_default().clamp(HEDGE_MIN, STALL)
+    }
+
+    /// Returns a lower bound for timeouts that contact another replica regardless of the hedge budget. It keeps them
+    /// from firing for every request when all peers are overloaded.
+    #[must_use]
+    pub fn timeout_min(&self) -> Duration {
+        // One kind of request may not have been sent since an overload ended.
+        let newest = self.baselines[0].update_at.max(self.baselines[1].update_at);
+        let current = self.baselines.iter().filter(|baseline| newest.since(baseline.update_at) <= SAMPLE_MAX);
+        current.filter_map(|baseline| baseline.latency).max().unwrap_or_default() * 2
+    }
+
+    /// Returns the delay before a read of unknown cost should next call [`Self::try_hedge_to`]. It grows with the time
+    /// that the read has `waited`.
+    #[must_use]
+    pub fn hedge_check_delay(&self, waited: Duration) -> Duration {
+        let [read, ping] = self.baselines.each_ref().map(Baseline::late_after);
+        read.min(ping).max(waited / 2)
+    }
+
+    /// Credits one read to the hedge budget.
+    pub fn add_hedge_token(&mut self) {
+        self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGE_TOKENS_MAX);
+    }
+
+    /// Takes one hedge from the budget, or returns `false` if the budget is exhausted.
+    #[must_use]
+    pub fn try_hedge(&mut self) -> bool {
+        self.hedge_tokens.checked_sub(HEDGE_COST).inspect(|left| self.hedge_tokens = *left).is_some()
+    }
+
+    /// Takes one hedge from the budget if `other` ranks better than the peer that a read is `waiting_for`. A read that
+    /// is merely expensive is therefore not executed twice.
+    #[must_use]
+    pub fn try_hedge_to(&mut self, other: P, waiting_for: P, now: Instant) -> bool {
+        self.rank(other, now) < self.rank(waiting_for, now) && self.try_hedge()
+    }
+}
+
+impl Baseline {
+    fn late_after(&self) -> Duration {
+        self.latency.map_or(STALL, |latency| (latency * 2).max(LATE_MIN))
+    }
+
+    /// Returns the time for which the reply to `timed` has been late, if it is.
+    fn lateness(&self, timed: &TimedRequest, now: Instant) -> Option<Duration> {
+        now.since(timed.counts_from).checked_sub(self.late_after())
+    }
+}
+
+impl PeerLatency {
+    fn is_slow(&self, now: Instant) -> bool {
+        !self.recovery_left.is_zero() && now.since(self.sampled_at) < SLOW_EXPIRY
+    }
+
+    fn start_timing(&mut self, kind: SampleKind, correlation: u64, now: Instant) {
+        let counts_from = now.max(self.transfer_until);
+        self.timed[kind as usize].get_or_insert(TimedRequest { correlation, sent_at: now, counts_from });
+    }
+
+    fn update_penalty(&mut self, lateness: Option<Duration>, now: Instant) {
+        let credit = now.since(self.sampled_at).min(CREDIT_PER_REPLY_MAX);
+        let update = |owed: Duration| match lateness {
+            Some(lateness) => owed + (lateness * PENALTY_FACTOR).min(PENALTY_PER_REPLY_MAX),
+            None => owed.saturating_sub(credit),
+        };
+        if self.is_slow(now) {
+            self.recovery_left = update(self.recovery_left).min(RECOVERY);
+        } else {
+            let penalty = update(self.penalty);
+            self.recovery_left = if penalty > PENALTY_LIMIT { RECOVERY } else { Duration::ZERO };
+            self.penalty = penalty.min(PENALTY_LIMIT);
+        }
+        self.sampled_at = now;
+    }
+}
+
+/// Returns the extra time that is allowed for a frame of `bytes`, or `None` if the frame is small.
+fn transfer_time(bytes: usize) -> Option<Duration> {
+    (bytes > BULK_FRAME_BYTES).then(|| Duration::from_nanos((bytes as u64).saturating_mul(TRANSFER_NANOS_PER_BYTE)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,131 @@
+//! Tests of the ranking, with a model of a client that sends one request per millisecond and never hedges.
+
+use std::collections::BTreeSet;
+
+use super::SampleKind::{Ping, Read};
+use super::*;
+
+fn at(ms: u64) -> Instant {
+    Instant::from_nanos(ms * 1_000_000)
+}
+
+/// A client of three peers that prefers them in rotating order. Times are in milliseconds.
+#[derive(Default)]
+struct ModelClient {
+    tracker: LatencyTracker<u64>,
+    now: u64,
+    /// The arrival time, sender and correlation ID of each outstanding reply.
+    replies: BTreeSet<(u64, u64, u64)>,
+}
+
+impl ModelClient {
+    fn warmed_up(kind: SampleKind) -> Self {
+        let mut client = Self::default();
+        assert_eq!(client.run(300, kind, |_, _| 1), 100);
+        client
+    }
+
+    /// Sends `count` reads, or writes if `kind` is `Ping`, and returns how many went to peer 0. That peer takes
+    /// `latency(kind, now)` to reply, and the others take 1 ms.
+    fn run(&mut self, count: u64, kind: SampleKind, latency: impl Fn(SampleKind, u64) -> u64) -> u64 {
+        let mut used = 0;
+        for now in self.now..self.now + count {
+            for (_, peer, correlation) in self.replies.extract_if(.., |reply| reply.0 <= now) {
+                self.tracker.record_reply(peer, correlation, 0, at(now));
+            }
+            let arrival = |peer, kind| now + if peer == 0 { latency(kind, now) } else { 1 };
+            let owners = [0, 1, 2].map(|slot| (now + slot) % 3);
+            let chosen = owners.into_iter().min_by_key(|peer| self.tracker.rank(*peer, at(now))).unwrap();
+            used += u64::from(chosen == 0);
+            if matches!(kind, Read) {
+                self.tracker.record_read(chosen, now, at(now));
+                self.replies.insert((arrival(chosen, Read), chosen, now));
+            }
+            for peer in [owners[0], chosen] {
+                if (chosen != owners[0] || matches!(kind, Ping)) && self.tracker.try_ping(peer, at(now)) {
+                    self.replies.insert((arrival(peer, Ping), peer, PING_CORRELATION));
+                }
+            }
+        }
+        self.now += count;
+        used
+    }
+}
+
+/// Returns the latency of a peer that runs for 10 ms in every 100.
+fn stutter(_: SampleKind, now: u64) -> u64 {
+    if now % 100 < 10 { 1 } else { 101 - now % 100 }
+}
+
+#[test]
+fn stuttering_peer_gets_no_requests_until_it_recovers() {
+    for kind in [Read, Ping] {
+        let mut client = ModelClient::warmed_up(kind);
+        let at_onset = client.run(600, kind, stutter);
+        assert!(at_onset < 30, "{at_onset}");
+        assert_eq!(client.run(90_000, kind, stutter), 0);
+        assert!(client.tracker.slow_peers(at(client.now)).eq([0]));
+        client.run(3_300, kind, |_, _| 1);
+        assert_eq!(client.run(300, kind, |_, _| 1), 100);
+    }
+}
+
+#[test]
+fn comparable_peer_keeps_its_requests() {
+    assert_eq!(ModelClient::warmed_up(Read).run(9_000, Read, |_, now| 1 + now % 4), 3_000);
+}
+
+#[test]
+fn single_pause_diverts_requests_at_once_and_only_while_it_lasts() {
+    let mut client = ModelClient::warmed_up(Read);
+    let end = client.now + 150;
+    assert_eq!(client.run(150, Read, |_, now| end - now), 2);
+    assert_eq!(client.run(300, Read, |_, _| 1), 100);
+}
+
+#[test]
+fn peer_with_fast_pings_and_slow_reads_gets_few_reads() {
+    for read_ms in [10, 50, 1_000_000] {
+        let latency = |kind, _| if matches!(kind, Read) { read_ms } else { 1 };
+        let mut client = ModelClient::warmed_up(Read);
+        client.run(3_000, Read, latency);
+        let used = client.run(30_000, Read, latency);
+        assert!((1..=90).contains(&used), "{used} reads of {read_ms} ms");
+    }
+}
+
+#[test]
+fn large_frames_do_not_make_a_peer_slow() {
+    for (sent, received, rank) in
+        [(0, 0, PeerRank::Slow), (4 << 20, 0, PeerRank::Normal), (0, 4 << 20, PeerRank::Normal)]
+    {
+        let mut tracker = ModelClient::warmed_up(Read).tracker;
+        for start in (300..1_500).step_by(60) {
+            tracker.record_transfer(0, sent, at(start));
+            tracker.record_read(0, start, at(start));
+            tracker.record_reply(0, start, received, at(start + 60));
+        }
+        assert_eq!(tracker.rank(0, at(1_500)), rank);
+        assert_eq!(tracker.rank(0, at(1_500).after(SLOW_EXPIRY)), PeerRank::Normal);
+        assert_eq!(tracker.hedge_delay(), HEDGE_MIN, "one peer must not raise the baseline");
+    }
+}
+
+#[test]
+fn pings_from_a_past_overload_do_not_extend_timeouts() {
+    let mut client = ModelClient { now: 500, ..ModelClient::default() };
+    assert!(client.tracker.try_ping(0, at(0)));
+    client.tracker.record_reply(0, PING_CORRELATION, 0, at(500));
+    assert!(client.tracker.timeout_min() > STALL);
+    client.run(2_000, Read, |_, _| 1);
+    assert!(client.tracker.timeout_min() < LATE_MIN);
+}
+
+#[test]
+fn hedges_are_limited_to_5_percent_plus_a_burst() {
+    let mut tracker = LatencyTracker::<u64>::default();
+    for (reads, hedges) in [(0, 100), (1_000, 50), (100_000, 100)] {
+        (0..reads).for_each(|_| tracker.add_hedge_token());
+        assert_eq!((0..1_000).filter(|_| tracker.try_hedge()).count(), hedges);
+    }
+}
