@@ -1,4 +1,5 @@
-//! The in-flight attempts of one request. There is normally one; another starts if its node is unresponsive.
+//! The in-flight attempts of one request. There is normally one; another starts if its node is unresponsive, or
+//! if a read is hedged.
 //!
 //! ```text
 //!   sent --no packet within 150 ms--> unresponsive: another node is tried, but this one may still reply
@@ -23,7 +24,7 @@ use crate::connection::{LivenessStatus, PendingRequest};
 /// Time without any packet from a node after which the request is also sent to another node.
 ///
 /// Well above a round trip plus QUIC's 25 ms acknowledgment delay, and well below the request timeout.
-const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(150);
+pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Tracks the in-flight attempts of one client request. There can be several, because the request is also sent to
 /// another node if the first becomes unresponsive.
@@ -68,13 +69,20 @@ impl Attempts {
         self.0.iter().any(|attempt| !attempt.unresponsive)
     }
 
+    /// Returns the node that the request is waiting for, if there is exactly one.
+    pub(crate) fn single(&self) -> Option<&Candidate> {
+        if let [attempt] = self.0.as_slice() { Some(&attempt.candidate) } else { None }
+    }
+
     /// Waits until one of the concurrent attempts to send a request gets a reply, fails or times out. Returns `None`
-    /// early if a contacted node becomes unresponsive.
+    /// early if a contacted node becomes unresponsive, or at `until`.
     ///
-    /// Never completes if no attempts are in flight.
-    pub(crate) async fn next(&mut self) -> Option<FinishedAttempt> {
+    /// Without `until`, never completes if no attempts are in flight.
+    pub(crate) async fn next(&mut self, until: Option<Instant>) -> Option<FinishedAttempt> {
         loop {
-            let Some(wake) = self.0.iter().map(Attempt::wake_at).min() else { return std::future::pending().await };
+            let Some(wake) = self.0.iter().map(Attempt::wake_at).chain(until).min() else {
+                return std::future::pending().await;
+            };
             if let Ok((index, result)) = timeout_at(wake, self.next_reply()).await {
                 let Attempt { candidate, .. } = self.0.swap_remove(index);
                 return Some(FinishedAttempt { candidate, result });
@@ -82,7 +90,7 @@ impl Attempts {
             if let Some(finished) = self.pop_expired() {
                 return Some(finished);
             }
-            if self.check_liveness() {
+            if self.check_liveness() || until == Some(wake) {
                 return None;
             }
         }
@@ -128,7 +136,7 @@ impl Attempts {
                 Some(LivenessStatus::Alive(packets)) => {
                     attempt.pending.packets_received = packets;
                     attempt.started_at = now;
-                    attempt.candidate.connection.send_probe();
+                    attempt.candidate.connection.send_ping();
                 }
             }
         }

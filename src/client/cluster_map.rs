@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate_protocol::latency::PeerRank;
 use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, PreferenceList, partition_of};
 use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{Address, NodeId, PartitionId};
@@ -202,25 +203,42 @@ impl ClusterMap {
     /// spread evenly over the nodes, so no other load balancing is needed. When all clients use the same coordinator
     /// for a key, the key's version vector stays short and its item stays in one cache.
     ///
+    /// A replica that is much slower than the others is used only if none ranks better, and is pinged to detect its
+    /// recovery.
+    ///
     /// If no replica is reachable, the rest of the preference list is tried in order. Nodes that are suspected of
     /// having failed come last, even if they are replicas.
     pub(crate) fn pick(&self, partition: PartitionId, tried: &TriedNodes, scope: NodeScope) -> NodeChoice {
         let mut suspect = None;
+        let mut best: Option<(PeerRank, Candidate)> = None;
         let forwarding = self.forwarding_owners(partition);
         for (slot, node) in self.owners(partition).filter(|(slot, _)| !tried.owners.contains(*slot)) {
             match node.reachability(partition) {
                 Reachability::Up(connection) => {
                     let suspicious = connection.is_suspect() || forwarding.contains(slot);
                     let candidate = Candidate { slot: Some(slot), node: node.clone(), connection };
-                    if !suspicious {
+                    if suspicious {
+                        suspect.get_or_insert(candidate);
+                        continue;
+                    }
+                    let rank = candidate.connection.rank();
+                    if rank != PeerRank::Normal || best.is_some() {
+                        candidate.connection.ping_if_due();
+                    }
+                    if rank == PeerRank::Normal {
                         return NodeChoice::Ready(candidate);
                     }
-                    suspect.get_or_insert(candidate);
+                    if best.as_ref().is_none_or(|(best_rank, _)| rank < *best_rank) {
+                        best = Some((rank, candidate));
+                    }
                 }
                 // Avoid opening more connections while this one may still succeed.
-                Reachability::Connecting if suspect.is_none() => return NodeChoice::Connecting,
+                Reachability::Connecting if suspect.is_none() && best.is_none() => return NodeChoice::Connecting,
                 Reachability::Connecting | Reachability::Down => {}
             }
+        }
+        if let Some((_, candidate)) = best {
+            return NodeChoice::Ready(candidate);
         }
         if scope == NodeScope::Owners {
             return suspect.map_or(NodeChoice::Exhausted, NodeChoice::Ready);

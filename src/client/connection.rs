@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_pki::ExpectedNode;
+use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::dialer::Dialer;
 use crate::error::ClientError;
+use crate::latency::SharedLatency;
 use crate::liveness::Liveness;
 
 /// Time for which a node is tried last after a call to it timed out.
@@ -61,9 +63,6 @@ pub(crate) enum LivenessStatus {
     Alive(u32),
 }
 
-/// The correlation ID of liveness probes, which matches no pending call.
-const PROBE_CORRELATION: u64 = u64::MAX;
-
 /// The type of a client request and the flags to set in its message header, such as whether it is a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestKind {
@@ -88,6 +87,8 @@ pub(crate) struct NodeConnection {
     /// milliseconds after `opened_at`, or 0 if there is none.
     suspect_until: AtomicU64,
     liveness: Liveness,
+    address: SocketAddr,
+    latency: Arc<SharedLatency>,
 }
 
 /// A request that awaits its reply, with the state needed to detect an unresponsive node.
@@ -124,8 +125,14 @@ impl NodeConnection {
             gate: None,
             stats: dialer.stats.clone(),
         };
-        let handler =
-            LinkHandler { connect_options, calls: calls.clone(), changed: options.changed, on_up: options.on_up };
+        let handler = LinkHandler {
+            connect_options,
+            calls: calls.clone(),
+            changed: options.changed,
+            on_up: options.on_up,
+            address: options.address,
+            latency: dialer.latency.clone(),
+        };
         let (link, driver) = Link::new(link_options, handler);
         dialer.runtime().spawn(driver);
         Ok(Self {
@@ -134,6 +141,8 @@ impl NodeConnection {
             opened_at: Instant::now(),
             suspect_until: AtomicU64::new(0),
             liveness: Liveness::default(),
+            address: options.address,
+            latency: dialer.latency.clone(),
         })
     }
 
@@ -170,11 +179,27 @@ impl NodeConnection {
         }
     }
 
-    /// Sends a ping to elicit a QUIC acknowledgment. The reply is ignored.
-    pub(crate) fn send_probe(&self) {
-        let header = Header::new(Kind::Ping, PROBE_CORRELATION, 0, LayoutId::default());
+    pub(crate) fn rank(&self) -> PeerRank {
+        self.latency.with(|tracker, now| tracker.rank(self.address, now))
+    }
+
+    /// Takes one hedge from the client's budget if `other` ranks better than this connection.
+    pub(crate) fn try_hedge_to(&self, other: &Self) -> bool {
+        self.latency.with(|tracker, now| tracker.try_hedge_to(other.address, self.address, now))
+    }
+
+    /// Measures the node's latency, unless it was pinged recently.
+    pub(crate) fn ping_if_due(&self) {
+        if self.latency.with(|tracker, now| tracker.try_ping(self.address, now)) {
+            self.send_ping();
+        }
+    }
+
+    /// Sends a ping, which elicits a QUIC acknowledgment and a reply.
+    pub(crate) fn send_ping(&self) {
+        let header = Header::new(Kind::Ping, PING_CORRELATION, 0, LayoutId::default());
         if let Err(error) = self.link.send(StreamClass::Normal, Frame::new(header, Bytes::new()).to_bytes()) {
-            tracing::trace!(%error, "skipped a liveness probe because the connection is down or its queue is full");
+            tracing::trace!(%error, "skipped a ping because the connection is down or its queue is full");
         }
     }
 
@@ -219,6 +244,18 @@ impl NodeConnection {
         let header = if request_kind.by_model { header.as_model_write() } else { header };
         let frame = Frame::encode(request_kind.attempt.mark(header), body);
         let class = if frame.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
+        // Record the request first, because another thread may receive the reply at once.
+        let needs_ping = self.latency.with(|tracker, now| {
+            if request_kind.kind == Kind::Get {
+                tracker.record_read(self.address, call.correlation(), now);
+                return false;
+            }
+            tracker.record_transfer(self.address, frame.len(), now);
+            tracker.try_ping(self.address, now)
+        });
+        if needs_ping {
+            self.send_ping();
+        }
         self.send(class, frame)?;
         Ok(PendingRequest { call, deadline, budget, packets_received })
     }
@@ -259,6 +296,8 @@ struct LinkHandler {
     calls: Arc<PendingCalls>,
     changed: Arc<Notify>,
     on_up: OnUp,
+    address: SocketAddr,
+    latency: Arc<SharedLatency>,
 }
 
 impl LinkOwner for LinkHandler {
@@ -272,10 +311,13 @@ impl LinkOwner for LinkHandler {
     }
 
     fn on_frame(&self, frame: Frame) {
+        self.latency
+            .with(|tracker, now| tracker.record_reply(self.address, frame.header.correlation, frame.body.len(), now));
         self.calls.complete(frame);
     }
 
     fn on_down(&self, reason: &str) {
+        self.latency.lock().forget(self.address);
         self.calls.fail_all(reason);
     }
 }
@@ -284,6 +326,7 @@ impl Drop for LinkHandler {
     /// Fails all pending requests, so that callers do not hang if the runtime drops the task that drives the
     /// connection.
     fn drop(&mut self) {
+        self.latency.lock().forget(self.address);
         self.calls.fail_all("the client's runtime has stopped");
     }
 }

@@ -14,6 +14,7 @@ use quorate_transport::{
 use tokio::runtime::Handle;
 
 use crate::error::ClientError;
+use crate::latency::SharedLatency;
 
 /// Maximum time to wait for close notifications to be delivered. A node that misses one times the connection out.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -25,6 +26,7 @@ pub(crate) struct Dialer {
     runtime: Handle,
     endpoints: Mutex<Endpoints>,
     pub(crate) stats: Arc<TransportStats>,
+    pub(crate) latency: Arc<SharedLatency>,
 }
 
 /// The local QUIC endpoints from which a client connects to nodes: one for IPv4 and one for IPv6, each bound on first
@@ -39,7 +41,7 @@ impl Dialer {
     /// Creates the dialer through which a client opens its QUIC connections. Must be called on a tokio runtime.
     pub(crate) fn new(credentials: Credentials) -> Self {
         let (endpoints, stats) = (Mutex::default(), Arc::default());
-        Self { credentials, runtime: Handle::current(), endpoints, stats }
+        Self { credentials, runtime: Handle::current(), endpoints, stats, latency: Arc::default() }
     }
 
     pub(crate) const fn runtime(&self) -> &Handle {

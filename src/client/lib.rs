@@ -42,6 +42,9 @@
 //! holds the partition. Frames of many requests share packets, and a request needs no task or channel of its own. The
 //! client computes and verifies the end-to-end checksums.
 //!
+//! The client uses the first owner unless it has recently been much slower than the others. A read that waits for such
+//! an owner is also sent to a faster one, for at most 5% of reads. Writes are not hedged in this way.
+//!
 //! Retryable failures are retried at another owner, with the same write ID, until the request times out. If a node
 //! sends no packets for 150 ms, not even QUIC acknowledgments, the client also tries the next owner. If no owner is
 //! reachable, the client uses any other node, which forwards the request or acts as a fallback.
@@ -64,6 +67,7 @@
 //! | `cluster_map` | The view, the layout and the nodes; selection of a node for a request |
 //! | `node`, `connection` | The ports of a node, and a connection with its pending calls |
 //! | `dialer` | Credentials, UDP endpoints and the hello message, shared by all connections |
+//! | `latency` | The latency measurements by which owners are ranked |
 //! | `liveness` | Detection of connections on which no packets arrive |
 //! | `range` | Paginated reads of the items of one key |
 //! | `keys`, `scan` | Listing of keys and of item addresses |
@@ -91,6 +95,7 @@ mod error;
 pub mod inspect;
 mod item_store;
 mod keys;
+mod latency;
 mod liveness;
 mod node;
 mod object_body;

@@ -8,6 +8,7 @@
 //!     quorum not met, corrupt reply ........ try the next owner; return the error if all owners fail
 //!     connection lost, overloaded, stopping  try the next node; after the last, back off and start over
 //!     no packets at all .................... also try the next node; the first reply wins (`attempts`)
+//!     a read waits for a slow node ......... also try an owner with a better rank, within the hedge budget
 //! ```
 //!
 //! All attempts of a write carry the same write ID, so a retry after a lost reply is not applied twice. While other
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
+use quorate_protocol::latency::PeerRank;
 use quorate_protocol::types::{Address, PartitionId, WriteId, backoff};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{Body, FailureCode, Kind, WireError};
@@ -78,6 +80,9 @@ pub(crate) struct RetryingRequest<'a> {
     /// The nodes to which the request has been sent in the current round of retries.
     tried: TriedNodes,
     in_flight: Attempts,
+    /// The time at which a read is next considered for a hedge. Always `None` for a write, because executing it twice
+    /// can leave a sibling.
+    hedge_at: Option<Instant>,
     attempts: u32,
     rounds: u32,
     /// A description of the most recent failed attempt.
@@ -121,6 +126,7 @@ impl<'a> RetryingRequest<'a> {
             deadline: Instant::now() + timeout,
             tried: TriedNodes::default(),
             in_flight: Attempts::default(),
+            hedge_at: None,
             attempts: 0,
             rounds: 0,
             last_failure: None,
@@ -137,7 +143,8 @@ impl<'a> RetryingRequest<'a> {
         R: Fn(Bytes) -> Result<T, RetryableFailure>,
     {
         loop {
-            if Instant::now() >= self.deadline {
+            let now = Instant::now();
+            if now >= self.deadline {
                 return Err(self.take_error());
             }
             if !self.in_flight.any_responsive() {
@@ -149,6 +156,11 @@ impl<'a> RetryingRequest<'a> {
                 if self.in_flight.is_empty() {
                     self.wait_for_candidate(&map, partition).await?;
                     continue;
+                }
+            } else if self.hedge_at.take_if(|at| *at <= now).is_some() {
+                let map = self.shared.map();
+                if let Some(candidate) = self.pick_hedge(&map, now) {
+                    self.start_attempt(&map, candidate, &spec).await?;
                 }
             }
             let Some(FinishedAttempt { candidate, result }) = self.next_finished().await else { continue };
@@ -187,6 +199,21 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
+    /// Returns the owner to which a waiting read should also be sent, or else schedules the next check.
+    fn pick_hedge(&mut self, map: &ClusterMap, now: Instant) -> Option<Candidate> {
+        let current = &self.in_flight.single()?.connection;
+        if current.rank() != PeerRank::Normal
+            && let NodeChoice::Ready(other) = map.pick(self.partition, &self.tried, NodeScope::Owners)
+            && current.try_hedge_to(&other.connection)
+        {
+            return Some(other);
+        }
+        current.ping_if_due();
+        let waited = self.timeout.saturating_sub(self.deadline - now);
+        self.hedge_at = Some(now + self.shared.dialer.latency.lock().hedge_check_delay(waited));
+        None
+    }
+
     /// Sends one attempt of the request to `candidate`.
     async fn start_attempt<T, B, R>(
         &mut self,
@@ -203,6 +230,11 @@ impl<'a> RetryingRequest<'a> {
         }
         self.attempts += 1;
         let now = Instant::now();
+        if self.attempts == 1 && self.write_id.is_none() {
+            let mut tracker = self.shared.dialer.latency.lock();
+            tracker.add_hedge_token();
+            self.hedge_at = Some(now + tracker.hedge_check_delay(Duration::ZERO));
+        }
         let remaining = self.deadline.saturating_duration_since(now);
         let until = if map.untried(&self.tried, self.scope()) <= 1 { self.deadline } else { now + remaining / 2 };
         self.tried.add(&candidate);
@@ -216,14 +248,14 @@ impl<'a> RetryingRequest<'a> {
     }
 
     /// Waits for one of the request's attempts in flight to finish. If all attempts went to unresponsive nodes, returns
-    /// `None` early so that the caller can check for a newly connected node.
+    /// `None` early so that the caller can check for a newly connected node. It also does so at `hedge_at`.
     async fn next_finished(&mut self) -> Option<FinishedAttempt> {
         if self.in_flight.any_responsive() {
-            return self.in_flight.next().await;
+            return self.in_flight.next(self.hedge_at).await;
         }
         tokio::select! {
             biased;
-            finished = self.in_flight.next() => finished,
+            finished = self.in_flight.next(None) => finished,
             () = self.shared.changed.notified() => None,
             () = sleep_until(Instant::now() + CONNECT_GRACE) => None,
         }

@@ -205,12 +205,13 @@ impl FakeCluster {
     /// Starts `count` nodes with N=3.
     pub async fn start_with_nodes(count: u128) -> Arc<Self> {
         let authority = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
-        let nodes = (1..=count).map(|number| {
-            let socket = bind((Ipv4Addr::LOCALHOST, 0).into(), None, None).unwrap();
+        // Reserve each node's port until it starts, or a shard of an earlier node could take it.
+        let sockets: Vec<_> =
+            (0..count).map(|_| std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()).collect();
+        let nodes = (1..=count).zip(&sockets).map(|(number, socket)| {
             Arc::new(FakeNode {
                 id: NodeId::new(number),
                 name: format!("n{number}"),
-                // Dropping the socket frees the port for the node. Another process is unlikely to take it first.
                 address: Mutex::new(socket.local_addr().unwrap()),
                 behavior: Mutex::default(),
                 items: Mutex::default(),
@@ -223,7 +224,8 @@ impl FakeCluster {
         let keys = TokenKeys { current: TokenKey::new(1, [1; 16]), previous: None };
         let log = Mutex::default();
         let cluster = Arc::new(Self { authority, nodes, view, log, keys, counter: AtomicU64::new(0) });
-        for node in cluster.nodes.clone() {
+        for (node, socket) in cluster.nodes.clone().into_iter().zip(sockets) {
+            drop(socket);
             cluster.run(&node, 2).await;
         }
         cluster
@@ -397,6 +399,13 @@ impl FakeCluster {
 
     fn handle_data(&self, node: &FakeNode, shard: usize, peer: &Peer, sender: &FrameSender, frame: &Frame) {
         let kind = frame.kind().unwrap();
+        if kind == Kind::Ping {
+            if *node.behavior.lock().unwrap() != Behavior::Unresponsive {
+                let header = Header::new(Kind::Pong, frame.header.correlation, 0, self.layout().id());
+                sender.try_send(Frame::new(header, Bytes::new()).to_bytes()).ok();
+            }
+            return;
+        }
         let put = (kind == Kind::Put).then(|| PutRequest::decode(frame.body.clone()).unwrap());
         let write_id = put.as_ref().map(|put| put.write_id);
         let is_repeat = frame.header.is_repeat();

@@ -93,10 +93,11 @@ async fn forwarding_owner_is_tried_last() {
     })
     .await;
     cluster.log.lock().unwrap().clear();
+    // Use writes, because a read may be hedged.
     for _ in 0..5 {
-        client.get(item.clone()).send().await.unwrap();
+        client.put(item.clone(), "x").send().await.unwrap();
     }
-    let requests = cluster.take_requests(Kind::Get);
+    let requests = cluster.take_requests(Kind::Put);
     assert!(requests.len() == 5 && requests.iter().all(|requests| requests.node != owners[0].id), "{requests:?}");
     // A forwarding owner is still used if all owners forward.
     owners[1..].iter().for_each(|node| node.set_behavior(Behavior::Forwards));
@@ -219,10 +220,10 @@ async fn owner_that_never_replies_times_out_early_and_is_then_avoided() {
     let item = address("item");
     client.put(item.clone(), "x").send().await.unwrap();
     cluster.owners(&item)[0].set_behavior(Behavior::Unresponsive);
-    client.get(item.clone()).timeout(Duration::from_secs(2)).send().await.unwrap();
+    client.put(item.clone(), "y").timeout(Duration::from_secs(2)).send().await.unwrap();
     cluster.log.lock().unwrap().clear();
-    client.get(item.clone()).send().await.unwrap();
-    let requests = cluster.take_requests(Kind::Get);
+    client.put(item.clone(), "z").send().await.unwrap();
+    let requests = cluster.take_requests(Kind::Put);
     assert_eq!(requests.len(), 1);
     assert_ne!(requests[0].node, cluster.owners(&item)[0].id);
 }

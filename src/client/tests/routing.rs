@@ -7,6 +7,7 @@ use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{FailureCode, Kind};
 use tokio::time::Instant;
 
+use crate::attempts::LIVENESS_CHECK_INTERVAL;
 use crate::test_util::*;
 use crate::*;
 
@@ -155,6 +156,34 @@ async fn paused_node_is_detected_quickly_and_avoided_until_it_resumes() {
     // The resumed node has now executed the first attempt, which has the same write ID.
     let read = client.get(item).send().await.unwrap();
     assert_eq!((read.values.len(), read.values[0].write_id), (1, written.write_id));
+}
+
+/// The owner still acknowledges packets, so only its latency gives it away.
+#[tokio::test]
+async fn slow_owner_is_hedged_for_reads_and_avoided_until_it_recovers() {
+    let (cluster, client) = five_nodes().await;
+    let item = address("item");
+    let owner = cluster.owners(&item)[0].clone();
+    let put_reaches_owner = async || {
+        client.put(item.clone(), "x").send().await.unwrap();
+        contacted_nodes(&cluster, Kind::Put).contains(&owner.id)
+    };
+    within("a write to the first owner", async { while !put_reaches_owner().await {} }).await;
+    owner.set_behavior(Behavior::Unresponsive);
+    within("the hedge", client.get(item.clone()).timeout(Duration::from_secs(3_600)).send()).await.unwrap();
+    assert!(!put_reaches_owner().await);
+    owner.set_behavior(Behavior::Healthy);
+    within("the first owner again", async { while !put_reaches_owner().await {} }).await;
+}
+
+#[tokio::test]
+async fn write_to_a_slow_owner_is_not_hedged() {
+    let (cluster, client) = five_nodes().await;
+    let item = address("item");
+    cluster.owners(&item)[0].set_behavior(Behavior::Unresponsive);
+    let began = Instant::now();
+    client.put(item, "y").timeout(Duration::from_secs(2)).send().await.unwrap();
+    assert!(began.elapsed() >= LIVENESS_CHECK_INTERVAL || contacted_nodes(&cluster, Kind::Put).len() == 1);
 }
 
 /// Pausing all owners simulates a network partition.

@@ -42,7 +42,7 @@ async fn cost_of_a_get() {
         let count = tasks.join_all().await.into_iter().sum::<u64>();
         // Verify that every counted get reached a node.
         let served = cluster.take_requests(Kind::Get).len() as u64;
-        assert_eq!(served, count, "gets that the nodes served");
+        assert!(served >= count, "the nodes served {served} of {count} gets");
         let count = count as f64;
         let (elapsed, cpu) = (begun.elapsed().as_secs_f64(), cpu_time().as_secs_f64() - cpu.as_secs_f64());
         println!("{in_flight:9} | {:6.0} | {:6.2}", count / elapsed, cpu * 1e6 / count);
