@@ -48,6 +48,8 @@ pub(crate) enum SimEvent {
     Timeout { operation: u64, attempt: u32 },
     /// The nemesis injects a fault.
     InjectFault,
+    /// A stuttering process is suspended for most of the next `period`, unless the time `until` has passed.
+    Stutter { node: u16, period: u64, until: u64 },
     /// A temporary fault ends.
     RevertFault(FaultRevert),
     /// A process starts.
@@ -99,6 +101,7 @@ impl SimEvent {
             Self::InjectFault => (13, 0, 0, &[]),
             Self::RevertFault(_) => (14, 0, 0, &[]),
             Self::Start { node } => (15, u64::from(*node), 0, &[]),
+            Self::Stutter { node, .. } => (21, u64::from(*node), 0, &[]),
             Self::PurgeTick => (20, 0, 0, &[]),
             Self::NextPhase => (16, 0, 0, &[]),
             Self::Control(control_msg) => {

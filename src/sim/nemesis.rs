@@ -86,6 +86,10 @@ pub(crate) fn inject_fault(
         Fault::PowerLoss => lose_power(sim, node_idx, duration_ns),
         Fault::ClusterPowerLoss => (0..sim.options.nodes).for_each(|node_idx| lose_power(sim, node_idx, duration_ns)),
         Fault::Pause => sim.nodes[at].paused_until = sim.now + duration_ns,
+        Fault::Slow if (duration_ns / MS).is_multiple_of(2) => {
+            let period = sim.nemesis_rng.between(2, 200) * MS;
+            stutter(sim, node_idx, period, sim.now + duration_ns);
+        }
         Fault::Slow => {
             sim.nodes[at].slowdown = sim.nemesis_rng.between(2, 200);
             schedule_revert(sim, duration_ns, FaultRevert::Slow(node_idx));
@@ -149,6 +153,15 @@ pub(crate) fn inject_fault(
             sim.nodes[at].wall_offset_ms = by - i64::try_from(limit / 2).unwrap_or_default();
             sim.exchange_clocks();
         }
+    }
+}
+
+/// Suspends a process for nine tenths of `period`, and repeats that until the time `until` or the end of the load.
+pub(crate) fn stutter(sim: &mut SimCluster, node_idx: u16, period: u64, until: u64) {
+    if sim.phase == RunPhase::Load && sim.now < until {
+        let node = &mut sim.nodes[usize::from(node_idx)];
+        node.paused_until = node.paused_until.max(until.min(sim.now + period / 10 * 9));
+        sim.events.push(sim.now + period, SimEvent::Stutter { node: node_idx, period, until });
     }
 }
 

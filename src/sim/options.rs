@@ -268,7 +268,8 @@ pub enum Fault {
     ClusterPowerLoss,
     /// A process is suspended temporarily.
     Pause,
-    /// A process is slowed down by a random factor.
+    /// A process is slowed down by a random factor, or stutters: it runs for only a tenth of each period of up to
+    /// 200 ms.
     Slow,
     /// A node restarts with an empty disk.
     LoseDisk,

@@ -138,6 +138,7 @@ impl Simulation {
                 responses::handle_timeout(sim, &self.object_workload, operation, attempt);
             }
             SimEvent::InjectFault => nemesis::inject_random_fault(sim, &mut self.admins),
+            SimEvent::Stutter { node, period, until } => nemesis::stutter(sim, node, period, until),
             SimEvent::RevertFault(revert) => nemesis::revert_fault(sim, revert),
             SimEvent::Start { node } => {
                 if usize::from(node) < sim.nodes.len() {
