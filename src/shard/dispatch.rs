@@ -9,6 +9,7 @@
 //! The state machines interact only through this module. They share a [`ShardContext`], which depends on none of them.
 
 use bytes::Bytes;
+use quorate_protocol::latency::PING_CORRELATION;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemKey, ItemPage, ReadError, ReadId};
 use quorate_protocol::types::{Instant, PartitionId, Strictness};
@@ -181,6 +182,11 @@ impl Dispatcher {
     /// Routes a peer's response to the state machine that sent the request.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let now = cx.now().instant;
+        cx.env_mut().peers.latency.record_reply(peer, frame.header.correlation, frame.body.len(), now);
+        // Pings are faster than writes, so they must not shorten the time after which a write is sent elsewhere.
+        if frame.header.correlation == PING_CORRELATION {
+            return;
+        }
         cx.env_mut().peers.record_response(peer, now);
         // Error frames are exempt: they carry no stale data, and may come from a thread that does not know the epoch.
         if frame.kind() != Some(Kind::Error) && !cx.env().accepts_epoch(frame.header.purge_epoch) {

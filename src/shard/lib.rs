@@ -182,6 +182,11 @@ impl Shard {
         &self.dispatcher.requests.replicator.stats
     }
 
+    /// Returns the peers that this shard avoids because they reply much later than the others.
+    pub fn slow_peers(&self, now: Now) -> impl Iterator<Item = PeerIndex> {
+        self.env.peers.latency.slow_peers(now.instant)
+    }
+
     /// Returns the rate that the throttle allows background work, in thousandths of the full rate (62 to 1,000).
     #[must_use]
     pub fn background_permille(&self) -> u32 {

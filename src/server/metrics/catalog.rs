@@ -285,6 +285,19 @@ const METRICS: &[Metric] = &[
         }
     }),
     family(
+        "quorate_peer_slow",
+        Gauge,
+        &["peer"],
+        "1 if a shard avoids the member because it replies much later than the others.",
+        |n, out| {
+            for peer in &n.status.peers {
+                let mut slow = n.shards.iter().flat_map(|shard| &shard.slow_peers);
+                let is_slow = slow.any(|index| n.node_names.get(index.as_index()) == Some(&peer.name));
+                out.push(&[&peer.name], f64::from(u8::from(is_slow)));
+            }
+        },
+    ),
+    family(
         "quorate_probe_seconds",
         Distribution,
         &[],

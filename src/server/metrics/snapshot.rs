@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_http::HttpStats;
 use quorate_protocol::membership;
 use quorate_protocol::types::{BatchSizes, Histogram, PartitionId, Seconds};
+use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::NodeStatus;
 use quorate_shard::{Counters, RequestStats};
 use quorate_storage::{ItemCacheStats, StorageStats};
@@ -89,6 +90,7 @@ impl NodeStats {
 pub struct ShardStats {
     pub counters: Counters,
     pub request_stats: RequestStats,
+    pub slow_peers: Vec<PeerIndex>,
     pub turns: TurnStats,
     pub item_cache: ItemCacheStats,
     pub in_flight: u64,

@@ -88,6 +88,7 @@ fn shard(table: &str) -> ShardStats {
     round_trips.record_time(Duration::from_micros(300));
     request_stats.round_trips = vec![Histogram::default(), round_trips];
     ShardStats {
+        slow_peers: vec![quorate_protocol::view::PeerIndex::new(1)],
         counters,
         request_stats,
         background_share: 0.25,
@@ -196,6 +197,7 @@ fn rendered_metrics_sum_all_shards() {
         "quorate_members{state=\"unreachable\"} 1",
         "quorate_http_requests_total{route=\"/metrics\",status=\"2xx\"} 5",
         "quorate_certificate_not_after_seconds{certificate=\"ca\"} 2000000000",
+        "quorate_peer_slow{peer=\"n2\"} 1",
         "quorate_peer_connected{peer=\"n2\"} 1",
         "quorate_object_gc_chunks_total 7",
         "quorate_boot_generation 3",

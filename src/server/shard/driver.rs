@@ -209,6 +209,7 @@ impl<'db> ShardDriver<'db> {
             at: now.instant,
             counters: self.shard.counters().clone(),
             request_stats: self.shard.request_stats().clone(),
+            slow_peers: self.shard.slow_peers(now).collect(),
             turns: self.turns,
             item_cache: self.storage.item_cache_stats(),
             unverified: self.shard.is_unverified(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{OperationCounts, ShardStatsReply, buckets_of};
 use quorate_shard::{Counters, MoveStatus, RequestStats, VerbStats};
 use quorate_storage::ItemCacheStats;
@@ -26,6 +27,8 @@ pub(crate) struct ShardReport {
     pub(crate) counters: Counters,
     /// Request latencies and outcomes.
     pub(crate) request_stats: RequestStats,
+    /// The peers that the shard avoids because of their latency.
+    pub(crate) slow_peers: Vec<PeerIndex>,
     /// Statistics of the shard's event loop.
     pub(crate) turns: TurnStats,
     /// Statistics of the shard's item cache.
@@ -64,6 +67,7 @@ impl ShardReport {
         ShardStats {
             counters: self.counters.clone(),
             request_stats: self.request_stats.clone(),
+            slow_peers: self.slow_peers.clone(),
             turns: self.turns,
             item_cache: self.item_cache,
             in_flight: self.in_flight as u64,

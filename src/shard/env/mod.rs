@@ -6,7 +6,6 @@ mod correlation;
 mod counters;
 mod deadline;
 mod injected_bugs;
-mod latency_window;
 mod output;
 mod owners;
 mod peers;
@@ -31,6 +30,7 @@ use std::sync::Arc;
 
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::coordinator::JointQuorum;
+use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
@@ -456,6 +456,25 @@ impl ShardEnv {
         self.peers.record_request(peer, now.instant);
         self.outbox.push(Output::Send { peer, partition, correlation, bytes });
         rpc_id
+    }
+
+    /// Measures the latency of the shard of `peer` that handles `partition`, unless the peer was pinged recently.
+    pub(crate) fn ping(&mut self, peer: PeerIndex, partition: PartitionId, now: Instant) {
+        if self.peers.is_up(peer) && self.peers.latency.try_ping(peer, now) {
+            let header = self.request_header(Kind::Ping, PING_CORRELATION, BUDGET_MS_DEFAULT, partition);
+            let bytes = Frame::new(header, bytes::Bytes::new()).to_bytes();
+            self.outbox.push(Output::Send { peer, partition, correlation: PING_CORRELATION, bytes });
+        }
+    }
+
+    /// Credits a read or forwarded request for `partition` to the hedge budget. If an owner is being avoided, also
+    /// pings the owners to detect its recovery.
+    pub(crate) fn track_request(&mut self, partition: PartitionId, now: Instant) {
+        self.peers.latency.add_hedge_token();
+        let owners = *self.owners(partition);
+        if owners.peers().any(|peer| self.peers.latency.rank(peer, now) != PeerRank::Normal) {
+            owners.peers().for_each(|peer| self.ping(peer, partition, now));
+        }
     }
 
     pub(crate) fn other_owners(&self, partition: PartitionId) -> Vec<u16> {

@@ -5,9 +5,9 @@
 //! sloppy read continues with fallbacks.
 //!
 //! Because no spare request is in flight, one slow replica would delay the whole read. The coordinator therefore sends
-//! a hedged request (Dean and Barroso, "The Tail at Scale"): when a replica takes longer than the 95th percentile of
-//! its recent reads, one more replica is contacted. A budget limits hedging to about 5% of reads; see
-//! `ReadCoordinator::hedge` for the exceptions.
+//! a hedged request: when a replica takes longer than the faster peers usually do, one more replica is contacted (see
+//! `quorate_protocol::latency`). A budget limits hedging to about 5% of reads; see `ReadCoordinator::hedge` for the
+//! exception.
 
 use quorate_protocol::coordinator::{ReplicaRead, Slot};
 use quorate_protocol::wire::{Kind, ReadRequest};
@@ -52,8 +52,8 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
         // responsive owners, then preference-list order.
         let (_, needed) = read.quorum.missing(read.contacted);
         let rank = |slot: &Slot| {
-            let penalty = cx.env().peers.penalty(owners.peer(*slot), cx.now().instant);
-            (!needed.contains(*slot), penalty, *slot)
+            let peer_rank = cx.env().peers.rank(owners.peer(*slot), cx.now().instant);
+            (!needed.contains(*slot), peer_rank, *slot)
         };
         let Some(slot) = candidates.min_by_key(rank) else { return send_fallback_read(cx, operation) };
         read.contacted.insert(slot);
@@ -70,8 +70,9 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
             false => header,
         };
         let bytes = encode_read_request(read.purpose, &operation.request, header, request);
-        read.record_sent(slot, cx.now().instant);
-        operation.record_sent(slot, cx.now().instant);
+        let now = cx.now().instant;
+        cx.env_mut().peers.latency.record_read(peer, operation.id, now);
+        operation.record_sent(slot, now);
         operation.send(cx, peer, bytes);
         return true;
     }
@@ -87,9 +88,7 @@ pub(super) fn schedule_hedge(replicator: &mut Replicator, cx: &mut ShardContext<
     let now = cx.now().instant;
     let Some(operation) = replicator.operation(id) else { return };
     let Some(read) = &operation.read else { return };
-    let is_pending = |slot: &Slot| read.contacted.contains(*slot) && !read.quorum.has_replied(*slot);
-    let pending_peers = operation.remote_slots().filter(is_pending).map(|slot| operation.owners.peer(slot));
-    let hedge_at = now.after(cx.env_mut().peers.hedge_delay(now, pending_peers));
+    let hedge_at = now.after(cx.env().peers.latency.hedge_delay());
     let has_candidates = operation.owners.slots().any(|slot| !read.contacted.contains(slot));
     if read.purpose == ReadPurpose::FetchContext {
         let half_remaining = operation.deadline.since(now) / 2;

@@ -13,6 +13,9 @@
 //!    Any other request fails when all owners have failed or its deadline passes. Fallback coordination is only for
 //!    owners that cannot be reached, so it is ruled out once an owner has returned an error.
 //!
+//! A read is also hedged once, as soon as the next owner ranks better than the one that it waits for. A put is not,
+//! because executing it twice can leave a sibling.
+//!
 //! A put that is sent to several owners keeps its write ID, and every attempt after the first is marked as a repeat. A
 //! repeat leaves a receipt in the item, which keeps a delayed attempt from taking effect again: I3 (retries are
 //! idempotent). The first attempt leaves none, so once a repeat has been sent, the first attempt's reply is not
@@ -131,9 +134,15 @@ impl Forwarder {
     ) -> Result<(), Failure> {
         replicator.in_flight.check_capacity()?;
         cx.env_mut().counters.forwarded_to_owner += 1;
-        forward.started_at = cx.now().instant;
+        let (now, kind, partition) = (cx.now().instant, forward.kind, forward.partition);
+        forward.started_at = now;
         let id = replicator.in_flight.insert_forward(forward);
         self.try_next_owner(replicator, cx, id);
+        cx.env_mut().track_request(partition, now);
+        if kind != Kind::Put {
+            let delay = cx.env().peers.latency.hedge_check_delay(core::time::Duration::ZERO);
+            replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
+        }
         Ok(())
     }
 
@@ -159,7 +168,9 @@ impl Forwarder {
             let peer_timeout = cx.env().peers.fallback_delay(peer, FORWARD_TIMEOUT_FACTOR, now.instant);
             let timeout = peer_timeout.min(share).max(FORWARD_TIMEOUT_MIN);
             cx.env_mut().peers.record_request(peer, now.instant);
+            cx.env_mut().peers.latency.record_transfer(peer, bytes.len(), now.instant);
             cx.env_mut().outbox.push(Output::Send { peer, partition, correlation: id, bytes });
+            cx.env_mut().ping(peer, partition, now.instant);
             replicator.in_flight.set_timer(now.instant.after(timeout), id, TimerKind::ReplicaTimeout);
             return;
         }
@@ -199,6 +210,9 @@ impl Forwarder {
             cx.env_mut().counters.responses_ignored += 1;
             return;
         };
+        if forward.is_hedge(peer) && matches!(frame.kind(), Some(Kind::Error | Kind::ReplicaConfigReply)) {
+            return;
+        }
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
             forward.stale_owners = true;
             return self.try_next_owner(replicator, cx, id);
@@ -254,6 +268,24 @@ impl Forwarder {
     }
 }
 
+/// Also sends a forwarded read to the next owner if that ranks better than the current one, or else checks again later.
+pub(super) fn hedge_forward(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
+    let (now, env) = (cx.now(), cx.env_mut());
+    let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
+    let candidates = forward.candidates.iter().rev().copied().filter(|peer| env.peers.is_up(*peer));
+    let Some(peer) = candidates.min_by_key(|peer| env.peers.rank(*peer, now.instant)) else { return };
+    if env.peers.latency.try_hedge_to(peer, forward.peer, now.instant) {
+        forward.hedged_to = Some(peer);
+        env.counters.hedges += 1;
+        let bytes = Frame::new(forward.header(id, now, env).as_forwarded(), forward.body.clone()).to_bytes();
+        env.outbox.push(Output::Send { peer, partition: forward.partition, correlation: id, bytes });
+    } else {
+        env.ping(forward.peer, forward.partition, now.instant);
+        let delay = env.peers.latency.hedge_check_delay(now.instant.since(forward.started_at));
+        replicator.in_flight.set_timer(now.instant.after(delay), id, TimerKind::Hedge);
+    }
+}
+
 /// Fails a forwarded request whose deadline has passed. A put may still take effect, and the error says so.
 pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
     let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
@@ -273,7 +305,7 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
 /// yields the best candidate.
 pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId) -> Vec<PeerIndex> {
     let mut candidates: Vec<PeerIndex> = cx.env().coordinators(partition).collect();
-    candidates.sort_by_key(|peer| cx.env().peers.penalty(*peer, cx.now().instant));
+    candidates.sort_by_key(|peer| cx.env().peers.rank(*peer, cx.now().instant));
     candidates.reverse();
     candidates
 }

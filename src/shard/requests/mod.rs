@@ -156,7 +156,7 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, Frame, GetRequest, Header, Kind, PutRequest};
 
-use self::forward::{Forwarder, on_forward_deadline};
+use self::forward::{Forwarder, hedge_forward, on_forward_deadline};
 use self::idempotency::try_handle_retry;
 use self::in_flight::is_forward_id;
 use self::lww::{clock_skew_error, needs_clock};
@@ -254,7 +254,6 @@ impl RequestCoordinator {
         let operation = Operation::new(cx.env(), source, header, address, placement, hash, strictness, get);
         let id = self.replicator.register(cx, operation)?;
         cx.env_mut().counters.gets += 1;
-        cx.env_mut().peers.add_hedge_token();
         let next = self.reads.start_read(&mut self.replicator, cx, id, quorum.r(), ReadPurpose::ClientRead);
         self.advance(cx, next);
         Ok(())
@@ -495,7 +494,10 @@ impl RequestCoordinator {
     /// A coordinated request records the peer's result as unknown. A forwarded request moves on to the next owner.
     pub(crate) fn handle_peer_failure(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64) {
         if is_forward_id(id) {
-            return self.forwarder.try_next_owner(&mut self.replicator, cx, id);
+            if self.replicator.in_flight.forward_mut(id).is_some_and(|forward| !forward.is_hedge(peer)) {
+                self.forwarder.try_next_owner(&mut self.replicator, cx, id);
+            }
+            return;
         }
         let next = self.reads.handle_peer_error(&mut self.replicator, cx, peer, id);
         self.advance(cx, next);
@@ -524,7 +526,8 @@ impl RequestCoordinator {
             match (timer, is_forward_id(id)) {
                 (TimerKind::Deadline, false) => replicator.on_deadline(cx, id),
                 (TimerKind::Deadline, true) => on_forward_deadline(replicator, cx, id),
-                (TimerKind::Hedge, _) => {
+                (TimerKind::Hedge, true) => hedge_forward(replicator, cx, id),
+                (TimerKind::Hedge, false) => {
                     let next = self.reads.hedge(replicator, cx, id);
                     self.advance(cx, next);
                 }

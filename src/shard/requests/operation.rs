@@ -177,6 +177,7 @@ impl Operation {
     pub(super) fn send(&self, cx: &mut ShardContext<'_>, peer: PeerIndex, bytes: Bytes) {
         let now = cx.now().instant;
         cx.env_mut().peers.record_request(peer, now);
+        cx.env_mut().peers.latency.record_transfer(peer, bytes.len(), now);
         cx.env_mut().outbox.push(Output::Send { peer, partition: self.partition, correlation: self.id, bytes });
     }
 }
@@ -324,16 +325,12 @@ pub(crate) struct ReadState {
     pub(super) peer_vectors: Vec<VersionVector>,
     /// The earlier uses of the write ID that the owners have reported.
     pub(super) prior_writes: Vec<(Dot, RequestFingerprint)>,
-    /// The time at which each replica was queried, indexed by position in the owner list. An entry is cleared once it
-    /// has yielded a latency sample.
-    sent_at: [Option<Instant>; REPLICAS_MAX],
 }
 
 impl ReadState {
     /// Creates the state for a new quorum read. The coordinator starts as contacted, because its own copy is always
     /// read.
     pub(crate) fn new(quorum: ReadQuorum, purpose: ReadPurpose, local_slot: Slot) -> Self {
-        let sent_at = [None; REPLICAS_MAX];
         let contacted = [local_slot].into_iter().collect();
         Self {
             quorum,
@@ -345,20 +342,7 @@ impl ReadState {
             is_slow: false,
             peer_vectors: Vec::new(),
             prior_writes: Vec::new(),
-            sent_at,
         }
-    }
-
-    pub(super) fn record_sent(&mut self, slot: Slot, now: Instant) {
-        if let Some(at) = self.sent_at.get_mut(slot.as_index()) {
-            *at = Some(now);
-        }
-    }
-
-    /// Returns and clears the time at which the replica at position `slot` was queried, so that each query yields at
-    /// most one latency sample.
-    pub(crate) fn take_sent_at(&mut self, slot: Slot) -> Option<Instant> {
-        self.sent_at.get_mut(slot.as_index())?.take()
     }
 }
 
@@ -420,6 +404,8 @@ pub(crate) struct ForwardedRequest {
     pub(crate) partition: PartitionId,
     /// The owner that was tried last. Not a valid peer before the first attempt.
     pub(crate) peer: PeerIndex,
+    /// The owner to which a read was hedged. It remains in `candidates`.
+    pub(super) hedged_to: Option<PeerIndex>,
     /// The owners that have not been tried yet. The next one is at the end.
     pub(crate) candidates: Vec<PeerIndex>,
     pub(crate) deadline: Instant,
@@ -453,6 +439,11 @@ impl ForwardedRequest {
         }
     }
 
+    /// Returns whether `peer` has received the request only as a hedge. Its failure then does not affect the request.
+    pub(super) fn is_hedge(&self, peer: PeerIndex) -> bool {
+        self.hedged_to == Some(peer) && self.peer != peer
+    }
+
     /// Returns a frame header for this request, with its remaining time as the budget.
     pub(super) fn header(&self, correlation: u64, now: Now, env: &ShardEnv) -> Header {
         let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), env.view.layout.id());
@@ -482,6 +473,7 @@ impl ForwardedRequest {
             body,
             partition,
             peer,
+            hedged_to: None,
             candidates,
             deadline,
             strictness,

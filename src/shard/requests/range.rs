@@ -5,7 +5,7 @@
 //!
 //! 1. The coordinator, which must be an owner, reads a page from its local storage.
 //! 2. It sends R - 1 other owners a `RangeDigestRequest`, which contains the key range that the page covers and one
-//!    hash over all of its rows. It contacts another owner whenever one fails, times out or is unverified.
+//!    hash over all of its rows. It contacts another owner whenever one fails, is slow or is unverified.
 //! 3. Each of those owners hashes the same key range. It replies `PageStatus::Same` if the hashes match, and otherwise
 //!    lists its keys with a hash for each.
 //! 4. When R owners have been counted, the coordinator replies to the client. It includes the values of the items on
@@ -28,6 +28,7 @@
 //!
 //! Fallbacks take no part in a range read, because they know only the writes that were sent to them.
 
+use core::time::Duration;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,6 +128,8 @@ struct RangeQuery {
     compared_until: Option<Bytes>,
     /// The time at which the outstanding digest requests time out.
     timeout_at: Instant,
+    /// The time at which the outstanding digest requests are next considered for a hedge.
+    hedge_at: Instant,
 }
 
 impl RangeCoordinator {
@@ -215,7 +218,9 @@ impl RangeCoordinator {
             mismatched_keys: BTreeSet::new(),
             compared_until: None,
             timeout_at: deadline,
+            hedge_at: deadline,
         };
+        cx.env_mut().track_request(partition, query.started_at);
         self.queries.insert(query_id, query);
         Ok(())
     }
@@ -284,7 +289,7 @@ impl RangeCoordinator {
             let pending = query.contacted.difference(query.replied).difference(query.timed_out);
             let (_, needed) = quorums.missing(query.counted.union(pending));
             let candidates = needed.difference(query.contacted).iter();
-            let rank = |slot: &_| (cx.env().peers.penalty(owners.peer(*slot), now.instant), *slot);
+            let rank = |slot: &_| (cx.env().peers.rank(owners.peer(*slot), now.instant), *slot);
             let Some(slot) = candidates.min_by_key(rank) else { break };
             let peer = owners.peer(slot);
             query.contacted.insert(slot);
@@ -301,7 +306,10 @@ impl RangeCoordinator {
             let request = request.get_or_insert_with(|| digest_request(&query.range, &query.page));
             let bytes = Frame::encode(header, request);
             let partition = query.range.partition;
-            query.timeout_at = now.instant.after(cx.env().peers.fallback_delay(peer, 1, now.instant));
+            let peers = &cx.env().peers;
+            let timeout_min = peers.latency.timeout_min().min(query.deadline.since(now.instant) / 2);
+            query.timeout_at = now.instant.after(peers.fallback_delay(peer, 1, now.instant).max(timeout_min));
+            query.hedge_at = now.instant.after(peers.latency.hedge_check_delay(Duration::ZERO));
             cx.env_mut().peers.record_request(peer, now.instant);
             cx.env_mut().outbox.push(Output::Send {
                 peer,
@@ -309,6 +317,7 @@ impl RangeCoordinator {
                 correlation: Correlation::range(query_id),
                 bytes,
             });
+            cx.env_mut().ping(peer, partition, now.instant);
         }
         if quorums.missing(query.counted).0 == 0 {
             self.finish_range(cx, query_id);
@@ -391,12 +400,12 @@ impl RangeCoordinator {
 
     /// Returns the time at which [`Self::handle_tick`] must next be called.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.queries.values().map(|query| query.timeout_at.min(query.deadline)).min()
+        self.queries.values().map(RangeQuery::wake_at).min()
     }
 
-    /// Fails the queries whose deadline has passed, and contacts other owners in place of those that have timed out.
+    /// Fails the queries whose deadline has passed, and contacts other owners in place of those that are slow.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        let due = |query: &RangeQuery| query.timeout_at.min(query.deadline) <= cx.now().instant;
+        let due = |query: &RangeQuery| query.wake_at() <= cx.now().instant;
         let due: Vec<u64> =
             self.queries.iter().filter(|(_, query)| due(query)).map(|(query_id, _)| *query_id).collect();
         for query_id in due {
@@ -405,8 +414,12 @@ impl RangeCoordinator {
                 self.fail_range(cx, query_id);
                 continue;
             }
-            query.timed_out = query.timed_out.union(query.contacted.difference(query.replied));
-            query.timeout_at = query.deadline;
+            if query.timeout_at <= cx.now().instant {
+                query.timed_out = query.timed_out.union(query.contacted.difference(query.replied));
+                (query.timeout_at, query.hedge_at) = (query.deadline, query.deadline);
+            } else {
+                query.hedge(cx);
+            }
             self.request_digests(cx, query_id);
         }
     }
@@ -517,6 +530,28 @@ struct ClientPage {
 }
 
 impl RangeQuery {
+    fn wake_at(&self) -> Instant {
+        self.hedge_at.min(self.timeout_at).min(self.deadline)
+    }
+
+    /// Marks an outstanding digest request as timed out if an owner with a better rank can take it, and schedules the
+    /// next check.
+    fn hedge(&mut self, cx: &mut ShardContext<'_>) {
+        let (now, env, owners) = (cx.now().instant, cx.env_mut(), self.owners);
+        self.hedge_at = now.after(env.peers.latency.hedge_check_delay(now.since(self.started_at)));
+        let unused = owners.slots().filter(|slot| !self.contacted.contains(*slot)).map(|slot| owners.peer(slot));
+        let best = unused.filter(|peer| env.peers.is_up(*peer)).min_by_key(|peer| env.peers.rank(*peer, now));
+        let Some(best) = best else { return };
+        for slot in self.contacted.difference(self.replied).difference(self.timed_out).iter() {
+            if env.peers.latency.try_hedge_to(best, owners.peer(slot), now) {
+                env.counters.hedges += 1;
+                self.timed_out.insert(slot);
+                return;
+            }
+            env.ping(owners.peer(slot), self.range.partition, now);
+        }
+    }
+
     /// Returns the item keys that this node or a peer in the read quorum has, in the order of the range. Each key comes
     /// with its local row, if there is one.
     fn merged_keys(&self) -> Vec<(&[u8], Option<RangeRow<'_>>)> {

@@ -53,8 +53,8 @@ use super::timers::TimerKind;
 use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
 use crate::local::{HintRead, HintReads, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply};
 
-/// Age of a request at which a slow replica is presumed unresponsive, so that the read hedges even if the hedge budget
-/// is exhausted.
+/// Minimum age of a request at which a slow replica is presumed unresponsive, so that the read hedges even if the hedge
+/// budget is exhausted.
 const FORCED_HEDGE_DELAY: Duration = Duration::from_millis(200);
 
 /// Drives quorum reads and tracks the local reads that they are waiting for.
@@ -107,6 +107,7 @@ impl ReadCoordinator {
         operation.sent_at = cx.now().instant;
         // Contact the peers first, so that a slow local disk overlaps with the round trips instead of adding to them.
         fill_read_quorum(cx, operation);
+        cx.env_mut().track_request(operation.partition, operation.sent_at);
         let next = match operation.role {
             CoordinatorRole::Fallback => {
                 let hash = KeyHash::of(&operation.address, cx.env().view.layout.parameters().hash_seed);
@@ -238,11 +239,6 @@ impl ReadCoordinator {
         if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
             replicator.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, now.instant));
             operation.timings.record_reply(slot, now);
-        }
-        if let (Some(slot), Some(read)) = (slot, &mut operation.read)
-            && let Some(sent_at) = read.take_sent_at(slot)
-        {
-            cx.env_mut().peers.record_read_latency(peer, now.instant, now.instant.since(sent_at));
         }
         let reply = match ReadReply::decode(frame.body) {
             Ok(ReadReply { result: ReadResult::Absent, unverified }) => {
@@ -444,7 +440,6 @@ impl ReadCoordinator {
     /// - It retries a slow request for values of which only the metadata has arrived.
     pub(super) fn hedge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        let remote_slots = operation.remote_slots();
         let Some(read) = operation.read.as_mut().filter(|_| operation.write.is_none()) else {
             return NextStep::Wait;
         };
@@ -455,23 +450,17 @@ impl ReadCoordinator {
         if read.pre_read_deadline.is_some_and(|deadline| deadline <= cx.now().instant) {
             return self.on_pre_read_timeout(replicator, cx, id);
         }
-        if !read.quorum.is_complete() && read.quorum.status() == QuorumStatus::Met {
-            return self.hedge_value_fetch(replicator, cx, id);
-        }
-        // Hedges are limited to 5% of reads plus a small burst. Otherwise, when the whole cluster is slow, every
-        // coordinator would add to its load.
-        let forced_at = operation.arrived_at.after(FORCED_HEDGE_DELAY);
-        if cx.now().instant < forced_at && !cx.env_mut().peers.try_hedge() {
+        // Without the hedge budget, every coordinator would add to the load of a cluster that is slow as a whole. A
+        // read exceeds it only if the wait is long even for the current load, or if the read would soon fail.
+        let half_timeout = operation.deadline.since(operation.arrived_at) / 2;
+        let forced_after = cx.env().peers.latency.timeout_min().min(half_timeout).max(FORCED_HEDGE_DELAY);
+        let forced_at = operation.arrived_at.after(forced_after);
+        if cx.now().instant < forced_at && !cx.env_mut().peers.latency.try_hedge() {
             replicator.in_flight.set_timer(forced_at, id, TimerKind::Hedge);
             return NextStep::Wait;
         }
-        // The operation may finish before the slow replicas reply, and their latency would then never be sampled.
-        // Record the time waited so far as a lower bound.
-        for slot in remote_slots {
-            if let Some(sent_at) = read.take_sent_at(slot) {
-                let (peer, now) = (operation.owners.peer(slot), cx.now().instant);
-                cx.env_mut().peers.record_read_latency(peer, now, now.since(sent_at));
-            }
+        if !read.quorum.is_complete() && read.quorum.status() == QuorumStatus::Met {
+            return self.hedge_value_fetch(replicator, cx, id);
         }
         if send_next_read(cx, operation) {
             cx.env_mut().counters.hedges += 1;
@@ -517,7 +506,7 @@ impl ReadCoordinator {
             let request = ReadRequest { address: operation.address.clone(), dots: wanted };
             let header = operation.request_header(cx, Kind::Read);
             operation.send(cx, peer, Frame::encode(header, &request));
-            let delay = cx.env_mut().peers.hedge_delay(now, [peer].into_iter());
+            let delay = cx.env().peers.latency.hedge_delay();
             replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
         }
         NextStep::Wait

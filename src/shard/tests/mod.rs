@@ -30,6 +30,7 @@ mod retries;
 mod scan;
 mod scrub;
 mod slow_log;
+mod slow_peers;
 mod stats;
 mod transfer;
 mod ttl;

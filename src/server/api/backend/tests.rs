@@ -64,6 +64,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         at: Stopwatch::from_nanos(0),
         counters: Counters { gets: 5, ..Counters::default() },
         request_stats,
+        slow_peers: Vec::new(),
         turns: TurnStats::default(),
         item_cache: quorate_storage::ItemCacheStats::default(),
         unverified: false,
