@@ -1,8 +1,8 @@
 //! The storage part of the baseline: a node's RocksDB store, without any replication logic.
 //!
-//! A put on a replica reads the item and commits a batch with the item record and one change log entry per affected
-//! partition. The batches are built before the measurement and replayed in a loop. All keys fit in the memtables and
-//! block cache, so the result is a lower bound.
+//! A put on a replica reads the item and commits a batch with the item record, its digest index row and one change log
+//! entry per affected partition. The batches are built before the measurement and replayed in a loop. All keys fit in
+//! the memtables and block cache, so the result is a lower bound.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +11,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_protocol::replica::{Batch, ChangeLog, ItemKey, Lookup, Mutation, ReadId, Storage as _};
+use quorate_protocol::merkle::ListedItem;
+use quorate_protocol::replica::{Batch, ChangeLog, DigestCodec, ItemKey, Lookup, Mutation, ReadId, Storage as _};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Durability, PartitionId, WallTime};
 use quorate_protocol::version::Siblings;
@@ -167,6 +168,7 @@ fn prepare_batches(locations: &[ItemLocation], record: &Bytes, size: usize) -> V
     let item = Siblings::decode(record).expect("the sample record is valid");
     let new_log = || ChangeLog::load(&[], usize::MAX).expect("an empty log is valid");
     let mut logs = BTreeMap::new();
+    let mut codec = DigestCodec::default();
     let numbered: Vec<usize> = (0..locations.len()).collect();
     let prepared = |indexes: &[usize]| {
         let mut batch = Batch::default();
@@ -174,6 +176,7 @@ fn prepare_batches(locations: &[ItemLocation], record: &Bytes, size: usize) -> V
             let (partition, key) = (location.partition, location.key.clone());
             let value = Some(record.clone());
             batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
+            batch.mutations.push(codec.encode(partition, &ListedItem::of(key.as_bytes().clone(), record)));
             let log = logs.entry(partition).or_insert_with(new_log);
             item.versions().iter().for_each(|version| log.record(&key, version));
         }
@@ -198,7 +201,7 @@ mod tests {
         for prepared in &batches {
             let mut partitions: Vec<_> = prepared.batch.mutations.iter().map(|mutation| mutation.partition).collect();
             let items = prepared.items.len();
-            partitions.drain(..items);
+            partitions.drain(..2 * items);
             let logged = partitions.len();
             partitions.sort_unstable();
             partitions.dedup();
