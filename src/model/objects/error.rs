@@ -59,7 +59,7 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     UploadAbandoned,
     /// The object was replaced or deleted during the read, and its old chunks were collected. A retry reads the current
     /// object.
-    #[error("the object being read was replaced or deleted more than an hour ago; read it again")]
+    #[error("the object being read was replaced or deleted, and the read paused for too long; read it again")]
     Replaced,
     /// A chunk that the object still references cannot be read. Retry when more nodes are available.
     #[error(

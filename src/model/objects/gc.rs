@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, WallTime};
-use quorate_protocol::version::CausalContext;
+use quorate_protocol::version::{CausalContext, Version};
 use quorate_protocol::wire::RangeRequest;
 
 use super::error::ObjectError;
@@ -90,7 +90,7 @@ impl<I: ItemStore> ObjectStore<I> {
             for (sort, found) in records {
                 let address = Address::new(until.table().as_bytes().clone(), until.key().clone(), sort);
                 let (Ok(address), Some(version)) = (address, newest(&found.versions)) else { continue };
-                match self.process_gc_record(bucket, address, found.token, &version.value).await {
+                match self.process_gc_record(bucket, address, found.token, version).await {
                     Ok(Some(chunks)) => stats.chunks += chunks,
                     Ok(None) => stats.deferred += 1,
                     Err(failed) => error = error.or(Some(failed)),
@@ -158,11 +158,20 @@ impl<I: ItemStore> ObjectStore<I> {
         bucket: &BucketName,
         address: Address,
         token: Bytes,
-        encoded: &[u8],
+        version: &Version,
     ) -> Result<Option<u64>, StoreError<I>> {
-        let gc_record = &GcRecord::decode(encoded)?;
+        let gc_record = &GcRecord::decode(&version.value)?;
         let state = self.upload_state(bucket, gc_record).await?;
-        let collected = match gc_record.decide(state, self.items.now(), &self.grace) {
+        let mut action = gc_record.decide(state, self.items.now(), &self.grace);
+        if action == GcAction::Collect && gc_record.cause == GcCause::Replaced {
+            // A client with a slow clock schedules the first check too early, so also apply the coordinator's time.
+            let is_first = address == gc_record_address(bucket, gc_record.first_due(&self.grace), gc_record.upload);
+            let created = version.write_time().wall_time().as_millis();
+            let grace_end = is_first.then(|| GcRecord { created, ..gc_record.clone() }.first_due(&self.grace));
+            let needed_until = grace_end.max(self.read_lease_end(gc_record.upload).await?);
+            action = needed_until.filter(|until| *until > self.items.now()).map_or(action, GcAction::Wait);
+        }
+        let collected = match action {
             GcAction::Collect if abort_stale_upload(self, bucket, gc_record).await? => Some(0),
             GcAction::Collect => Some(self.delete_upload_data(gc_record).await?),
             GcAction::Keep => Some(0),

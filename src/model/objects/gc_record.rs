@@ -10,8 +10,9 @@
 //!
 //! - **Replaced.** Before a writer replaces or deletes a manifest, it writes a GC record for that manifest's upload. A
 //!   quorum read returned the manifest, so once a quorum read no longer does, it has been replaced and cannot come
-//!   back, by I8 (deletes are permanent). Its chunks are kept for an hour, for reads in progress. While the manifest is
-//!   still visible, the replacing write may yet take effect, so the GC record is kept.
+//!   back, by I8 (deletes are permanent). Its chunks are kept for a grace period, which reads in progress extend with
+//!   a read lease. While the manifest is still visible, the replacing write may yet take effect, so the GC record is
+//!   kept.
 //! - **Abandoned.** The writer has disappeared, and it is unknown whether its manifest was written. The manifest could
 //!   exist as a hint and later replace a good object with one that has no chunks. The collector therefore deletes the
 //!   upload record first. That tombstone is purged only after every member has delivered its older hints, finished its
@@ -23,14 +24,11 @@
 //! after deleting the upload record, so at least one of them observes the other.
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, WallTime};
+use quorate_protocol::types::{Address, OBJECT_GC_TABLE, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::names::BucketName;
 use super::record::{self, FormatError};
-
-/// The table that queues object uploads whose chunks the garbage collector must check.
-const GC_TABLE: &str = "quorate.object-garbage";
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -39,9 +37,14 @@ const DAY: u64 = 24 * HOUR;
 /// The delays that keep the garbage collector from deleting object data that may still be in use, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcGracePeriods {
-    /// The time for which the chunks of a replaced or deleted object are kept. A download that takes longer must start
-    /// over.
+    /// The time for which the chunks of a replaced or deleted object are kept. A download has this long to notice the
+    /// change and take a read lease.
     pub readers_ms: u64,
+    /// The time for which a read lease keeps the chunks of a replaced or deleted object.
+    pub read_lease_ms: u64,
+    /// The equivalent of `readers_ms` for a multipart object. It exceeds the five requests from a concurrent
+    /// completion's last check of the upload to its write of the manifest, which makes the object visible again.
+    pub completion_ms: u64,
     /// The inactivity after which a single-part upload is considered abandoned.
     pub idle_writer_ms: u64,
     /// The inactivity after which a multipart upload is considered abandoned. Clients may pause this long between
@@ -63,7 +66,9 @@ pub struct GcGracePeriods {
 impl GcGracePeriods {
     /// The grace periods used in production, where no request is in flight for more than a minute.
     pub const DEFAULT: Self = Self {
-        readers_ms: HOUR,
+        readers_ms: 2 * MINUTE,
+        read_lease_ms: 10 * MINUTE,
+        completion_ms: 6 * MINUTE,
         idle_writer_ms: DAY,
         idle_multipart_ms: 7 * DAY,
         in_flight_ms: HOUR,
@@ -146,6 +151,7 @@ impl GcRecord {
     #[must_use]
     pub const fn first_due(&self, grace: &GcGracePeriods) -> WallTime {
         WallTime::from_millis(self.created.saturating_add(match self.cause {
+            GcCause::Replaced if self.multipart => grace.completion_ms,
             GcCause::Replaced => grace.readers_ms,
             GcCause::Abandoned => grace.in_flight_ms,
         }))
@@ -163,7 +169,7 @@ impl GcRecord {
 /// Returns the address of the item that schedules a garbage collection check of `upload` for the time `due`.
 pub(super) fn gc_record_address(bucket: &BucketName, due: WallTime, upload: u128) -> Address {
     let sort = [due.as_millis().to_be_bytes().as_slice(), upload.to_be_bytes().as_slice()].concat();
-    Address::new(GC_TABLE.into(), bucket.to_key(), sort.into()).expect("a 24-byte sort key is within the limit")
+    Address::new(OBJECT_GC_TABLE.into(), bucket.to_key(), sort.into()).expect("a 24-byte sort key is within the limit")
 }
 
 #[cfg(test)]

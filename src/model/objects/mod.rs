@@ -9,6 +9,7 @@
 //!   quorate.object-parts     upload          part extent         an uploaded part
 //!                            upload                              the list of parts in the completed object
 //!   quorate.object-garbage   bucket          due upload          GC record: chunks that may be garbage when due
+//!                            00 upload                           read lease: a download still needs the chunks
 //! ```
 //!
 //! A reader sees either the old or the new object, never a mixture. Unreferenced chunks are eventually deleted, but an
@@ -31,6 +32,7 @@ mod manifest;
 mod multipart;
 mod names;
 mod read;
+mod read_lease;
 mod record;
 mod store;
 mod upload;

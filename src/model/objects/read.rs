@@ -14,6 +14,7 @@ use super::error::ObjectError;
 use super::extent::{ChunkSlice, Extent, chunk_address, slices};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels, decode_extents};
 use super::names::{BucketName, ObjectName};
+use super::read_lease::CHECKS_PER_GRACE_PERIOD;
 use super::store::{ObjectStore, StoreError, newest};
 use super::upload::{OBJECTS_TABLE, part_list_address};
 use crate::item_store::ItemStore;
@@ -44,6 +45,8 @@ pub struct Object<I> {
     name: ObjectName,
     info: ObjectInfo,
     data: ObjectData,
+    /// The time at which the reader last checked whether this version is still current.
+    checked_at: WallTime,
 }
 
 /// The source from which an open object is read: bytes that were stored with its metadata, or the locations of its
@@ -94,7 +97,14 @@ impl<I: ItemStore> ObjectStore<I> {
                 }
             };
             let info = ObjectInfo::new(name, manifest, version.write_time().wall_time());
-            return Ok(Object { objects: self.clone(), bucket: bucket.clone(), name: name.clone(), info, data });
+            return Ok(Object {
+                objects: self.clone(),
+                bucket: bucket.clone(),
+                name: name.clone(),
+                info,
+                data,
+                checked_at: self.items.now(),
+            });
         }
     }
 
@@ -165,11 +175,33 @@ impl<I: ItemStore> Object<I> {
             }
             ObjectData::Extents { extents, .. } => (None, extents.clone()),
         };
+        let reader = self.clone();
         let chunks = stream::iter(slices(extents, range)).map(move |slice| {
             let object = self.clone();
             async move { object.fetch(slice).await }
         });
-        stream::iter(inline.map(Ok)).chain(chunks.buffered(READ_AHEAD_CHUNKS))
+        let chunks = stream::unfold((reader, chunks.buffered(READ_AHEAD_CHUNKS)), |(mut reader, mut chunks)| async {
+            let chunk = chunks.next().await?;
+            if chunk.is_ok() {
+                reader.retain_chunks().await;
+            }
+            Some((chunk, (reader, chunks)))
+        });
+        stream::iter(inline.map(Ok)).chain(Box::pin(chunks.fuse()))
+    }
+
+    /// Renews the read lease if a check is due and finds that this version was replaced or deleted.
+    async fn retain_chunks(&mut self) {
+        let ObjectData::Extents { upload, .. } = self.data else { return };
+        let elapsed = self.objects.items.now().as_millis().abs_diff(self.checked_at.as_millis());
+        if elapsed < self.objects.grace.readers_ms / CHECKS_PER_GRACE_PERIOD {
+            return;
+        }
+        // A failure must not end a download whose chunks are still readable. The next check tries again.
+        if matches!(self.objects.is_referenced(&self.bucket, &self.name, upload).await, Ok(false)) {
+            drop(self.objects.renew_read_lease(upload).await);
+        }
+        self.checked_at = self.objects.items.now();
     }
 
     async fn fetch(self, slice: ChunkSlice) -> Result<Bytes, StoreError<I>> {

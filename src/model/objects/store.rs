@@ -74,7 +74,7 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 
     /// Returns strict majority quorums, so that any two quorums overlap.
-    fn quorum(&self) -> QuorumOptions {
+    pub(super) fn quorum(&self) -> QuorumOptions {
         let majority = self.items.replicas() / 2 + 1;
         QuorumOptions { r: majority, w: majority, strictness: Strictness::Strict }
     }
@@ -224,7 +224,7 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 }
 
-fn store_error<E: std::error::Error + 'static>(error: E) -> ObjectError<E> {
+pub(super) fn store_error<E: std::error::Error + 'static>(error: E) -> ObjectError<E> {
     ObjectError::Store(Box::new(error))
 }
 

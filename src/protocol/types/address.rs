@@ -33,6 +33,9 @@ pub enum AddressError {
 /// items. A direct write to one item could make the related items inconsistent.
 const MODEL_TABLE_PREFIX: &[u8] = b"quorate.";
 
+/// The table of the object store's GC records and read leases. Nodes accept them even on a nearly full disk.
+pub const OBJECT_GC_TABLE: &str = "quorate.object-garbage";
+
 /// A validated table name: 1 to 64 characters from `a-z 0-9 . _ -`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableName(Bytes);

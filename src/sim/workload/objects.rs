@@ -42,6 +42,8 @@ use crate::rng::SimRng;
 /// network delays and process pauses.
 const GC_GRACE_PERIODS: GcGracePeriods = GcGracePeriods {
     readers_ms: 15_000,
+    read_lease_ms: 15_000,
+    completion_ms: 15_000,
     idle_writer_ms: 1_000,
     idle_multipart_ms: 3_000,
     in_flight_ms: 15_000,

@@ -145,7 +145,7 @@ impl ItemStore for MemoryStore {
             hlc: item.hlc().max(context.hlc).tick(WallTime::from_millis(state.now)),
             write_id: request.write_id,
             tombstone: request.mode.is_delete(),
-            expires_at: quorate_protocol::types::Expiry::NEVER,
+            expires_at: request.expires_at.resolve(WallTime::from_millis(state.now)),
             context_hash: context.fingerprint(),
             policy_flipped: false,
             replaceable: false,

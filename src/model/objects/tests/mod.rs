@@ -19,6 +19,7 @@ use super::*;
 const CHUNKS: &str = "quorate.object-chunks";
 const DAY: u64 = 24 * 3_600_000;
 const READERS_MS: u64 = GcGracePeriods::DEFAULT.readers_ms;
+const COMPLETION_MS: u64 = GcGracePeriods::DEFAULT.completion_ms;
 const IDLE_MULTIPART_MS: u64 = GcGracePeriods::DEFAULT.idle_multipart_ms;
 const IDLE_WRITER_MS: u64 = GcGracePeriods::DEFAULT.idle_writer_ms;
 
@@ -112,6 +113,35 @@ fn replaced_object_stays_readable_for_the_grace_period() {
     // After collection, the read fails instead of mixing old and new data.
     assert!(matches!(read(late, 0..u64::MAX), Err(ObjectError::Replaced)));
     assert!(fixture.get("a").unwrap() == new);
+}
+
+#[test]
+fn slow_download_keeps_a_deleted_object_until_its_lease_ends() {
+    let (fixture, name, content) = (Fixture::new(), object_name("a"), bytes(20 * CHUNK_BYTES, 1));
+    fixture.put("a", &content).unwrap();
+    let mut download = poll_once(fixture.objects.open(&fixture.bucket, &name)).unwrap().read(0..u64::MAX);
+    for (number, expected) in content.chunks(CHUNK_BYTES).enumerate() {
+        if number == 2 {
+            assert_eq!(fixture.memory.count("quorate.object-garbage"), 0, "a current object needs no lease");
+            poll_once(fixture.objects.delete(&fixture.bucket, &name)).unwrap();
+        }
+        fixture.memory.advance(READERS_MS / 2);
+        assert_eq!(fixture.collect_garbage().chunks, 0);
+        assert!(poll_once(download.try_next()).unwrap().unwrap() == expected);
+    }
+    fixture.memory.advance(GcGracePeriods::DEFAULT.read_lease_ms);
+    assert_eq!(fixture.collect_garbage().chunks, 20);
+}
+
+#[test]
+fn deleter_with_a_slow_clock_does_not_shorten_the_grace_period() {
+    let (fixture, cause) = (Fixture::new(), gc_record::GcCause::Replaced);
+    let record = gc_record::GcRecord { name: "a".into(), upload: 7, cause, chunks: 1, multipart: false, created: 0 };
+    poll_once(fixture.objects.schedule_gc(&fixture.bucket, &record)).unwrap();
+    fixture.memory.advance(READERS_MS - 1);
+    assert_eq!(fixture.collect_garbage().chunks, 0);
+    fixture.memory.advance(1);
+    assert_eq!(fixture.collect_garbage().chunks, 1);
 }
 
 #[test]
@@ -247,6 +277,8 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
 
     poll_once(fixture.objects.delete(&fixture.bucket, &name)).unwrap();
     fixture.memory.advance(READERS_MS);
+    assert_eq!(fixture.collect_garbage().chunks, 0, "another completion may be in flight");
+    fixture.memory.advance(COMPLETION_MS);
     fixture.collect_garbage();
     assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.object-parts")), (0, 0));
 }
@@ -336,7 +368,7 @@ fn completable_upload_is_aborted_before_its_chunks_are_collected() {
     poll_once(fixture.objects.complete(target, &selected, |_| Ok(String::new()))).unwrap_err();
     fixture.memory.deliver_hints();
     assert!(poll_once(fixture.objects.delete(&fixture.bucket, &name)).unwrap());
-    fixture.memory.advance(READERS_MS);
+    fixture.memory.advance(COMPLETION_MS);
     assert_eq!(
         (fixture.collect_garbage().chunks, poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap().len()),
         (0, 0)
