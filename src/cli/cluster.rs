@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use admin::AdminArgs;
-pub(super) use admin::MemberArgs;
+pub(super) use admin::{MemberArgs, dial_any};
 use anyhow::{Context as _, bail, ensure};
 use change::{ChangeArgs, PauseArgs, ResumeArgs, UndoArgs};
 pub(super) use change::{change_unconfirmed, ensure_reachable};

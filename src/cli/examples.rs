@@ -203,6 +203,13 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
+        "compact",
+        &[
+            ("quorate compact --admin alice", "Free the space of deleted data on all nodes"),
+            ("quorate compact n2 --admin alice --json", "Compact one node, and print the reclaimed bytes as JSON"),
+        ],
+    ),
+    (
         "status",
         &[
             ("quorate status", "Show the state, stored data, hints and repair age of every node"),

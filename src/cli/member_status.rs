@@ -174,6 +174,8 @@ pub(super) mod tests {
             disk_free: 1 << 40,
             disk_reserve: 1 << 30,
             stored_bytes: 1_288_490_189,
+            live_bytes: 1 << 30,
+            obsolete_bytes: 3 << 20,
             hints: 0,
             hint_bytes: 0,
             repair_age_ms: Some(6_000),

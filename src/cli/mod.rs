@@ -26,6 +26,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 mod bench;
 mod cert;
 mod cluster;
+mod compact;
 mod config;
 mod delete;
 mod dev;
@@ -106,6 +107,7 @@ enum Command {
     Bench(bench::BenchArgs),
     Cluster(cluster::ClusterArgs),
     Table(tables::TableArgs),
+    Compact(compact::CompactArgs),
     Import(import::ImportArgs),
     Export(export::ExportArgs),
     Cert(cert::CertArgs),
@@ -161,6 +163,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Bench(args) => bench::run(&args, &connector),
         Command::Cluster(args) => cluster::run(args, &connector),
         Command::Table(args) => tables::run(args, &connector),
+        Command::Compact(args) => compact::run(args, &connector),
         Command::Import(args) => import::run(&args, &connector),
         Command::Export(args) => export::run(args, &connector),
         Command::Dev(args) => dev::run(args).map(|()| CommandOutcome::Success),

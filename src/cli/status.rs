@@ -35,6 +35,9 @@ const HORIZON_LATE_FACTOR: u64 = 3;
 /// suspect or unreachable. REPAIR AGE is the time since anti-entropy last confirmed all partitions of a node, or the
 /// number of partitions that it has not confirmed yet.
 ///
+/// STORED is the size of a node's items on disk, and OBSOLETE estimates how much of it compaction would free. LIVE is
+/// the size of the current data before compression.
+///
 /// Some columns are hidden on a narrow terminal; --json includes everything. The exit code is 1 if no node responds.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
@@ -118,12 +121,14 @@ async fn query_nodes(
 }
 
 /// The columns of the status table. A narrow terminal drops the columns with the highest numbers first.
-const COLUMNS: [TableColumn; 13] = [
+const COLUMNS: [TableColumn; 15] = [
     TableColumn::text("NODE", 0),
     TableColumn::text("ZONE", 4),
     TableColumn::text("STATE", 0),
     TableColumn::number("PARTITIONS", 3),
     TableColumn::number("STORED", 1),
+    TableColumn::number("LIVE", 6),
+    TableColumn::number("OBSOLETE", 3),
     TableColumn::number("HINTS", 2),
     TableColumn::number("REPAIR AGE", 1),
     TableColumn::number("UPTIME", 6),
@@ -200,6 +205,8 @@ fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
         member.state(all),
         member.status_cell(|status| TableCell::new(format!("{}/{}", status.partitions, status.partitions_total))),
         member.status_cell(|status| TableCell::new(units::bytes(status.stored_bytes))),
+        member.status_cell(|status| TableCell::new(units::bytes(status.live_bytes))),
+        member.status_cell(|status| TableCell::new(units::bytes(status.obsolete_bytes))),
         member.status_cell(member_status::hints_cell),
         member.status_cell(member_status::repair_age_cell),
         member.status_cell(|status| TableCell::new(units::age(Duration::from_secs(status.uptime_s)))),
@@ -420,7 +427,23 @@ mod tests {
         };
         let headers = COLUMNS.map(|column| column.header.to_owned()).to_vec();
         assert_eq!(columns(lines[3]), headers, "{text}");
-        let row = ["n1", "a", "alive", "64/64", "1.2 GiB", "0", "6s", "2h", "0/1", "0.1.0", "sync", "1", "127.0.0.1:1"];
+        let row = [
+            "n1",
+            "a",
+            "alive",
+            "64/64",
+            "1.2 GiB",
+            "1.0 GiB",
+            "3.0 MiB",
+            "0",
+            "6s",
+            "2h",
+            "0/1",
+            "0.1.0",
+            "sync",
+            "1",
+            "127.0.0.1:1",
+        ];
         assert_eq!(columns(lines[4]), row, "{text}");
         assert!(lines[5].contains("12 (4.7 KiB)") && lines[5].contains("3 unrepaired"), "{text}");
         assert_eq!(columns(lines[6])[2], "unreachable");
@@ -430,7 +453,7 @@ mod tests {
 
     #[test]
     fn output_fits_the_terminal_and_keeps_essential_columns() {
-        for width in [40, 60, 80, 100, 130] {
+        for width in [40, 60, 80, 100, 150] {
             let text = to_text(Some(&view()), &members(), Some(width), Colors::NONE);
             for line in text.lines() {
                 // A single word, such as an ID, cannot be wrapped.
@@ -439,7 +462,7 @@ mod tests {
             }
             assert!(text.contains("NODE") && text.contains("STATE") && text.contains("unreachable"), "{width}\n{text}");
             let has_notice = text.contains("hidden columns") && text.contains("address");
-            assert_eq!(has_notice, width < 130, "{width}\n{text}");
+            assert_eq!(has_notice, width < 150, "{width}\n{text}");
         }
     }
 

@@ -12,9 +12,9 @@ use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Tables};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
-    AccessKeys, AccessKeysRequest, ClusterSpec, Hello, Kind, NodeMoves, NodeState, NodeStatsReply, NodeStatus,
-    RekeyRequest, TableChange, ViewReply, WireError, decode_control, decode_with_layout, encode_control,
-    encode_with_layout,
+    AccessKeys, AccessKeysRequest, ClusterSpec, CompactRequest, CompactionProgress, Hello, Kind, NodeMoves, NodeState,
+    NodeStatsReply, NodeStatus, RekeyRequest, TableChange, ViewReply, WireError, decode_control, decode_with_layout,
+    encode_control, encode_with_layout,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -196,6 +196,12 @@ impl AdminClient {
         self.call_decoded(Kind::AccessKeys, body, Kind::AccessKeysReply, "access keys").await
     }
 
+    /// Starts or polls a compaction of all of the node's data. Returns its progress, or `None` if none was requested
+    /// since the node started. Requires an admin certificate.
+    pub async fn compact(&self, request: CompactRequest) -> Result<Option<CompactionProgress>, ClientError> {
+        self.call_decoded(Kind::Compact, encode_control(&request), Kind::CompactReply, "compaction progress").await
+    }
+
     /// Closes the UDP socket and briefly waits for the node to be notified.
     ///
     /// Do not call this on an `AdminClient` from [`Client::admin`](crate::Client::admin), because it shares the socket
@@ -259,6 +265,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::Tables => "the table settings request",
         Kind::ChangeTable => "the table settings change",
         Kind::Ping => "the ping",
+        Kind::Compact => "the compaction request",
         Kind::AccessKeys => "the access key request",
         _ => "the request",
     }

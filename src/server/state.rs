@@ -19,7 +19,7 @@ use quorate_protocol::wire::{
     PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary, PutRequest, RangeRequest, ScanRequest,
 };
 use quorate_shard::DiskLevel;
-use quorate_storage::SharedStats;
+use quorate_storage::{CompactionControl, SharedStats};
 use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
 use tokio::sync::oneshot;
 
@@ -67,6 +67,8 @@ pub(crate) struct NodeShared {
     pub(crate) cert_reload: Arc<CertReloadHandle>,
     /// Storage engine statistics for status and metrics.
     pub(crate) storage_stats: Arc<SharedStats>,
+    /// The interface to the storage engine's compactor thread.
+    pub(crate) compaction: Arc<CompactionControl>,
     /// The sampler of the process's resource usage.
     pub(crate) process: ProcessSampler,
     /// Request counters of the HTTP API.
@@ -117,6 +119,7 @@ impl NodeShared {
             disk_space: space,
             cert_reload: Arc::default(),
             storage_stats: Arc::default(),
+            compaction: Arc::default(),
             process: ProcessSampler::default(),
             http: HttpCounters::default(),
             objects: ObjectCounters::default(),
@@ -205,6 +208,7 @@ impl NodeShared {
     pub(crate) fn poll_disk_space(&self) {
         let (before, _) = self.disk_space.last();
         let (level, space) = self.disk_space.measure();
+        self.compaction.set_disk_reserve(space.reserve);
         if self.view().is_none() || (level, before) == (DiskLevel::Normal, DiskLevel::Normal) {
             return;
         }
@@ -378,6 +382,8 @@ impl NodeShared {
             disk_free: space.free,
             disk_reserve: space.reserve,
             stored_bytes: self.storage_stats.item_bytes(),
+            live_bytes: self.cached_reports().map(|(_, report)| report.live_bytes).sum(),
+            obsolete_bytes: self.storage_stats.obsolete_bytes(),
             hints: summary.hints,
             hint_bytes: summary.hint_bytes,
             repair_age_ms: summary.in_sync.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),

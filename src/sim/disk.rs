@@ -741,7 +741,7 @@ mod tests {
         let (mut disk, partition) = (SimDisk::new(), PartitionId::new(0));
         let keys = [KeyKind::Change, KeyKind::Tree].map(|kind| Bytes::from(vec![kind as u8]));
         let write = |key: &Bytes| Mutation { partition, key: key.clone(), value: Some(Bytes::from_static(b"state")) };
-        disk.commit(Batch { mutations: keys.iter().map(write).collect(), coordinated: Vec::new() });
+        disk.commit(Batch { mutations: keys.iter().map(write).collect(), ..Batch::default() });
         let mut rng = SimRng::new(0, "corruption");
         while !disk.boot_record.change_log_lost {
             disk.corrupt_state(&mut rng);

@@ -17,10 +17,10 @@ use std::{fs, io};
 
 use crc_fast::CrcAlgorithm;
 use rocksdb::DBCompressionType;
-use rocksdb::properties::SSTABLES;
 
 use crate::column_family::CfName;
 use crate::database::Database;
+use crate::space::{BlobUsage, blob_usage};
 
 /// A blob file as recorded in RocksDB's manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,16 +32,13 @@ pub(crate) struct BlobFile {
 }
 
 impl BlobFile {
-    /// Returns the current blob files of a column family. The `rocksdb` crate has only a text property for this.
+    /// Returns the current blob files of a column family.
     pub(crate) fn list(database: &Database, family: CfName) -> Vec<Self> {
-        let db = database.db();
-        let text = database.cf_handle(family).and_then(|handle| db.property_value_cf(&handle, SSTABLES).ok()?);
-        let parse = |line: &str| {
-            let field = |name| line.split_once(name)?.1.split(' ').next()?.parse::<usize>().ok();
-            let path = db.path().join(format!("{:06}.blob", field("blob_file_number: ")?));
-            Some(Self { family, path, bytes: HEADER_BYTES + field("total_blob_bytes: ")? + FOOTER_BYTES })
+        let file = |usage: BlobUsage| {
+            let path = database.db().path().join(format!("{:06}.blob", usage.number));
+            Some(Self { family, path, bytes: HEADER_BYTES + usize::try_from(usage.bytes).ok()? + FOOTER_BYTES })
         };
-        text.unwrap_or_default().lines().filter_map(parse).collect()
+        blob_usage(database, family).into_iter().filter_map(file).collect()
     }
 
     /// Returns whether the file is missing or has the wrong size, without reading it.

@@ -20,6 +20,7 @@ use rocksdb::{BoundColumnFamily, WriteBatch};
 
 use crate::column_family::{CfName, ColumnFamily};
 use crate::database::Database;
+use crate::space::REPLACED_BYTES_MIN;
 
 /// Bytes appended to a partition's change log between two range deletions of obsolete log entries: about 1,000 small
 /// writes. At this rate a memtable holds only about a dozen range tombstones. That matters because every memtable
@@ -39,6 +40,8 @@ pub(crate) struct CfWriter<'db> {
     /// threshold starts at zero and grows with the bytes logged, up to `LOG_TRIM_INTERVAL_BYTES`. Even a short-lived
     /// process therefore deletes more obsolete entries than it leaves behind.
     trim_threshold: usize,
+    /// Bytes of replaced rows that have not been added to the column family's stored count yet (see `space`).
+    replaced_bytes: u64,
 }
 
 impl<'db> CfWriter<'db> {
@@ -46,7 +49,20 @@ impl<'db> CfWriter<'db> {
     pub(crate) fn resolve(database: &'db Database, name: CfName) -> Option<Self> {
         let family = database.family(name)?;
         let handle = database.db().cf_handle(family.as_str())?;
-        Some(Self { handle, family, log_start: 0, logged_bytes: 0, trim_threshold: 0 })
+        Some(Self { handle, family, log_start: 0, logged_bytes: 0, trim_threshold: 0, replaced_bytes: 0 })
+    }
+
+    /// Records that rows of `bytes` bytes have become obsolete.
+    pub(crate) fn add_replaced(&mut self, bytes: usize) {
+        self.replaced_bytes = self.replaced_bytes.saturating_add(bytes as u64);
+    }
+
+    /// Moves the accumulated replaced bytes to `changes`, if they are enough to be committed.
+    pub(crate) fn take_replaced(&mut self, changes: &mut Vec<(Arc<ColumnFamily>, i64)>) {
+        if self.replaced_bytes >= REPLACED_BYTES_MIN {
+            let bytes = i64::try_from(std::mem::take(&mut self.replaced_bytes)).unwrap_or(i64::MAX);
+            changes.push((Arc::clone(&self.family), bytes));
+        }
     }
 
     /// Adds a mutation to `batch`. Deletes of change log entries are deferred and combined into range deletions.
@@ -57,7 +73,11 @@ impl<'db> CfWriter<'db> {
                 self.logged_bytes = self.logged_bytes.saturating_add(sequence.map_or(0, |_| value.len()));
                 batch.put_cf(&self.handle, key, value);
             }
-            (None, None) => batch.delete_cf(&self.handle, key),
+            (None, None) => {
+                // Shards do not report index rows, which consist mostly of their keys.
+                self.add_replaced(key.len());
+                batch.delete_cf(&self.handle, key);
+            }
             (Some(trimmed), None) if self.logged_bytes >= self.trim_threshold => {
                 let until = trimmed.saturating_add(1);
                 // RocksDB rejects a range whose end precedes its start, and a failed commit would stop the node.

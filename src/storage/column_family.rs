@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use quorate_protocol::types::PartitionId;
 
 use crate::digest_index::WrittenBuckets;
+use crate::space::SpaceTracker;
 
 /// The name of a RocksDB column family: `meta`, `hints` or a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +55,7 @@ pub(crate) struct ColumnFamily {
     /// The number of memtable entries that scans have sorted since the last flush was requested.
     sorted_entries: AtomicU64,
     written_buckets: WrittenBuckets,
+    space: SpaceTracker,
 }
 
 impl ColumnFamily {
@@ -64,6 +66,7 @@ impl ColumnFamily {
             first_unflushed: AtomicU32::new(0),
             sorted_entries: AtomicU64::new(0),
             written_buckets: WrittenBuckets::default(),
+            space: SpaceTracker::default(),
         }
     }
 
@@ -73,6 +76,10 @@ impl ColumnFamily {
 
     pub(crate) fn written_buckets(&self) -> &WrittenBuckets {
         &self.written_buckets
+    }
+
+    pub(crate) fn space(&self) -> &SpaceTracker {
+        &self.space
     }
 
     /// Returns the column family's name in RocksDB.

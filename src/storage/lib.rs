@@ -19,7 +19,7 @@
 //! ```
 //!
 //! In every column family, key `00` holds the format version as a `u16`. The key kinds from `01` are defined by
-//! `quorate_protocol::replica::ItemKey`.
+//! `quorate_protocol::replica::ItemKey`. In `hints`, `00 | name` holds the replaced bytes of the column family `name`.
 //!
 //! # Threads
 //!
@@ -69,6 +69,7 @@
 //! | `syncer`, `sync_queue` | The fsync thread, and its queue of sync requests and failure reports |
 //! | `sync_watermark` | Detection of a recovery that dropped fsynced writes |
 //! | `flusher` | Background flushes, and creation and removal of column families |
+//! | `space`, `compactor` | Estimates of obsolete bytes, and the compactions that free them |
 //! | `corruption_monitor`, `rebuild` | Detection and containment of corruption, and rebuilds of column families |
 //! | `blob_file` | Listing and verification of the files that hold large records |
 //! | `sampling`, `stats` | Background sampling of RocksDB and disk stats |
@@ -78,6 +79,7 @@ mod boot;
 mod callbacks;
 mod cf_writer;
 mod column_family;
+mod compactor;
 mod corruption_monitor;
 mod database;
 mod digest_index;
@@ -95,6 +97,7 @@ mod rebuild;
 mod sampling;
 mod scan;
 mod shard;
+mod space;
 mod stats;
 mod store;
 mod sync_queue;
@@ -106,6 +109,7 @@ mod tuning;
 
 pub use boot::{BootError, BootInfo};
 pub use callbacks::{ReadCompletion, ShardCallbacks};
+pub use compactor::CompactionControl;
 pub use directory::{DirectoryError, set_private_umask};
 pub use meta::{DiskIdentity, MetaError, MetaStore, MetaWriter};
 pub use open::OpenError;

@@ -13,6 +13,7 @@ use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::DirectoryError;
 use crate::meta::{self, MetaError, MetaStore};
 use crate::rebuild::{RebuildError, Rebuilder};
+use crate::space::load_replaced;
 use crate::stats::SharedStats;
 use crate::sync_watermark::{SyncWatermark, WATERMARK_FILE};
 use crate::tuning::Tuning;
@@ -134,6 +135,7 @@ pub(crate) fn open_database(
     check_watermark(&database, synced)?;
     rebuild_corrupt_families(&database)?;
     check_formats(&database)?;
+    load_replaced(&database);
     Ok(database)
 }
 

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use rocksdb::BoundColumnFamily;
 use rocksdb::properties::{
-    BACKGROUND_ERRORS, BLOCK_CACHE_CAPACITY, BLOCK_CACHE_USAGE, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_NUM_KEYS,
-    ESTIMATE_PENDING_COMPACTION_BYTES, IS_WRITE_STOPPED, LIVE_SST_FILES_SIZE, NUM_RUNNING_COMPACTIONS,
-    NUM_RUNNING_FLUSHES,
+    BACKGROUND_ERRORS, BLOCK_CACHE_CAPACITY, BLOCK_CACHE_USAGE, ESTIMATE_NUM_KEYS, ESTIMATE_PENDING_COMPACTION_BYTES,
+    IS_WRITE_STOPPED, NUM_RUNNING_COMPACTIONS, NUM_RUNNING_FLUSHES,
 };
 
 use crate::column_family::CfName;
 use crate::database::Database;
+use crate::space::{SpaceUsage, number_after};
 use crate::tuning::filter_and_index_bytes;
 use crate::{DiskStats, StorageStats};
 
@@ -35,8 +35,7 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
         let name = family.name();
         let Some(handle) = database.cf_handle(name) else { continue };
         let cf_property = |property| db.property_int_value_cf(&handle, property).ok().flatten().unwrap_or_default();
-        let (tables, memtables) = (cf_property(LIVE_SST_FILES_SIZE), cf_property(CUR_SIZE_ALL_MEM_TABLES));
-        let blobs = db.property_int_value_cf(&handle, LIVE_BLOB_FILE_SIZE).ok().flatten().unwrap_or_default();
+        let usage @ SpaceUsage { tables, blobs, memtables, .. } = SpaceUsage::measure(database, &family);
         stats.table_bytes += tables;
         stats.blob_bytes += blobs;
         stats.filter_and_index_bytes += filter_and_index_bytes(cf_property(ESTIMATE_NUM_KEYS), tables);
@@ -46,6 +45,7 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
         stats.write_delays += delays;
         stats.write_stops += stops;
         if let CfName::Partition(partition) = name {
+            stats.obsolete_bytes += usage.obsolete();
             stats.partitions.push((partition, tables + blobs + memtables));
         }
         // All column families share one block cache, so each reports the same values.
@@ -64,11 +64,7 @@ fn stalls(database: &Database, handle: &Arc<BoundColumnFamily<'_>>) -> (u64, u64
 /// Parses the totals from RocksDB's write stall stats, such as `Write Stall (count): .., total-delays: 3, total-stops:
 /// 1`.
 fn parse_stalls(text: &str) -> (u64, u64) {
-    let number = |name: &str| {
-        let rest = text.split(name).nth(1)?;
-        rest.trim_start_matches([':', ' ']).split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
-    };
-    (number("total-delays").unwrap_or(0), number("total-stops").unwrap_or(0))
+    (number_after(text, "total-delays: ").unwrap_or(0), number_after(text, "total-stops: ").unwrap_or(0))
 }
 
 /// Returns the number of write-ahead log files on disk, including obsolete ones that are not deleted yet.
@@ -77,7 +73,7 @@ pub(crate) fn wal_file_count(database: &Database) -> usize {
 }
 
 /// Returns the number of write-ahead log files and their total size in bytes.
-fn wal_sizes(database: &Database) -> (usize, u64) {
+pub(crate) fn wal_sizes(database: &Database) -> (usize, u64) {
     let bytes = |entry: DirEntry| entry.metadata().map_or(0, |metadata| metadata.len());
     wal_entries(database).map(bytes).fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes))
 }
@@ -88,7 +84,7 @@ fn wal_entries(database: &Database) -> impl Iterator<Item = DirEntry> {
 }
 
 /// Returns the size and free space of the file system that contains `path`.
-fn disk_stats(path: &Path) -> Option<DiskStats> {
+pub(crate) fn disk_stats(path: &Path) -> Option<DiskStats> {
     let found = rustix::fs::statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     // `f_bavail` excludes the blocks reserved for root, which a service cannot use.
@@ -97,8 +93,6 @@ fn disk_stats(path: &Path) -> Option<DiskStats> {
 
 /// The RocksDB property for a column family's write stalls. The `rocksdb` crate has no constant for it.
 const WRITE_STALLS: &str = "rocksdb.cf-write-stall-stats";
-/// The RocksDB property for the size of a column family's blob files, including their obsolete blobs.
-const LIVE_BLOB_FILE_SIZE: &str = "rocksdb.live-blob-file-size";
 
 #[cfg(test)]
 mod tests {

@@ -35,13 +35,14 @@ use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
 use crate::ItemCacheStats;
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::cf_writer::CfWriter;
-use crate::column_family::CfName;
+use crate::column_family::{CfName, ColumnFamily};
 use crate::database::{Database, DiskFailure, is_cache_miss};
 use crate::flusher::FlusherTask;
 use crate::hints::visit_hints;
 use crate::item_cache::ItemCache;
 use crate::read_pool::{ReadJob, ReadQueue, ReadTask};
 use crate::scan::{missing_partition, rows_of_kind};
+use crate::space::write_with_replaced;
 
 /// An error from committing a shard's write batch to RocksDB.
 ///
@@ -148,7 +149,8 @@ impl<'db> ShardStorage<'db> {
             let writer = self.writer_for(mutation).ok_or(CommitError::PartitionMissing(mutation.partition))?;
             writer.write(mutation, &mut write_batch);
         }
-        let written = self.database.write(write_batch, &self.write_options);
+        let replaced = self.count_replaced(batch);
+        let written = write_with_replaced(self.database, write_batch, &self.write_options, &replaced);
         let sequence = written.map_err(|DiskFailure(message)| CommitError::Failed { message })?;
         let tick = self.database.tick();
         for (at, mutation) in batch.mutations.iter().enumerate() {
@@ -158,6 +160,26 @@ impl<'db> ShardStorage<'db> {
             self.item_cache.apply(mutation, batch.coordinated.binary_search(&at).is_ok());
         }
         Ok(sequence)
+    }
+
+    /// Counts the records that `batch` replaces, and returns the replaced bytes to commit with it.
+    fn count_replaced(&mut self, batch: &Batch) -> Vec<(Arc<ColumnFamily>, i64)> {
+        for (partition, bytes) in &batch.replaced {
+            if let Some(writer) = self.writer(*partition) {
+                writer.add_replaced(*bytes);
+            }
+        }
+        let mut changes = Vec::new();
+        for (partition, _) in &batch.replaced {
+            if let Some(writer) = self.writer(*partition) {
+                writer.take_replaced(&mut changes);
+            }
+        }
+        if let Some(writer) = &mut self.hints {
+            writer.add_replaced(batch.replaced_hint_bytes);
+            writer.take_replaced(&mut changes);
+        }
+        changes
     }
 
     /// Requests an fsync of all commits up to `sequence`. [`ShardCallbacks::durable`] reports the completion. With

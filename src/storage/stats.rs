@@ -34,6 +34,12 @@ impl SharedStats {
         self.sample().partitions.iter().map(|(_, bytes)| bytes).sum()
     }
 
+    /// Returns the estimated part of [`Self::item_bytes`] that compaction would free.
+    #[must_use]
+    pub fn obsolete_bytes(&self) -> u64 {
+        self.sample().obsolete_bytes
+    }
+
     /// Records the duration of one fsync.
     pub(crate) fn record_fsync(&self, time: Duration) {
         self.fsyncs().record_time(time);
@@ -69,6 +75,7 @@ impl SharedStats {
 pub struct StorageStats {
     /// The size in bytes of each partition, including table files, blob files and memtables.
     pub partitions: Vec<(PartitionId, u64)>,
+    pub obsolete_bytes: u64,
     pub table_bytes: u64,
     pub blob_bytes: u64,
     pub memtable_bytes: u64,

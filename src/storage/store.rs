@@ -18,6 +18,7 @@ use rocksdb::{WriteBatch, WriteOptions};
 use crate::boot::{BootError, BootInfo, BootParams, BootState};
 use crate::callbacks::ShardCallbacks;
 use crate::column_family::CfName;
+use crate::compactor::{CompactionControl, CompactorThread};
 use crate::database::{Database, DiskFailure, SyncFn, sync_wal};
 use crate::dir_identity::dir_identity;
 use crate::directory::DataDirectory;
@@ -52,6 +53,8 @@ pub struct Store {
     pool: ReadPool,
     syncer: Syncer,
     flusher: Flusher,
+    compactor: CompactorThread,
+    compaction: Arc<CompactionControl>,
     pub(crate) database: Arc<Database>,
     options: StoreOptions,
     /// Whether the clean-shutdown marker existed when the store was opened.
@@ -75,7 +78,7 @@ impl Store {
     /// Opens the store with a custom function for fsyncing the write-ahead log.
     pub(crate) fn open_with(options: StoreOptions, sync: SyncFn) -> Result<Self, OpenError> {
         let directory = DataDirectory::open(&options.path)?;
-        let mut store = Self::start(directory, options, &[], sync, Arc::default())?;
+        let mut store = Self::start(directory, options, &[], sync, Arc::default(), Arc::default())?;
         store.found_clean = store.take_clean_marker()?;
         Ok(store)
     }
@@ -87,6 +90,7 @@ impl Store {
         partitions: &[PartitionId],
         sync: SyncFn,
         stats: Arc<SharedStats>,
+        compaction: Arc<CompactionControl>,
     ) -> Result<Self, OpenError> {
         let tuning = Tuning::new(&options);
         let database = open_database(&directory.database_path(), &tuning, partitions, sync, stats)?;
@@ -95,10 +99,13 @@ impl Store {
         let pool = ReadPool::spawn(&database, options.read_threads).map_err(spawn_error)?;
         let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
         let flusher = Flusher::spawn(Arc::clone(&database)).map_err(spawn_error)?;
+        let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
         Ok(Self {
             pool,
             syncer,
             flusher,
+            compactor,
+            compaction,
             database,
             options,
             found_clean: false,
@@ -134,8 +141,8 @@ impl Store {
         let Self { pool, syncer, flusher, database, options, found_clean, booted, boot_state, directory, .. } = self;
         let (sync, stats) = (database.sync_fn(), Arc::clone(database.stats()));
         // This joins the threads and drops the last reference to the database, which closes it.
-        drop((pool, syncer, flusher, database));
-        let reopened = Self::start(directory, options, partitions, sync, stats)?;
+        drop((pool, syncer, flusher, self.compactor, database));
+        let reopened = Self::start(directory, options, partitions, sync, stats, self.compaction)?;
         let path = reopened.options.path.clone();
         match reopened.meta().record(meta::DIR_IDENTITY) {
             Err(source) => return Err(OpenError::Meta { path, source }),
@@ -193,6 +200,12 @@ impl Store {
     #[must_use]
     pub fn stats(&self) -> Arc<SharedStats> {
         Arc::clone(self.database.stats())
+    }
+
+    /// Returns the interface to the compactor thread.
+    #[must_use]
+    pub fn compaction(&self) -> Arc<CompactionControl> {
+        Arc::clone(&self.compaction)
     }
 
     /// Returns access to the node's metadata records.
@@ -270,6 +283,7 @@ impl Store {
         if let Some(shards) = self.running_shards() {
             return Err(CloseError::ShardsRunning { path, shards });
         }
+        self.compactor.request_stop();
         self.pool.stop();
         self.flusher.stop();
         self.syncer.stop();

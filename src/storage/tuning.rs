@@ -129,6 +129,7 @@ impl Tuning {
         // Small files are quick to open and move, and there is one column family per partition.
         options.set_target_file_size_base(32 * MIB);
         options.set_max_bytes_for_level_base(128 * MIB);
+        options.set_max_compaction_bytes(COMPACTION_BYTES_MAX);
         options.set_block_based_table_factory(&self.table_options());
         options
     }
@@ -244,6 +245,9 @@ const BLOCK_BYTES: usize = 4096;
 const FILTER_BITS_PER_KEY: u8 = 10;
 /// Typical size of a data block's entry in the index of a table file.
 const INDEX_BYTES_PER_BLOCK: u64 = 8;
+/// Approximate limit on the input of one compaction, and thus on the free space that it needs. This is enough for one
+/// table file and the ten that it overlaps in the next level. RocksDB's default of 25 files barely fits the reserve.
+pub(crate) const COMPACTION_BYTES_MAX: u64 = 384 * MIB;
 /// Maximum number of memtables per column family, including the active one.
 pub(crate) const MEMTABLES_MAX: u8 = 4;
 const MEMTABLE_BYTES_MIN: usize = 1024 * 1024;

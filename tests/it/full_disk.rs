@@ -1,12 +1,13 @@
 //! Behavior of a node whose disk fills up: rejected writes, requests that still succeed, restarts and recovery.
 //!
-//! The tests mount a small tmpfs, which requires root. CI runs as root.
+//! Most tests mount a small tmpfs, which requires root. CI runs as root.
 
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
@@ -19,6 +20,8 @@ const DISK_MIB: usize = 224;
 /// Size of the file that the test deletes to free disk space.
 const BALLAST_MIB: usize = 72;
 const VALUE_BYTES: usize = 512 * 1024;
+/// The time for which a node must reject values to count as full. Before that, it may still be freeing space.
+const FULL_AFTER: Duration = Duration::from_secs(3);
 
 /// A small tmpfs that is unmounted on drop.
 struct SmallDisk {
@@ -73,16 +76,19 @@ fn value(key: usize) -> Vec<u8> {
     bytes
 }
 
-/// Starts a cluster whose first node stores its data on `disk`.
-fn cluster_on(disk: &SmallDisk) -> TestCluster {
+/// Starts a cluster whose first nodes store their data on `disks`.
+fn cluster_on(disks: &[&SmallDisk]) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
-    let config =
-        cluster.config(0).replace("data_dir = \"n1\"", &format!("data_dir = {:?}", path_string(&disk.path("n1"))));
-    // At startup, RocksDB flushes the write-ahead log to table files before deleting it. All unflushed data must
-    // therefore fit in the reserve, which is an eighth of this disk.
-    assert!(config.contains("write_buffers = \"64 MiB\""), "{config}");
-    let config = config.replace("write_buffers = \"64 MiB\"", "write_buffers = \"16 MiB\"");
-    fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
+    for (node, (name, disk)) in NAMES.iter().zip(disks).enumerate() {
+        let config = cluster
+            .config(node)
+            .replace(&format!("data_dir = {name:?}"), &format!("data_dir = {:?}", path_string(&disk.path(name))));
+        // At startup, RocksDB flushes the write-ahead log to table files before deleting it. All unflushed data must
+        // therefore fit in the reserve.
+        assert!(config.contains("write_buffers = \"64 MiB\""), "{config}");
+        let config = config.replace("write_buffers = \"64 MiB\"", "write_buffers = \"16 MiB\"");
+        fs::write(cluster.path(&format!("{name}.toml")), config).expect("write the configuration");
+    }
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
@@ -92,7 +98,7 @@ fn cluster_on(disk: &SmallDisk) -> TestCluster {
 #[test]
 fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
     let Some(disk) = SmallDisk::mount() else { return };
-    let mut cluster = cluster_on(&disk);
+    let mut cluster = cluster_on(&[&disk]);
     let (full, other) = (cluster.http(0), cluster.http(1));
     full.put(&format!("{}?w=3", item_path("full", "early")), None, b"early").expect(200);
     disk.write_ballast("ballast", BALLAST_MIB * 1024 * 1024);
@@ -153,7 +159,7 @@ fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
 #[test]
 fn startup_on_a_full_disk_fails_until_space_is_freed() {
     let Some(disk) = SmallDisk::mount() else { return };
-    let mut cluster = cluster_on(&disk);
+    let mut cluster = cluster_on(&[&disk]);
     cluster.http(0).put(&format!("{}?w=3", item_path("full", "kept")), None, b"kept").expect(200);
     cluster.nodes[0].kill();
     disk.write_ballast("ballast", DISK_MIB * 1024 * 1024);
@@ -169,4 +175,97 @@ fn startup_on_a_full_disk_fails_until_space_is_freed() {
     cluster.start_node(0);
     cluster.wait_all_ready();
     assert_eq!(cluster.http(0).get(&item_path("full", "kept")).expect(200).body, b"kept");
+}
+
+/// Writes values to the table `t` until the first node keeps rejecting them, and returns their number.
+fn fill(cluster: &TestCluster, round: usize) -> usize {
+    let (http, mut stored, mut last_stored) = (cluster.http(0), 0, Instant::now());
+    wait_for("the disks are full", || {
+        let response = http.put(&item_path("t", &format!("{round}-{stored}")), None, &value(stored));
+        if response.status == 200 {
+            (stored, last_stored) = (stored + 1, Instant::now());
+        }
+        let is_full = response.status == 507 && last_stored.elapsed() > FULL_AFTER;
+        if is_full { Ok(stored) } else { Err(response.to_string()) }
+    })
+}
+
+#[test]
+fn full_cluster_stores_as_much_again_after_each_table_drop() {
+    let [Some(first), Some(second), Some(third)] = NAMES.map(|_| SmallDisk::mount()) else { return };
+    let disks = [&first, &second, &third];
+    let mut cluster = cluster_on(&disks);
+    let rounds = [0, 1, 2].map(|round| {
+        let stored = fill(&cluster, round);
+        cluster.quorate().args(["table", "drop", "t", "--yes", "--admin", "ops"]).run().expect_code(0);
+        wait_for("all nodes accept values again", || {
+            let levels = [0, 1, 2].map(|node| cluster.status(node)["node"]["disk"].clone());
+            if levels == ["normal"; 3] { Ok(()) } else { Err(format!("{levels:?}")) }
+        });
+        stored
+    });
+    eprintln!("values stored in each round: {rounds:?}");
+    assert!(rounds[0] * VALUE_BYTES > (DISK_MIB << 20) / 2, "{rounds:?}");
+    assert!(rounds.iter().all(|stored| *stored >= rounds[0] * 9 / 10), "{rounds:?}");
+    cluster.assert_running(&[0, 1, 2]);
+}
+
+#[test]
+fn objects_can_be_deleted_when_every_disk_is_full() {
+    let Some(disk) = SmallDisk::mount() else { return };
+    let mut cluster = cluster_on(&[&disk; 3]);
+    let name = format!("photos/{}", "n".repeat(1_024));
+    cluster.quorate().args(["object", "put", &name]).stdin(&value(0)).run().expect_code(0);
+    for (node, name) in NAMES.iter().enumerate() {
+        cluster.nodes[node].kill();
+        let path = cluster.path(&format!("{name}.toml"));
+        let config = fs::read_to_string(&path).expect("read the configuration");
+        let config = config.replace("disk_reserve = \"64 MiB\"", "disk_reserve = \"1 GiB\"");
+        fs::write(path, config).expect("write the configuration");
+        cluster.start_node(node);
+    }
+    cluster.wait_connected(&[0, 1, 2]);
+    for http in cluster.http_clients() {
+        wait_for("the node rejects values", || {
+            let response = http.put(&item_path("t", "k"), None, b"v");
+            if response.status == 507 { Ok(()) } else { Err(response.to_string()) }
+        });
+    }
+    cluster.quorate().args(["object", "rm", &name]).run().expect_code(0);
+    cluster.quorate().args(["object", "rm", &name]).run().expect_code(4);
+}
+
+#[test]
+fn compact_command_frees_the_obsolete_bytes_that_status_shows() {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    (0..NAMES.len()).for_each(|node| cluster.start_node(node));
+    cluster.create_with(&["--partitions", "4"]).expect_code(0);
+    cluster.wait_all_ready();
+    let compact = |cluster: &TestCluster, arguments: &[&str]| {
+        cluster.quorate().args(["compact", "--admin", "ops", "--timeout", "2s"]).args(arguments).run()
+    };
+    // One value in ten of a partition is too little for an automatic compaction.
+    let (http, path) = (cluster.http(0), |sort| format!("{}/{sort}?w=3", item_path("t", "k")));
+    for sort in 0..10 {
+        http.put(&path(sort), None, &value(sort)).expect(200);
+    }
+    assert!(compact(&cluster, &["n1"]).expect_code(0).text().starts_with("n1: reclaimed "));
+    http.request("DELETE", &path(0), &[], &[]).expect(200);
+    let values = |bytes: &serde_json::Value| bytes.as_u64().map(|bytes| (bytes + 10_000) / VALUE_BYTES as u64);
+    let wait_for_obsolete = |cluster: &TestCluster, count| {
+        wait_for("the status shows the live and obsolete bytes", || {
+            let node = &cluster.status(0)["node"];
+            let found = (values(&node["live_bytes"]), values(&node["obsolete_bytes"]));
+            if found == (Some(9), Some(count)) { Ok(()) } else { Err(node.to_string()) }
+        });
+    };
+    wait_for_obsolete(&cluster, 1);
+
+    compact(&cluster, &["n9"]).expect_code(1).expect_stderr(&["no member is named"]);
+    cluster.quorate().args(["compact", "--admin", "app"]).run().expect_code(1);
+    cluster.nodes[2].kill();
+    let nodes = &compact(&cluster, &["--json"]).expect_code(1).json()["nodes"];
+    assert_eq!(values(&nodes[0]["reclaimed_bytes"]), Some(1), "{nodes}");
+    assert_eq!([0, 1, 2].map(|node| nodes[node]["error"].is_null()), [true, true, false], "{nodes}");
+    wait_for_obsolete(&cluster, 0);
 }

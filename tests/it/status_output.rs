@@ -71,7 +71,7 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
         let found = text.lines().find(|line| line.starts_with(name));
         found.unwrap_or_else(|| panic!("no line for {name} in\n{text}")).split_whitespace().collect::<Vec<_>>()
     };
-    assert_eq!(line("NODE")[..5], ["NODE", "STATE", "PARTITIONS", "STORED", "HINTS"], "{text}");
+    assert_eq!(line("NODE")[..7], ["NODE", "STATE", "PARTITIONS", "STORED", "LIVE", "OBSOLETE", "HINTS"], "{text}");
     assert_eq!(line("n1")[..3], ["n1", "alive", "64/64"], "{text}");
     assert_eq!(line("n3")[..4], ["n3", "unreachable", "-", "-"], "{text}");
     assert!(text.contains("2 of 3 nodes responding"), "{text}");

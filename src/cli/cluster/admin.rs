@@ -102,7 +102,7 @@ impl MemberArgs {
 }
 
 /// Tries the nodes in order and returns an administrative connection to the first one that responds.
-pub(super) async fn dial_any(
+pub(in crate::cli) async fn dial_any(
     nodes: &[SocketAddr],
     credentials: &Credentials,
     timeout: Duration,

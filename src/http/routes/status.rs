@@ -50,6 +50,10 @@ pub struct NodeCondition {
     disk_free_bytes: u64,
     disk_reserve_bytes: u64,
     stored_bytes: u64,
+    /// The size of the current records of the node's items, before compression.
+    live_bytes: u64,
+    /// The estimated part of `stored_bytes` that compaction would free.
+    obsolete_bytes: u64,
     hints: u64,
     hint_bytes: u64,
     /// The milliseconds since anti-entropy last found every partition on this node to match its other replicas. Null
@@ -80,6 +84,8 @@ impl From<NodeStatus> for NodeCondition {
             disk_free_bytes: status.disk_free,
             disk_reserve_bytes: status.disk_reserve,
             stored_bytes: status.stored_bytes,
+            live_bytes: status.live_bytes,
+            obsolete_bytes: status.obsolete_bytes,
             hints: status.hints,
             hint_bytes: status.hint_bytes,
             repair_age_ms: status.repair_age_ms,

@@ -263,6 +263,8 @@ impl Backend for FakeBackend {
             disk_free: 1 << 40,
             disk_reserve: 1 << 30,
             stored_bytes: 3 << 20,
+            live_bytes: 2 << 20,
+            obsolete_bytes: 1 << 20,
             hints: 4,
             hint_bytes: 5_000,
             repair_age_ms: Some(6_000),

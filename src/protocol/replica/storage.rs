@@ -195,6 +195,11 @@ pub struct Batch {
     /// The ascending indexes in `mutations` of the writes that this node coordinated. The cache prefers the written
     /// items, because reads of them are routed to this node too.
     pub coordinated: Vec<usize>,
+    /// The partition and the size in bytes of each item record that the batch overwrites or deletes. The storage engine
+    /// schedules compactions by these sizes.
+    pub replaced: Vec<(PartitionId, usize)>,
+    /// The total size in bytes of the hints that the batch overwrites or deletes.
+    pub replaced_hint_bytes: usize,
 }
 
 /// A shard's read interface to local storage. Writes are returned as a [`Batch`], which the shard's driver commits.

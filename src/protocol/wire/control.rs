@@ -224,6 +224,32 @@ pub struct NodeMoves {
     pub copies: Vec<PartitionCopy>,
 }
 
+/// An administrator's request about the compaction of all of a node's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CompactRequest {
+    /// Starts a compaction, or restarts the one in progress.
+    Start,
+    /// Only requests the progress.
+    Progress,
+}
+
+/// The progress of a compaction that an administrator requested.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct CompactionProgress {
+    /// The number of column families to compact, or 0 until the compaction has started.
+    pub total: u64,
+    /// The number of column families processed, including the failed ones.
+    pub done: u64,
+    /// The number of column families that could not be compacted.
+    pub failed: u64,
+    /// The reason for the first failure.
+    pub first_error: Option<String>,
+    /// The bytes by which the table and blob files have shrunk.
+    pub reclaimed_bytes: u64,
+    /// Whether the compaction has ended.
+    pub finished: bool,
+}
+
 /// The status of a peer, as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
@@ -276,6 +302,10 @@ pub struct NodeStatus {
     pub disk_reserve: u64,
     /// The size of the node's items in SST files, blob files and memtables, in bytes, sampled every few seconds.
     pub stored_bytes: u64,
+    /// The size of the current records of the node's items in bytes, before compression.
+    pub live_bytes: u64,
+    /// The estimated part of `stored_bytes` that compaction would free.
+    pub obsolete_bytes: u64,
     /// The number of hints that the node stores for other nodes.
     pub hints: u64,
     /// The total size of the stored hints in bytes.

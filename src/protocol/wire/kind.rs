@@ -166,6 +166,10 @@ kinds! {
     Page = 70,
     /// The next batch of complete items for a node that is copying a partition.
     PageReply = 71,
+    /// Starts a compaction of all of a node's data, or requests its progress: a [`super::CompactRequest`].
+    Compact = 80,
+    /// The progress of the latest requested compaction, if any: a [`super::CompactionProgress`].
+    CompactReply = 81,
 }
 
 impl Kind {
@@ -195,7 +199,13 @@ impl Kind {
             | Self::Usage
             | Self::Range => true,
             Self::Inspect => matches!(sender, SenderRole::Client | SenderRole::Admin),
-            Self::Create | Self::State | Self::Rekey | Self::Change | Self::ChangeTable | Self::Join => {
+            Self::Create
+            | Self::State
+            | Self::Rekey
+            | Self::Change
+            | Self::ChangeTable
+            | Self::Join
+            | Self::Compact => {
                 matches!(sender, SenderRole::Admin)
             }
             Self::Metadata | Self::AccessKeys => matches!(sender, SenderRole::Node | SenderRole::Admin),
@@ -218,6 +228,7 @@ impl Kind {
             | Self::EpochCheckReply
             | Self::MembersReply
             | Self::Created
+            | Self::CompactReply
             | Self::StateReply
             | Self::StatusReply
             | Self::ViewReply
@@ -254,6 +265,7 @@ impl Kind {
                 | Self::EpochCheckReply
                 | Self::MembersReply
                 | Self::Created
+                | Self::CompactReply
                 | Self::StateReply
                 | Self::StatusReply
                 | Self::ViewReply

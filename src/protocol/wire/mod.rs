@@ -32,9 +32,9 @@ pub use access_keys::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest,
 pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
 pub use control::{
-    AbsentMember, ClusterSpec, DiskEpoch, EpochCheck, EpochCheckReply, Hello, NodeMoves, NodeState, NodeStatus,
-    PartitionCopy, PeerStatus, ProcessId, PurgeSummary, RekeyRequest, TableChange, TableRecord, ViewReply,
-    decode_control, decode_with_layout, encode_control, encode_with_layout,
+    AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, DiskEpoch, EpochCheck, EpochCheckReply, Hello,
+    NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary, RekeyRequest, TableChange,
+    TableRecord, ViewReply, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 pub use exchange::{
     CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,

@@ -365,9 +365,13 @@ fn frame_kinds_are_restricted_by_sender_role() {
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Client)));
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Admin)));
         assert!(
-            !(matches!(kind, Kind::Create | Kind::State | Kind::Rekey) && kind.is_allowed_from(SenderRole::Client))
+            !(matches!(kind, Kind::Create | Kind::State | Kind::Rekey | Kind::Compact)
+                && kind.is_allowed_from(SenderRole::Client))
         );
-        assert!(!(matches!(kind, Kind::Create | Kind::State | Kind::Rekey) && kind.is_allowed_from(SenderRole::Node)));
+        assert!(
+            !(matches!(kind, Kind::Create | Kind::State | Kind::Rekey | Kind::Compact)
+                && kind.is_allowed_from(SenderRole::Node))
+        );
         assert!(!(kind.is_reply() && kind.is_allowed_from(SenderRole::Node)));
     }
 }

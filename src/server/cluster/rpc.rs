@@ -12,8 +12,9 @@ use quorate_protocol::ring::{ClusterMetadata, LayoutId};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    AccessKeys, AccessKeysRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind,
-    NodeState, RekeyRequest, TableChange, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    AccessKeys, AccessKeysRequest, CompactRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header,
+    Hello, Kind, NodeState, RekeyRequest, TableChange, decode_control, decode_with_layout, encode_control,
+    encode_with_layout,
 };
 use quorate_transport::{
     ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer, ReadGate, RequestHandler,
@@ -203,6 +204,7 @@ impl ControlHandler {
                 let gossip = shared.gossip().ok_or_else(uninitialized)?;
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
             }
+            Some(Kind::Compact) => self.handle_compact(peer, frame).map(|reply| Some((Kind::CompactReply, reply))),
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
             Some(Kind::EpochCheck) => {
                 let node = peer.node().ok_or_else(|| {
@@ -223,6 +225,17 @@ impl ControlHandler {
                 ),
             )),
         }
+    }
+
+    fn handle_compact(&self, peer: &Peer, frame: &Frame) -> Result<Bytes, Failure> {
+        let shared = &self.0.shared;
+        shared.view().ok_or_else(uninitialized)?;
+        let request: CompactRequest = decode_control(&frame.body, "compact").map_err(bad_input)?;
+        if request == CompactRequest::Start {
+            tracing::info!(requester = ?peer.identity().role, "compacting all column families");
+            shared.compaction.start();
+        }
+        Ok(encode_control(&shared.compaction.progress()))
     }
 
     fn handle_purge_gossip(&self, peer: &Peer, frame: &Frame) -> Result<(), Failure> {

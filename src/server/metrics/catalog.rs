@@ -487,6 +487,10 @@ const METRICS: &[Metric] = &[
         "Number of column families with a corrupt block. A restart rebuilds them.",
         |n| n.storage.corrupt as f64,
     ),
+    gauge("quorate_live_bytes", "Uncompressed size of the current item records.", |n| n.status.live_bytes as f64),
+    gauge("quorate_obsolete_bytes", "Estimated size of the replaced records that compaction would free.", |n| {
+        n.status.obsolete_bytes as f64
+    }),
     optional_gauge("quorate_disk_free_bytes", "Available space on the data directory's file system.", |n| {
         n.storage.disk.map(|disk| disk.free_bytes as f64)
     }),

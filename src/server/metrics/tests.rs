@@ -62,6 +62,8 @@ fn status() -> NodeStatus {
         disk_free: 1_000,
         disk_reserve: 2_000,
         stored_bytes: 3 << 20,
+        live_bytes: 2 << 20,
+        obsolete_bytes: 1 << 20,
         hints: 4,
         hint_bytes: 5_000,
         repair_age_ms: Some(6_000),

@@ -138,6 +138,7 @@ impl ControlPlane {
         let process = (boot.generation, boot.disk, disk_epoch);
         let mut shared = NodeShared::new(config, (node, cluster), process, clock, commit);
         shared.storage_stats = store.stats();
+        shared.compaction = store.compaction();
         shared.set_access_keys(access_keys::load(&store)?);
         let shared = Arc::new(shared);
         shared.poll_disk_space();

@@ -217,6 +217,7 @@ impl<'db> ShardDriver<'db> {
             in_sync: self.shard.partitions_in_sync().collect(),
             in_flight: self.shard.in_flight(),
             background_share: f64::from(self.shard.background_permille()) / 1_000.0,
+            live_bytes: self.shard.usage().bytes,
             hints: self.shard.hint_usage(),
             oldest_hint: self.shard.oldest_hint_age(now),
             oldest_scrub: self.shard.oldest_scrub_age(now),

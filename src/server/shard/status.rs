@@ -44,6 +44,8 @@ pub(crate) struct ShardReport {
     pub(crate) in_flight: usize,
     /// The rate of background work as a fraction of its unthrottled rate.
     pub(crate) background_share: f64,
+    /// The total size of the shard's item records in bytes.
+    pub(crate) live_bytes: u64,
     /// The number of pending hints and their total size in bytes.
     pub(crate) hints: (u64, u64),
     /// The age of the oldest pending hint when the report was created.

@@ -30,6 +30,7 @@ mod readiness;
 mod scrub;
 mod state;
 
+pub(crate) use disk_space::is_object_gc_record;
 pub use disk_space::{DiskLevel, DiskSpace};
 pub(super) use durability::{CompletedExchange, Waiter};
 pub(super) use events::ShardEvent;
@@ -252,6 +253,7 @@ impl ShardContext<'_> {
             None => ListedItem::absent(key.as_bytes().clone()),
         };
         self.write_digest(partition, &listed);
+        self.local.batch.replaced.extend(before.map(|it| (partition, key.as_bytes().len() + it.stored_bytes())));
         let due_times = |stored: Option<&StoredItem>| stored.map_or_else(DueTimes::default, |it| it.item.due_times());
         self.update_indexes(partition, key, due_times(before), due_times(stored.as_ref()));
         match stored {
@@ -264,6 +266,7 @@ impl ShardContext<'_> {
     /// it replaces.
     fn store_hint(&mut self, key: &ItemKey, before: Option<usize>, stored: StoredItem) {
         let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
+        self.local.batch.replaced_hint_bytes += before.unwrap_or(0);
         let (before, after) = (before.map(HintUsage::of_record), HintUsage::of_record(stored.record.len()));
         if before.is_none() {
             self.env.counters.hints_stored += 1;
@@ -288,6 +291,7 @@ impl ShardContext<'_> {
     pub(crate) fn remove_hint(&mut self, key: &ItemKey, record_bytes: usize) {
         let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
         self.local.hints.count_removed(epoch);
+        self.local.batch.replaced_hint_bytes += record_bytes;
         match self.env.hint_target(target, partition) {
             Some(peer) => {
                 // An outstanding listing may still return the hint.

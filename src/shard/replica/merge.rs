@@ -7,7 +7,9 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest};
 
 use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
-use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure, replaces_values};
+use crate::local::{
+    LocalCopy, LocalRead, ShardContext, StoredItem, is_object_gc_record, latch_full_failure, replaces_values,
+};
 
 /// A peer's merge or hint request that is waiting for the local copy to be read from disk.
 #[derive(Debug)]
@@ -166,7 +168,9 @@ impl ReplicaWriter {
                 cx.env_mut().counters.hints_rejected += 1;
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }
-            if let Err(failure) = cx.check_space_for_merge(before, after) {
+            if let Err(failure) = cx.check_space_for_merge(before, after)
+                && !is_object_gc_record(address, after.saturating_sub(before))
+            {
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }
             cx.store(partition, key, ours.as_ref(), joined);

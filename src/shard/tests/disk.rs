@@ -19,6 +19,8 @@ use quorate_protocol::view::View;
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct TestDisk {
     pub(super) items: BTreeMap<(PartitionId, Bytes), Bytes>,
+    /// The total size of the item records that batches have reported as replaced.
+    pub(super) replaced_bytes: usize,
     /// The partitions that exist on this disk.
     pub(super) partitions: BTreeSet<PartitionId>,
     /// Whether item reads are queued in `pending_reads` instead of completing immediately.
@@ -49,6 +51,7 @@ pub(super) struct TestDisk {
 
 impl TestDisk {
     pub(super) fn commit(&mut self, batch: &Batch) {
+        self.replaced_bytes += batch.replaced.iter().map(|(_, bytes)| bytes).sum::<usize>();
         for mutation in &batch.mutations {
             let key = (mutation.partition, mutation.key.clone());
             match &mutation.value {

@@ -253,3 +253,16 @@ fn expiry_in_past_or_beyond_limit_is_rejected() {
         assert!(failure.message.contains(words), "{failure}");
     }
 }
+
+#[test]
+fn expired_value_is_reported_for_compaction_while_a_node_is_down() {
+    let mut cluster = three_nodes(Durability::Os);
+    let put = put_with_ttl(&cluster, &address("k"), 1, &"v".repeat(10_000), MINUTE);
+    cluster.put(0, &put).unwrap_put();
+    assert_eq!(cluster.nodes[0].disk.replaced_bytes, 0);
+    cluster.crash(2);
+    cluster.jump_time(2 * MINUTE + HLC_AHEAD_MAX);
+    for node in &cluster.nodes[..2] {
+        assert!((10_000..11_000).contains(&node.disk.replaced_bytes), "{}", node.disk.replaced_bytes);
+    }
+}

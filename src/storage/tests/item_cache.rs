@@ -100,13 +100,15 @@ impl Session<'_> {
             Step::Write { bytes, coordinated } => {
                 let record = bytes.map(|bytes| record_of(&key, write, bytes));
                 let coordinated = coordinated.then_some(0).into_iter().collect();
-                self.storage.commit(&Batch { mutations: vec![mutation(record.clone())], coordinated }).unwrap();
+                self.storage
+                    .commit(&Batch { mutations: vec![mutation(record.clone())], coordinated, ..Batch::default() })
+                    .unwrap();
                 self.map.remove(&item);
                 self.map.extend(record.map(|record| (item, ExpectedItem::of(record))));
             }
             Step::Fail => {
                 let mutations = vec![mutation(Some(record_of(&key, write, 500))), put(9, &key, b"has no place")];
-                self.storage.commit(&Batch { mutations, coordinated: vec![0] }).unwrap_err();
+                self.storage.commit(&Batch { mutations, coordinated: vec![0], ..Batch::default() }).unwrap_err();
             }
             Step::Corrupt => {
                 let Some(expected) = self.map.get_mut(&item) else { return Ok(()) };

@@ -2,6 +2,7 @@
 
 mod block_cache;
 mod boot;
+mod compaction;
 mod corruption;
 mod durable;
 mod item_cache;

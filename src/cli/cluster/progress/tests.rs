@@ -171,6 +171,8 @@ fn status(node: NodeId, hints: u64) -> NodeStatus {
         disk_free: 0,
         disk_reserve: 0,
         stored_bytes: 0,
+        live_bytes: 0,
+        obsolete_bytes: 0,
         hints,
         hint_bytes: 0,
         repair_age_ms: None,

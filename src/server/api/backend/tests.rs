@@ -61,6 +61,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
     request_stats.round_trips = vec![round_trips; usize::from(NODES)];
     let partitions = (0..PARTITIONS).filter(|partition| partition % shards == shard);
     ShardReport {
+        live_bytes: 0,
         at: Stopwatch::from_nanos(0),
         counters: Counters { gets: 5, ..Counters::default() },
         request_stats,

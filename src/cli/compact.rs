@@ -1,0 +1,146 @@
+//! `quorate compact`: frees the disk space of obsolete data without waiting for automatic compaction.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use futures_util::future::join_all;
+use quorate_client::AdminClient;
+use quorate_pki::Credentials;
+use quorate_protocol::ring::Member;
+use quorate_protocol::wire::{CompactRequest, CompactionProgress};
+use serde_json::json;
+
+use super::cluster::{MemberArgs, dial_any};
+use super::connection::{Connector, block_on};
+use super::exit_code::CommandOutcome;
+use super::progress_bar::ProgressReporter;
+use super::{output, units};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Free the disk space of deleted and overwritten data.
+///
+/// Nodes do this on their own once enough of a partition is obsolete. This command compacts every partition now, which
+/// can rewrite all of a node's data. The nodes keep serving requests, and finish even if the command is interrupted.
+///
+/// Requires an administrator certificate. The exit code is 1 if any node fails or does not respond.
+#[derive(Debug, Args)]
+pub(crate) struct CompactArgs {
+    /// Name of the node to compact. Default: all nodes at the same time.
+    #[arg(value_name = "NODE")]
+    node: Option<String>,
+    #[command(flatten)]
+    member: MemberArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The compaction of one node, as last reported by that node.
+struct NodeCompaction<'a> {
+    member: &'a Member,
+    control: Option<AdminClient>,
+    progress: CompactionProgress,
+    /// The reason why the node's progress can no longer be followed.
+    request_error: Option<String>,
+}
+
+impl NodeCompaction<'_> {
+    fn is_running(&self) -> bool {
+        !self.progress.finished && self.request_error.is_none()
+    }
+
+    fn percent(&self) -> u64 {
+        if self.is_running() { self.progress.done.saturating_mul(100) / self.progress.total.max(1) } else { 100 }
+    }
+
+    fn error(&self) -> Option<String> {
+        let CompactionProgress { failed, total, first_error, .. } = &self.progress;
+        let describe = |error| format!("{failed} of {total} column families were not compacted; {error}");
+        self.request_error.clone().or_else(|| first_error.as_ref().map(describe))
+    }
+
+    async fn update(&mut self, request: CompactRequest, credentials: &Credentials, timeout: Duration) {
+        let reply = async {
+            // A compaction can outlast a session, so reconnect before giving up.
+            if let Some(control) = &self.control
+                && let Ok(progress) = control.compact(request).await
+            {
+                return anyhow::Ok(progress);
+            }
+            let control = AdminClient::connect(credentials, self.member.address, timeout).await?;
+            Ok(self.control.insert(control).compact(request).await?)
+        };
+        match reply.await.and_then(|progress| progress.context("the node restarted; run the command again")) {
+            Ok(progress) => self.progress = progress,
+            Err(error) => self.request_error = Some(output::error_text(&error)),
+        }
+    }
+}
+
+/// Runs `quorate compact`.
+pub(crate) fn run(args: CompactArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (seeds, credentials, timeout) = args.member.resolve(connector)?;
+    block_on(async {
+        let seed = dial_any(&seeds, &credentials, timeout).await?;
+        let roster = seed.view().await?.roster;
+        seed.close().await;
+        let is_selected = |member: &&Member| args.node.as_ref().is_none_or(|name| *name == member.name);
+        let mut members: Vec<_> = roster.members().iter().filter(is_selected).collect();
+        let name = args.node.as_deref().unwrap_or_default();
+        ensure!(!members.is_empty(), "no member is named {name:?}; `quorate status` lists the members");
+        members.sort_by_key(|member| &member.name);
+        let nodes = compact(members, &credentials, timeout).await;
+        print_results(&nodes, args.json)?;
+        let has_failed = nodes.iter().any(|node| node.error().is_some());
+        Ok(if has_failed { CommandOutcome::Failed } else { CommandOutcome::Success })
+    })
+}
+
+/// Starts a compaction on each of `members`, and shows the progress until all have ended.
+async fn compact<'a>(
+    members: Vec<&'a Member>,
+    credentials: &Credentials,
+    timeout: Duration,
+) -> Vec<NodeCompaction<'a>> {
+    let new =
+        |member| NodeCompaction { member, control: None, progress: CompactionProgress::default(), request_error: None };
+    let mut nodes: Vec<_> = members.into_iter().map(new).collect();
+    let mut reporter = ProgressReporter::new("compacted", "percent", 100, 0);
+    join_all(nodes.iter_mut().map(|node| node.update(CompactRequest::Start, credentials, timeout))).await;
+    while nodes.iter().any(NodeCompaction::is_running) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let running = nodes.iter_mut().filter(|node| node.is_running());
+        join_all(running.map(|node| node.update(CompactRequest::Progress, credentials, timeout))).await;
+        let slowest = nodes.iter().map(NodeCompaction::percent).min().unwrap_or_default();
+        reporter.update(slowest, || format!("{} reclaimed", units::bytes(reclaimed_bytes(&nodes))));
+    }
+    reporter.finish();
+    join_all(nodes.iter_mut().filter_map(|node| node.control.take()).map(AdminClient::close)).await;
+    nodes
+}
+
+fn reclaimed_bytes(nodes: &[NodeCompaction<'_>]) -> u64 {
+    nodes.iter().map(|node| node.progress.reclaimed_bytes).fold(0, u64::saturating_add)
+}
+
+fn print_results(nodes: &[NodeCompaction<'_>], json: bool) -> anyhow::Result<()> {
+    if json {
+        let results = nodes.iter().map(|node| {
+            json!({ "name": node.member.name, "reclaimed_bytes": node.progress.reclaimed_bytes, "error": node.error() })
+        });
+        let results: Vec<_> = results.collect();
+        return output::print_json(&json!({ "reclaimed_bytes": reclaimed_bytes(nodes), "nodes": results }));
+    }
+    for node in nodes {
+        let (name, reclaimed) = (&node.member.name, units::bytes(node.progress.reclaimed_bytes));
+        if node.progress.finished {
+            output::print(format!("{name}: reclaimed {reclaimed}\n").as_bytes())?;
+        }
+        if let Some(error) = node.error() {
+            output::print_stderr(&format!("error: failed to compact {name}: {error}"));
+        }
+    }
+    Ok(())
+}

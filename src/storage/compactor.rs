@@ -1,0 +1,424 @@
+//! The compactor thread, which frees the disk space of deleted, overwritten and expired data.
+//!
+//! RocksDB compacts a level when it has grown. A delete adds a few bytes however much it removes, so an idle or full
+//! node would keep its obsolete data forever. The compactor instead compacts a column family once a certain share of
+//! it is obsolete (see `space` and [`Trigger`]), in two phases:
+//!
+//! 1. **Merge** all table files into the last level. This reads no blob, and deletes the blob files that are entirely
+//!    garbage.
+//! 2. **Collect blob files**, if enough garbage remains: copy the live blobs of the oldest files to new ones.
+//!
+//! RocksDB's own blob GC is enabled only during the second phase. It copies old blobs in every compaction, even from
+//! files without garbage, which would multiply the bytes written by a load that only inserts.
+//!
+//! # Cost
+//!
+//! With a threshold of 1/n, a merge waits until the replaced bytes reach 1/n of the table files, and then resets them.
+//! Blob files are collected if 1/n of their bytes is known to be garbage. The work is thus proportional to the bytes
+//! that clients replace, and a wrong estimate costs one merge. The exception is the collection of tiny blob files.
+//!
+//! # Free space
+//!
+//! A compaction deletes its inputs only after writing its output, and filling the disk would stop the node. Both phases
+//! therefore run in steps, and only if a step is expected to fit. RocksDB divides a merge by key range. Every blob file
+//! spans the whole key range, so blob files are collected by age instead, a few at a time.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use quorate_protocol::wire::CompactionProgress;
+use rocksdb::properties::BACKGROUND_ERRORS;
+use rocksdb::{BottommostLevelCompaction, CompactOptions, WriteBatch, WriteOptions};
+
+use crate::column_family::{CfName, ColumnFamily};
+use crate::database::{Database, DiskFailure};
+use crate::flusher::{flush, oldest_unflushed};
+use crate::sampling::{disk_stats, wal_sizes};
+use crate::space::{BlobUsage, REPLACED_BYTES_MIN, SpaceUsage, blob_usage, scale, write_with_replaced};
+use crate::tuning::COMPACTION_BYTES_MAX;
+
+/// Interval at which the compactor checks the free space and the administrator's requests.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between passes over the column families while there is enough free space. It gives a bulk delete time to
+/// finish, so that little is copied just before it is deleted.
+const PASS_INTERVAL: Duration = Duration::from_secs(30);
+/// Delay after a column family's first failed compaction. It doubles with each further failure.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+/// Average size below which a column family's blob files are combined. Every flush creates a blob file, so a slow
+/// writer would otherwise accumulate one per minute.
+const TINY_BLOB_FILE_BYTES: u64 = 128 * 1024;
+/// The number of blob files that a column family may have regardless of their size.
+pub(crate) const TINY_BLOB_FILES_MAX: u64 = 64;
+
+/// The situation in which a column family is considered for compaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Trigger {
+    /// Clients keep replacing records, so waiting makes the compaction more productive.
+    Busy,
+    /// Nothing was replaced since the previous pass, or free space is approaching the reserve.
+    Prompt,
+    /// The node rejects new values, or is about to.
+    DiskFull,
+    /// An administrator asked for the compaction.
+    Manual,
+}
+
+impl Trigger {
+    /// Returns n such that freeing one byte is worth compacting n bytes.
+    fn bytes_per_freed_byte(self) -> u64 {
+        match self {
+            Self::Busy => 3,
+            Self::Prompt => 5,
+            Self::DiskFull => 32,
+            Self::Manual => 100,
+        }
+    }
+
+    fn is_worthwhile(self, freed: u64, compacted: u64) -> bool {
+        freed >= REPLACED_BYTES_MIN.max(compacted / self.bytes_per_freed_byte())
+    }
+
+    pub(crate) fn is_due(self, usage: &SpaceUsage) -> bool {
+        // Without the second condition, blob garbage just below the threshold would make every write start a merge.
+        (self.is_worthwhile(usage.obsolete(), usage.stored()) && self.is_worthwhile(usage.replaced, usage.tables))
+            || self.is_worthwhile(usage.blob_garbage, usage.stored())
+            || has_tiny_blob_files(usage)
+    }
+
+    /// Returns the newest blob file to collect. RocksDB can only collect all files up to a given age, so this selects
+    /// the prefix of `files` whose garbage exceeds the threshold by the most.
+    fn last_to_collect(self, files: &[BlobUsage]) -> Option<&BlobUsage> {
+        let gains = files.iter().scan(0, |gain, file| {
+            *gain += i128::from(file.garbage) * i128::from(self.bytes_per_freed_byte()) - i128::from(file.bytes);
+            Some((*gain, file))
+        });
+        gains.filter(|(gain, _)| *gain >= 0).max_by_key(|(gain, _)| *gain).map(|(_, file)| file)
+    }
+}
+
+fn has_tiny_blob_files(usage: &SpaceUsage) -> bool {
+    usage.blob_file_count > TINY_BLOB_FILES_MAX + usage.files() / TINY_BLOB_FILE_BYTES
+}
+
+/// The reason why a column family was not fully compacted. No data is lost, and a retry is safe.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum CompactError {
+    #[error("the column family is corrupt; restart the node to rebuild it")]
+    Corrupt,
+    #[error("compaction needs {needed} bytes of free disk space, but only {free} are available")]
+    NoSpace { needed: u64, free: u64 },
+    #[error("RocksDB did not complete the compaction; see rocksdb/LOG in the data directory")]
+    Incomplete,
+    #[error("{0}")]
+    Storage(String),
+    #[error("the node is shutting down")]
+    Stopping,
+}
+
+/// The server's interface to the compactor thread. It remains valid when the database is reopened.
+#[derive(Debug, Default)]
+pub struct CompactionControl {
+    disk_reserve: AtomicU64,
+    manual: Mutex<ManualCompaction>,
+}
+
+#[derive(Debug, Default)]
+struct ManualCompaction {
+    /// Whether a request has arrived since the compactor last started a manual pass.
+    requested: bool,
+    progress: Option<CompactionProgress>,
+}
+
+impl CompactionControl {
+    /// Sets the free space in bytes below which the node rejects new values.
+    pub fn set_disk_reserve(&self, bytes: u64) {
+        self.disk_reserve.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Requests a compaction of all column families. One that is in progress starts over, so that it covers all earlier
+    /// deletes.
+    pub fn start(&self) {
+        *self.manual() = ManualCompaction { requested: true, progress: Some(CompactionProgress::default()) };
+    }
+
+    /// Returns the progress of the latest requested compaction, if this process has had one.
+    #[must_use]
+    pub fn progress(&self) -> Option<CompactionProgress> {
+        self.manual().progress.clone()
+    }
+
+    /// Publishes the progress of a manual pass. Returns `false` instead if a newer request supersedes the pass.
+    fn publish(&self, progress: &CompactionProgress) -> bool {
+        let mut manual = self.manual();
+        if !manual.requested {
+            manual.progress = Some(progress.clone());
+        }
+        !manual.requested
+    }
+
+    fn manual(&self) -> MutexGuard<'_, ManualCompaction> {
+        self.manual.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A handle to the compactor thread. Dropping it aborts all of RocksDB's compactions and flushes for good.
+#[derive(Debug)]
+pub(crate) struct CompactorThread {
+    database: Arc<Database>,
+    stopping: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl CompactorThread {
+    pub(crate) fn spawn(database: Arc<Database>, control: Arc<CompactionControl>) -> Result<Self, std::io::Error> {
+        let path = database.db().path().to_owned();
+        // The server's disk space monitor logs a failure to measure the free space.
+        let free_space = move || disk_stats(&path).map_or(u64::MAX, |disk| disk.free_bytes);
+        let compactor = Compactor::new(Arc::clone(&database), control, free_space);
+        let stopping = Arc::clone(&compactor.stopping);
+        let thread = thread::Builder::new().name("compactor".to_owned()).spawn(|| compactor.run())?;
+        Ok(Self { database, stopping, thread: Some(thread) })
+    }
+
+    /// Tells the thread to start no further work, without waiting for it.
+    pub(crate) fn request_stop(&self) {
+        self.stopping.store(true, Ordering::SeqCst);
+    }
+}
+
+impl Drop for CompactorThread {
+    fn drop(&mut self) {
+        self.request_stop();
+        // The `rocksdb` crate has no way to cancel only a manual compaction.
+        self.database.db().cancel_all_background_work(false);
+        if let Some(thread) = self.thread.take() {
+            thread.thread().unpark();
+            thread.join().expect("compactor thread panicked");
+        }
+    }
+}
+
+/// The state of the compactor thread. `F` returns the free disk space in bytes.
+pub(crate) struct Compactor<F> {
+    database: Arc<Database>,
+    control: Arc<CompactionControl>,
+    free_space: F,
+    stopping: Arc<AtomicBool>,
+    /// The replaced bytes of each column family in the previous pass.
+    last_replaced: BTreeMap<CfName, u64>,
+    /// The time of the failure and the retry delay of each column family whose last compaction failed.
+    failures: BTreeMap<CfName, (Instant, Duration)>,
+}
+
+impl<F: Fn() -> u64> Compactor<F> {
+    pub(crate) fn new(database: Arc<Database>, control: Arc<CompactionControl>, free_space: F) -> Self {
+        let (stopping, last_replaced, failures) = Default::default();
+        Self { database, control, free_space, stopping, last_replaced, failures }
+    }
+
+    fn run(mut self) {
+        let mut last_pass = Instant::now();
+        while !self.is_stopping() {
+            if std::mem::take(&mut self.control.manual().requested) {
+                self.manual_pass();
+            } else if self.disk_trigger().is_some() || last_pass.elapsed() >= PASS_INTERVAL {
+                self.automatic_pass();
+                last_pass = Instant::now();
+            }
+            thread::park_timeout(POLL_INTERVAL);
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::SeqCst)
+    }
+
+    fn disk_reserve(&self) -> u64 {
+        self.control.disk_reserve.load(Ordering::Relaxed)
+    }
+
+    /// Returns the trigger that applies to all column families if the disk is nearly full.
+    fn disk_trigger(&self) -> Option<Trigger> {
+        let (free, reserve) = ((self.free_space)(), self.disk_reserve());
+        // A full node resumes writes only at an eighth above the reserve.
+        if free < reserve.saturating_add(reserve / 4) {
+            return Some(Trigger::DiskFull);
+        }
+        (free / 2 < reserve).then_some(Trigger::Prompt)
+    }
+
+    /// Returns all column families, those with the largest obsolete share first, since they make room for the others.
+    fn candidates(&self) -> Vec<(Arc<ColumnFamily>, SpaceUsage)> {
+        let measure = |family: &Arc<ColumnFamily>| (Arc::clone(family), SpaceUsage::measure(&self.database, family));
+        let mut families: Vec<_> = self.database.families().iter().map(measure).collect();
+        families.sort_by_key(|(_, usage)| Reverse(scale(u64::MAX, usage.obsolete(), usage.stored())));
+        families
+    }
+
+    /// Compacts the column families that have enough obsolete bytes.
+    pub(crate) fn automatic_pass(&mut self) {
+        let disk_trigger = self.disk_trigger();
+        for (family, usage) in self.candidates() {
+            if self.is_stopping() || self.control.manual().requested {
+                return;
+            }
+            let is_idle = self.last_replaced.insert(family.name(), usage.replaced) == Some(usage.replaced);
+            let trigger = disk_trigger.unwrap_or(if is_idle { Trigger::Prompt } else { Trigger::Busy });
+            let failure = self.failures.get(&family.name()).copied();
+            if !trigger.is_due(&usage) || failure.is_some_and(|(at, delay)| at.elapsed() < delay) {
+                continue;
+            }
+            match self.compact(&family, trigger) {
+                Ok(()) | Err(CompactError::Stopping) => drop(self.failures.remove(&family.name())),
+                Err(error) => {
+                    tracing::warn!(family = family.as_str(), %error, "cannot free the space of obsolete data");
+                    // Checking the free space is cheap, and an operator may be waiting for the result.
+                    let failure = failure.filter(|_| !matches!(error, CompactError::NoSpace { .. }));
+                    let delay = failure.map_or(RETRY_DELAY_MIN, |(_, delay)| RETRY_DELAY_MAX.min(delay * 2));
+                    self.failures.insert(family.name(), (Instant::now(), delay));
+                }
+            }
+        }
+        if disk_trigger == Some(Trigger::DiskFull) && wal_sizes(&self.database).1 > self.disk_reserve() / 8 {
+            self.shrink_wal();
+        }
+    }
+
+    /// Compacts all column families, regardless of the estimates.
+    fn manual_pass(&self) {
+        let families = self.candidates();
+        let mut progress = CompactionProgress { total: families.len() as u64, ..CompactionProgress::default() };
+        for (family, _) in families {
+            if self.is_stopping() || !self.control.publish(&progress) {
+                return;
+            }
+            let file_bytes = || SpaceUsage::measure(&self.database, &family).files();
+            let before = file_bytes();
+            if let Err(error) = self.compact(&family, Trigger::Manual) {
+                tracing::warn!(family = family.as_str(), %error, "a requested compaction failed");
+                progress.failed += 1;
+                progress.first_error.get_or_insert_with(|| format!("{}: {error}", family.as_str()));
+            }
+            progress.done += 1;
+            progress.reclaimed_bytes += before.saturating_sub(file_bytes());
+        }
+        self.shrink_wal();
+        self.control.publish(&CompactionProgress { finished: true, ..progress });
+    }
+
+    /// Flushes the memtables that fit on the disk, oldest first, so that RocksDB can delete write-ahead log files.
+    fn shrink_wal(&self) {
+        for family in oldest_unflushed(&self.database, self.database.tick(), 0) {
+            if self.is_stopping() || self.check_space(SpaceUsage::measure(&self.database, &family).memtables).is_err() {
+                return;
+            }
+            flush(&self.database, &family, true);
+        }
+    }
+
+    /// Merges the table files of `family`, and collects its blob files if `trigger` makes that worthwhile.
+    pub(crate) fn compact(&self, family: &Arc<ColumnFamily>, trigger: Trigger) -> Result<(), CompactError> {
+        let result = self.merge(family, 0).and_then(|()| self.collect_blobs(family, trigger));
+        if self.database.family(family.name()).is_none() {
+            // The partition has moved to another node in the meantime.
+            return Ok(());
+        }
+        tracing::debug!(family = family.as_str(), ?trigger, ?result, "compaction ended");
+        result
+    }
+
+    /// Fails unless `output` bytes fit on the disk, with a margin for concurrent writes.
+    fn check_space(&self, output: u64) -> Result<(), CompactError> {
+        let (needed, free) = (output + output / 4, (self.free_space)());
+        if needed <= free { Ok(()) } else { Err(CompactError::NoSpace { needed, free }) }
+    }
+
+    /// Flushes `family` and rewrites all of its table files. `blob_bytes` is the size of the blobs that this will copy.
+    fn merge(&self, family: &Arc<ColumnFamily>, blob_bytes: u64) -> Result<(), CompactError> {
+        let (database, name) = (&*self.database, family.name());
+        if database.corrupt_families().contains(&name) {
+            return Err(CompactError::Corrupt);
+        }
+        let Some(handle) = database.cf_handle(name) else { return Ok(()) };
+        let usage = SpaceUsage::measure(database, family);
+        self.check_space(usage.memtables + usage.merged_tables().min(COMPACTION_BYTES_MAX) + blob_bytes)?;
+
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        // RocksDB's C API discards the result of a compaction, but a failure counts as a background error.
+        let errors = || database.db().property_int_value(BACKGROUND_ERRORS).ok().flatten();
+        let errors_before = errors();
+        database.db().compact_range_cf_opt(&handle, None::<&[u8]>, None::<&[u8]>, &options);
+        if self.is_stopping() {
+            return Err(CompactError::Stopping);
+        }
+        if errors() != errors_before {
+            return Err(CompactError::Incomplete);
+        }
+        if usage.replaced > 0 {
+            let change = (family, 0_i64.saturating_sub_unsigned(usage.replaced));
+            write_with_replaced(database, WriteBatch::default(), &WriteOptions::default(), &[change])
+                .map_err(|DiskFailure(message)| CompactError::Storage(message))?;
+        }
+        Ok(())
+    }
+
+    fn collect_blobs(&self, family: &Arc<ColumnFamily>, trigger: Trigger) -> Result<(), CompactError> {
+        let usage = SpaceUsage::measure(&self.database, family);
+        let files = blob_usage(&self.database, family.name());
+        let last = if has_tiny_blob_files(&usage) {
+            files.last()
+        } else if trigger.is_worthwhile(usage.blob_garbage, usage.files()) {
+            trigger.last_to_collect(&files)
+        } else {
+            return Ok(());
+        };
+        let result = self.collect_blobs_through(family, last.ok_or(CompactError::Incomplete)?.number, usage.tables);
+        result.and(self.set_options(family, &[("enable_blob_garbage_collection", "false")]))
+    }
+
+    /// Collects the blob files up to the number `last`. Each step also rewrites the `table_bytes` of table files.
+    fn collect_blobs_through(
+        &self,
+        family: &Arc<ColumnFamily>,
+        last: u64,
+        table_bytes: u64,
+    ) -> Result<(), CompactError> {
+        let mut previous_oldest = None;
+        loop {
+            let files = blob_usage(&self.database, family.name());
+            let Some(oldest) = files.first().filter(|file| file.number <= last) else { return Ok(()) };
+            if previous_oldest.replace(oldest.number) == Some(oldest.number) {
+                return Err(CompactError::Incomplete);
+            }
+            // Short steps let automatic compactions run in between, but the table files should not dominate the cost.
+            let room = (self.free_space)().saturating_sub(table_bytes.min(COMPACTION_BYTES_MAX));
+            let budget = COMPACTION_BYTES_MAX.max(4 * table_bytes).min(room / 2);
+            let (mut count, mut bytes) = (0, 0);
+            for file in files.iter().take_while(|file| file.number <= last) {
+                let live = file.bytes.saturating_sub(file.garbage);
+                if count > 0 && bytes + live > budget {
+                    break;
+                }
+                (count, bytes) = (count + 1, bytes + live);
+            }
+            // RocksDB multiplies the cutoff by the number of files and rounds down.
+            let cutoff = ((f64::from(count) + 0.1) / files.len() as f64).min(1.0).to_string();
+            self.check_space(bytes)?;
+            let options = [("enable_blob_garbage_collection", "true"), ("blob_garbage_collection_age_cutoff", &cutoff)];
+            self.set_options(family, &options)?;
+            self.merge(family, bytes)?;
+        }
+    }
+
+    fn set_options(&self, family: &ColumnFamily, options: &[(&str, &str)]) -> Result<(), CompactError> {
+        let Some(handle) = self.database.cf_handle(family.name()) else { return Ok(()) };
+        self.database.db().set_options_cf(&handle, options).map_err(|error| CompactError::Storage(error.into_string()))
+    }
+}

@@ -1,0 +1,202 @@
+//! Estimates of the disk space that obsolete records occupy in a column family.
+//!
+//! RocksDB learns that a record is obsolete only when a compaction meets its replacement. The shard knows at once, and
+//! reports the sizes of the replaced records with each batch. Their sum since the compactor last merged the column
+//! family's table files is its *replaced bytes*. A merge removes the replaced records from the table files, and turns
+//! those in blob files into *blob garbage*, which RocksDB counts exactly.
+//!
+//! The replaced bytes are committed together with the writes, so they survive a crash. Their rows are in the `hints`
+//! column family, because the compactor resets them, and a write to a partition that was just dropped would be fatal.
+//!
+//! # Limitations
+//!
+//! The estimate tends to be too high. It includes records that flushes and automatic compactions have already removed,
+//! and it ignores the compression of blobs and of large column families. That makes a merge start early, and the merge
+//! corrects the estimate.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rocksdb::properties::{AGGREGATED_TABLE_PROPERTIES, CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE, SSTABLES};
+use rocksdb::{WriteBatch, WriteOptions};
+
+use crate::column_family::{CfName, ColumnFamily, FORMAT_KEY};
+use crate::database::{Database, DiskFailure};
+
+/// The number of replaced bytes that a shard accumulates for a column family before it commits them. Most commits thus
+/// need no extra row, and less than this is never worth a compaction.
+pub(crate) const REPLACED_BYTES_MIN: u64 = 32 * 1024;
+/// Size of a column family's table files above which their compression is not measured. RocksDB holds its global mutex
+/// while it reads the properties of all files.
+const MEASURED_TABLE_BYTES_MAX: u64 = 1 << 30;
+
+/// The state from which one column family's obsolete bytes are estimated, shared by the storage threads.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceTracker(Mutex<TrackerState>);
+
+#[derive(Debug, Clone, Copy, Default)]
+struct TrackerState {
+    replaced: u64,
+    /// The size of the table files when their compression was last measured.
+    measured_tables: u64,
+    /// The uncompressed size of the table files at that time.
+    measured_raw: u64,
+}
+
+impl SpaceTracker {
+    fn lock(&self) -> MutexGuard<'_, TrackerState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn replaced_key(family: &ColumnFamily) -> Vec<u8> {
+    [FORMAT_KEY, family.as_str().as_bytes()].concat()
+}
+
+/// Restores the replaced bytes of all column families after the database was opened.
+pub(crate) fn load_replaced(database: &Database) {
+    let Some(hints) = database.cf_handle(CfName::Hints) else { return };
+    for family in database.families() {
+        let bytes = match database.db().get_cf(&hints, replaced_key(&family)) {
+            Ok(None) => continue,
+            Ok(Some(row)) => row.try_into().map(u64::from_be_bytes).map_err(|_| "invalid length".to_owned()),
+            Err(error) => Err(database.read_error(CfName::Hints, error).0),
+        };
+        match bytes {
+            Ok(bytes) => family.space().lock().replaced = bytes,
+            Err(error) => {
+                let family = family.as_str();
+                tracing::warn!(family, error, "cannot read the size of the obsolete data; run `quorate compact`");
+            }
+        }
+    }
+}
+
+/// Commits `batch` like [`Database::write`], and atomically adds each of `changes` to its column family's replaced
+/// bytes. A column family may be listed only once.
+pub(crate) fn write_with_replaced(
+    database: &Database,
+    mut batch: WriteBatch,
+    options: &WriteOptions,
+    changes: &[(impl AsRef<ColumnFamily>, i64)],
+) -> Result<u64, DiskFailure> {
+    if changes.is_empty() {
+        return database.write(batch, options);
+    }
+    let hints = database.family(CfName::Hints).zip(database.cf_handle(CfName::Hints));
+    let (hints, handle) = hints.ok_or_else(|| DiskFailure("the hints column family is missing".to_owned()))?;
+    // The counts change only under the commit lock, so both loops compute the same totals.
+    let totals = changes.iter().map(|(family, change)| {
+        (family.as_ref(), family.as_ref().space().lock().replaced.saturating_add_signed(*change))
+    });
+    database.commit(|| {
+        for (family, total) in totals.clone() {
+            batch.put_cf(&handle, replaced_key(family), total.to_be_bytes());
+        }
+        database.db().write_opt(batch, options).map_err(rocksdb::Error::into_string)?;
+        hints.mark_dirty(database.tick());
+        // Publish after the write, or the compactor could reset bytes that its merge has not seen.
+        for (family, total) in totals {
+            family.space().lock().replaced = total;
+        }
+        Ok(())
+    })
+}
+
+/// A measurement of the space that a column family uses. All sizes are in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SpaceUsage {
+    pub(crate) memtables: u64,
+    pub(crate) tables: u64,
+    /// The approximate uncompressed size of the table files.
+    pub(crate) raw_tables: u64,
+    pub(crate) blobs: u64,
+    pub(crate) blob_garbage: u64,
+    pub(crate) blob_file_count: u64,
+    /// The uncompressed size of the records that were replaced since the last merge.
+    pub(crate) replaced: u64,
+}
+
+impl SpaceUsage {
+    /// Measures `family`. This can block, so do not call it on a shard thread.
+    pub(crate) fn measure(database: &Database, family: &ColumnFamily) -> Self {
+        let Some(handle) = database.cf_handle(family.name()) else { return Self::default() };
+        let db = database.db();
+        let number = |name: &str| db.property_int_value_cf(&handle, name).ok().flatten().unwrap_or_default();
+        let tables = number(LIVE_SST_FILES_SIZE.as_str());
+        let mut state = *family.space().lock();
+        // This property visits every table file, so read it again only after a substantial change.
+        if tables > MEASURED_TABLE_BYTES_MAX {
+            state.measured_raw = 0;
+        } else if state.replaced > 0 && tables.abs_diff(state.measured_tables) > tables / 8 {
+            let text = db.property_value_cf(&handle, AGGREGATED_TABLE_PROPERTIES).ok().flatten().unwrap_or_default();
+            let raw = ["raw key size=", "raw value size="].iter().filter_map(|label| number_after(&text, label)).sum();
+            let mut shared = family.space().lock();
+            (shared.measured_tables, shared.measured_raw) = (tables, raw);
+            state = *shared;
+        }
+        Self {
+            memtables: number(CUR_SIZE_ALL_MEM_TABLES.as_str()),
+            tables,
+            raw_tables: scale(tables, state.measured_raw, state.measured_tables).max(tables),
+            blobs: number("rocksdb.live-blob-file-size"),
+            blob_garbage: number("rocksdb.live-blob-file-garbage-size"),
+            blob_file_count: number("rocksdb.num-blob-files"),
+            replaced: state.replaced,
+        }
+    }
+
+    /// Returns the size of the table and blob files.
+    pub(crate) fn files(&self) -> u64 {
+        self.tables + self.blobs
+    }
+
+    /// Returns the size of the files and memtables.
+    pub(crate) fn stored(&self) -> u64 {
+        self.files() + self.memtables
+    }
+
+    /// Returns the estimated part of [`Self::stored`] that compaction would free.
+    pub(crate) fn obsolete(&self) -> u64 {
+        let replaced = scale(self.replaced, self.stored(), self.raw_tables + self.blobs + self.memtables);
+        replaced.saturating_add(self.blob_garbage).min(self.stored())
+    }
+
+    /// Returns the estimated size of the table files after a merge, assuming that as few of the replaced records as
+    /// possible are in table files.
+    pub(crate) fn merged_tables(&self) -> u64 {
+        let replaced = self.replaced.saturating_sub(self.blobs);
+        self.tables.saturating_sub(scale(replaced, self.tables, self.raw_tables))
+    }
+}
+
+/// Returns `value * numerator / denominator` without overflow, or 0 if `denominator` is 0.
+pub(crate) fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
+    let scaled = (u128::from(value) * u128::from(numerator)).checked_div(denominator.into());
+    scaled.map_or(0, |scaled| u64::try_from(scaled).unwrap_or(u64::MAX))
+}
+
+/// The size of a blob file, and the bytes in it that no table file references.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BlobUsage {
+    pub(crate) number: u64,
+    pub(crate) bytes: u64,
+    pub(crate) garbage: u64,
+}
+
+/// Lists the blob files of a column family, oldest first. RocksDB's C API provides them only as text.
+pub(crate) fn blob_usage(database: &Database, name: CfName) -> Vec<BlobUsage> {
+    let text = database.cf_handle(name).and_then(|handle| database.db().property_value_cf(&handle, SSTABLES).ok()?);
+    let parse = |line| {
+        Some(BlobUsage {
+            number: number_after(line, "blob_file_number: ")?,
+            bytes: number_after(line, "total_blob_bytes: ")?,
+            garbage: number_after(line, "garbage_blob_bytes: ")?,
+        })
+    };
+    text.iter().flat_map(|text| text.lines()).filter_map(parse).collect()
+}
+
+/// Parses the number that follows `label` in the text of a RocksDB property.
+pub(crate) fn number_after(text: &str, label: &str) -> Option<u64> {
+    text.split_once(label)?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+}
