@@ -46,6 +46,9 @@
 //!
 //! `meta` is not rebuilt: it holds the node's identity, and the directory is unusable without it. Readable hints are
 //! kept and the others are lost, so their writes survive only in the other acknowledged copies.
+//!
+//! The search can miss readable items between two unreadable ones, above all between the first and the last item of
+//! one key. Those items are part of a gap, so anti-entropy restores them too.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsStr;
@@ -55,7 +58,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
-use quorate_protocol::replica::{DigestCodec, DueIndex, KeyKind};
+use quorate_protocol::replica::{DigestCodec, DueIndex, ItemKey, KeyKind};
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::Siblings;
 use rocksdb::{DBRawIterator, IngestExternalFileOptions, ReadOptions, SstFileWriter, WriteBatch, WriteOptions};
@@ -259,11 +262,17 @@ impl<'a> Rebuilder<'a> {
         // Skip the format record, which is rewritten.
         let all = Gap { from: vec![1], to: KEY_MAX.to_vec() };
         let mut gaps = VecDeque::from([all]);
-        let mut probes = 0;
+        let (mut probes, mut prefix_probes) = (0, 0);
         while let Some(gap) = gaps.pop_front() {
             probes += 1;
-            let Some(rest) = self.probe(name, gap, &mut result)? else { continue };
-            let probes_max = PROBES_BASE + PROBES_PER_RANGE * result.readable.len();
+            let Some(rest) = self.probe(name, gap.clone(), &mut result)? else { continue };
+            let parts = rest.split_at_sort_key_prefixes(&gap);
+            if parts.len() > 1 {
+                prefix_probes += parts.len();
+                gaps.extend(parts);
+                continue;
+            }
+            let probes_max = PROBES_BASE + PROBES_PER_RANGE * result.readable.len() + prefix_probes;
             match rest.bisect().filter(|_| probes < probes_max) {
                 Some(halves) => gaps.extend(halves),
                 None => result.gaps.push(rest),
@@ -513,6 +522,22 @@ fn walk(iter: &mut DBRawIterator<'_>, direction: ScanDirection) -> Option<(Vec<u
 }
 
 impl Gap {
+    /// Splits a gap at every prefix of the sort keys of the adjacent items, if probing `probed` has just found them.
+    ///
+    /// More items with those prefixes are likely. Bisection gains one bit per step, so it would need hundreds of steps
+    /// to separate them.
+    fn split_at_sort_key_prefixes(&self, probed: &Self) -> Vec<Self> {
+        let mut bounds = BTreeSet::from([self.from.clone(), self.to.clone()]);
+        if let Some(previous) = self.from.strip_suffix(&[0]).filter(|_| self.from != probed.from) {
+            bounds.extend(sort_key_prefixes(previous).map(|prefix| [prefix, &[0xff]].concat()));
+        }
+        if self.to != probed.to {
+            bounds.extend(sort_key_prefixes(&self.to).map(<[u8]>::to_vec));
+        }
+        bounds.retain(|bound| (&self.from..=&self.to).contains(&bound));
+        bounds.iter().zip(bounds.iter().skip(1)).map(|(from, to)| Self { from: from.clone(), to: to.clone() }).collect()
+    }
+
     /// Splits an unread key range in half, to narrow down the location of corruption. The midpoint is computed by
     /// treating the 16 bytes after the two bounds' common prefix as integers. Returns `None` if the midpoint is not
     /// strictly between the bounds.
@@ -532,6 +557,13 @@ impl Gap {
         let between = self.from < key && key < self.to;
         between.then(|| [Self { from: self.from.clone(), to: key.clone() }, Self { from: key, to: self.to.clone() }])
     }
+}
+
+/// Returns the prefixes of an item key that lack a part or all of its sort key. Other rows have none.
+fn sort_key_prefixes(key: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let parts = ItemKey::from_bytes(key.to_vec().into()).and_then(|key| key.parts());
+    let sort_bytes = parts.map_or(0, |(_, address)| address.sort().len());
+    (key.len() - sort_bytes..key.len()).filter_map(|length| key.get(..length))
 }
 
 /// Returns the exclusive upper bound of the keys to salvage from a corrupt column family. A partition with unreadable

@@ -646,3 +646,23 @@ fn corrupt_blob_of_an_overwritten_record_is_found_after_a_failed_compaction() {
     let store = open(temp_dir.path(), Durability::Os);
     assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 0 }]);
 }
+
+#[test]
+fn lost_blob_file_spares_the_other_items_of_wide_keys() {
+    const KEYS: u64 = 60;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    // Each key has ten items. Two of them are blobs, including its first or its last item.
+    let row = |n: u64| {
+        let (number, sort) = (n / 10, n % 10);
+        let hash = xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes());
+        let bytes = if sort == 5 || sort == number % 2 * 9 { BLOB_BYTES_MIN } else { 1 };
+        put(0, &item_key("t", hash, format!("a long common prefix/{sort}").as_bytes()), &vec![0; bytes])
+    };
+    store.shard_handle(callbacks().0).storage().commit(&batch((0..10 * KEYS).map(row).collect())).unwrap();
+    flush(&store, 0);
+    let [file] = BlobFile::list(&store.database, CfName::Partition(ZERO)).try_into().unwrap();
+    store.close().unwrap();
+    fs::remove_file(file.path).unwrap();
+    assert_eq!(open(temp_dir.path(), Durability::Os).rebuild_reports().unwrap()[0].kept, 8 * KEYS);
+}
