@@ -42,7 +42,7 @@ pub struct GcGracePeriods {
     pub readers_ms: u64,
     /// The time for which a read lease keeps the chunks of a replaced or deleted object.
     pub read_lease_ms: u64,
-    /// The equivalent of `readers_ms` for a multipart object. It exceeds the five requests from a concurrent
+    /// The equivalent of `readers_ms` for a multipart object. It far exceeds the two requests from a concurrent
     /// completion's last check of the upload to its write of the manifest, which makes the object visible again.
     pub completion_ms: u64,
     /// The inactivity after which a single-part upload is considered abandoned.

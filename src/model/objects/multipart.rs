@@ -180,7 +180,10 @@ impl<I: ItemStore> ObjectStore<I> {
             refreshed => refreshed?,
         }
         let manifest = Manifest { size, etag, labels, content };
-        let own_write = self.commit_manifest(bucket, name, &manifest).await?;
+        let own_write = match self.commit_manifest(bucket, name, &manifest).await {
+            Err(ObjectError::NoSuchUpload) => return self.find_completed((bucket, name, upload), &manifest.etag).await,
+            committed => committed?,
+        };
         match self.finish_upload(address).await {
             Err(ObjectError::UploadAbandoned)
                 if self.is_committed_by_another((bucket, name, upload), own_write).await? => {}

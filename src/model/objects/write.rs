@@ -208,6 +208,12 @@ impl<I: ItemStore> ObjectStore<I> {
             self.schedule_replaced_gc(bucket, name, &found, manifest.upload()).await?;
             let was_committed =
                 manifest.upload().map_or(Ok(false), |upload| references_upload(&found.versions, upload))?;
+            // If this request stalled, another one may have completed the upload, and its chunks may be gone by now.
+            if let ManifestContent::Multipart { upload, .. } = manifest.content
+                && self.read(upload_address(bucket, name, upload)).await?.versions.is_empty()
+            {
+                return Err(ObjectError::NoSuchUpload);
+            }
             match self.write(address.clone(), value.clone(), found.token).await {
                 Err(ObjectError::Store(error)) if attempt < COMMIT_ATTEMPTS_MAX && I::is_too_many_siblings(&error) => {}
                 written => return Ok(Some(written?.write_id).filter(|_| !was_committed)),

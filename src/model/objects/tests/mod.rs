@@ -503,3 +503,14 @@ fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
     });
     assert_eq!(outcomes, [1, 1], "only the current object's chunk remains");
 }
+
+#[test]
+fn stalled_completion_of_a_finished_upload_does_not_replace_a_newer_object() {
+    let (fixture, newer) = (Fixture::new(), bytes(9, 1));
+    fixture.put("a", &newer).unwrap();
+    let content = manifest::ManifestContent::Multipart { upload: 7, list_hash: 0 };
+    let stale = manifest::Manifest { size: 1, etag: String::new(), labels: ObjectLabels::default(), content };
+    let result = poll_once(fixture.objects.commit_manifest(&fixture.bucket, &object_name("a"), &stale));
+    assert!(matches!(result, Err(ObjectError::NoSuchUpload)));
+    assert!(fixture.get("a").unwrap() == newer);
+}
