@@ -22,6 +22,7 @@
 //! A compaction deletes its inputs only after writing its output, and filling the disk would stop the node. Both phases
 //! therefore run in steps, and only if a step is expected to fit. RocksDB divides a merge by key range. Every blob file
 //! spans the whole key range, so blob files are collected by age instead, a few at a time.
+//! Each such step also rewrites the table files, so little free space makes the collection more expensive.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -38,7 +39,9 @@ use crate::column_family::{CfName, ColumnFamily};
 use crate::database::{Database, DiskFailure};
 use crate::flusher::{flush, oldest_unflushed};
 use crate::sampling::{disk_stats, wal_sizes};
-use crate::space::{BlobUsage, REPLACED_BYTES_MIN, SpaceUsage, blob_usage, scale, write_with_replaced};
+use crate::space::{
+    BlobUsage, REPLACED_BYTES_MIN, SpaceUsage, blob_usage, live_table_bytes, scale, write_with_replaced,
+};
 use crate::tuning::COMPACTION_BYTES_MAX;
 
 /// Interval at which the compactor checks the free space and the administrator's requests.
@@ -74,8 +77,8 @@ impl Trigger {
         match self {
             Self::Busy => 3,
             Self::Prompt => 5,
-            Self::DiskFull => 32,
-            Self::Manual => 100,
+            Self::DiskFull => 100,
+            Self::Manual => 1_000,
         }
     }
 
@@ -84,8 +87,10 @@ impl Trigger {
     }
 
     pub(crate) fn is_due(self, usage: &SpaceUsage) -> bool {
+        // On a full disk, even a small share matters: a merge alone may delete enough blob files to resume writes.
+        let matters = self == Self::DiskFull || self.is_worthwhile(usage.obsolete(), usage.stored());
         // Without the second condition, blob garbage just below the threshold would make every write start a merge.
-        (self.is_worthwhile(usage.obsolete(), usage.stored()) && self.is_worthwhile(usage.replaced, usage.tables))
+        (matters && self.is_worthwhile(usage.replaced, usage.tables))
             || self.is_worthwhile(usage.blob_garbage, usage.stored())
             || has_tiny_blob_files(usage)
     }
@@ -99,6 +104,19 @@ impl Trigger {
         });
         gains.filter(|(gain, _)| *gain >= 0).max_by_key(|(gain, _)| *gain).map(|(_, file)| file)
     }
+}
+
+/// Returns the number of files, at least one, that the next step toward the file number `last` collects, and the size
+/// of their live blobs.
+///
+/// RocksDB takes this number as a share of all files, and applies it anew in each key range. If the selected files are
+/// gone by then, it copies from the same share of the remaining ones, so those must fit into `budget` as well.
+pub(crate) fn next_step(files: &[BlobUsage], last: u64, budget: u64) -> (usize, u64) {
+    let live =
+        |skip, count| files.iter().skip(skip).take(count).map(|it| it.bytes.saturating_sub(it.garbage)).sum::<u64>();
+    let fits = |count: &usize| live(0, *count).max(live(*count, count * (files.len() - count) / files.len())) <= budget;
+    let count = (2..=files.partition_point(|file| file.number <= last)).take_while(fits).last().unwrap_or(1);
+    (count, live(0, count))
 }
 
 fn has_tiny_blob_files(usage: &SpaceUsage) -> bool {
@@ -262,13 +280,13 @@ impl<F: Fn() -> u64> Compactor<F> {
 
     /// Compacts the column families that have enough obsolete bytes.
     pub(crate) fn automatic_pass(&mut self) {
-        let disk_trigger = self.disk_trigger();
+        let was_full = self.disk_trigger() == Some(Trigger::DiskFull);
         for (family, usage) in self.candidates() {
             if self.is_stopping() || self.control.manual().requested {
                 return;
             }
             let is_idle = self.last_replaced.insert(family.name(), usage.replaced) == Some(usage.replaced);
-            let trigger = disk_trigger.unwrap_or(if is_idle { Trigger::Prompt } else { Trigger::Busy });
+            let trigger = self.disk_trigger().unwrap_or(if is_idle { Trigger::Prompt } else { Trigger::Busy });
             let failure = self.failures.get(&family.name()).copied();
             if !trigger.is_due(&usage) || failure.is_some_and(|(at, delay)| at.elapsed() < delay) {
                 continue;
@@ -284,7 +302,7 @@ impl<F: Fn() -> u64> Compactor<F> {
                 }
             }
         }
-        if disk_trigger == Some(Trigger::DiskFull) && wal_sizes(&self.database).1 > self.disk_reserve() / 8 {
+        if was_full && wal_sizes(&self.database).1 > self.disk_reserve() / 8 {
             self.shrink_wal();
         }
     }
@@ -323,7 +341,9 @@ impl<F: Fn() -> u64> Compactor<F> {
 
     /// Merges the table files of `family`, and collects its blob files if `trigger` makes that worthwhile.
     pub(crate) fn compact(&self, family: &Arc<ColumnFamily>, trigger: Trigger) -> Result<(), CompactError> {
-        let result = self.merge(family, 0).and_then(|()| self.collect_blobs(family, trigger));
+        let result = self
+            .merge(family, 0, BottommostLevelCompaction::ForceOptimized)
+            .and_then(|()| self.collect_blobs(family, trigger));
         if self.database.family(family.name()).is_none() {
             // The partition has moved to another node in the meantime.
             return Ok(());
@@ -339,18 +359,27 @@ impl<F: Fn() -> u64> Compactor<F> {
     }
 
     /// Flushes `family` and rewrites all of its table files. `blob_bytes` is the size of the blobs that this will copy.
-    fn merge(&self, family: &Arc<ColumnFamily>, blob_bytes: u64) -> Result<(), CompactError> {
+    fn merge(
+        &self,
+        family: &Arc<ColumnFamily>,
+        blob_bytes: u64,
+        last_level: BottommostLevelCompaction,
+    ) -> Result<(), CompactError> {
         let (database, name) = (&*self.database, family.name());
         if database.corrupt_families().contains(&name) {
             return Err(CompactError::Corrupt);
         }
         let Some(handle) = database.cf_handle(name) else { return Ok(()) };
         let usage = SpaceUsage::measure(database, family);
-        self.check_space(usage.memtables + usage.merged_tables().min(COMPACTION_BYTES_MAX) + blob_bytes)?;
+        let step_bytes = usage.tables.min(COMPACTION_BYTES_MAX);
+        if self.check_space(usage.memtables + step_bytes + blob_bytes).is_err() {
+            let live = live_table_bytes(database, name, step_bytes).map_err(|error| CompactError::Storage(error.0))?;
+            self.check_space(usage.memtables + live + blob_bytes)?;
+        }
 
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        options.set_bottommost_level_compaction(last_level);
         // RocksDB's C API discards the result of a compaction, but a failure counts as a background error.
         let errors = || database.db().property_int_value(BACKGROUND_ERRORS).ok().flatten();
         let errors_before = errors();
@@ -379,7 +408,8 @@ impl<F: Fn() -> u64> Compactor<F> {
         } else {
             return Ok(());
         };
-        let result = self.collect_blobs_through(family, last.ok_or(CompactError::Incomplete)?.number, usage.tables);
+        let result =
+            self.collect_blobs_through(family, last.ok_or(CompactError::Incomplete)?.number, usage.tables, trigger);
         result.and(self.set_options(family, &[("enable_blob_garbage_collection", "false")]))
     }
 
@@ -389,31 +419,35 @@ impl<F: Fn() -> u64> Compactor<F> {
         family: &Arc<ColumnFamily>,
         last: u64,
         table_bytes: u64,
+        trigger: Trigger,
     ) -> Result<(), CompactError> {
-        let mut previous_oldest = None;
+        let (started, mut previous_oldest, mut is_retry) = (Instant::now(), None, false);
+        let has_collected =
+            |file: &BlobUsage| blob_usage(&self.database, family.name()).iter().all(|it| it.number != file.number);
         loop {
             let files = blob_usage(&self.database, family.name());
             let Some(oldest) = files.first().filter(|file| file.number <= last) else { return Ok(()) };
-            if previous_oldest.replace(oldest.number) == Some(oldest.number) {
-                return Err(CompactError::Incomplete);
-            }
+            let is_stuck = previous_oldest.replace(oldest.number) == Some(oldest.number);
+            let last_level = match (is_stuck, std::mem::replace(&mut is_retry, is_stuck)) {
+                (false, _) => BottommostLevelCompaction::ForceOptimized,
+                // `ForceOptimized` ends early if it meets a run of table files that were just written.
+                (true, false) => BottommostLevelCompaction::Force,
+                (true, true) => return Err(CompactError::Incomplete),
+            };
             // Short steps let automatic compactions run in between, but the table files should not dominate the cost.
             let room = (self.free_space)().saturating_sub(table_bytes.min(COMPACTION_BYTES_MAX));
             let budget = COMPACTION_BYTES_MAX.max(4 * table_bytes).min(room / 2);
-            let (mut count, mut bytes) = (0, 0);
-            for file in files.iter().take_while(|file| file.number <= last) {
-                let live = file.bytes.saturating_sub(file.garbage);
-                if count > 0 && bytes + live > budget {
-                    break;
-                }
-                (count, bytes) = (count + 1, bytes + live);
-            }
+            let (count, bytes) = next_step(&files, last, budget);
             // RocksDB multiplies the cutoff by the number of files and rounds down.
-            let cutoff = ((f64::from(count) + 0.1) / files.len() as f64).min(1.0).to_string();
+            let cutoff = ((count as f64 + 0.1) / files.len() as f64).min(1.0).to_string();
             self.check_space(bytes)?;
             let options = [("enable_blob_garbage_collection", "true"), ("blob_garbage_collection_age_cutoff", &cutoff)];
             self.set_options(family, &options)?;
-            self.merge(family, bytes)?;
+            self.merge(family, bytes, last_level)?;
+            // Other column families may have more to free by now. A later pass continues if this one is still due.
+            if trigger != Trigger::Manual && started.elapsed() >= PASS_INTERVAL && has_collected(oldest) {
+                return Ok(());
+            }
         }
     }
 

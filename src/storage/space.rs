@@ -16,11 +16,13 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use quorate_protocol::replica::{DigestCodec, DigestKey, KeyKind, ReadError};
 use rocksdb::properties::{AGGREGATED_TABLE_PROPERTIES, CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE, SSTABLES};
-use rocksdb::{WriteBatch, WriteOptions};
+use rocksdb::{ReadOptions, WriteBatch, WriteOptions};
 
 use crate::column_family::{CfName, ColumnFamily, FORMAT_KEY};
 use crate::database::{Database, DiskFailure};
+use crate::tuning::BLOB_BYTES_MIN;
 
 /// The number of replaced bytes that a shard accumulates for a column family before it commits them. Most commits thus
 /// need no extra row, and less than this is never worth a compaction.
@@ -28,6 +30,8 @@ pub(crate) const REPLACED_BYTES_MIN: u64 = 32 * 1024;
 /// Size of a column family's table files above which their compression is not measured. RocksDB holds its global mutex
 /// while it reads the properties of all files.
 const MEASURED_TABLE_BYTES_MAX: u64 = 1 << 30;
+/// Typical size of a row's lengths, sequence number and filter bits in a table file.
+const ROW_OVERHEAD_BYTES: usize = 16;
 
 /// The state from which one column family's obsolete bytes are estimated, shared by the storage threads.
 #[derive(Debug, Default)]
@@ -160,13 +164,29 @@ impl SpaceUsage {
         let replaced = scale(self.replaced, self.stored(), self.raw_tables + self.blobs + self.memtables);
         replaced.saturating_add(self.blob_garbage).min(self.stored())
     }
+}
 
-    /// Returns the estimated size of the table files after a merge, assuming that as few of the replaced records as
-    /// possible are in table files.
-    pub(crate) fn merged_tables(&self) -> u64 {
-        let replaced = self.replaced.saturating_sub(self.blobs);
-        self.tables.saturating_sub(scale(replaced, self.tables, self.raw_tables))
+/// Returns the uncompressed size of the rows that a merge of the column family `name` would write, but at most `limit`.
+///
+/// The replaced bytes cannot tell this, since they may be too high. Items are counted through the digest index, because
+/// iterating over their rows would read the blob files.
+pub(crate) fn live_table_bytes(database: &Database, name: CfName, limit: u64) -> Result<u64, ReadError> {
+    let Some(handle) = database.cf_handle(name) else { return Ok(0) };
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    let mut iter = database.iter_total_order(&handle, options);
+    let row_bytes = |key: usize, value: usize| (ROW_OVERHEAD_BYTES + key + value) as u64;
+    let (mut codec, mut total) = (DigestCodec::default(), 0);
+    iter.seek([KeyKind::Item as u8 + 1]);
+    while let Some((key, value)) = iter.item().filter(|_| total < limit) {
+        total += row_bytes(key.len(), value.len());
+        if let Some(item) = DigestKey::parse(key).map(|key| codec.decode(key, value)) {
+            let inline = usize::try_from(item.bytes).ok().filter(|bytes| *bytes < BLOB_BYTES_MIN);
+            total += row_bytes(item.key.len(), inline.unwrap_or_default());
+        }
+        iter.next();
     }
+    iter.status().map(|()| total.min(limit)).map_err(|error| database.read_error(name, error))
 }
 
 /// Returns `value * numerator / denominator` without overflow, or 0 if `denominator` is 0.

@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt as _;
 use super::*;
 use crate::CompactionControl;
 use crate::column_family::{CfName, ColumnFamily};
-use crate::compactor::{CompactError, Compactor, TINY_BLOB_FILES_MAX, Trigger};
-use crate::space::{SpaceUsage, blob_usage};
+use crate::compactor::{CompactError, Compactor, TINY_BLOB_FILES_MAX, Trigger, next_step};
+use crate::space::{BlobUsage, SpaceUsage, blob_usage};
 
 const PARTITION: CfName = CfName::Partition(PartitionId::new(0));
 const LARGE: usize = 64 * 1024;
@@ -38,7 +38,7 @@ impl Fixture {
             batch.mutations.push(put(0, &item_key("t", key, b""), &value(key)));
             batch.replaced.extend(self.values.insert(key, value(key)).map(|old| (PartitionId::new(0), old.len())));
         }
-        self.commit(&batch);
+        self.commit(&Batch { replaced: batch.replaced, ..indexed_batch(batch.mutations) });
     }
 
     fn commit(&self, batch: &Batch) {
@@ -169,6 +169,30 @@ fn one_surviving_value_per_blob_file_does_not_pin_the_files() {
     fixture.compactor(u64::MAX).automatic_pass();
     assert_eq!(fixture.usage().blobs / LARGE as u64, 4);
     fixture.assert_intact();
+}
+
+#[test]
+fn merge_starts_only_if_the_live_rows_fit() {
+    let mut fixture = Fixture::new(2, 1_000, 1_000);
+    let replaced = vec![(PartitionId::new(0), usize::MAX)];
+    fixture.commit(&Batch { replaced, ..batch(vec![put(0, &item_key("u", 0, b""), b"")]) });
+    let compactor = fixture.compactor(3 * MIB / 2);
+    let result = compactor.compact(&fixture.family(), Trigger::DiskFull);
+    assert!(matches!(result, Err(CompactError::NoSpace { .. })), "{result:?}");
+    fixture.delete(0..2_000);
+    assert_eq!(compactor.compact(&fixture.family(), Trigger::DiskFull), Ok(()));
+}
+
+#[test]
+fn full_disk_merges_for_a_small_share_of_the_blobs() {
+    let usage = SpaceUsage { tables: MIB, blobs: 10_000 * MIB, replaced: 10 * MIB, ..SpaceUsage::default() };
+    assert!(Trigger::DiskFull.is_due(&usage) && !Trigger::Prompt.is_due(&usage));
+}
+
+#[test]
+fn step_over_tiny_blob_files_cannot_spill_into_large_ones() {
+    let file = |number| BlobUsage { number, bytes: if number < 300 { 1 } else { 32 * MIB }, garbage: 0 };
+    assert_eq!(next_step(&(0..400).map(file).collect::<Vec<_>>(), 299, MIB), (201, 201));
 }
 
 #[test]
