@@ -122,10 +122,10 @@ impl Receipts {
         self.entries.iter().any(|receipt| receipt.covered_at.is_none() && context.covers(receipt.dot))
     }
 
-    /// Marks every retried write that `context` includes as overwritten, so that its duplicate attempts can be dropped.
-    /// `context` and `stamp` are the causal context and timestamp of the overwrite.
-    pub(super) fn mark_covered(&mut self, context: &CausalContext, stamp: Hlc) {
-        for receipt in self.entries.iter_mut().filter(|receipt| context.covers(receipt.dot)) {
+    /// Marks every retried write whose dot `covers` selects as overwritten, so that its duplicate attempts can be
+    /// dropped. `stamp` is the timestamp of the overwrite.
+    pub(super) fn mark_covered(&mut self, covers: impl Fn(Dot) -> bool, stamp: Hlc) {
+        for receipt in self.entries.iter_mut().filter(|receipt| covers(receipt.dot)) {
             receipt.covered_at = receipt.covered_at.max(Some(stamp));
         }
     }

@@ -321,7 +321,7 @@ impl Siblings {
             self.vector.add(own, stamp);
         }
         self.insert(version);
-        self.receipts.mark_covered(context, stamp);
+        self.receipts.mark_covered(|dot| context.covers(dot), stamp);
         self.resolve_lww(initial_policy, stamp);
         self.drop_replaced_attempts(initial_policy);
     }
@@ -334,6 +334,7 @@ impl Siblings {
         let count = self.versions.len();
         for replaced in self.versions.extract_if(.., |version| is_replaced(version)) {
             self.vector.add(replaced.dot, stamp);
+            self.receipts.mark_covered(|dot| dot == replaced.dot, stamp);
         }
         count - self.versions.len()
     }

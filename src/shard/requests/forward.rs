@@ -40,7 +40,7 @@ use crate::local::ShardContext;
 const FORWARD_TIMEOUT_FACTOR: u32 = 4;
 
 /// Minimum timeout for a forwarded request. An owner could not be expected to finish in less time.
-const FORWARD_TIMEOUT_MIN: core::time::Duration = core::time::Duration::from_millis(50);
+pub(super) const FORWARD_TIMEOUT_MIN: core::time::Duration = core::time::Duration::from_millis(50);
 
 /// Minimum time that must remain before the deadline for this node to start coordinating as a fallback.
 const FALLBACK_TIME_MIN: core::time::Duration = core::time::Duration::from_millis(1);

@@ -163,7 +163,7 @@ use self::lww::{clock_skew_error, needs_clock};
 use self::operation::{
     ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PutState, ReadPurpose,
 };
-use self::overwrite::{extend_context_if_full, is_pre_read_stale, set_pre_read_deadline};
+use self::overwrite::{extend_context_if_full, is_pre_read_stale, recheck_if_delayed, set_pre_read_deadline};
 use self::read::{NextStep, ReadCoordinator};
 use self::replicate::Replicator;
 use self::timers::TimerKind;
@@ -288,6 +288,7 @@ impl RequestCoordinator {
             pre_read_vectors: Vec::new(),
             pre_read_epoch: cx.env().purge.epoch,
             has_read_owners: false,
+            rechecked_after_delay: false,
             fetched_context: false,
             is_repeat: header.is_repeat(),
             minted: None,
@@ -401,7 +402,8 @@ impl RequestCoordinator {
         // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`). The same goes
         // for a new purge epoch, whose cut can raise a delayed attempt's timestamp above those of later writes.
         let is_cut_raised = policy == ConflictPolicy::LastWriterWins && put.pre_read_epoch != cx.env().purge.epoch;
-        let is_stale = is_cut_raised || is_pre_read_stale(put, &item, policy);
+        let age = cx.now().instant.since(operation.arrived_at);
+        let is_stale = recheck_if_delayed(put, &item, age) || is_cut_raised || is_pre_read_stale(put, &item, policy);
         if extend_context_if_full(put, &item, policy) || is_stale && !cx.env().has_bug(InjectedBug::UseStalePreRead) {
             put.pre_read_vectors.clear();
             put.remote_item = Some(item);

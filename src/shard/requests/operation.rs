@@ -214,6 +214,7 @@ impl ClientRequest {
 
 /// The state of a put that this node coordinates.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct PutState {
     pub(crate) request: PutRequest,
     /// The context that the client sent. Retry detection uses only this context.
@@ -239,6 +240,8 @@ pub(crate) struct PutState {
     pub(super) pre_read_epoch: PurgeEpoch,
     /// Whether `remote_item` includes the replies of a quorum of owners to the latest pre-read.
     pub(super) has_read_owners: bool,
+    /// Whether the put has repeated its pre-read because it was delayed for long enough to be retried.
+    pub(super) rechecked_after_delay: bool,
     /// Whether the put has tried to fetch the versions that its context covers.
     pub(super) fetched_context: bool,
     /// Whether an earlier attempt of this write may have been sent. The put then leaves a retry deduplication receipt

@@ -53,6 +53,10 @@
 //! The argument fails for the repeat of a write with a generated ID, whose first attempt left no receipt. Such a put
 //! replaces only what its pre-read found.
 //!
+//! A version also lacks the receipt if it was concurrent with the other attempt, or if that attempt was acknowledged by
+//! too few owners. A put that is old enough to have been retried therefore repeats its pre-read once anyway
+//! ([`recheck_if_delayed`]).
+//!
 //! # Limitations
 //!
 //! In these cases a retry is applied as a new write and replaces the writes made since its first attempt:
@@ -71,6 +75,7 @@ use quorate_protocol::types::Strictness;
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
 
+use super::forward::FORWARD_TIMEOUT_MIN;
 use super::operation::{ClientRequest, Operation, PutState, ReadPurpose, ReadState};
 use super::replicate::Replicator;
 use super::timers::TimerKind;
@@ -153,6 +158,15 @@ pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: Conflic
         ConflictPolicy::LastWriterWins => !vector.descends(&item.context()),
         ConflictPolicy::Siblings => put.request.mode.reads_first() && !vector.descends(&put.context.vector),
     })
+}
+
+/// Returns `true`, at most once per put, if the put must repeat its pre-read because its sender may have timed out and
+/// retried it, and `item` has changed since a replica replied. `age` is the time since the put arrived.
+pub(super) fn recheck_if_delayed(put: &mut PutState, item: &Siblings, age: Duration) -> bool {
+    age >= FORWARD_TIMEOUT_MIN
+        && item.versions().iter().any(|version| version.replaceable)
+        && put.pre_read_vectors.iter().any(|vector| !vector.descends(&item.context()))
+        && !std::mem::replace(&mut put.rechecked_after_delay, true)
 }
 
 /// Returns whether concurrent overwrites may replace the version that `put` creates.

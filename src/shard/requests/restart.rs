@@ -80,7 +80,7 @@ impl RequestRestarter<'_> {
             }
             ClientRequest::Put(put) => {
                 (put.remote_item, put.context, put.fetched_context) = (None, put.client_context.clone(), false);
-                put.has_read_owners = false;
+                (put.has_read_owners, put.rechecked_after_delay) = (false, false);
                 put.prior_writes.clear();
                 put.pre_read_vectors.clear();
                 self.0.prepare_put(cx, id);

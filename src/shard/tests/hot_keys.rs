@@ -1,5 +1,7 @@
 //! Tests of concurrent overwrites of one item: they replace each other, but no write that must be kept.
 
+use core::time::Duration;
+
 use bytes::Bytes;
 use quorate_protocol::types::limits::VERSIONS_MAX;
 use quorate_protocol::types::{Address, Durability, Strictness};
@@ -103,6 +105,40 @@ fn overtaken_attempt_does_not_replace_a_later_overwrite() {
             assert!(found == ["since"] || is_repeat_slow && found == ["first", "since"], "{k:?}: {found:?}");
         }
     }
+}
+
+#[test]
+fn stalled_attempt_of_a_deleted_write_keeps_a_concurrent_overwrite() {
+    let (mut cluster, k) = (three_nodes(), address("k"));
+    let retried = generated_overwrite(&cluster, &k, "retried");
+    let stalled = cluster.send_put(2, &retried);
+    overtake(&mut cluster, stalled, |cluster| {
+        let concurrent = cluster.send_put(2, &overwrite_request(&k, 2, "concurrent"));
+        overtake(cluster, concurrent, |cluster| {
+            cluster.drop_filter = Box::new(|packet| packet.to == 2);
+            cluster.advance(Duration::from_millis(60));
+            cluster.deliver_all();
+            let token = cluster.repeat(0, &retried).unwrap_put().token;
+            cluster.put(0, &PutRequest { mode: WriteMode::Delete, token, ..delete_request(&k, 3) }).unwrap_put();
+            cluster.drop_filter = Box::new(|_| false);
+        });
+    });
+    assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["concurrent"]);
+}
+
+#[test]
+fn replacing_a_concurrent_retry_also_replaces_its_stranded_attempt() {
+    let (mut cluster, k) = (three_nodes(), address("k"));
+    let retried = generated_overwrite(&cluster, &k, "retried");
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
+    cluster.send_put(2, &retried);
+    cluster.deliver_all();
+    cluster.drop_filter = Box::new(|_| false);
+    cluster.set_peer_up(0, 2, false);
+    let last = cluster.send_put(0, &overwrite_request(&k, 2, "last"));
+    overtake(&mut cluster, last, |cluster| drop(cluster.repeat(0, &retried).unwrap_put()));
+    assert_eq!(cluster.stored_item(2, &k).versions()[0].value, "retried");
+    assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["last"]);
 }
 
 #[test]
