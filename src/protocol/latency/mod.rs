@@ -29,6 +29,9 @@
 //!
 //! The tracker has no timer, and learns only while there are requests. At a few requests per second, recovery takes
 //! 30 pings instead of 3 s, and a peer with a slow disk gets one read after every 30 pings.
+//!
+//! The baseline includes idle peers. A client that saturates one partition can therefore rate its coordinator as slow,
+//! and then alternates between the owners.
 
 use core::time::Duration;
 use std::collections::BTreeMap;

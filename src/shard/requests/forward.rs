@@ -166,7 +166,8 @@ impl Forwarder {
             let shares = u32::try_from(forward.candidates.len()).unwrap_or(u32::MAX).saturating_add(2);
             let share = forward.deadline.since(now.instant) / shares;
             let peer_timeout = cx.env().peers.fallback_delay(peer, FORWARD_TIMEOUT_FACTOR, now.instant);
-            let timeout = peer_timeout.min(share).max(FORWARD_TIMEOUT_MIN);
+            let overload_timeout = cx.env().peers.latency.timeout_min() * FORWARD_TIMEOUT_FACTOR;
+            let timeout = peer_timeout.max(overload_timeout).min(share).max(FORWARD_TIMEOUT_MIN);
             cx.env_mut().peers.record_request(peer, now.instant);
             cx.env_mut().peers.latency.record_transfer(peer, bytes.len(), now.instant);
             cx.env_mut().outbox.push(Output::Send { peer, partition, correlation: id, bytes });
@@ -276,6 +277,8 @@ pub(super) fn hedge_forward(replicator: &mut Replicator, cx: &mut ShardContext<'
     let Some(peer) = candidates.min_by_key(|peer| env.peers.rank(*peer, now.instant)) else { return };
     if env.peers.latency.try_hedge_to(peer, forward.peer, now.instant) {
         forward.hedged_to = Some(peer);
+        // If both time out, try the owners that do not have the request first.
+        forward.candidates.sort_by_key(|candidate| *candidate != peer);
         env.counters.hedges += 1;
         let bytes = Frame::new(forward.header(id, now, env).as_forwarded(), forward.body.clone()).to_bytes();
         env.outbox.push(Output::Send { peer, partition: forward.partition, correlation: id, bytes });

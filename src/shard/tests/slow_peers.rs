@@ -141,3 +141,11 @@ fn overload_of_all_nodes_causes_no_hedge_storm() {
     let reads: usize = load.run(3_000, GETS_AND_PUTS, overloaded).requests.iter().sum();
     assert!(reads <= 3_000 * 106 / 100, "{reads}");
 }
+
+#[test]
+fn overload_of_all_nodes_repeats_no_forwarded_write() {
+    let overloaded = |_, step| 100 + step * 37 % 40;
+    let mut load = LoadedCluster::new(5);
+    load.run(1_000, GETS_AND_PUTS, overloaded);
+    assert_eq!(load.run(1_000, GETS_AND_PUTS, overloaded).repeats, 0);
+}
