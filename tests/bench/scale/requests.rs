@@ -75,19 +75,35 @@ pub(crate) async fn listing_and_reverse_range(options: &Options) -> Result<()> {
     drop(alone);
 
     fill(&shared.client, wide, 0..10_000, 128).await?;
+    reverse_range(options, &shared, "repeated", || Ok(wide.address(0))).await?;
+    // Nodes cache where a range ends. A new lower bound makes each read as expensive as the first one.
+    let reads = Cell::new(0_u64);
+    reverse_range(options, &shared, "first read", || {
+        let (first, sort) = (wide.address(0), format!("-{}", reads.replace(reads.get() + 1)));
+        Ok(Address::new(first.table().as_bytes().clone(), first.key().clone(), sort.into())?)
+    })
+    .await
+}
+
+async fn reverse_range(
+    options: &Options,
+    cluster: &Cluster,
+    kind: &str,
+    first: impl Fn() -> Result<Address>,
+) -> Result<()> {
     let (mut reverse, mut forward) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
         for (is_reverse, costs) in [(true, &mut reverse), (false, &mut forward)] {
             let read = async |(): &mut (), _| {
-                let range = shared.client.range(wide.address(0)).limit(10);
+                let range = cluster.client.range(first()?).limit(10);
                 let page = if is_reverse { range.reverse() } else { range }.send().await?;
                 ensure!(page.items.len() == 10, "the page has {} items", page.items.len());
                 Ok(())
             };
-            costs.push(closed_loop(&shared, options.round(1), &mut [(); 16], read).await?.per_operation.cpu_us);
+            costs.push(closed_loop(cluster, options.round(1), &mut [(); 16], read).await?.per_operation.cpu_us);
         }
     }
-    report_cpu("CPU of a range of 10 in 10,000 items, reverse / forward", reverse, forward, 2.0);
+    report_cpu(&format!("CPU of a range of 10 in 10,000 items, reverse / forward, {kind}"), reverse, forward, 2.0);
     Ok(())
 }
 
