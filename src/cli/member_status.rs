@@ -127,14 +127,16 @@ pub(super) fn repair_age_cell(status: &NodeStatus) -> TableCell {
     TableCell::styled(units::age(age), style)
 }
 
-/// Formats the status table's HINTS cell: the number and size of the writes that a node stores for hinted handoff.
+/// Formats the status table's HINTS cell: the number and size of a node's hints, and the number of its key hints.
 pub(super) fn hints_cell(status: &NodeStatus) -> TableCell {
-    match status.hints {
-        0 => TableCell::new("0"),
-        hints => {
-            let text = format!("{} ({})", units::count(hints as f64), units::bytes(status.hint_bytes));
-            TableCell::styled(text, TextStyle::Warn)
-        }
+    let records = format!("{} ({})", units::count(status.hints as f64), units::bytes(status.hint_bytes));
+    let keys =
+        format!("{} {}", units::count(status.key_hints as f64), if status.key_hints == 1 { "key" } else { "keys" });
+    match (status.hints, status.key_hints) {
+        (0, 0) => TableCell::new("0"),
+        (_, 0) => TableCell::styled(records, TextStyle::Warn),
+        (0, _) => TableCell::styled(keys, TextStyle::Warn),
+        _ => TableCell::styled(format!("{records} + {keys}"), TextStyle::Warn),
     }
 }
 
@@ -178,6 +180,7 @@ pub(super) mod tests {
             obsolete_bytes: 3 << 20,
             hints: 0,
             hint_bytes: 0,
+            key_hints: 0,
             repair_age_ms: Some(6_000),
             unrepaired_partitions: 0,
             clock_skew_ms: 0,
@@ -240,6 +243,8 @@ pub(super) mod tests {
         assert_eq!(of(Some(180_000), 0), ("3m".to_owned(), Some(TextStyle::Warn)));
         assert_eq!(of(Some(7 * 3_600_000), 0), ("7h".to_owned(), Some(TextStyle::Bad)));
         assert_eq!(of(None, 5), ("5 unrepaired".to_owned(), Some(TextStyle::Warn)));
+        let keys = hints_cell(&NodeStatus { key_hints: 12, ..status() });
+        assert_eq!((keys.text.as_str(), keys.style), ("12 keys", Some(TextStyle::Warn)));
         let kept = hints_cell(&NodeStatus { hints: 1_234, hint_bytes: 5_000, ..status() });
         assert_eq!((&*kept.text, kept.style), ("1.2k (4.9 KiB)", Some(TextStyle::Warn)));
     }

@@ -563,6 +563,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         obsolete_bytes: 1 << 20,
         hints: 4,
         hint_bytes: 5_000,
+        key_hints: 0,
         repair_age_ms: Some(6_000),
         unrepaired_partitions: 0,
         clock_skew_ms: 0,

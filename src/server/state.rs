@@ -386,6 +386,7 @@ impl NodeShared {
             obsolete_bytes: self.storage_stats.obsolete_bytes(),
             hints: summary.hints,
             hint_bytes: summary.hint_bytes,
+            key_hints: summary.key_hints,
             repair_age_ms: summary.in_sync.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             unrepaired_partitions: summary.unrepaired_partitions,
             clock_skew_ms: self.peer_clocks.offset_ms(self.clock.now()),
@@ -410,6 +411,7 @@ impl NodeShared {
             let (hints, hint_bytes) = report.hints;
             summary.hints += hints;
             summary.hint_bytes += hint_bytes;
+            summary.key_hints += report.key_hints;
             for (_, since) in &report.in_sync {
                 partitions += 1;
                 summary.unrepaired_partitions += u32::from(since.is_none());
@@ -489,6 +491,7 @@ impl NodeShared {
 struct ReplicaSummary {
     hints: u64,
     hint_bytes: u64,
+    key_hints: u64,
     /// The longest time since any partition last matched all its other replicas, or `None` if unknown for any
     /// partition.
     in_sync: Option<Duration>,

@@ -16,17 +16,25 @@ use quorate_protocol::ring::ReplicaRole;
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    CompareReply, CompareRequest, DiffReply, Failure, FailureCode, Frame, Kind, MergeRequest, ReadReply, ReadRequest,
-    ReadResult, decode_control,
+    BulkRepair, CompareReply, CompareRequest, DiffReply, Failure, FailureCode, Frame, Kind, MergeRequest, ReadReply,
+    ReadRequest, ReadResult, decode_control,
 };
 use rand_core::Rng;
 
-use crate::env::{Now, ShardEnv, Ticket, TicketTable};
+use crate::env::{ANNOUNCE_INTERVAL, Now, ShardEnv, Ticket, TicketTable};
 use crate::local::{LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, pairs_of};
 
 /// Delay before a differing Merkle leaf is compared again. It is long enough for in-flight writes to reach both
 /// replicas.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
+/// Minimum time after a peer comes up before an exchange with it lists items. The nodes that hold hints need it to
+/// reconnect and announce their delivery. Each exchange waits up to twice as long, so that one of them goes first.
+const RECONNECT_DELAY: Duration = Duration::from_millis(1_500);
+/// Number of differing items from which an exchange is a bulk repair. Writes in flight rarely account for as many.
+const BULK_ITEMS: u64 = 64;
+/// Maximum time for which an exchange waits for bulk repairs: enough for millions of key hints, but less than half of a
+/// default purge epoch.
+pub(crate) const DEFERRAL_MAX: Duration = Duration::from_secs(120);
 /// Time without progress after which an anti-entropy exchange with another replica fails.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum interval between two checks for anti-entropy exchanges that are due.
@@ -70,6 +78,27 @@ struct RunningExchange {
     /// Whether anti-entropy can repair only the local replica, because the peer's disk is full and the peer has
     /// rejected an item.
     is_one_way: bool,
+    /// Whether the exchange was ended in order to wait for a bulk repair.
+    is_deferred: bool,
+    /// The time before which the exchange lists no items, unless it is awaited. See [`RECONNECT_DELAY`].
+    list_after: Instant,
+    /// The number of differing items found so far.
+    differences: u64,
+    /// The earliest time at which the exchange next announces itself as a bulk repair.
+    announce_at: Instant,
+}
+
+impl RunningExchange {
+    /// Counts a differing item, and announces the exchange as a bulk repair to both replicas once there are many.
+    fn count_difference(&mut self, cx: &mut ShardContext<'_>) {
+        let (now, partition) = (cx.now().instant, self.pair.partition);
+        self.differences += 1;
+        if self.differences >= BULK_ITEMS && self.announce_at <= now {
+            self.announce_at = now.after(ANNOUNCE_INTERVAL);
+            cx.env_mut().bulk_repairs.mark_active(now, partition);
+            cx.send_rpc(self.pair, Kind::BulkRepair, &BulkRepair { partition });
+        }
+    }
 }
 
 /// An outstanding request of an anti-entropy exchange, with the state needed to handle the reply.
@@ -117,6 +146,10 @@ pub(crate) struct AntiEntropy {
     /// For each partition-peer pair whose anti-entropy exchanges encounter unreadable items, the time of the first such
     /// exchange.
     unreadable_since: BTreeMap<ExchangePair, Instant>,
+    /// The time at which each pair first waited for a bulk repair since its last completed exchange.
+    deferred_since: BTreeMap<ExchangePair, Instant>,
+    /// The time at which each peer last came up.
+    up_since: BTreeMap<u16, Instant>,
 }
 
 impl AntiEntropy {
@@ -183,6 +216,7 @@ impl AntiEntropy {
         self.schedule.remove(partition);
         cx.local_mut().mark_unrepaired(partition);
         self.unreadable_since.retain(|pair, _| pair.partition != partition);
+        self.deferred_since.retain(|pair, _| pair.partition != partition);
         if cx.local().has_partition(partition) {
             for pair in pairs_of(cx.env(), partition) {
                 self.schedule.add(pair, cx.now().instant, true);
@@ -208,6 +242,7 @@ impl AntiEntropy {
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, up: bool) {
         let peer_index = u16::try_from(peer.as_index()).unwrap_or(u16::MAX);
         if up {
+            self.up_since.insert(peer_index, cx.now().instant);
             self.schedule.mark_peer_dirty(peer_index, cx.now().instant);
             return self.wake_by(cx.now().instant);
         }
@@ -238,6 +273,11 @@ impl AntiEntropy {
         for exchange_id in due {
             let Some(running) = self.running.get_mut(&exchange_id) else { continue };
             if running.pause_until.is_some_and(|until| until <= now) {
+                // This is not decided when the pause begins, because every node is briefly unverified after a restart.
+                if now < running.list_after && !cx.awaits_exchange(running.pair) {
+                    running.pause_until = Some(running.list_after);
+                    continue;
+                }
                 running.pause_until = None;
                 running.exchange.handle_pause();
                 self.drive(cx, exchange_id);
@@ -273,6 +313,7 @@ impl AntiEntropy {
         let deadline = cx.now().instant.after(EXCHANGE_TIMEOUT);
         let exchange = Exchange::new(pair.partition, cx.env().view.layout.partition_bits());
         let (pause_until, throttled_until, is_driving) = (None, None, false);
+        let delay = RECONNECT_DELAY + RECONNECT_DELAY * (cx.env_mut().rng.next_u32() % 1_024) / 1_024;
         let running = RunningExchange {
             pair,
             exchange,
@@ -285,6 +326,10 @@ impl AntiEntropy {
             peer_lags: false,
             peer_unverified: false,
             is_one_way: false,
+            is_deferred: false,
+            list_after: self.up_since.get(&pair.peer).map_or(cx.now().instant, |since| since.after(delay)),
+            differences: 0,
+            announce_at: cx.now().instant,
         };
         self.running.insert(exchange_id, running);
         self.drive(cx, exchange_id);
@@ -335,7 +380,10 @@ impl AntiEntropy {
                     let rpc_id = cx.send_rpc(pair, Kind::Diff, &request);
                     self.rpcs.insert(rpc_id, rpc);
                 }
-                ExchangeStep::Sync(difference) => self.sync_item(cx, exchange_id, pair, difference),
+                ExchangeStep::Sync(difference) => {
+                    running.count_difference(cx);
+                    self.sync_item(cx, exchange_id, pair, difference);
+                }
                 ExchangeStep::Done(outcome) => {
                     self.finish_exchange(cx, exchange_id, outcome);
                     return;
@@ -454,6 +502,18 @@ impl AntiEntropy {
         if counts && !is_leaving(cx, pair.partition) { on_success } else { SyncResult::Failed }
     }
 
+    /// Returns whether an exchange should end and be retried, because a bulk repair is removing its differences.
+    ///
+    /// A deferred exchange counts toward nothing. One that a verification or a move awaits is never deferred.
+    fn should_defer(&mut self, cx: &ShardContext<'_>, exchange_id: u64, reply: &CompareReply) -> bool {
+        let Some(&RunningExchange { pair, differences: 0, .. }) = self.running.get(&exchange_id) else { return false };
+        let now = cx.now().instant;
+        (reply.in_bulk_repair || cx.env().bulk_repairs.is_active(now, pair.partition))
+            && !reply.sums.is_empty()
+            && !cx.awaits_exchange(pair)
+            && now.since(*self.deferred_since.entry(pair).or_insert(now)) < DEFERRAL_MAX
+    }
+
     /// Handles a peer's response to an anti-entropy request. `frame` is `None` if the request failed.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         let Some(rpc) = self.rpcs.remove(&rpc_id) else { return };
@@ -463,7 +523,12 @@ impl AntiEntropy {
             ExchangeRpc::Compare { exchange } => {
                 let reply = (kind == Some(Kind::CompareReply)).then(|| CompareReply::decode(body()).ok()).flatten();
                 let Some(reply) = reply else { return self.fail_exchange(cx, exchange) };
+                let is_deferred = self.should_defer(cx, exchange, &reply);
                 let Some(running) = self.running.get_mut(&exchange) else { return };
+                if is_deferred {
+                    running.is_deferred = true;
+                    return self.fail_exchange(cx, exchange);
+                }
                 running.peer_unverified |= reply.unverified;
                 running.peer_lags |=
                     !reply.ready || frame.is_some_and(|it| it.header.purge_epoch < cx.env().purge.epoch);
@@ -599,11 +664,16 @@ impl AntiEntropy {
             cx.local_mut().mark_repaired(pair);
         }
         self.wake_by(cx.now().instant);
+        if running.is_deferred {
+            cx.env_mut().counters.exchanges_deferred += 1;
+            return self.schedule.expedite(pair, cx.now().instant.after(ANNOUNCE_INTERVAL));
+        }
         if outcome == ExchangeOutcome::Failed {
             cx.env_mut().counters.exchanges_failed += 1;
             return;
         }
         cx.env_mut().counters.exchanges_completed += 1;
+        self.deferred_since.remove(&pair);
         if cx.awaits_exchange(pair) {
             self.handle_completed(cx, &running, outcome);
         }

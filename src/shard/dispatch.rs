@@ -8,17 +8,21 @@
 //!
 //! The state machines interact only through this module. They share a [`ShardContext`], which depends on none of them.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
+use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::latency::PING_CORRELATION;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemKey, ItemPage, ReadError, ReadId};
-use quorate_protocol::types::{Instant, PartitionId, Strictness};
+use quorate_protocol::types::{Instant, NodeId, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
+use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, Kind};
 
 use crate::anti_entropy::AntiEntropy;
 use crate::env::{Correlation, ShardEnv, Source, Ticket};
 use crate::handoff::Handoff;
+use crate::key_hints::KeyHints;
 use crate::local::{LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
 use crate::orphan_hints::OrphanHintRecovery;
 use crate::purge::{EpochConfirmation, Purger};
@@ -45,6 +49,7 @@ pub(crate) struct Dispatcher {
     purger: Purger,
     recheck: Recheck,
     handoff: Handoff,
+    pub(crate) key_hints: KeyHints,
     orphan_hints: OrphanHintRecovery,
     pub(crate) rebalancer: Rebalancer,
 }
@@ -64,6 +69,7 @@ impl Dispatcher {
             purger: Purger::default(),
             recheck: Recheck::default(),
             handoff: Handoff::default(),
+            key_hints: KeyHints::default(),
             orphan_hints: OrphanHintRecovery::default(),
             rebalancer: Rebalancer::default(),
         }
@@ -83,6 +89,8 @@ impl Dispatcher {
     fn handle_event(&mut self, cx: &mut ShardContext<'_>, event: ShardEvent) {
         match event {
             ShardEvent::ExchangeNeeded(pair) => self.anti_entropy.schedule_soon(cx.now(), pair),
+            ShardEvent::WriteMissed(pair, key) => self.key_hints.handle_missed_write(cx, pair, key),
+            ShardEvent::HintDelivered(node) => self.announce_hints(cx, node),
             ShardEvent::ExchangeConfirmed(pair, config_id) => {
                 cx.mark_compared(pair);
                 self.rebalancer.handle_compared(cx, pair, config_id);
@@ -104,6 +112,20 @@ impl Dispatcher {
             }
             ShardEvent::PeerConfigUpdated(partition) => self.restart_requests(cx, partition),
             ShardEvent::Purged => self.anti_entropy.wake_by(cx.now().instant),
+        }
+    }
+
+    /// Announces a bulk repair of each partition that still has hints of either kind for `node`, if that is due.
+    fn announce_hints(&self, cx: &mut ShardContext<'_>, node: NodeId) {
+        let (now, Some(peer)) = (cx.now().instant, cx.env().view.peer_of(node)) else { return };
+        if self.key_hints.partitions(node).chain(cx.local().hints().partitions(peer)).next().is_none() {
+            cx.env_mut().bulk_repairs.finish_delivery(peer);
+        } else if cx.env_mut().bulk_repairs.continue_delivery(now, peer) {
+            let partitions = self.key_hints.partitions(node).chain(cx.local().hints().partitions(peer));
+            for partition in partitions.collect::<BTreeSet<_>>() {
+                let pair = ExchangePair { partition, peer: peer.as_u16() };
+                cx.send_rpc(pair, Kind::BulkRepair, &BulkRepair { partition });
+            }
         }
     }
 
@@ -171,6 +193,7 @@ impl Dispatcher {
             Some(Kind::Compare) => AntiEntropyServer::accept_compare(cx, source, frame),
             Some(Kind::Diff) => self.anti_entropy_server.accept_diff(cx, source, frame),
             Some(Kind::Page) => self.anti_entropy_server.accept_page(cx, source, frame),
+            Some(Kind::BulkRepair) => AntiEntropyServer::accept_bulk_repair(cx, source, frame),
             Some(Kind::ReplicaConfig) => self.rebalancer.accept_config(cx, source, frame),
             _ => Err(Failure::new(
                 FailureCode::Unsupported,
@@ -222,6 +245,8 @@ impl Dispatcher {
             repair::handle_response(cx, peer, rpc_id, frame);
         } else if self.recheck.has_rpc(rpc_id) {
             self.recheck.handle_response(cx, rpc_id, frame);
+        } else if self.key_hints.has_rpc(rpc_id) {
+            self.key_hints.handle_response(cx, rpc_id, frame);
         } else if self.transfer.has_rpc(rpc_id) {
             self.transfer.handle_response(cx, rpc_id, frame);
         } else {
@@ -233,6 +258,7 @@ impl Dispatcher {
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
         let up = cx.env().peers.is_up(peer);
         Handoff::handle_peer(cx, peer, up);
+        self.key_hints.handle_peer(cx, peer);
         self.rebalancer.handle_peer(cx, peer, up);
         self.anti_entropy.handle_peer(cx, peer, up);
         self.process_events(cx);
@@ -250,6 +276,7 @@ impl Dispatcher {
             return requests.min();
         }
         let hints = Handoff::next_wake(env, local).into_iter().chain(self.orphan_hints.next_wake(local));
+        let hints = hints.chain(self.key_hints.next_wake());
         let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
         let background = background.chain(self.purger.next_wake()).chain(local.scrubs().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
@@ -269,6 +296,7 @@ impl Dispatcher {
         }
         self.orphan_hints.handle_tick(cx);
         self.handoff.handle_tick(cx);
+        self.key_hints.handle_tick(cx);
         self.recheck.handle_tick(cx);
         self.rebalancer.handle_tick(cx);
         self.transfer.handle_tick(cx);
@@ -292,6 +320,9 @@ impl Dispatcher {
         id: ReadId,
         result: Result<Option<Bytes>, ReadError>,
     ) {
+        if self.key_hints.awaits_read(id) {
+            return self.key_hints.handle_lookup(cx, id, &result);
+        }
         let Some(mut read) = cx.finish_read(id, result) else { return };
         for ticket in std::mem::take(&mut read.tickets) {
             if let Some(copy) = cx.copy_for_waiter(&read, ticket) {
@@ -320,6 +351,7 @@ impl Dispatcher {
             Ticket::Transfer(id) => self.transfer.handle_local_read(cx, item, id, copy),
             Ticket::Purge(id) => self.purger.handle_local_read(cx, item.0, id, copy),
             Ticket::OrphanHint(id) => self.orphan_hints.handle_local_read(cx, item, id, copy),
+            Ticket::KeyHint(peer) => self.key_hints.handle_local_read(cx, item, peer, copy),
             Ticket::Repair => repair::handle_local_read(cx, item.1, &copy),
         }
     }
@@ -343,9 +375,12 @@ impl Dispatcher {
 
     /// Routes a batch of hinted handoff items that was read from disk to the state machine that requested it.
     pub(crate) fn handle_hints(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<HintPage, ReadError>) {
-        match self.orphan_hints.awaits_page(id) {
-            true => self.orphan_hints.handle_page(cx, page),
-            false => self.handoff.handle_page(cx, id, page),
+        if self.orphan_hints.awaits_page(id) {
+            self.orphan_hints.handle_page(cx, page);
+        } else if self.key_hints.awaits_read(id) {
+            self.key_hints.handle_page(cx, id, page);
+        } else {
+            self.handoff.handle_page(cx, id, page);
         }
     }
 

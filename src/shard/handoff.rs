@@ -14,17 +14,17 @@
 use core::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{HintId, HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
+use quorate_protocol::replica::{HintId, HintKind, HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
 use quorate_protocol::types::{Instant, PartitionId, backoff};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, MergeReply, MergeRequest};
 use rand_core::Rng;
 
 use crate::env::{Correlation, Output, ShardEnv};
-use crate::local::{DELIVERY_TIMEOUT, HintTarget, LocalState, PAGE_BYTES, PAGE_HINTS, ShardContext};
+use crate::local::{DELIVERY_TIMEOUT, HintTarget, LocalState, PAGE_BYTES, PAGE_HINTS, ShardContext, ShardEvent};
 
 /// Initial and maximum delay between handoff attempts. The delay doubles with each failure.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+pub(crate) const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
 
 /// The state machine that delivers stored hints to their target nodes (hinted handoff).
 #[derive(Debug, Default)]
@@ -78,7 +78,8 @@ impl Handoff {
             self.send_hint(cx, peer, key, &record);
         }
         let Some((from, after)) = cx.local().hints().target(peer).and_then(HintTarget::next_position) else { return };
-        if let Some(partition) = cx.local().hints().next_partition(peer, from) {
+        let next = cx.local().hints().partitions(peer).find(|partition| *partition >= from);
+        if let Some(partition) = next {
             let after = after.filter(|_| partition == from);
             return Self::read_page(cx, peer, partition, after);
         }
@@ -103,7 +104,10 @@ impl Handoff {
         if let Some(target) = cx.hint_target_mut(peer) {
             target.start_page(id, partition, after.clone(), uncommitted);
         }
-        cx.list_hints(id, HintRange { target: node, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
+        cx.list_hints(
+            id,
+            HintRange { kind: HintKind::Record, target: node, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES },
+        );
     }
 
     /// Queues a page of hints from the storage for delivery and advances the cursor.
@@ -168,6 +172,9 @@ impl Handoff {
         if delivered && !changed && !cx.local().items().is_latched(&key) && !cx.local().items().is_written(&key) {
             cx.env_mut().counters.hints_delivered += 1;
             cx.remove_hint(&key, record_bytes);
+        }
+        if delivered && let Some(HintId { target, .. }) = key.hint_id() {
+            cx.notify(ShardEvent::HintDelivered(target));
         }
         self.deliver(cx, peer);
     }

@@ -34,6 +34,7 @@
 //! | `requests` | Coordination of client requests |
 //! | `replica` | Handling of peer requests (reads, merges and comparisons), scans and inspection |
 //! | `handoff` | Delivery of hints to their targets (Dynamo 4.6) |
+//! | `key_hints` | Storage and delivery of the keys whose writes another owner has missed |
 //! | `orphan_hints` | Recovery of hints that are corrupt or whose target does not own the partition |
 //! | `anti_entropy` | Exchanges with other replicas (Dynamo 4.7) |
 //! | `repair` | Repair of corrupt items from the other owners |
@@ -48,6 +49,7 @@ mod anti_entropy;
 mod dispatch;
 mod env;
 mod handoff;
+mod key_hints;
 mod local;
 mod orphan_hints;
 mod purge;
@@ -119,7 +121,11 @@ impl Shard {
         malformed.map_or(Ok(()), Err)?;
         let mut env = ShardEnv::new(config, view, seed, configs);
         let mut local = LocalState::load(&mut env, storage)?;
-        let dispatcher = Dispatcher::new(&env, &mut local);
+        let mut dispatcher = Dispatcher::new(&env, &mut local);
+        storage.load_hints(&mut |row, bytes| {
+            local.load_hint(&env, row, bytes);
+            dispatcher.key_hints.load(&env, row);
+        })?;
         Ok(Self { env, local, dispatcher, ready: Vec::new(), turn_size: TurnSize::default() })
     }
 
@@ -403,6 +409,7 @@ impl Shard {
     /// Returns whether any operation is waiting for an fsync.
     pub fn handle_committed(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) -> bool {
         self.ready.append(&mut self.env.outbox);
+        self.dispatcher.key_hints.finish_commit();
         for waiters in self.local.finish_commit(sequence) {
             self.wake_waiters(now, waiters, storage);
         }
@@ -509,6 +516,12 @@ impl Shard {
     #[must_use]
     pub fn hint_usage(&self) -> (u64, u64) {
         (self.local.hints().count(), self.local.hints().bytes())
+    }
+
+    /// Returns the number of stored key hints, which [`Shard::hint_usage`] does not include.
+    #[must_use]
+    pub fn key_hint_count(&self) -> u64 {
+        self.dispatcher.key_hints.count()
     }
 
     /// Returns how long this process has known of its oldest stored hint, or zero if there are no hints.

@@ -18,7 +18,7 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::replica::{HintId, HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
+use quorate_protocol::replica::{HintId, HintKind, HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
 use quorate_protocol::types::{Address, Instant, NodeId, PartitionId};
 
 use crate::env::{Ticket, TicketTable};
@@ -105,7 +105,10 @@ impl OrphanHintRecovery {
         }
         self.scan.page = Some(id);
         self.scan.cursor = Some((target, partition, after.clone()));
-        cx.list_hints(id, HintRange { target, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
+        cx.list_hints(
+            id,
+            HintRange { kind: HintKind::Record, target, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES },
+        );
     }
 
     /// Handles a page of undeliverable hints read from disk. Each hint is redirected to the current owners of its

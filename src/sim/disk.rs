@@ -93,6 +93,8 @@ pub(crate) struct SimDisk {
     pub(crate) fail_sync: bool,
     /// The probability that a lookup fails, in parts per million.
     pub(crate) read_errors: u32,
+    /// The probability that a lookup of a key hint fails, which drops the key hint, in parts per million.
+    pub(crate) key_hint_errors: u32,
     /// The factor by which lookups and fsyncs are slowed down.
     pub(crate) slowdown: u64,
     /// The backup that `Fault::RestoreBackup` restores next, if one was taken.
@@ -350,7 +352,11 @@ impl SimDisk {
         partition: PartitionId,
         key: &ItemKey,
     ) -> Result<Option<Bytes>, ReadError> {
-        if rng.chance(self.read_errors) {
+        if key.key_hint_parts().is_some() {
+            if rng.chance(self.key_hint_errors) {
+                return Err(ReadError("simulated read error".to_owned()));
+            }
+        } else if rng.chance(self.read_errors) {
             return match bug {
                 Some(SimBug::ErrorAsAbsent) => Ok(None),
                 _ => Err(ReadError("simulated read error".to_owned())),
@@ -396,11 +402,11 @@ impl SimDisk {
     /// Lists hints for a shard. The simulated disk stores hints in the same map as the items of their partition.
     pub(crate) fn hints(&self, range: &HintRange) -> HintPage {
         let Some(map) = self.committed.get(&range.partition) else { return HintPage::default() };
-        let prefix: Bytes = hint_prefix(range.target, range.partition).into();
+        let prefix: Bytes = hint_prefix(range.kind, range.target, range.partition).into();
         let from = range.after.as_ref().map_or_else(|| prefix.clone(), |key| key.as_bytes().clone());
         let after = |key: &Bytes| range.after.as_ref().is_none_or(|after| key > after.as_bytes());
         let mut rows = map.range(from..).take_while(|(key, _)| key.starts_with(&prefix)).filter(|(key, _)| after(key));
-        let key = |bytes: &Bytes| ItemKey::from_hint_bytes(bytes.clone()).expect("only hints have this prefix");
+        let key = |bytes: &Bytes| ItemKey::from_hint_row(bytes.clone()).expect("only hints have this prefix");
         let hints = rows.by_ref().take(range.limit).map(|(at, record)| (key(at), record.clone())).collect();
         HintPage { hints, more: rows.next().is_some() }
     }
@@ -454,6 +460,20 @@ impl SimDisk {
     /// Returns the keys and records of all committed hints.
     pub(crate) fn stored_hints(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.committed.values().flat_map(|map| rows_of_kind(map, KeyKind::Hint))
+    }
+
+    /// Returns the rows of all committed key hints.
+    pub(crate) fn stored_key_hints(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        self.committed.values().flat_map(|map| rows_of_kind(map, KeyKind::KeyHint))
+    }
+
+    /// Removes all key hints, as the rebuild of a corrupt column family may. Returns their number.
+    pub(crate) fn lose_key_hints(&mut self) -> u64 {
+        let count = self.stored_key_hints().count() as u64;
+        for partition in self.committed.keys().copied().collect::<Vec<_>>() {
+            self.retain(partition, |key| key[0] != KeyKind::KeyHint as u8);
+        }
+        count
     }
 
     /// Silently corrupts a random item by flipping a bit of a value or truncating the record. Returns its location.
@@ -694,8 +714,8 @@ impl Storage for ShardDisk<'_> {
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {
-        for (key, record) in self.disk.stored_hints() {
-            let key = ItemKey::from_hint_bytes(key.clone()).ok_or_else(|| ReadError("invalid hint key".to_owned()))?;
+        for (key, record) in self.disk.stored_hints().chain(self.disk.stored_key_hints()) {
+            let key = ItemKey::from_hint_row(key.clone()).ok_or_else(|| ReadError("invalid hint key".to_owned()))?;
             visit(&key, record.len());
         }
         Ok(())

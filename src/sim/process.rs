@@ -57,6 +57,15 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let unverified = node.is_unverified() && !trust;
     let generation = node.disk.open();
     node.disk.corrupt_checkpoints(&mut SimRng::new(sim.now, "checkpoints"));
+    // Key hints would hide the faults of anti-entropy, so a third of the seeds drop all of them and a third drop some.
+    node.disk.key_hint_errors = match sim.options.seed % 3 {
+        0 => 0,
+        1 => 200_000,
+        _ => 1_000_000,
+    };
+    if node.disk.key_hint_errors > 0 {
+        sim.stats.key_hints_lost += node.disk.lose_key_hints();
+    }
     // At bootstrap, every node stores the initial layout. A node that loses its disk later must query its peers.
     let skips_admission = sim.options.bug == Some(SimBug::Purge(PurgeBug::SkipAdmission));
     if sim.now == 0 || skips_admission {
@@ -415,8 +424,7 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     let (corrupt, slowdown) = (node.corrupt, node.slowdown);
     let Some(sim_shard) = node.shards.get_mut(usize::from(shard_id.shard)) else { return };
     let Some(shard) = &mut sim_shard.shard else { return };
-    sim.stats.concurrent_overwrites_max =
-        sim.stats.concurrent_overwrites_max.max(shard.counters().concurrent_overwrites);
+    sim.stats.record_maximums(shard.counters());
     if shard.counters().corruptions_detected > 0 && !corrupt {
         let message = format!(
             "shard {} of n{} detected corruption, although none was injected",

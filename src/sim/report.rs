@@ -51,6 +51,14 @@ pub struct SimStats {
     pub items: u64,
     /// The number of acknowledged writes whose quorum included a hint on a fallback.
     pub hinted_writes: u64,
+    /// The number of key hints that a disk lost between two processes.
+    pub key_hints_lost: u64,
+    /// The highest number of key hints that any shard delivered.
+    pub key_hints_delivered_max: u64,
+    /// The highest number of key hints that any shard dropped.
+    pub key_hints_dropped_max: u64,
+    /// The highest number of exchanges that any shard deferred.
+    pub exchanges_deferred_max: u64,
     /// The number of node clones that ran concurrently with their original.
     pub clones: u64,
     /// The number of connections from node clones that a peer accepted.
@@ -80,6 +88,13 @@ pub struct SimStats {
 }
 
 impl SimStats {
+    pub(crate) fn record_maximums(&mut self, counters: &quorate_shard::Counters) {
+        self.concurrent_overwrites_max = self.concurrent_overwrites_max.max(counters.concurrent_overwrites);
+        self.key_hints_delivered_max = self.key_hints_delivered_max.max(counters.key_hints_delivered);
+        self.key_hints_dropped_max = self.key_hints_dropped_max.max(counters.key_hints_dropped);
+        self.exchanges_deferred_max = self.exchanges_deferred_max.max(counters.exchanges_deferred);
+    }
+
     /// Adds the counters of another simulation run to `self`.
     pub fn add(&mut self, run: &Self) {
         self.events += run.events;
@@ -102,6 +117,10 @@ impl SimStats {
         self.virtual_ms += run.virtual_ms;
         self.items += run.items;
         self.hinted_writes += run.hinted_writes;
+        self.key_hints_lost += run.key_hints_lost;
+        self.key_hints_delivered_max = self.key_hints_delivered_max.max(run.key_hints_delivered_max);
+        self.key_hints_dropped_max = self.key_hints_dropped_max.max(run.key_hints_dropped_max);
+        self.exchanges_deferred_max = self.exchanges_deferred_max.max(run.exchanges_deferred_max);
         self.clones += run.clones;
         self.clones_admitted += run.clones_admitted;
         self.clones_rejected += run.clones_rejected;

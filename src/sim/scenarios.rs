@@ -160,6 +160,7 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::IgnoreConfigMismatch
         | InjectedBug::WriteCurrentSetOnly
         | InjectedBug::ReadyWithoutExchange
+        | InjectedBug::KeepObsoleteKeyHints
         | InjectedBug::KeepHintsOfFormerOwners => {
             with_rebalancing(options, &[Fault::ChangeLayout, Fault::OneWayCut, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);

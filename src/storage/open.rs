@@ -199,7 +199,7 @@ fn has_incomplete_blob_file(database: &Database, name: CfName) -> bool {
 fn is_startup_state_readable(database: &Database, name: CfName) -> bool {
     let (from, until) = match name {
         CfName::Meta => return true,
-        CfName::Hints => (KeyKind::Hint as u8, KeyKind::Hint as u8 + 1),
+        CfName::Hints => (KeyKind::Hint as u8, KeyKind::KeyHint as u8 + 1),
         CfName::Partition(_) => (KeyKind::Change as u8, KeyKind::Change as u8 + 1),
     };
     let Some(handle) = database.cf_handle(name) else { return true };

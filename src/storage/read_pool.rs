@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
-    DigestRange, HintRange, ItemKey, ItemRange, KeyRange, ReadError, ReadId, ScanRange, ScrubRange,
+    DigestRange, HintRange, ItemKey, ItemRange, KeyRange, ReadError, ReadId, ScanRange, ScrubRange, is_in_hints_family,
 };
 use quorate_protocol::types::PartitionId;
 
@@ -195,7 +195,7 @@ impl ReadJob {
 
 /// Reads the record of an item or hint. May block on the disk.
 fn lookup(database: &Database, partition: PartitionId, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
-    let name = if key.is_hint() { CfName::Hints } else { CfName::Partition(partition) };
+    let name = if is_in_hints_family(key.as_bytes()) { CfName::Hints } else { CfName::Partition(partition) };
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(partition))?;
     let found = database.db().get_pinned_cf(&handle, key.as_bytes());
     let found = found.map_err(|error| database.read_error(name, error))?;

@@ -265,10 +265,10 @@ impl Storage for ShardStorage<'_> {
         if let Some(record) = self.item_cache.get(partition, key.as_bytes()) {
             return Lookup::Ready(Ok(Some(record)));
         }
-        if !key.is_hint() && self.writer(partition).is_none() {
+        if !is_in_hints_family(key.as_bytes()) && self.writer(partition).is_none() {
             return Lookup::Ready(Err(missing_partition(partition)));
         }
-        let writer = match key.is_hint() {
+        let writer = match is_in_hints_family(key.as_bytes()) {
             true => self.hints.as_ref(),
             false => self.writers.get(partition.as_index()).and_then(Option::as_ref),
         };

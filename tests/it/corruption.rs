@@ -251,7 +251,7 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
     for key in 0..ITEMS {
         put_with_write_id(&cluster.http(key % 3), &item_path("kept", &key.to_string()), key);
     }
-    let pending = |node: usize| cluster.http(node).metric("quorate_hints_pending");
+    let pending = |node: usize| cluster.http(node).metric("quorate_hints_pending{kind=\"record\"}");
     let fallback = (0..3).max_by(|a, b| pending(*a).total_cmp(&pending(*b))).expect("the range is not empty");
     let kept = pending(fallback);
     assert!(kept >= 2.0, "n{} has too few hints: {kept}", fallback + 1);

@@ -1,10 +1,11 @@
 //! Hinted handoff: writes succeed on fallback nodes while two of five nodes are down, and the hints are delivered when
-//! those nodes return.
+//! those nodes return. A cluster without fallback nodes uses key hints.
 
 use std::collections::BTreeMap;
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
+use crate::support::process::Signal;
 use crate::wait_for;
 
 const TABLE: &str = "handoff";
@@ -43,7 +44,7 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
     let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);
     let mut acked = BTreeMap::new();
     write(&cluster.http(0), 0..50, &mut acked);
-    assert!(metric_value(&cluster.http(0), "quorate_hints_pending").is_some_and(|pending| pending == 0.0));
+    assert!(cluster.http(0).metric("quorate_hints_pending") == 0.0);
 
     // Some partitions lose two of three owners. One fallback then completes W = 2, so no write may fail.
     cluster.nodes[3].kill();
@@ -87,7 +88,7 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
         if found == ["alive"; 4] { Ok(()) } else { Err(format!("{found:?}")) }
     });
     wait_for("all hints are delivered", || {
-        let pending = sum(&cluster, &[0, 1, 2, 3, 4], "quorate_hints_pending");
+        let pending: f64 = cluster.http_clients().iter().map(|http| http.metric("quorate_hints_pending")).sum();
         if pending == 0.0 { Ok(()) } else { Err(format!("{pending} hints")) }
     });
     let delivered = sum(&cluster, &[0, 1, 2], "quorate_hints_delivered_total");
@@ -110,6 +111,40 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
         let ages: Vec<_> = restarted.iter().map(|http| metric_value(http, "quorate_repair_age_seconds")).collect();
         if ages.iter().all(Option::is_some) { Ok(()) } else { Err(format!("{ages:?}")) }
     });
+}
+
+#[test]
+fn key_hints_survive_a_crash_and_repair_a_restarted_node_without_anti_entropy() {
+    let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
+    let wait_for_pending = |cluster: &TestCluster, expected: f64| {
+        wait_for("n1 has the expected number of key hints", || {
+            let pending = cluster.http(0).metric("quorate_hints_pending{kind=\"key\"}");
+            if pending.total_cmp(&expected).is_eq() { Ok(()) } else { Err(format!("{pending} of {expected}")) }
+        });
+    };
+    cluster.nodes[2].signal(Signal::TERM);
+    cluster.nodes[2].wait();
+    write(&cluster.http(0), 0..100, &mut BTreeMap::new());
+    wait_for_pending(&cluster, 100.0);
+    let export = cluster.quorate().args(["export"]).run().expect_code(0);
+    assert!(!export.stderr.contains("hint"), "{}", export.stderr);
+
+    cluster.nodes[0].kill();
+    cluster.start_node(0);
+    cluster.wait_ready(&[0, 1]);
+    write(&cluster.http(0), 50..150, &mut BTreeMap::new());
+    wait_for_pending(&cluster, 150.0);
+    assert_eq!(cluster.status(0)["node"]["key_hints"], 150);
+
+    cluster.start_node(2);
+    cluster.wait_all_ready();
+    wait_for_pending(&cluster, 0.0);
+    wait_for("n3 has compared all its partitions", || {
+        metric_value(&cluster.http(2), "quorate_repair_age_seconds").ok_or_else(|| "no repair age".to_owned())
+    });
+    assert!(cluster.http(0).metric("quorate_key_hints_delivered_total") >= 150.0);
+    let differences = sum(&cluster, &[0, 1, 2], "quorate_exchange_differences_total");
+    assert!(differences == 0.0, "anti-entropy found {differences} differences");
 }
 
 /// An export that may be missing acknowledged writes must not look like a complete backup.

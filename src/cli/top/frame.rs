@@ -275,6 +275,7 @@ pub(super) fn to_json(cluster: &ClusterSamples, interval: Duration) -> Json {
             "queued_p99": rates.and_then(|rates| rates.queued),
             "hints": status.ok().map(|status| status.hints),
             "hint_bytes": status.ok().map(|status| status.hint_bytes),
+            "key_hints": status.ok().map(|status| status.key_hints),
             "repair_age_ms": status.ok().and_then(|status| status.repair_age_ms),
         })
     };

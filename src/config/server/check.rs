@@ -39,7 +39,7 @@ const WRITE_BUFFERS_DEFAULT_MAX: ByteSize = ByteSize::new(256 << 20);
 const ITEM_CACHE_MIN: ByteSize = ByteSize::new(1 << 20);
 const HTTP_PORT_DEFAULT: u16 = 7480;
 const HINTS_DEFAULT: ByteSize = ByteSize::new(1 << 30);
-const HINTS_MIN: ByteSize = ByteSize::new(1 << 20);
+const HINTS_MIN: ByteSize = ByteSize::new(0);
 const READ_THREADS_DEFAULT: usize = 2;
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// Maximum length of a DNS host name, in bytes.

@@ -167,7 +167,7 @@ pub struct StorageConfig {
     /// `read_threads`: the number of threads for reads that miss the cache, 1 to 64. Default 2. Each thread allows one
     /// more concurrent disk read, at the cost of its stack.
     pub read_threads: usize,
-    /// `hint_bytes_max`: the disk space for hints per unreachable node, 1 MiB to 1 TiB. Default 1 GiB. Hints beyond the
+    /// `hint_bytes_max`: the disk space for hints per unreachable node, 0 to 1 TiB. Default 1 GiB. Hints beyond the
     /// limit are rejected and do not count toward W. A higher limit covers a longer outage without anti-entropy.
     pub hint_bytes_max: ByteSize,
     /// `disk_reserve`: the free disk space below which new values and hints are rejected, 16 MiB to 1 TiB. Below half

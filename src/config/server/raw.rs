@@ -221,6 +221,7 @@ section! {
         read_threads: Number = Default "2",
 
         /// Disk space for hinted handoff, per unreachable node. Further hints for that node are rejected.
+        /// The same limit applies separately to key hints. With "0 B", only anti-entropy repairs missed writes.
         hint_bytes_max: Bytes = Default "\"1 GiB\"",
 
         /// Free space to keep on the file system of data_dir, at least 16 MiB. Defaults to 2% of the disk, but at least

@@ -56,6 +56,8 @@ pub struct NodeCondition {
     obsolete_bytes: u64,
     hints: u64,
     hint_bytes: u64,
+    /// The number of keys whose writes other owners have missed. They are not included in `hints`.
+    key_hints: u64,
     /// The milliseconds since anti-entropy last found every partition on this node to match its other replicas. Null
     /// until all partitions have matched once.
     repair_age_ms: Option<u64>,
@@ -88,6 +90,7 @@ impl From<NodeStatus> for NodeCondition {
             obsolete_bytes: status.obsolete_bytes,
             hints: status.hints,
             hint_bytes: status.hint_bytes,
+            key_hints: status.key_hints,
             repair_age_ms: status.repair_age_ms,
             unrepaired_partitions: status.unrepaired_partitions,
             clock_skew_ms: status.clock_skew_ms,

@@ -169,6 +169,12 @@ impl WriteQuorum {
         self.stored.contains(slot)
     }
 
+    /// Returns whether a fallback has stored the write as a hint for the given owner.
+    #[must_use]
+    pub const fn is_hinted(&self, slot: Slot) -> bool {
+        self.on_fallback.contains(slot)
+    }
+
     /// Returns whether the write needs a fallback node for the given owner: no copy is stored for that owner, no hint
     /// is outstanding, and a fallback may still be tried.
     #[must_use]

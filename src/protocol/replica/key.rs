@@ -14,9 +14,10 @@
 //!   expiry index       0b | expiry time u64 | item key
 //!   purge index        0c | timestamp u64 | item key
 //!   digest index       0d | table 00 | hash u64 | esc(key) 00 00 | esc(sort key) 00 00
+//!   key hint           0f | target node u128 | partition u16 | item key
 //! ```
 //!
-//! Kinds 07 to 09 are in the column family `hints`, because they exist even if this node does not store the partition.
+//! Kinds 07 to 09 and 0f are in the column family `hints`, which exists even if this node does not store the partition.
 //! `esc` turns 00 into 00 FF, so that within one hash, byte order equals (key, sort key) order.
 
 use std::borrow::{Borrow, Cow};
@@ -59,6 +60,18 @@ pub enum KeyKind {
     PurgeIndex = 12,
     /// A row of the digest index, with the hash and length of one item record.
     Digest = 13,
+    /// A key hint: an empty row that names an item of which another owner has missed a write.
+    KeyHint = 15,
+}
+
+/// The form in which a node remembers a write that an owner has missed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum HintKind {
+    /// A fallback's hint, which holds the item's record.
+    Record = KeyKind::Hint as u8,
+    /// An owner's key hint, which only names the item.
+    Key = KeyKind::KeyHint as u8,
 }
 
 /// An index of a partition's items by the time at which they are due for TTL expiry or for tombstone purging
@@ -129,7 +142,8 @@ pub const TRANSFER_UNVERIFIED: &[u8] = &[u8::MAX, 0];
 /// need not own.
 #[must_use]
 pub fn is_in_hints_family(key: &[u8]) -> bool {
-    let kinds = [KeyKind::Hint, KeyKind::QuarantinedHint, KeyKind::ReplicaConfig].map(|kind| kind as u8);
+    let kinds =
+        [KeyKind::Hint, KeyKind::QuarantinedHint, KeyKind::ReplicaConfig, KeyKind::KeyHint].map(|kind| kind as u8);
     key.first().is_some_and(|kind| kinds.contains(kind))
 }
 
@@ -140,7 +154,7 @@ pub fn replica_config_key(partition: PartitionId) -> Bytes {
     Bytes::copy_from_slice(&[KeyKind::ReplicaConfig as u8, high, low])
 }
 
-/// The storage key of an item, or of a hint for it.
+/// The storage key of an item, or of a hint or key hint for it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ItemKey(Bytes);
 
@@ -189,10 +203,34 @@ impl ItemKey {
     /// Returns the key of a hint for this item.
     #[must_use]
     pub fn hint_key(&self, hint: HintId) -> Self {
-        let mut out = hint_prefix(hint.target, hint.partition);
+        let mut out = hint_prefix(HintKind::Record, hint.target, hint.partition);
         out.put_u32(hint.epoch.as_u32());
         out.put_slice(&self.0);
         Self(out.into())
+    }
+
+    /// Returns the storage key of a key hint for this item.
+    #[must_use]
+    pub fn key_hint_row(&self, target: NodeId, partition: PartitionId) -> Self {
+        let mut out = hint_prefix(HintKind::Key, target, partition);
+        out.put_slice(&self.0);
+        Self(out.into())
+    }
+
+    /// Returns the target, partition and item key of a key hint, or `None` for any other row. The item key is not
+    /// validated, so that a malformed row can be deleted like any other.
+    #[must_use]
+    pub fn key_hint_parts(&self) -> Option<(NodeId, PartitionId, Self)> {
+        let mut rest = self.0.strip_prefix(&[KeyKind::KeyHint as u8])?;
+        let (target, partition) = (NodeId::new(rest.try_get_u128().ok()?), PartitionId::new(rest.try_get_u16().ok()?));
+        Some((target, partition, Self(self.0.slice_ref(rest))))
+    }
+
+    /// Wraps `bytes` as the storage key of a hint of either [`HintKind`], or returns `None` if they are malformed.
+    #[must_use]
+    pub fn from_hint_row(bytes: Bytes) -> Option<Self> {
+        let key = Self(bytes);
+        (key.key_hint_parts().is_some() || key.hint_parts().is_some()).then_some(key)
     }
 
     /// Returns the storage key under which a corrupt record of this item or hint is quarantined.
@@ -288,11 +326,11 @@ impl Borrow<[u8]> for ItemKey {
     }
 }
 
-/// Returns the storage key prefix of all hints for one target node and partition.
+/// Returns the storage key prefix of all hints of one kind for one target node and partition.
 #[must_use]
-pub fn hint_prefix(target: NodeId, partition: PartitionId) -> Vec<u8> {
+pub fn hint_prefix(kind: HintKind, target: NodeId, partition: PartitionId) -> Vec<u8> {
     let mut out = Vec::with_capacity(HINT_PREFIX_BYTES + 64);
-    out.put_u8(KeyKind::Hint as u8);
+    out.put_u8(kind as u8);
     out.put_u128(target.as_u128());
     out.put_u16(partition.as_u16());
     out

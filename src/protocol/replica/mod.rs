@@ -14,8 +14,8 @@ pub use change_log::{ChangeLog, LOG_BYTES_MAX, RETRY_WINDOW_MS, change_key, chan
 pub use copy::{UnreadableCopy, decode_verified, decode_verified_row, verified_header};
 pub use digest_index::{DigestCodec, DigestKey, DigestRange, MapCursor, RowCursor, ScrubPage, ScrubRange};
 pub use key::{
-    DueIndex, HintId, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, hint_prefix,
-    is_in_hints_family, replica_config_key, sort_key_suffix,
+    DueIndex, HintId, HintKind, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
+    hint_prefix, is_in_hints_family, replica_config_key, sort_key_suffix,
 };
 pub use listing::{KeysCursor, Listing, ListingStep};
 pub use page::{RangePage, RangeRow};

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{DigestRange, ItemKey, ScrubRange};
+use super::{DigestRange, HintKind, ItemKey, ScrubRange};
 use crate::merkle::{ListedItem, item_hash};
 use crate::types::{NodeId, PartitionId, WallTime};
 
@@ -88,6 +88,8 @@ pub struct ScanPage {
 /// The parameters for listing one page of the hints for a target node and partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HintRange {
+    /// The kind of hints to list.
+    pub kind: HintKind,
     /// The owner for which the hints are stored.
     pub target: NodeId,
     /// The partition of the hinted items.
@@ -103,7 +105,7 @@ pub struct HintRange {
 /// A page of hints in key order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HintPage {
-    /// The key and item record of each hint.
+    /// The key and item record of each hint. The record of a key hint is empty.
     pub hints: Vec<(ItemKey, Bytes)>,
     /// Whether more hints may follow this page.
     pub more: bool,
@@ -246,6 +248,7 @@ pub trait Storage {
     /// Starts listing hints. The page is passed to `Shard::handle_hints` with `id`.
     fn list_hints(&mut self, id: ReadId, range: HintRange);
 
-    /// Calls `visit` with the key and record size of each stored hint. Called once when a shard starts, and may block.
+    /// Calls `visit` with the key and record size of each stored hint of either kind. Called once when a shard starts,
+    /// and may block.
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError>;
 }

@@ -308,7 +308,8 @@ fn ranges() {
 fn exchanges() {
     let partition = PartitionId::new(3);
     let compare = CompareRequest { partition, root: 9, inner: vec![1, 63] };
-    let compared = CompareReply { ready: true, unverified: true, incarnation: 4, sums: vec![5; 64] };
+    let compared =
+        CompareReply { ready: true, unverified: true, in_bulk_repair: true, incarnation: 4, sums: vec![5; 64] };
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
     let keys = DiffRequest {
         partition,

@@ -310,6 +310,8 @@ pub struct NodeStatus {
     pub hints: u64,
     /// The total size of the stored hints in bytes.
     pub hint_bytes: u64,
+    /// The number of key hints. They hold no data, and are not included in `hints`.
+    pub key_hints: u64,
     /// The milliseconds since every local partition last agreed with its other owners, or `None` until anti-entropy has
     /// covered them all.
     pub repair_age_ms: Option<u64>,

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   Compare       partition u16 | root u64 | count u8 | inner node u8*
-//!   CompareReply  flags u8 (1 ready, 2 unverified) | incarnation u64 | count u16 | sum u64*
+//!   CompareReply  flags u8 (1 ready, 2 unverified, 4 in bulk repair) | incarnation u64 | count u16 | sum u64*
 //!   Diff          partition u16 | leaves u64*64 | after len u16 | after | until len u16 | until | count u16 | sum u64*
 //!   DiffReply     more u8 | count u16 | group u8* | count u16 | (key len u16 | key | hash u64)*
 //!   KeysReply     status u8 (0 all, 1 more, 2 same) | count u16 | (key len u16 | key | hash u64)*
+//!   BulkRepair    partition u16
 //!   Page          partition u16 | after len u16 | after
 //!   PageReply     more u8 | count u16 | (key len u16 | key | record len u32 | record)*
 //! ```
@@ -40,6 +41,8 @@ pub struct CompareReply {
     pub ready: bool,
     /// Whether the replica may lack acknowledged writes.
     pub unverified: bool,
+    /// Whether the replica is taking part in a bulk repair, whose work an exchange would repeat.
+    pub in_bulk_repair: bool,
     /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
     pub incarnation: u64,
     /// The requested Merkle tree hashes, or empty if both replicas have the same root hash.
@@ -79,6 +82,13 @@ pub struct KeysReply {
     pub status: PageStatus,
     /// The key and hash of each item, in key order.
     pub items: Vec<(Bytes, u64)>,
+}
+
+/// An announcement that the sender is sending a replica many missed writes, so that exchanges can wait for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BulkRepair {
+    /// The partition that is being repaired.
+    pub partition: PartitionId,
 }
 
 /// A request for a page of full item records, sent by a node that is copying a partition.
@@ -138,7 +148,7 @@ impl CompareRequest {
 
 impl Body for CompareReply {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u8(u8::from(self.ready) * (1 + 2 * u8::from(self.unverified)));
+        out.put_u8(u8::from(self.ready) * (1 + 2 * u8::from(self.unverified) + 4 * u8::from(self.in_bulk_repair)));
         out.put_u64(self.incarnation);
         out.put_u16(u16::try_from(self.sums.len()).expect("a tree has 4,096 leaves"));
         for sum in &self.sums {
@@ -159,7 +169,7 @@ impl CompareReply {
             sums.push(reader.u64("sum")?);
         }
         reader.finish()?;
-        Ok(Self { ready: ready != 0, unverified: ready & 2 != 0, incarnation, sums })
+        Ok(Self { ready: ready != 0, unverified: ready & 2 != 0, in_bulk_repair: ready & 4 != 0, incarnation, sums })
     }
 }
 
@@ -247,6 +257,22 @@ impl KeysReply {
         let items = read_items(&mut reader)?;
         reader.finish()?;
         Ok(Self { status, items })
+    }
+}
+
+impl Body for BulkRepair {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u16(self.partition.as_u16());
+    }
+}
+
+impl BulkRepair {
+    /// Decodes the message from a frame body. Fails if the body is malformed.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let partition = PartitionId::new(reader.u16("partition")?);
+        reader.finish()?;
+        Ok(Self { partition })
     }
 }
 

@@ -170,6 +170,8 @@ kinds! {
     Compact = 80,
     /// The progress of the latest requested compaction, if any: a [`super::CompactionProgress`].
     CompactReply = 81,
+    /// Announces that the sender is sending a replica many missed writes. The reply is a [`Kind::Pong`].
+    BulkRepair = 88,
 }
 
 impl Kind {
@@ -218,6 +220,7 @@ impl Kind {
             | Self::Diff
             | Self::ReplicaConfig
             | Self::Page
+            | Self::BulkRepair
             | Self::EpochCheck
             | Self::PurgeGossip
             | Self::Members => {

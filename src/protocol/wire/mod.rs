@@ -37,7 +37,7 @@ pub use control::{
     TableRecord, ViewReply, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 pub use exchange::{
-    CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,
+    BulkRepair, CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,
 };
 pub use failure::{Failure, FailureCode};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
@@ -86,6 +86,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         CompareReply::decode(body.clone()).is_ok(),
         DiffRequest::decode(body.clone()).is_ok(),
         DiffReply::decode(body.clone()).is_ok(),
+        BulkRepair::decode(body.clone()).is_ok(),
         PageRequest::decode(body.clone()).is_ok(),
         PageReply::decode(body.clone()).is_ok(),
         ReplicaConfigRequest::decode(body.clone()).is_ok(),

@@ -249,7 +249,16 @@ const METRICS: &[Metric] = &[
         purge_blockers,
     ),
     // Hinted handoff.
-    gauge("quorate_hints_pending", "Number of hints awaiting handoff to other nodes.", |n| n.sum(|s| s.hints) as f64),
+    family(
+        "quorate_hints_pending",
+        Gauge,
+        &["kind"],
+        "Number of hints awaiting handoff: record (a fallback's copy) or key (names an item that this node owns).",
+        |n, out| {
+            out.push(&["record"], n.sum(|s| s.hints) as f64);
+            out.push(&["key"], n.sum(|s| s.key_hints) as f64);
+        },
+    ),
     gauge("quorate_hints_bytes", "Total size of the hints awaiting handoff.", |n| n.sum(|s| s.hint_bytes) as f64),
     gauge("quorate_scrub_oldest_seconds", "Longest time for which a local partition has not been scrubbed.", |n| {
         n.shards.iter().map(|shard| shard.oldest_scrub).max().unwrap_or_default().as_secs_f64()

@@ -219,6 +219,7 @@ impl<'db> ShardDriver<'db> {
             background_share: f64::from(self.shard.background_permille()) / 1_000.0,
             live_bytes: self.shard.usage().bytes,
             hints: self.shard.hint_usage(),
+            key_hints: self.shard.key_hint_count(),
             oldest_hint: self.shard.oldest_hint_age(now),
             oldest_scrub: self.shard.oldest_scrub_age(now),
             moves: self.shard.moves(),

@@ -48,6 +48,7 @@ pub(crate) struct ShardReport {
     pub(crate) live_bytes: u64,
     /// The number of pending hints and their total size in bytes.
     pub(crate) hints: (u64, u64),
+    pub(crate) key_hints: u64,
     /// The age of the oldest pending hint when the report was created.
     pub(crate) oldest_hint: Duration,
     /// The longest time for which a partition has not been scrubbed.
@@ -76,6 +77,7 @@ impl ShardReport {
             background_share: self.background_share,
             hints,
             hint_bytes,
+            key_hints: self.key_hints,
             oldest_hint: self.oldest_hint + elapsed,
             oldest_scrub: self.oldest_scrub,
             in_sync_ages: self.in_sync.iter().map(age).collect(),

@@ -80,6 +80,12 @@ counters! {
     hints_corrupt: u64,
     /// Number of hints redirected to the current owners because their target no longer owned the partition.
     hints_redirected: u64,
+    /// Number of key hints stored: keys of items whose writes another owner missed.
+    key_hints_stored: u64 => "quorate_key_hints_stored_total",
+    /// Number of key hints whose item was delivered to the owner that had missed it.
+    key_hints_delivered: u64 => "quorate_key_hints_delivered_total",
+    /// Number of key hints that were not stored or not delivered, leaving any repair to anti-entropy.
+    key_hints_dropped: u64 => "quorate_key_hints_dropped_total",
     /// Number of requests sent to a fallback node in place of an owner.
     fallback_requests: u64 => "quorate_fallback_requests_total",
     /// Number of requests that this node coordinated as a fallback, without owning the item.
@@ -90,6 +96,8 @@ counters! {
     exchanges_completed: u64 => "quorate_exchanges_completed_total",
     /// Number of anti-entropy exchanges that failed or were canceled.
     exchanges_failed: u64 => "quorate_exchanges_failed_total",
+    /// Number of anti-entropy exchanges postponed because hints or another exchange were repairing the replica.
+    exchanges_deferred: u64 => "quorate_exchanges_deferred_total",
     /// Number of items that anti-entropy found to differ between replicas.
     differences: u64 => "quorate_exchange_differences_total",
     /// Number of pages of keys that anti-entropy found to be identical on both replicas.

@@ -103,6 +103,8 @@ pub enum InjectedBug {
     /// Deliberately violates H10 (hints follow ownership): hints for a former owner are kept instead of being
     /// redirected.
     KeepHintsOfFormerOwners,
+    /// Deliberately violates H10 (hints follow ownership): key hints are kept after their partition has moved.
+    KeepObsoleteKeyHints,
     /// Deliberately violates H11 (removal needs a drain or consent): a node leaves the cluster before it has handed
     /// over its data.
     LeaveWithoutDrain,
@@ -113,7 +115,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 38] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -149,6 +151,7 @@ impl InjectedBug {
         Self::SkipRecheck,
         Self::DropBeforeLastExchange,
         Self::KeepHintsOfFormerOwners,
+        Self::KeepObsoleteKeyHints,
         Self::LeaveWithoutDrain,
         Self::KeepActorOnMove,
     ];

@@ -2,6 +2,7 @@
 //!
 //! This module does not deal with items. Stored data is managed by `local`, which depends on it.
 
+mod bulk_repairs;
 mod correlation;
 mod counters;
 mod deadline;
@@ -13,6 +14,7 @@ mod throttle;
 mod tickets;
 mod transfer_rate;
 
+pub(super) use bulk_repairs::ANNOUNCE_INTERVAL;
 pub(super) use correlation::{Correlation, FORWARD_BIT};
 pub use counters::{CounterMetric, Counters};
 pub use deadline::REQUEST_KIND_LABELS;
@@ -44,6 +46,7 @@ use quorate_protocol::wire::{
 use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
+use self::bulk_repairs::BulkRepairs;
 use self::deadline::{budget_of, kind_label};
 use self::owners::PartitionTable;
 use self::peers::Peers;
@@ -70,7 +73,8 @@ pub struct ShardConfig {
     pub unverified: bool,
     /// Whether the operator accepts the loss of data that no other owner can restore (`--accept-loss`).
     pub accept_loss: bool,
-    /// Maximum bytes of hints that this shard stores for one target node.
+    /// Maximum bytes of hints that this shard stores for one target node. The same limit applies separately to key
+    /// hints, so that they never displace a hint that could count toward W.
     pub hint_bytes_max: u64,
     /// Approximate maximum size of one partition's change log, in bytes. Only the simulator uses a value other than
     /// [`quorate_protocol::replica::LOG_BYTES_MAX`].
@@ -100,6 +104,7 @@ pub(crate) struct ShardEnv {
     pub(crate) outbox: Vec<Output>,
     pub(crate) counters: Counters,
     pub(crate) throttle: Throttle,
+    pub(crate) bulk_repairs: BulkRepairs,
     #[cfg(any(test, feature = "fault-injection"))]
     pub(crate) injected_bug: Option<InjectedBug>,
     /// Whether the shard is shutting down and rejects new client requests.
@@ -133,6 +138,7 @@ impl ShardEnv {
             outbox: Vec::new(),
             counters: Counters::default(),
             throttle: Throttle::default(),
+            bulk_repairs: BulkRepairs::default(),
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: None,
             stopping: false,

@@ -30,6 +30,8 @@ pub(crate) enum Ticket {
     /// A read needed to redirect a hint whose target node no longer owns the partition. It fetches the local item or
     /// hint that will receive the data.
     OrphanHint(u64),
+    /// A read of an item that is to be sent to the peer with this index because of a key hint.
+    KeyHint(u16),
     /// The reread of a corrupt item that is being repaired.
     Repair,
     /// A read of one of an item's hints, on behalf of a peer or an operator.

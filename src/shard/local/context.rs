@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::{
-    DigestRange, HintRange, ItemPage, ItemRange, KeyRange, Mutation, ReadId, ScanRange, Storage,
+    DigestRange, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, Mutation, ReadId, ScanRange, Storage,
 };
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::PeerIndex;
@@ -72,6 +72,12 @@ impl<'a> ShardContext<'a> {
         self.local.batch.mutations.push(mutation);
     }
 
+    /// Deletes the row of a key hint in the next commit, and counts it toward the next compaction.
+    pub(crate) fn delete_key_hint(&mut self, partition: PartitionId, row: &ItemKey) {
+        self.local.batch.replaced_hint_bytes += row.as_bytes().len();
+        self.write_metadata(Mutation { partition, key: row.as_bytes().clone(), value: None });
+    }
+
     /// Asks the storage to cache the item that is stored next.
     pub(crate) fn cache_next_write(&mut self) {
         self.local.batch.coordinated.push(self.local.batch.mutations.len());
@@ -84,6 +90,11 @@ impl<'a> ShardContext<'a> {
 
     pub(crate) fn list_items(&mut self, id: ReadId, range: ItemRange) {
         self.storage.list_items(id, range);
+    }
+
+    /// Looks up a committed row that holds no record. Items and hints must go through `read_local` instead.
+    pub(crate) fn read_row(&mut self, id: ReadId, partition: PartitionId, row: &ItemKey) -> Lookup {
+        self.storage.read(id, partition, row)
     }
 
     pub(crate) fn list_hints(&mut self, id: ReadId, range: HintRange) {

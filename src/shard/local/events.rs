@@ -1,8 +1,9 @@
 //! The events through which a shard's state machines notify each other without depending on each other.
 
 use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::types::PartitionId;
+use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::wire::Frame;
 
 use crate::env::Source;
@@ -12,6 +13,10 @@ use crate::env::Source;
 pub(crate) enum ShardEvent {
     /// Two replicas should be compared soon, for example because one may have missed a write.
     ExchangeNeeded(ExchangePair),
+    /// Another owner may have missed a write to the item with this key, and no fallback holds a hint for it.
+    WriteMissed(ExchangePair, ItemKey),
+    /// The given node has acknowledged the delivery of a hint or key hint.
+    HintDelivered(NodeId),
     /// A completed anti-entropy exchange now counts toward moving a partition under the given replica configuration.
     /// The replicas that this node synced with have lost no data in the meantime.
     ExchangeConfirmed(ExchangePair, LayoutId),

@@ -322,10 +322,10 @@ impl Hints {
         targeted.sum::<u64>() + self.orphans.count_of(partition)
     }
 
-    /// Returns the first partition at or after `from` that has hints for `target`.
-    pub(crate) fn next_partition(&self, target: PeerIndex, from: PartitionId) -> Option<PartitionId> {
-        let last = PartitionId::new(u16::MAX);
-        self.usage.range((target, from)..=(target, last)).next().map(|((_, partition), _)| *partition)
+    /// Returns the partitions that have hints for `target`.
+    pub(crate) fn partitions(&self, target: PeerIndex) -> impl Iterator<Item = PartitionId> {
+        let all = (target, PartitionId::new(0))..=(target, PartitionId::new(u16::MAX));
+        self.usage.range(all).map(|((_, partition), _)| *partition)
     }
 
     /// Returns the total number of stored hints, including those whose target node does not own their partition.

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
-    Batch, ChangeLog, DigestCodec, DotIssuer, HintId, KeyKind, Mutation, ReadError, Storage, TRANSFER_COMPLETE,
-    TRANSFER_UNVERIFIED,
+    Batch, ChangeLog, DigestCodec, DotIssuer, HintId, ItemKey, KeyKind, Mutation, ReadError, Storage,
+    TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
 };
 use quorate_protocol::ring::RemovedBy;
 use quorate_protocol::types::{Instant, PartitionId};
@@ -60,7 +60,7 @@ pub(crate) struct LocalState {
 }
 
 impl LocalState {
-    /// Loads the change logs and Merkle trees of this shard's partitions, and counts the stored hints.
+    /// Loads the change logs and Merkle trees of this shard's partitions.
     ///
     /// # Errors
     /// Fails if the stored state of a partition cannot be read.
@@ -114,7 +114,6 @@ impl LocalState {
             disk_level: DiskLevel::default(),
             disk_space: DiskSpace::default(),
         };
-        local.load_hints(env, storage)?;
         for partition in lost {
             local.mark_lost(env, partition);
         }
@@ -256,22 +255,18 @@ impl LocalState {
         self.issuers.retain(|(issued_for, _), _| *issued_for != partition);
     }
 
-    /// Counts the hints that are on the disk.
-    fn load_hints(&mut self, env: &ShardEnv, storage: &mut dyn Storage) -> Result<(), ReadError> {
-        let (shard, shards) = (env.config.shard, env.config.shards);
-        let hints = &mut self.hints;
-        storage.load_hints(&mut |key, bytes| {
-            let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
-            if partition.as_u16() % shards != shard {
-                return;
-            }
-            hints.count_created(epoch);
-            match env.hint_target(target, partition) {
-                // The age of hints from an earlier process is measured from startup.
-                Some(target) => hints.add(target, partition, HintUsage::of_record(bytes), Instant::from_nanos(0)),
-                None => hints.orphans.add(target, partition, HintUsage::of_record(bytes)),
-            }
-        })
+    /// Counts a row that was found on disk at startup, if it is a hint of this shard.
+    pub(crate) fn load_hint(&mut self, env: &ShardEnv, key: &ItemKey, bytes: usize) {
+        let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
+        if env.other_shard(partition).is_some() {
+            return;
+        }
+        self.hints.count_created(epoch);
+        match env.hint_target(target, partition) {
+            // The age of hints from an earlier process is measured from startup.
+            Some(target) => self.hints.add(target, partition, HintUsage::of_record(bytes), Instant::from_nanos(0)),
+            None => self.hints.orphans.add(target, partition, HintUsage::of_record(bytes)),
+        }
     }
 
     /// Returns whether any partition is excluded from read quorums because it may lack acknowledged writes.

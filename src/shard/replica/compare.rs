@@ -10,7 +10,8 @@ use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ReadId};
 use quorate_protocol::types::Instant;
 use quorate_protocol::wire::{
-    CompareReply, CompareRequest, DiffRequest, Failure, FailureCode, Frame, Header, Kind, PageReply, PageRequest,
+    BulkRepair, CompareReply, CompareRequest, DiffRequest, Failure, FailureCode, Frame, Header, Kind, PageReply,
+    PageRequest,
 };
 
 use crate::env::{RETRY_AFTER, Source, decode_failure};
@@ -87,7 +88,14 @@ impl AntiEntropyServer {
             cx.local_mut().trees_mut().schedule_build(request.partition);
         }
         let incarnation = cx.local().incarnation(request.partition);
-        let reply = CompareReply { ready: sums.is_some(), unverified, incarnation, sums: sums.unwrap_or_default() };
+        let in_bulk_repair = cx.env().bulk_repairs.is_active(cx.now().instant, request.partition);
+        let reply = CompareReply {
+            ready: sums.is_some(),
+            unverified,
+            in_bulk_repair,
+            incarnation,
+            sums: sums.unwrap_or_default(),
+        };
         let header = cx.env().response_header(Kind::CompareReply, header.correlation);
         let bytes = Frame::encode(header, &reply);
         cx.env_mut().reply(source, bytes);
@@ -194,6 +202,18 @@ impl AntiEntropyServer {
                 cx.env_mut().reply(source, bytes);
             }
         }
+    }
+
+    pub(crate) fn accept_bulk_repair(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
+        let BulkRepair { partition } =
+            BulkRepair::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let (now, env) = (cx.now().instant, cx.env_mut());
+        if let Some(header) = env.route_partition(source, partition, frame)? {
+            env.bulk_repairs.mark_active(now, partition);
+            let pong = env.response_header(Kind::Pong, header.correlation);
+            env.reply(source, Frame::new(pong, Bytes::new()).to_bytes());
+        }
+        Ok(())
     }
 
     pub(crate) fn accept_compare(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {

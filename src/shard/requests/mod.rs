@@ -55,7 +55,7 @@
 //!    client then receives the dot, a new context and the list of nodes that have a copy. If the quorum is not met, the
 //!    client receives an error, but the write is not rolled back and may still become visible.
 //! 10. **Follow up.** The operation waits for the remaining owners until its deadline and then sends hints for them.
-//!     `Replicator::retire` schedules anti-entropy with every owner that never acknowledged the write.
+//!     `Replicator::retire` keeps a key hint for every owner that has neither the write nor a hint on a fallback.
 //!
 //! A delete is a put that writes a tombstone.
 //!

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! After the reply, the operation is removed as soon as every slot has a copy or has no node left to try, and at the
-//! latest when the deadline of the `AwaitingHints` stage passes. Anti-entropy repairs the owners that never
-//! acknowledged the write.
+//! latest when the deadline of the `AwaitingHints` stage passes. The coordinator keeps a key hint for each slot that
+//! still has no copy (see `crate::key_hints`).
 //!
 //! # Failures
 //!
@@ -34,7 +34,7 @@ use quorate_protocol::wire::{Failure, Frame, Kind, MergeReplies, MergeReply, Mer
 use super::fallback::{hint_failed_owners, send_hint};
 use super::in_flight::{InFlightRequests, shard_bytes_max};
 use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage};
-use super::reply::{quorum_failure, schedule_anti_entropy, send_get_reply, send_put_reply};
+use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_put_reply};
 use super::slow_log::SlowLog;
 use super::stats::{RequestStats, Verb};
 use super::timers::TimerKind;
@@ -298,7 +298,7 @@ impl Replicator {
 
     /// Sends hints for the owners that have not acknowledged a successful put by its deadline.
     ///
-    /// The operation gets a new deadline for the fallbacks' replies. If no fallback is available, anti-entropy delivers
+    /// The operation gets a new deadline for the fallbacks' replies. If no fallback is available, a key hint delivers
     /// the write later.
     fn hint_unacked_owners(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.operation(id) else { return };
@@ -363,10 +363,10 @@ impl Replicator {
         }
     }
 
-    /// Removes an acknowledged put and schedules anti-entropy with the owners that have not acknowledged it.
+    /// Removes an acknowledged put and arranges the repair of the owners that have not acknowledged it.
     pub(super) fn retire(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         if let Some(operation) = self.in_flight.remove(id) {
-            schedule_anti_entropy(cx, &operation);
+            repair_missed_owners(cx, &operation);
         }
     }
 
@@ -377,7 +377,7 @@ impl Replicator {
         let now = cx.now();
         let Some(operation) = self.in_flight.remove(id) else { return };
         cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
-        schedule_anti_entropy(cx, &operation);
+        repair_missed_owners(cx, &operation);
         let failure = quorum_failure(cx, &operation);
         self.slow_log.record(now, &operation, Some(failure.code));
         self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, &failure);
@@ -385,7 +385,7 @@ impl Replicator {
 
     /// Ends an operation with `failure`.
     ///
-    /// This is meant for operations that have written nothing. Unlike `fail`, it schedules no anti-entropy.
+    /// This is meant for operations that have written nothing. Unlike `fail`, it arranges no repair.
     pub(super) fn reject(&mut self, cx: &mut ShardContext<'_>, id: u64, failure: &Failure) {
         if let Some(operation) = self.in_flight.remove(id) {
             self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, failure);

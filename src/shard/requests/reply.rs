@@ -4,12 +4,12 @@
 //! I7 (acknowledgments are accurate).
 
 use quorate_protocol::anti_entropy::ExchangePair;
-use quorate_protocol::coordinator::{AckedCopy, CopyHolder, PutResponse, Slot};
+use quorate_protocol::coordinator::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot};
 use quorate_protocol::types::{Hlc, plural};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, StoredCopies, StoredCopy};
 
-use super::operation::{ClientRequest, CoordinatorRole, Operation};
+use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage};
 use super::write::has_all_history;
 use crate::local::{ShardContext, ShardEvent};
 
@@ -51,18 +51,26 @@ pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
     cx.env_mut().reply(operation.source, Frame::encode(header, &reply));
 }
 
-/// Schedules an anti-entropy exchange with every other owner that has not acknowledged the operation's write.
+/// Arranges the repair of every other owner that has not acknowledged the operation's write.
 ///
-/// This includes owners for which a fallback holds a hint.
-pub(super) fn schedule_anti_entropy(cx: &mut ShardContext<'_>, operation: &Operation) {
+/// The coordinator keeps a key hint, unless a fallback holds a hint. It then schedules an exchange instead, in case the
+/// fallback cannot reach the owner.
+pub(super) fn repair_missed_owners(cx: &mut ShardContext<'_>, operation: &Operation) {
     let Some(write) = &operation.write else { return };
     // Exchanges run between owners. A fallback coordinator delivers the write through hinted handoff instead.
     if operation.role == CoordinatorRole::Fallback {
         return;
     }
+    // An overloaded shard does not wait for the last acknowledgments. Those writes are most likely still on their way,
+    // and key hints would send each of them twice.
+    let ended_early = operation.stage == OperationStage::Pending && write.status() == QuorumStatus::Met;
     for slot in operation.remote_slots().filter(|slot| !write.is_stored(*slot)) {
         let peer = operation.owners.peer(slot).as_u16();
-        cx.notify(ShardEvent::ExchangeNeeded(ExchangePair { partition: operation.partition, peer }));
+        let pair = ExchangePair { partition: operation.partition, peer };
+        cx.notify(match write.is_hinted(slot) || ended_early && !write.has_replied(slot) {
+            true => ShardEvent::ExchangeNeeded(pair),
+            false => ShardEvent::WriteMissed(pair, operation.key.clone()),
+        });
     }
 }
 

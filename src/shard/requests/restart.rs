@@ -9,7 +9,7 @@
 //! - A get, or a put that has no dot yet, starts again from the beginning.
 //! - A put that has its dot keeps it. The same record is sent to all owners of the new configuration, and is merged
 //!   into the local copy if it is not there yet.
-//! - A put that was already acknowledged to the client ends. Anti-entropy delivers it to any owner that lacks it.
+//! - A put that was already acknowledged to the client ends. A key hint delivers it to any owner that lacks it.
 //! - If this node no longer owns the partition, or must defer to the current owners under H7 (joining owners defer),
 //!   the request is forwarded. The owner recognizes a put by its write ID: I3 (retries are idempotent).
 

@@ -14,9 +14,11 @@ use quorate_protocol::wire::{HEADER_BYTES, Kind, PutRequest};
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
 use crate::Shard;
 
-/// Returns a cluster of three nodes that each own every partition and have equal Merkle trees.
+/// Returns a cluster of three nodes that each own every partition and have equal Merkle trees. They store no key hints,
+/// so only anti-entropy repairs a missed write.
 pub(super) fn three_nodes(durability: Durability) -> TestCluster {
     let mut cluster = TestCluster::new(3, 3, durability);
+    cluster.nodes.iter_mut().for_each(|node| node.disk.rejects_key_hints = true);
     run_exchanges(&mut cluster);
     cluster
 }

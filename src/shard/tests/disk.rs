@@ -40,6 +40,8 @@ pub(super) struct TestDisk {
     /// Whether scrub pages stay pending instead of completing at the end of the turn.
     pub(super) hold_scrub_pages: bool,
     pub(super) scrubbed_bytes: u64,
+    /// Whether lookups of key hints fail, so that none is stored.
+    pub(super) rejects_key_hints: bool,
     /// Keys whose reads fail.
     pub(super) failing_keys: Vec<Bytes>,
     /// The number of calls to `invalidate_cache`.
@@ -90,8 +92,13 @@ impl TestDisk {
 
     /// Returns the keys and records of all stored hints.
     pub(super) fn hints(&self) -> Vec<(ItemKey, Bytes)> {
+        self.hint_rows().into_iter().filter(|(row, _)| row.is_hint()).collect()
+    }
+
+    /// Returns the rows of all hints and key hints.
+    pub(super) fn hint_rows(&self) -> Vec<(ItemKey, Bytes)> {
         let hint = |((_, key), record): (&(PartitionId, Bytes), &Bytes)| {
-            Some((ItemKey::from_hint_bytes(key.clone())?, record.clone()))
+            Some((ItemKey::from_hint_row(key.clone())?, record.clone()))
         };
         self.items.iter().filter_map(hint).collect()
     }
@@ -141,9 +148,9 @@ impl TestDisk {
     }
 
     pub(super) fn hint_page(&self, range: &HintRange) -> HintPage {
-        let prefix = hint_prefix(range.target, range.partition);
+        let prefix = hint_prefix(range.kind, range.target, range.partition);
         let after = |key: &ItemKey| range.after.as_ref().is_none_or(|after| key > after);
-        let mut hints = self.hints();
+        let mut hints = self.hint_rows();
         hints.retain(|(key, _)| key.as_bytes().starts_with(&prefix) && after(key));
         let more = hints.len() > range.limit;
         hints.truncate(range.limit);
@@ -153,6 +160,9 @@ impl TestDisk {
 
 impl Storage for TestDisk {
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup {
+        if self.rejects_key_hints && key.key_hint_parts().is_some() {
+            return Lookup::Ready(Err(ReadError("injected".to_owned())));
+        }
         if self.slow {
             self.pending_reads.push((id, partition, key.clone()));
             return Lookup::Pending;
@@ -196,7 +206,7 @@ impl Storage for TestDisk {
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {
-        for (key, record) in Self::hints(self) {
+        for (key, record) in self.hint_rows() {
             visit(&key, record.len());
         }
         Ok(())

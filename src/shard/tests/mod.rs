@@ -12,6 +12,7 @@ mod hinted_handoff;
 mod hot_keys;
 mod inspect;
 mod invariants;
+mod key_hints;
 mod known_bugs;
 mod late_messages;
 mod merkle;

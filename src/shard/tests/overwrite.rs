@@ -245,6 +245,7 @@ fn attempt_overtaken_during_value_fetch_does_not_replace_later_write() {
 #[test]
 fn late_pre_read_reply_does_not_misreport_stored_copies() {
     let mut cluster = three_nodes();
+    cluster.nodes[0].disk.rejects_key_hints = true;
     for view in &mut cluster.views {
         Arc::make_mut(view).read_quorum = 1;
     }

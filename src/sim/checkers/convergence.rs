@@ -125,9 +125,12 @@ fn outdated_node(sim: &SimCluster) -> Option<String> {
     })
 }
 
-/// Describes a member that still stores hints, or returns `None` if all hints have been delivered.
+/// Describes a member that still stores hints or key hints, or returns `None` if there is none.
 fn undelivered_hints(sim: &SimCluster) -> Option<String> {
-    let undelivered = |node_idx: usize| sim.nodes[node_idx].disk.stored_hints().count();
+    let undelivered = |node_idx: usize| {
+        let disk = &sim.nodes[node_idx].disk;
+        disk.stored_hints().chain(disk.stored_key_hints()).count()
+    };
     let node_idx = (0..sim.nodes.len()).find(|node_idx| !sim.nodes[*node_idx].removed && undelivered(*node_idx) > 0)?;
     Some(format!("n{} still has undelivered hints (count: {})", node_idx + 1, undelivered(node_idx)))
 }

@@ -136,6 +136,13 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
             sim.report_violation(Checker::Bounds, message);
             return;
         }
+        let stored = node.disk.stored_key_hints().count() as u64;
+        let counted: u64 = node.shards.iter().filter_map(|it| Some(it.shard.as_ref()?.key_hint_count())).sum();
+        if node.running && counted != stored {
+            let message = format!("n{node_idx} reports a key hint count of {counted}, but its disk has {stored}");
+            sim.report_violation(Checker::Bounds, message);
+            return;
+        }
         let limit = sim.options.hint_bytes_max * node.shards.len() as u64;
         // Hints for former owners are redirected to the new owners, regardless of the limit.
         let limit = if sim.options.has_rebalancing() { limit * u64::from(sim.options.nodes) } else { limit };

@@ -276,6 +276,10 @@ fn first_100_seeds_cover_each_feature() {
     reached("several losses in turn", count(&|report| report.stats.repaired_nodes > 1));
     let checked = count(&|report| report.stats.black_box_runs > 0);
     assert!(checked > 70, "only {checked} of 100 seeds stay within the fault tolerance");
+    reached("delivered key hints", count(&|report| report.stats.key_hints_delivered_max > 0));
+    reached("dropped key hints", count(&|report| report.stats.key_hints_dropped_max > 0));
+    reached("lost key hints", count(&|report| report.stats.key_hints_lost > 0));
+    reached("deferred exchanges", count(&|report| report.stats.exchanges_deferred_max > 0));
     reached("pruned vectors", count(&|report| report.stats.pruned > 0));
     reached("members marked unreachable", count(&|report| report.stats.unreachable_verdicts > 0));
     reached("quorums that tolerate data loss", count(&|report| report.options.data_loss_owners_max() > 0));
@@ -375,6 +379,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::AckedWrites, Checker::Sessions], 37, 400),
     (SimBug::Shard(InjectedBug::CoordinateWhileJoining), &[Checker::Owners], 0, 100),
     (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::AckedWrites, Checker::Sessions], 0, 60),
+    (SimBug::Shard(InjectedBug::KeepObsoleteKeyHints), &[Checker::Convergence], 0, 100),
     (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 2, 100),
     (
         SimBug::Shard(InjectedBug::LeaveWithoutDrain),

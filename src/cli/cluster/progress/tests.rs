@@ -175,6 +175,7 @@ fn status(node: NodeId, hints: u64) -> NodeStatus {
         obsolete_bytes: 0,
         hints,
         hint_bytes: 0,
+        key_hints: 0,
         repair_age_ms: None,
         unrepaired_partitions: 0,
         clock_skew_ms: 0,

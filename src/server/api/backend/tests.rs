@@ -75,6 +75,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         oldest_scrub: Duration::ZERO,
         background_share: 1.0,
         hints: (1, 100),
+        key_hints: 0,
         oldest_hint: Duration::from_secs(9),
         moves: Vec::new(),
         has_left: false,
