@@ -7,11 +7,12 @@
 use core::time::Duration;
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use quorate_protocol::anti_entropy::{
-    Exchange, ExchangeOutcome, ExchangePair, ExchangeSchedule, ExchangeStep, ItemDiff, RUNNING_MAX, SyncResult,
+    Exchange, ExchangeOutcome, ExchangePair, ExchangeSchedule, ExchangeStep, RUNNING_MAX, SyncResult,
 };
 use quorate_protocol::merkle::MerkleTree;
-use quorate_protocol::replica::{DigestRange, ItemKey, ItemPage, ReadError, ReadId, decode_verified};
+use quorate_protocol::replica::{DigestRange, ItemKey, ItemPage, ReadError, ReadId, UnreadableCopy, decode_verified};
 use quorate_protocol::ring::ReplicaRole;
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
@@ -42,10 +43,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Base pause between anti-entropy steps that read or transfer items. It applies only while background work is
 /// throttled, and grows with the throttling.
 const STEP_INTERVAL: Duration = Duration::from_millis(1);
-/// Time for which an unreadable item is attributed to a transient disk error.
+/// Time for which a verification or a move waits for the repair of a corrupt or lost item.
 ///
-/// After that, the item is considered corrupt and counts as compared, so that two nodes with corruption do not wait for
-/// each other forever.
+/// After that, the item counts as compared, so that two nodes with corruption do not wait for each other forever.
 const UNREADABLE_GRACE: Duration = Duration::from_secs(15);
 /// Delay before anti-entropy is repeated with a replica that may lack acknowledged writes. The delay applies when a
 /// partition move is waiting for that replica to catch up. Polling is necessary because replicas do not announce that
@@ -78,6 +78,8 @@ struct RunningExchange {
     /// Whether anti-entropy can repair only the local replica, because the peer's disk is full and the peer has
     /// rejected an item.
     is_one_way: bool,
+    /// Whether a disk failed to read one of the differing items.
+    has_read_error: bool,
     /// Whether the exchange was ended in order to wait for a bulk repair.
     is_deferred: bool,
     /// The time before which the exchange lists no items, unless it is awaited. See [`RECONNECT_DELAY`].
@@ -326,6 +328,7 @@ impl AntiEntropy {
             peer_lags: false,
             peer_unverified: false,
             is_one_way: false,
+            has_read_error: false,
             is_deferred: false,
             list_after: self.up_since.get(&pair.peer).map_or(cx.now().instant, |since| since.after(delay)),
             differences: 0,
@@ -392,20 +395,17 @@ impl AntiEntropy {
         }
     }
 
-    fn sync_item(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, pair: ExchangePair, difference: ItemDiff) {
+    fn sync_item(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, pair: ExchangePair, key: Bytes) {
         cx.env_mut().counters.differences += 1;
-        let key = ItemKey::from_bytes(difference.key);
+        let key = ItemKey::from_bytes(key);
         let Some((key, (_, address))) = key.and_then(|key| Some((key.clone(), key.parts()?))) else {
             return self.fail_exchange(cx, exchange_id);
         };
-        if difference.on_remote {
-            let request = ReadRequest { address, dots: Vec::new() };
-            let rpc = ExchangeRpc::Fetch { exchange: exchange_id, key };
-            let rpc_id = cx.send_rpc(pair, Kind::Read, &request);
-            self.rpcs.insert(rpc_id, rpc);
-            return;
-        }
-        self.read_and_merge(cx, exchange_id, pair.partition, &key, &address, None);
+        // Fetch even an item that the peer did not list, because it may have lost only the index row.
+        let request = ReadRequest { address, dots: Vec::new() };
+        let rpc = ExchangeRpc::Fetch { exchange: exchange_id, key };
+        let rpc_id = cx.send_rpc(pair, Kind::Read, &request);
+        self.rpcs.insert(rpc_id, rpc);
     }
 
     fn read_and_merge(
@@ -451,6 +451,9 @@ impl AntiEntropy {
         theirs: Option<StoredItem>,
         copy: LocalCopy,
     ) {
+        if matches!(copy, Err(UnreadableCopy::Unavailable(_))) {
+            return self.skip_unavailable(cx, exchange_id, key);
+        }
         // The `repair` module handles corrupt copies. This exchange cannot report that the replicas match.
         let Ok(ours) = copy else { return self.finish_item(cx, exchange_id, key, SyncResult::Unreadable) };
         // The exchange may have been canceled by a new purge epoch while the copy was being read.
@@ -555,7 +558,8 @@ impl AntiEntropy {
                         Ok(item) => Some(StoredItem::new(item, record)),
                         Err(_) => return self.fail_exchange(cx, exchange),
                     },
-                    Some(ReadResult::Unreadable | ReadResult::Corrupt) => {
+                    Some(ReadResult::Unreadable) => return self.skip_unavailable(cx, exchange, &key),
+                    Some(ReadResult::Corrupt) => {
                         return self.finish_item(cx, exchange, &key, SyncResult::Unreadable);
                     }
                     // The request was for the complete item.
@@ -563,7 +567,7 @@ impl AntiEntropy {
                         return self.fail_exchange(cx, exchange);
                     }
                 };
-                cx.env_mut().counters.exchange_items_fetched += 1;
+                cx.env_mut().counters.exchange_items_fetched += u64::from(theirs.is_some());
                 self.read_and_merge(cx, exchange, partition, &key, &address, theirs);
             }
             ExchangeRpc::Push { exchange, key, on_success } => {
@@ -571,7 +575,7 @@ impl AntiEntropy {
                 let result = match (kind, failure.flatten().map(|failure| failure.code)) {
                     (Some(Kind::MergeReply), _) => on_success,
                     (_, Some(FailureCode::DiskFull)) => self.continue_one_way(cx, exchange, on_success),
-                    (_, Some(FailureCode::Unreadable)) => SyncResult::Unreadable,
+                    (_, Some(FailureCode::Unreadable)) => return self.skip_unavailable(cx, exchange, &key),
                     _ => SyncResult::Failed,
                 };
                 self.finish_item(cx, exchange, &key, result);
@@ -603,6 +607,15 @@ impl AntiEntropy {
         self.resume(cx, exchange_id, |exchange| exchange.handle_synced(key.as_bytes(), result));
     }
 
+    /// Skips an item that a disk failed to read. The exchange still repairs the other items, but then fails, because
+    /// this one may hold the last copy of an acknowledged write: I4 (unknown is not absent).
+    fn skip_unavailable(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, key: &ItemKey) {
+        if let Some(running) = self.running.get_mut(&exchange_id) {
+            running.has_read_error = true;
+        }
+        self.finish_item(cx, exchange_id, key, SyncResult::Unreadable);
+    }
+
     fn fail_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
         if let Some(running) = self.running.get_mut(&exchange_id) {
             running.exchange.fail();
@@ -625,8 +638,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns whether anti-entropy with a peer must be repeated because some items were unreadable and the disk error
-    /// may be transient.
+    /// Returns whether anti-entropy with a peer must be repeated because some items were corrupt or lost, and may
+    /// yet be repaired.
     ///
     /// An unreadable item may be the only copy of an acknowledged write. A replica that lost data therefore must not be
     /// declared caught up until the items are read or `UNREADABLE_GRACE` has passed.
@@ -652,7 +665,7 @@ impl AntiEntropy {
             cx.local_mut().scrubs_mut().request(pair.partition);
         }
         self.rpcs.retain(|_, rpc| rpc.exchange() != exchange_id);
-        if running.incarnation != cx.local().incarnation(pair.partition) {
+        if running.has_read_error || running.incarnation != cx.local().incarnation(pair.partition) {
             outcome = ExchangeOutcome::Failed;
         }
         let agrees = !running.is_one_way && matches!(outcome, ExchangeOutcome::Completed { unreadable: 0, .. });

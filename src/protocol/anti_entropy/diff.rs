@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::ItemDiff;
 use crate::merkle::{LeafSet, ListedItem, index_order};
 use crate::replica::{DigestRange, ItemPage};
 use crate::types::PartitionId;
@@ -68,9 +67,9 @@ impl DiffCursor {
         Some(DiffRequest { partition, leaves, after, until, sums: group_sums(items, group_count(items)) })
     }
 
-    /// Advances past the range that `reply` covers, and returns the items that differ in it. Returns `None` if the
+    /// Advances past the range that `reply` covers, and returns the keys that differ in it. Returns `None` if the
     /// reply does not fit the request, because the pass might then miss items or never end.
-    pub(super) fn apply(&mut self, reply: DiffReply) -> Option<Vec<ItemDiff>> {
+    pub(super) fn apply(&mut self, reply: DiffReply) -> Option<Vec<Bytes>> {
         let mut ours = self.items.take()?;
         let groups = group_count(&ours);
         let differing: BTreeSet<usize> = reply.groups.into_iter().map(usize::from).collect();
@@ -91,8 +90,8 @@ impl DiffCursor {
         ours.retain(|item| differing.contains(&group_of(item, groups)));
         let mut ours: BTreeMap<Bytes, u64> = ours.into_iter().map(|item| (item.key, item.hash)).collect();
         let theirs = reply.items.into_iter().filter(|(key, hash)| ours.remove(key) != Some(*hash));
-        let mut differences: Vec<_> = theirs.map(|(key, _)| ItemDiff { key, on_remote: true }).collect();
-        differences.extend(ours.into_keys().map(|key| ItemDiff { key, on_remote: false }));
+        let mut differences: Vec<_> = theirs.map(|(key, _)| key).collect();
+        differences.extend(ours.into_keys());
         Some(differences)
     }
 }

@@ -13,15 +13,6 @@ use crate::wire::{DiffReply, DiffRequest};
 /// The maximum number of differing items that one anti-entropy round syncs concurrently.
 const SYNCS_IN_FLIGHT_MAX: usize = 8;
 
-/// An item that differs between the two replicas in an anti-entropy exchange.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ItemDiff {
-    /// The item's storage key.
-    pub key: Bytes,
-    /// Whether the peer has a copy of the item.
-    pub on_remote: bool,
-}
-
 /// An action that the caller must perform to advance an anti-entropy exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExchangeStep {
@@ -35,8 +26,8 @@ pub enum ExchangeStep {
     ListLocal(DigestRange),
     /// Send the request to the peer, then call [`Exchange::handle_diff`].
     Diff(DiffRequest),
-    /// Merge the item on both replicas, then call [`Exchange::handle_synced`].
-    Sync(ItemDiff),
+    /// Merge the item with this storage key on both replicas, then call [`Exchange::handle_synced`].
+    Sync(Bytes),
     /// The anti-entropy round has ended.
     Done(ExchangeOutcome),
 }
@@ -98,7 +89,7 @@ pub struct Exchange {
     /// once a write or a differing record explains its difference.
     differing_leaves: BTreeMap<u16, (u64, u64)>,
     cursor: DiffCursor,
-    pending: VecDeque<ItemDiff>,
+    pending: VecDeque<Bytes>,
     in_flight: usize,
     synced: u64,
     unreadable: u64,

@@ -18,7 +18,7 @@ mod diff;
 mod exchange;
 mod schedule;
 
-pub use exchange::{Exchange, ExchangeOutcome, ExchangeStep, ItemDiff, SyncResult};
+pub use exchange::{Exchange, ExchangeOutcome, ExchangeStep, SyncResult};
 pub use schedule::{ExchangePair, ExchangeSchedule, RUNNING_MAX};
 
 #[cfg(test)]

@@ -69,13 +69,12 @@ fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (ExchangeOutcome, Vec<
                 round_trips.push(request.to_body().len() + reply.to_body().len());
                 exchange.handle_diff(reply);
             }
-            ExchangeStep::Sync(difference) => {
-                assert_eq!(difference.on_remote, theirs.contains_key(&difference.key));
-                let value = ours.get(&difference.key).max(theirs.get(&difference.key)).copied().unwrap();
-                ours.insert(difference.key.clone(), value);
-                theirs.insert(difference.key.clone(), value);
-                exchange.handle_synced(&difference.key, SyncResult::Synced);
-                synced.push(difference.key);
+            ExchangeStep::Sync(key) => {
+                let value = ours.get(&key).max(theirs.get(&key)).copied().unwrap();
+                ours.insert(key.clone(), value);
+                theirs.insert(key.clone(), value);
+                exchange.handle_synced(&key, SyncResult::Synced);
+                synced.push(key);
             }
             ExchangeStep::Done(outcome) => return (outcome, synced, round_trips),
         }

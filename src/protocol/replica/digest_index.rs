@@ -14,6 +14,11 @@
 //! I14 (digests match records).
 //!
 //! The reads are written against [`RowCursor`], so that RocksDB and the simulator run the same code.
+//!
+//! # Limitations
+//!
+//! A page of a scrub or an exchange seeks in every table of the partition, and its limits do not count those seeks.
+//! With thousands of tables, they cost more than the rows.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -28,6 +33,8 @@ const HASH_BYTES: usize = 8;
 const VALUE_BYTES: usize = 8 + 4 + 1;
 /// The size of the buffers from which rows and listed keys are cut, enough for about a hundred of them.
 const BUFFER_BYTES: usize = 4096;
+/// Approximate limit on the keys that a scrub page holds in memory. Only keys far longer than their records reach it.
+const SCRUB_KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of mismatches in a scrub page, which bounds the batch that corrects them.
 const MISMATCHES_MAX: usize = 1_024;
 
@@ -286,14 +293,15 @@ impl ScrubRange {
     /// Reads a page of records, and then each table's index rows for the same range of item keys. Both come from one
     /// snapshot, so a concurrent write cannot cause a mismatch.
     pub fn read(&self, cursor: &mut impl RowCursor) -> ScrubPage {
-        let (mut page, mut records) = (ScrubPage::default(), BTreeMap::new());
+        let (mut page, mut records, mut key_bytes) = (ScrubPage::default(), BTreeMap::new(), 0);
         cursor.seek(&[&self.after[..], &[0]].concat().max(vec![KeyKind::Item as u8]));
         while let Some((key, record)) = cursor.row().filter(|(key, _)| key.first() == Some(&(KeyKind::Item as u8))) {
             let key = Bytes::copy_from_slice(key);
             records.insert(key.clone(), ListedItem::of(key.clone(), record));
             page.bytes += record.len() as u64;
+            key_bytes += key.len();
             // Stop before advancing, which would read the next value.
-            if page.bytes >= self.bytes {
+            if page.bytes >= self.bytes || key_bytes >= SCRUB_KEY_BYTES_MAX {
                 page.next = Some(key);
                 break;
             }

@@ -51,6 +51,8 @@ pub(crate) struct MerkleTrees {
     /// Whether the page of items being read belongs to a canceled Merkle tree build.
     stale: bool,
     not_before: Option<Instant>,
+    /// The partitions whose last page could not be read, with the time of the next attempt. Others continue meanwhile.
+    retry_at: BTreeMap<PartitionId, Instant>,
     /// The change log sequence number of each valid checkpoint.
     checkpoints: BTreeMap<PartitionId, u64>,
     /// The partitions whose checkpoint the current turn must replace, or delete if the tree is not ready.
@@ -196,9 +198,9 @@ impl MerkleTrees {
     /// Returns the time at which the next page of a tree build or scrub may be read.
     pub(crate) fn next_page_at(&self) -> Option<Instant> {
         // No timer is needed while idle. Anti-entropy polls every second, which suffices to start daily scrubs.
-        let idle = self.build_queue.is_empty() && self.scrub_queue.is_empty();
-        let waits = self.reading.is_none() && !idle;
-        waits.then(|| self.not_before.unwrap_or(Instant::from_nanos(0)))
+        let queued = self.build_queue.iter().chain(&self.scrub_queue);
+        let first = queued.map(|partition| self.retry_at.get(partition).copied().unwrap_or_default()).min()?;
+        self.reading.is_none().then(|| first.max(self.not_before.unwrap_or_default()))
     }
 
     /// Starts the next page of items for a Merkle tree build or scrub, if one is due. Returns the partition and the key
@@ -211,7 +213,9 @@ impl MerkleTrees {
         if self.reading.is_some() || self.not_before.is_some_and(|at| at > now.instant) {
             return None;
         }
-        let (partition, kind) = match (self.build_queue.front(), self.scrub_queue.front()) {
+        self.retry_at.retain(|_, at| *at > now.instant);
+        let is_due = |partition: &&PartitionId| !self.retry_at.contains_key(partition);
+        let (partition, kind) = match (self.build_queue.iter().find(is_due), self.scrub_queue.iter().find(is_due)) {
             (Some(partition), _) => (*partition, TreeKind::Live),
             (None, Some(partition)) => (*partition, TreeKind::Scrub),
             (None, None) => return None,
@@ -246,9 +250,7 @@ impl MerkleTrees {
         let Some(tree) = trees.get_mut(&partition) else { return TreePageResult::InProgress };
         let Some(page) = page else {
             tree.abort_page();
-            self.not_before = Some(now.instant.after(RETRY_DELAY));
-            // Continue with another partition, which may be readable.
-            queue.rotate_left(1);
+            self.retry_at.insert(partition, now.instant.after(RETRY_DELAY));
             return TreePageResult::InProgress;
         };
         tree.finish_page(page.items, page.more, bits);
@@ -280,6 +282,21 @@ mod tests {
     use quorate_protocol::types::WallTime;
 
     use super::*;
+
+    #[test]
+    fn failing_build_does_not_block_the_scrub_of_another_partition() {
+        let (mut trees, [intact, failing]) = (MerkleTrees::default(), [1, 2].map(PartitionId::new));
+        let mut now = Now { instant: Instant::from_nanos(0), wall_time: WallTime::from_millis(0) };
+        trees.schedule_build(failing);
+        trees.schedule_build(intact);
+        trees.schedule_scrub(intact);
+        for expected in [failing, intact, intact, failing] {
+            now.instant = trees.next_page_at().unwrap();
+            assert_eq!(trees.start_page(now, |_| []), Some((expected, None)));
+            trees.finish_page(now, (expected == intact).then(ItemPage::default), 4, &Throttle::default());
+        }
+        assert!(!trees.is_scrubbing(intact));
+    }
 
     #[test]
     fn dropped_partition_is_not_scrubbed() {

@@ -51,11 +51,13 @@ fn unreadable_copies_delay_each_move_stage_by_about_15_seconds() {
     for at in 0..2 {
         let (partition, key) = locate(&cluster, &k);
         cluster.crash(at);
-        cluster.nodes[at].disk.items.insert((partition, key.clone()), Bytes::from_static(b"no record"));
-        cluster.nodes[at].disk.failing_keys.push(key);
+        cluster.nodes[at].disk.items.insert((partition, key), Bytes::from_static(b"no record"));
         cluster.boot(at, false);
         cluster.nodes[at].shard.as_mut().unwrap().scrub(cluster.now);
     }
+    // The repair of either copy waits for a reply from the other node.
+    cluster.drop_filter =
+        Box::new(|packet| packet.from < 2 && packet.to < 2 && packet.frame.kind() == Some(Kind::Read));
     (0..20).for_each(|_| cluster.advance(Duration::from_millis(100)));
     change_layout(&mut cluster, &[0, 1, 3]);
     let elapsed = time_to_rebalance(&mut cluster);

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::DigestCodec;
 use quorate_protocol::types::{Address, Durability, PartitionId};
+use quorate_protocol::wire::Kind;
 
 use super::anti_entropy::{
     assert_converged, drop_merges_to, heal_network, locate, put, run_exchanges, shard, three_nodes,
@@ -55,6 +56,37 @@ fn i14_exchange_detects_an_index_row_without_a_record() {
     cluster.boot(0, false);
     run_exchanges(&mut cluster);
     assert_converged(&cluster, &[k]);
+}
+
+#[test]
+fn i14_exchange_fetches_a_record_whose_index_row_is_lost() {
+    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    put(&mut cluster, 0, &k, 1, "v");
+    drop_merges_to(&mut cluster, 2);
+    put(&mut cluster, 0, &k, 2, "w");
+    cluster.crash(0);
+    let row = locate_row(&cluster, &k);
+    cluster.nodes[1].disk.items.remove(&row).unwrap();
+    // Only the stale node starts exchanges.
+    cluster.drop_filter = Box::new(|packet| packet.from == 1 && packet.frame.kind() == Some(Kind::Compare));
+    run_exchanges(&mut cluster);
+    assert_eq!(cluster.stored_item(2, &k), cluster.stored_item(1, &k));
+}
+
+#[test]
+fn i4_read_errors_under_a_readable_index_prevent_verification() {
+    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    put(&mut cluster, 0, &k, 1, "v");
+    cluster.crash(2);
+    put(&mut cluster, 0, &k, 2, "w");
+    let (_, key) = locate(&cluster, &k);
+    (0..2).for_each(|at| cluster.nodes[at].disk.failing_keys.push(key.clone()));
+    cluster.boot(2, true);
+    run_exchanges(&mut cluster);
+    assert!(shard(&cluster, 2).is_unverified());
+    (0..2).for_each(|at| cluster.nodes[at].disk.failing_keys.clear());
+    (0..2).for_each(|_| run_exchanges(&mut cluster));
+    assert!(!shard(&cluster, 2).is_unverified());
 }
 
 #[test]

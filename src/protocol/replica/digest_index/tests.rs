@@ -83,3 +83,11 @@ fn scrub_repeats_a_page_with_too_many_mismatches() {
     assert_scrub_corrects(&many, &BTreeMap::new(), u64::MAX);
     assert_scrub_corrects(&BTreeMap::new(), &many, u64::MAX);
 }
+
+#[test]
+fn long_keys_end_a_scrub_page() {
+    let row = |sort| ([&key("t", 1, sort)[..], &[1; 4_096]].concat().into(), Bytes::from_static(b"r"));
+    let rows = (0..600).map(row).collect();
+    let range = ScrubRange { partition: PARTITION, after: Bytes::new(), bytes: u64::MAX };
+    assert!(range.read(&mut MapCursor::new(&rows)).next.is_some());
+}
