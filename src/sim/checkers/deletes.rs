@@ -89,12 +89,12 @@ pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: Pur
     if state.horizon > sim.purge.horizon {
         sim.purge.horizon = state.horizon;
         due.extend((0..sim.oracle.items.len()).filter(|at| sim.oracle.items[*at].oldest_stamp < state.horizon));
-        for at in &due {
-            apply_horizon(sim, *at);
-        }
     }
     if !state.epoch.accepts(previous) && sim.purge.horizon > Hlc::ZERO {
         due = (0..sim.oracle.items.len()).collect();
+    }
+    for at in &due {
+        apply_horizon(sim, *at);
     }
     if let Err(violation) = due.iter().try_for_each(|at| check_all_copies(sim, *at)) {
         sim.violation.get_or_insert(violation);

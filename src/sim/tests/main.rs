@@ -70,6 +70,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (9_862_008_412, "the simulated disk restored a Merkle tree that it had discarded before the fsync"),
     (1_798_364_287_445, "the checker assumed that a sloppy read sees the acknowledged attempt of a retried write"),
     (1_798_371_386_061, "the checker required an object chunk whose replicas had all been destroyed"),
+    (1_798_391_142_112, "the checker missed that the horizon passed a tombstone while its only replica was down"),
     (825_897_211_325_832, "an attempt under last-writer-wins survived the overwrite of its retry under siblings"),
 ];
 
