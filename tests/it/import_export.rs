@@ -150,10 +150,14 @@ fn killed_import_resumes_without_duplicates() {
     let import = ["--profile", &profile, "import", &file, "--existing", "add", "--in-flight", "1"];
     let mut importer = Process::new(import, &cluster.path(""), &cluster.path("import.log"));
     importer.start();
-    let (http, early) = (cluster.http(0), expected.len() / 8);
+    // The importer runs only between the checks, so it cannot finish during one, however slow the check is.
     wait_for("some lines are imported", || {
-        let puts = http.metric("quorate_commit_seconds_count");
-        if puts >= early as f64 { Ok(()) } else { Err(format!("{puts} commits; {}", importer.log())) }
+        importer.signal(Signal::STOP);
+        if exported(&cluster).len() >= 20 {
+            return Ok(());
+        }
+        importer.signal(Signal::CONT);
+        Err(importer.log())
     });
     importer.signal(Signal::KILL);
     importer.wait();
