@@ -245,11 +245,15 @@ impl NodeShared {
     }
 
     /// Reports a member's incoming connection to the task that maintains the outgoing one. The task can then skip its
-    /// reconnect backoff, or drop a connection to the member's previous process.
+    /// reconnect backoff, or replace a connection to the member's previous process or certificate.
     pub(crate) fn on_peer_connected(&self, peer: &Peer) {
         let link = peer.node().and_then(|node| self.links().get(&node).cloned());
         if let Some(link) = link {
             link.on_inbound_session(peer.hello().process_id());
+            link.on_inbound_certificate(peer);
+            for inbox in &self.inboxes {
+                inbox.push(ShardInput::PeerConnected(peer.clone()));
+            }
         }
     }
 

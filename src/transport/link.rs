@@ -16,9 +16,9 @@
 //! after the last `on_frame`, and the owner fails its requests in flight there. That includes frames accepted between
 //! the loss of the connection and `on_down`. While the link is down, `send` fails immediately.
 //!
-//! Before a session reaches the end of its lifetime (`session_lifetime`), and soon after a reload of the credentials,
-//! the link opens a replacement. New frames use the replacement while the old session drains, transparently to the
-//! owner.
+//! Before a session reaches the end of its lifetime (`session_lifetime`), and soon after either end has changed its
+//! certificate, the link opens a replacement. New frames use the replacement while the old session drains,
+//! transparently to the owner.
 //!
 //! A link keeps retrying until [`Link::stop`] is called.
 
@@ -31,7 +31,8 @@ use bytes::Bytes;
 use quorate_pki::CredentialsWatch;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{Frame, Hello, ProcessId};
-use tokio::sync::Notify;
+use rustls_pki_types::CertificateDer;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::backoff::{BACKOFF_MAX, Backoff};
@@ -117,6 +118,8 @@ struct LinkShared {
     state: Mutex<LinkState>,
     /// Wakes the task that maintains the connection after a change of `state` or a request to reconnect.
     notify: Notify,
+    /// The certificate chain that the peer presented when it last connected to this node.
+    inbound_chain: watch::Sender<Vec<CertificateDer<'static>>>,
 }
 
 /// The mutable state of a reconnecting QUIC connection: its target address, its frame senders while connected, and its
@@ -148,7 +151,12 @@ impl Link {
     pub fn new<O: LinkOwner>(options: LinkOptions, owner: O) -> (Self, impl Future<Output = ()> + use<O>) {
         let state =
             LinkState { address: options.address, up: None, last_error: None, inbound_process: None, stopped: false };
-        let link = Self(Arc::new(LinkShared { node: options.node, state: Mutex::new(state), notify: Notify::new() }));
+        let link = Self(Arc::new(LinkShared {
+            node: options.node,
+            state: Mutex::new(state),
+            notify: Notify::new(),
+            inbound_chain: watch::Sender::default(),
+        }));
         let driver = LinkDriver { link: link.clone(), backoff: Backoff::new(options.seed), options, owner };
         (link, driver.run())
     }
@@ -210,6 +218,14 @@ impl Link {
     pub fn on_inbound_session(&self, process: ProcessId) {
         self.0.lock().inbound_process = Some(process);
         self.0.notify.notify_one();
+    }
+
+    /// Reports the certificate with which the peer has connected to this node.
+    ///
+    /// If the outgoing connection was opened with a different certificate of the peer, it is replaced without
+    /// interruption. Otherwise it would be cut when the old certificate is revoked or its CA is retired.
+    pub fn on_inbound_certificate(&self, inbound: &Peer) {
+        self.0.inbound_chain.send_replace(inbound.chain().to_vec());
     }
 
     /// Closes the connection and permanently stops reconnecting. If the connection was up, the background task calls
@@ -365,7 +381,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         let run = |client_session: ClientSession| {
             client_session.run(self.options.gate.clone(), self.options.stats.clone(), self)
         };
-        let mut reloads = self.owner.reloads();
+        let (mut reloads, mut inbound_chain) = (self.owner.reloads(), self.link.0.inbound_chain.subscribe());
         let (mut peer, mut renew_at) = (client_session.peer().clone(), client_session.renew_at(jitter));
         let mut current = Box::pin(run(client_session));
         let mut successor = no_attempt(|| self.open_session(address));
@@ -383,7 +399,8 @@ impl<O: LinkOwner> LinkDriver<O> {
                     Ok((senders, client_session)) if client_session.peer().hello().process_id() == process => {
                         let new_peer = client_session.peer().clone();
                         let old_senders = self.link.0.lock().up.replace((senders, new_peer.clone()));
-                        tracing::debug!(peer = %self.options.node, %address, "renewed the link's session");
+                        let peer_not_after = new_peer.not_after();
+                        tracing::info!(peer = %self.options.node, %address, %peer_not_after, "link renewed");
                         renew_at = client_session.renew_at(jitter);
                         let old = std::mem::replace(&mut current, Box::pin(run(client_session)));
                         let old_peer = std::mem::replace(&mut peer, new_peer);
@@ -405,7 +422,13 @@ impl<O: LinkOwner> LinkDriver<O> {
                 () = tokio::time::sleep_until(renew_at), if successor.is_none() && draining.is_none() => {
                     successor = Some(Box::pin(self.open_session(address)));
                 }
-                () = wait_reloaded(&mut reloads) => {
+                // An attempt in progress may use the previous certificates, so changes are handled after it.
+                Ok(()) = inbound_chain.changed(), if successor.is_none() => {
+                    if *inbound_chain.borrow_and_update() != peer.chain() {
+                        renew_at = Instant::now();
+                    }
+                }
+                () = wait_reloaded(&mut reloads), if successor.is_none() => {
                     let spread = u64::try_from(RELOAD_JITTER_MAX.as_millis()).expect("the jitter fits in a u64");
                     renew_at = renew_at.min(Instant::now() + Duration::from_millis(jitter % spread));
                 }

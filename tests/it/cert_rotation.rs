@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions};
 use quorate_protocol::types::Address;
+use serde_json::Value as Json;
 
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string, runtime};
 use crate::support::command::CliCommand;
-use crate::support::process::Signal;
+use crate::support::process::{Process, Signal};
 use crate::wait_for;
 
 /// The lifetime of the certificates that expire during the renewal test.
@@ -240,32 +241,58 @@ fn ca_is_rotated_in_three_steps_under_load() {
     for name in NAMES.into_iter().chain(["app", "ops"]) {
         make(&format!("renew {name} --from {}", path_string(&old.join(format!("{name}.crt")))));
     }
-    for name in NAMES {
+    let install = |name: &str| {
         put(&new.join(format!("{name}.key")), &format!("{name}.key"));
         put(&new.join(format!("{name}.crt")), &format!("{name}.crt"));
+    };
+    // The first node renews its links while its peers still have their old certificates, so it has to renew them again.
+    install(NAMES[0]);
+    wait_for_reloads(&cluster.nodes[0], 2);
+    wait_for_renewed_links(&cluster.nodes[0], |_| true);
+    NAMES[1..].iter().copied().for_each(install);
+    let expiries: Vec<Json> = cluster.nodes.iter().map(|node| wait_for_reloads(node, 2)["not_after"].take()).collect();
+    for node in &cluster.nodes {
+        wait_for_renewed_links(node, |renewal| expiries.contains(&renewal["peer_not_after"]));
     }
-    wait_for("all nodes have reloaded twice", || {
-        let twice =
-            |node: &crate::support::process::Process| node.log().matches("reloaded the certificate").count() >= 2;
-        if cluster.nodes.iter().all(twice) { Ok(()) } else { Err("not yet".to_owned()) }
-    });
     // Install the new client certificate. The running writer keeps the old one, and the next writer uses the new one.
-    put(&new.join("app.key"), "app.key");
-    put(&new.join("app.crt"), "app.crt");
+    install("app");
     writer.wait_for_progress();
     writer.assert_no_failures();
     let writer = Writer::start(&cluster);
     writer.wait_for_progress();
-    writer.assert_no_failures();
     // 3. Stop trusting the old CA.
     put(&new.join("ca.crt"), "ca.crt");
-    wait_for("all nodes have reloaded three times", || {
-        let thrice =
-            |node: &crate::support::process::Process| node.log().matches("reloaded the certificate").count() >= 3;
-        if cluster.nodes.iter().all(thrice) { Ok(()) } else { Err("not yet".to_owned()) }
-    });
-    let writer = Writer::start(&cluster);
+    for node in &cluster.nodes {
+        wait_for_reloads(node, 3);
+    }
     writer.wait_for_progress();
     writer.assert_no_failures();
-    cluster.wait_all_ready();
+    for node in &cluster.nodes {
+        assert_eq!(log_events(&node.log(), "link down"), [] as [Json; 0]);
+    }
+}
+
+/// Returns the lines of a JSON log whose message starts with `message`.
+fn log_events(log: &str, message: &str) -> Vec<Json> {
+    let events = log.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
+    events.filter(|event| event["message"].as_str().is_some_and(|text| text.starts_with(message))).collect()
+}
+
+/// Waits until a node has reloaded its credentials `count` times, and returns the log line of the last of them.
+fn wait_for_reloads(node: &Process, count: usize) -> Json {
+    wait_for("the node has reloaded its credentials", || {
+        let reloads = log_events(&node.log(), "reloaded the certificate");
+        reloads.get(count - 1).cloned().ok_or(format!("{} of {count} times", reloads.len()))
+    })
+}
+
+/// Waits until each of a node's links has logged a renewal that matches `is_wanted` since the node's last reload.
+fn wait_for_renewed_links(node: &Process, is_wanted: impl Fn(&Json) -> bool) {
+    wait_for("the node has renewed all its links", || {
+        let log = node.log();
+        let (_, since_reload) = log.rsplit_once("reloaded the certificate").expect("the node has reloaded");
+        let renewals: Vec<Json> = log_events(since_reload, "link renewed").into_iter().filter(&is_wanted).collect();
+        let is_pending = |link: &Json| renewals.iter().all(|renewal| renewal["address"] != link["address"]);
+        log_events(&log, "link up").into_iter().find(is_pending).map_or(Ok(()), |link| Err(link.to_string()))
+    });
 }

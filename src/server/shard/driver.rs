@@ -273,6 +273,7 @@ impl<'db> ShardDriver<'db> {
                 self.shard.handle_reachability(now, peer, reachable, &mut self.storage);
             }
             ShardInput::Ports { peer, ports, process } => self.links.open(peer, &ports, process),
+            ShardInput::PeerConnected(peer) => self.links.on_inbound_certificate(&peer),
             ShardInput::DiskLevel(level, space) => self.shard.set_disk_level(level, space),
             ShardInput::Unverified(unverified) => self.shard.set_unverified(unverified),
             ShardInput::PurgeState(state) => self.shard.set_purge_state(now, state, &mut self.storage),

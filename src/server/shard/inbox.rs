@@ -10,7 +10,7 @@ use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
 use quorate_shard::{DiskLevel, DiskSpace};
 use quorate_storage::ReadCompletion;
-use quorate_transport::{FrameSender, ReadGate};
+use quorate_transport::{FrameSender, Peer, ReadGate};
 use tokio::sync::{Notify, oneshot};
 
 use super::status::{ShardReport, StatusCache};
@@ -61,6 +61,8 @@ pub(crate) enum ShardInput {
         /// The peer process that listens on the ports.
         process: ProcessId,
     },
+    /// A member opened a gossip connection to this node, possibly with a new certificate.
+    PeerConnected(Peer),
     /// An asynchronous storage operation completed.
     Completed(ReadCompletion),
     /// All writes up to this RocksDB sequence number are fsynced.
@@ -198,6 +200,7 @@ fn input_bytes(input: &ShardInput) -> usize {
         | ShardInput::SlowLogThreshold(_)
         | ShardInput::View(_)
         | ShardInput::Report(_)
+        | ShardInput::PeerConnected(_)
         | ShardInput::Stop(_) => 0,
     }
 }

@@ -11,8 +11,8 @@ use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, Hello, ProcessId};
 use quorate_transport::{
-    ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, SegmentationOffload, SendError, SessionOptions,
-    StreamClass, TransportStats, client_config,
+    ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, SegmentationOffload, SendError,
+    SessionOptions, StreamClass, TransportStats, client_config,
 };
 
 use super::inbox::{Inbox, ShardInput};
@@ -92,6 +92,12 @@ impl ShardLinks {
                 None => state.links.push(start_link(&cx, state.id, address, peer, shard)),
             }
         }
+    }
+
+    /// Replaces the connections to a member that were opened before it changed to the certificate of `inbound`.
+    pub(crate) fn on_inbound_certificate(&self, inbound: &Peer) {
+        let member = self.peers.iter().filter(|peer| Some(peer.id) == inbound.node());
+        member.flat_map(|peer| &peer.links).for_each(|link| link.on_inbound_certificate(inbound));
     }
 
     /// Records that the connection to one shard of a peer went up or down. Returns `Some(false)` for every disconnect,
