@@ -372,7 +372,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     // Rebalancing bugs, in `protocol::ring::ownership` and `shard::rebalance`.
     (SimBug::Shard(InjectedBug::IgnoreConfigMismatch), &[Checker::Convergence], 0, 60),
     (SimBug::Shard(InjectedBug::ReadCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 141, 1_500),
-    (SimBug::Shard(InjectedBug::WriteCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 848, 3_000),
+    (SimBug::Shard(InjectedBug::WriteCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 929, 3_000),
     (SimBug::Shard(InjectedBug::WriteBackCurrentSetOnly), &[Checker::Sessions], 68, 1_500),
     (SimBug::Shard(InjectedBug::SyncCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 74, 400),
     (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 6, 100),
