@@ -39,6 +39,7 @@ fn each_batch_operation_has_its_own_quorum_and_result() {
 
     cluster.start_node(2);
     cluster.wait_all_ready();
+    cluster.wait_all_writable();
     strict["put"]["write_id"] = results[1]["error"]["write_id"].clone();
     let again = batch(&cluster.http(1), &json!([strict])).expect(200).json();
     assert_eq!((stored(&again[0]), again[0]["versions"].as_u64()), (Some(3), Some(1)), "{again}");

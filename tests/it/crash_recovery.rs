@@ -307,9 +307,10 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
     cluster.start_node(0);
     cluster.nodes[2].kill();
     cluster.start_node(2);
-    cluster.wait_connected(&[0, 1, 2]);
+    cluster.wait_all_ready();
     cluster.wait_all_writable();
-    assert_eq!(cluster.status(2)["node"]["unverified"], false, "{}", cluster.status(2));
+    let log = cluster.nodes[2].log();
+    assert!(!log.contains("older copy") && !log.contains("may have lost acknowledged writes"), "{log}");
     for http in cluster.http_clients() {
         assert_all_readable(&http, &acked);
     }

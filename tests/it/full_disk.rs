@@ -104,15 +104,13 @@ fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
     disk.write_ballast("ballast", BALLAST_MIB * 1024 * 1024);
 
     // Write until puts are rejected, which happens well before the disk is completely full.
-    let mut stored = 0;
-    let rejected = loop {
-        let response = full.put(&item_path("full", &stored.to_string()), None, &value(stored));
-        if response.status != 200 {
-            break response;
-        }
-        stored += 1;
-        assert!(stored < DISK_MIB * 2, "the disk must be full by now");
-    };
+    full.put(&item_path("full", "0"), None, &value(0)).expect(200);
+    let stored = fill(&cluster, 0);
+    // Stay below the reserve even if a flush or a restart frees the write-ahead log.
+    let space = rustix::fs::statvfs(disk.dir.path()).expect("measure the free space");
+    let free = usize::try_from(space.f_bavail * space.f_frsize).expect("the disk is small");
+    disk.write_ballast("margin", free.saturating_sub(36 << 20));
+    let rejected = full.put(&item_path("full", "rejected"), None, &value(0));
     let rejected = rejected.expect_error(
         507,
         "disk_full",
@@ -141,6 +139,7 @@ fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
     assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
 
     // The node accepts puts again after space is freed.
+    fs::remove_file(disk.path("margin")).expect("remove the file");
     fs::remove_file(disk.path("ballast")).expect("remove the file");
     wait_for("n1 accepts puts again", || {
         let response = full.try_request("PUT", &item_path("full", "again"), &[], b"again")?;
@@ -184,6 +183,8 @@ fn fill(cluster: &TestCluster, round: usize) -> usize {
         let response = http.put(&item_path("t", &format!("{round}-{stored}")), None, &value(stored));
         if response.status == 200 {
             (stored, last_stored) = (stored + 1, Instant::now());
+            // Limit the bytes that are written between two of the node's measurements of its free space.
+            std::thread::sleep(Duration::from_millis(20));
         }
         let is_full = response.status == 507 && last_stored.elapsed() > FULL_AFTER;
         if is_full { Ok(stored) } else { Err(response.to_string()) }

@@ -134,7 +134,10 @@ fn key_hints_survive_a_crash_and_repair_a_restarted_node_without_anti_entropy() 
     cluster.wait_ready(&[0, 1]);
     write(&cluster.http(0), 50..150, &mut BTreeMap::new());
     wait_for_pending(&cluster, 150.0);
-    assert_eq!(cluster.status(0)["node"]["key_hints"], 150);
+    wait_for("the status shows the key hints", || {
+        let status = cluster.status(0);
+        if status["node"]["key_hints"] == 150 { Ok(()) } else { Err(status.to_string()) }
+    });
 
     cluster.start_node(2);
     cluster.wait_all_ready();

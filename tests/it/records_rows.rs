@@ -73,6 +73,10 @@ fn record_updates_from_both_sides_of_a_network_partition_merge() {
             if filled.contains(&found) { Ok(()) } else { Err(format!("cart {number}: {found}")) }
         });
     }
+    wait_for("all hints are delivered", || {
+        let pending: f64 = cluster.http_clients().iter().map(|http| http.metric("quorate_hints_pending")).sum();
+        if pending < 1.0 { Ok(()) } else { Err(format!("{pending} hints")) }
+    });
     // The next update merges the siblings into one value.
     runtime.block_on(async {
         west.2.record(cart(0)).remove("milk").send().await.expect("the write succeeds");

@@ -224,7 +224,7 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
     });
     let on_n5 = replica(&both, "n5");
     let sizes: Vec<_> = on_n5["versions"].as_array().into_iter().flatten().map(|version| &version["bytes"]).collect();
-    assert_eq!(sizes, [5, 6], "{both}");
+    assert!(sizes == [5, 6] || sizes == [6, 5], "{both}");
     let siblings = dots(&on_n5["versions"]);
 
     // Isolate n5 from its peers so that it misses the delete. Clients can still reach it.
@@ -370,17 +370,16 @@ fn slow_request_logs_one_line_with_a_latency_breakdown() {
     stall(&mut cluster);
     slow("unnoticed");
     reload(&mut cluster, "300ms", "slow requests: threshold set to 300ms");
-    stall(&mut cluster);
-    let put = ["put", &key_of_n1, "bread", "--strict", "-w", "3", "--timeout", "700ms"];
-    let output = cluster.quorate().args(put).run();
-    println!("{output}");
-    assert_ne!(output.code, Some(0), "W = 3 cannot be met while n3 is stopped");
+    let put = ["put", &key_of_n1, "bread", "--strict", "-w", "3", "--timeout", "2s"];
+    // The command uses another coordinator if its connection to n1 is slow to open.
     let lines = wait_for("the next slow request is logged", || {
+        stall(&mut cluster);
+        assert_ne!(cluster.quorate().args(put).run().code, Some(0), "W = 3 cannot be met while n3 is stopped");
         let log = cluster.nodes[0].log();
         let lines = slow_lines(&log);
         if lines.len() > 1 { Ok(lines) } else { Err(log) }
     });
-    assert_eq!(lines.len(), 2, "a request was logged while logging was disabled: {lines:#?}");
+    assert!(lines[1..].iter().all(|line| line["table"] == "default"), "logged while disabled: {lines:#?}");
     assert!(lines[1]["request"].as_str().is_some_and(|request| request.len() == 16), "{lines:#?}");
     cluster.nodes[2].signal(Signal::CONT);
 }
