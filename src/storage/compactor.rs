@@ -308,22 +308,22 @@ impl<F: Fn() -> u64> Compactor<F> {
     }
 
     /// Compacts all column families, regardless of the estimates.
-    fn manual_pass(&self) {
+    pub(crate) fn manual_pass(&self) {
         let families = self.candidates();
         let mut progress = CompactionProgress { total: families.len() as u64, ..CompactionProgress::default() };
         for (family, _) in families {
             if self.is_stopping() || !self.control.publish(&progress) {
                 return;
             }
-            let file_bytes = || SpaceUsage::measure(&self.database, &family).files();
-            let before = file_bytes();
+            let stored_bytes = || SpaceUsage::measure(&self.database, &family).stored();
+            let before = stored_bytes();
             if let Err(error) = self.compact(&family, Trigger::Manual) {
                 tracing::warn!(family = family.as_str(), %error, "a requested compaction failed");
                 progress.failed += 1;
                 progress.first_error.get_or_insert_with(|| format!("{}: {error}", family.as_str()));
             }
             progress.done += 1;
-            progress.reclaimed_bytes += before.saturating_sub(file_bytes());
+            progress.reclaimed_bytes += before.saturating_sub(stored_bytes());
         }
         self.shrink_wal();
         self.control.publish(&CompactionProgress { finished: true, ..progress });

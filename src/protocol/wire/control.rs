@@ -244,7 +244,7 @@ pub struct CompactionProgress {
     pub failed: u64,
     /// The reason for the first failure.
     pub first_error: Option<String>,
-    /// The bytes by which the table and blob files have shrunk.
+    /// The bytes by which the files and memtables have shrunk. A memtable stands for its part of the write-ahead log.
     pub reclaimed_bytes: u64,
     /// Whether the compaction has ended.
     pub finished: bool,

@@ -102,6 +102,17 @@ fn deleted_values_are_reclaimed_once_even_across_crashes() {
 }
 
 #[test]
+fn manual_compaction_reports_the_space_of_unflushed_values() {
+    let mut fixture = Fixture::new(0, 0, 0);
+    fixture.write(0..8, |key| random_bytes(key, LARGE));
+    fixture.delete(0..8);
+    let control = Arc::<CompactionControl>::default();
+    Compactor::new(Arc::clone(&fixture.store.database), Arc::clone(&control), || u64::MAX).manual_pass();
+    let reclaimed = control.progress().unwrap().reclaimed_bytes;
+    assert!((7..10).contains(&(reclaimed / LARGE as u64)), "{reclaimed}");
+}
+
+#[test]
 fn threshold_is_lower_when_idle_and_lowest_on_a_full_disk() {
     let mut fixture = Fixture::new(2, 32, LARGE);
     assert!(!Trigger::DiskFull.is_due(&fixture.usage()), "inserts leave nothing to free");
