@@ -49,6 +49,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between passes over the column families while there is enough free space. It gives a bulk delete time to
 /// finish, so that little is copied just before it is deleted.
 const PASS_INTERVAL: Duration = Duration::from_secs(30);
+/// Pause after an automatic compaction, as a multiple of its duration, unless the disk is nearly full. All partitions
+/// tend to become due together, and compacting them in one burst would make requests queue for the CPU. The pause is at
+/// most [`POLL_INTERVAL`], so it hardly slows the compaction of large partitions.
+const PAUSE_FACTOR: u32 = 30;
 /// Delay after a column family's first failed compaction. It doubles with each further failure.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
@@ -291,6 +295,7 @@ impl<F: Fn() -> u64> Compactor<F> {
             if !trigger.is_due(&usage) || failure.is_some_and(|(at, delay)| at.elapsed() < delay) {
                 continue;
             }
+            let started = Instant::now();
             match self.compact(&family, trigger) {
                 Ok(()) | Err(CompactError::Stopping) => drop(self.failures.remove(&family.name())),
                 Err(error) => {
@@ -300,6 +305,9 @@ impl<F: Fn() -> u64> Compactor<F> {
                     let delay = failure.map_or(RETRY_DELAY_MIN, |(_, delay)| RETRY_DELAY_MAX.min(delay * 2));
                     self.failures.insert(family.name(), (Instant::now(), delay));
                 }
+            }
+            if self.disk_trigger().is_none() && !self.is_stopping() {
+                thread::park_timeout(POLL_INTERVAL.min(started.elapsed() * PAUSE_FACTOR));
             }
         }
         if was_full && wal_sizes(&self.database).1 > self.disk_reserve() / 8 {
