@@ -273,7 +273,10 @@ fn sample_scan_length(rng: &mut WorkloadRng) -> u16 {
 /// Returns the name under which reports count a client error.
 pub(crate) fn error_name(error: &ClientError) -> &'static str {
     match error {
-        ClientError::Rejected { failure, .. } => failure.code.as_str(),
+        ClientError::Rejected { failure, .. } | ClientError::Local(failure) => failure.code.as_str(),
+        ClientError::ConditionFailed(_) => "condition_failed",
+        ClientError::OutcomeUnknown { .. } => "outcome_unknown",
+        ClientError::TableKind(_) => "bad_input",
         ClientError::NoResponse { .. } => "no_response",
         ClientError::Corrupt { .. } => "corrupt",
         ClientError::Malformed { .. } => "malformed",

@@ -249,6 +249,7 @@ impl AdminClient {
 pub(crate) const fn request_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Get => "the get request",
+        Kind::Update => "the write request",
         Kind::Put => "the put request",
         Kind::Scan => "the scan request",
         Kind::Usage => "the usage request",

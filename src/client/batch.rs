@@ -3,6 +3,7 @@
 use futures_util::{StreamExt, stream};
 
 use crate::error::ClientError;
+use crate::register::{Add, AddResult};
 use crate::request::{Get, Put};
 use crate::versions::{Versions, WriteResult};
 
@@ -30,6 +31,8 @@ pub enum BatchRequest<'a> {
     Get(Get<'a>),
     /// A request to write or delete one item.
     Put(Put<'a>),
+    /// A request to add to a counter.
+    Add(Add<'a>),
 }
 
 /// The result of one successful read, write or delete in a [`Batch`] of concurrent client requests.
@@ -39,6 +42,8 @@ pub enum BatchResponse {
     Read(Versions),
     /// The result of a write or a delete.
     Write(WriteResult),
+    /// The result of an addition.
+    Add(AddResult),
 }
 
 impl<'a> Batch<'a> {
@@ -62,6 +67,7 @@ impl BatchRequest<'_> {
         match self {
             Self::Get(get) => get.send().await.map(BatchResponse::Read),
             Self::Put(put) => put.send().await.map(BatchResponse::Write),
+            Self::Add(add) => Box::pin(add.send()).await.map(BatchResponse::Add),
         }
     }
 }
@@ -81,5 +87,11 @@ impl<'a> From<Get<'a>> for BatchRequest<'a> {
 impl<'a> From<Put<'a>> for BatchRequest<'a> {
     fn from(put: Put<'a>) -> Self {
         Self::Put(put)
+    }
+}
+
+impl<'a> From<Add<'a>> for BatchRequest<'a> {
+    fn from(add: Add<'a>) -> Self {
+        Self::Add(add)
     }
 }

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::objects::ObjectStore;
+use quorate_model::registers::write_with_id;
+use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, AddressError, TableName, WriteId};
-use quorate_protocol::wire::{NodeStatus, ViewReply, WriteMode};
+use quorate_protocol::wire::{Decision, NodeStatus, UpdateRequest, ViewReply, WriteMode};
 
 use crate::admin::AdminClient;
 use crate::batch::Batch;
@@ -16,6 +18,7 @@ use crate::item_store::ClientItemStore;
 use crate::options::{ClientOptions, Quorums};
 use crate::range::Range;
 use crate::record::Record;
+use crate::register::Add;
 use crate::request::{Get, Put};
 use crate::scan::Scan;
 use crate::set::ValueSet;
@@ -54,6 +57,26 @@ impl Client {
     /// delete arrives.
     pub fn delete(&self, address: Address) -> Put<'_> {
         Put::new(&self.0, address, WriteMode::DeleteCurrent, Bytes::new())
+    }
+
+    /// Returns a builder that atomically adds `delta` to a counter in a `.cas` table.
+    ///
+    /// A counter is a value that holds a signed 64-bit integer in decimal. An absent item counts as 0.
+    pub fn add(&self, address: Address, delta: i64) -> Add<'_> {
+        Add::new(&self.0, address, delta)
+    }
+
+    /// Settles a write to a `.cas` table whose outcome is unknown.
+    ///
+    /// Returns the outcome of the write if it has one. Otherwise ensures that it never applies, and returns
+    /// [`Outcome::Canceled`](crate::Outcome::Canceled).
+    ///
+    /// # Errors
+    /// The outcome stays unknown if no majority is reachable, or if the item has dropped the write's receipt. It keeps
+    /// a receipt for five minutes, unless more than 1,024 callers write to it.
+    pub async fn resolve(&self, address: Address, write_id: WriteId) -> Result<Decision, ClientError> {
+        let request = UpdateRequest::new(address, write_id, Condition::None, Change::Resolve);
+        Ok(write_with_id(&ClientItemStore::new(&self.0, self.0.timeouts.request), &request).await?)
     }
 
     /// Returns a builder for a batch of concurrent reads and writes.

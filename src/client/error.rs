@@ -4,14 +4,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_model::records::RecordError;
+use quorate_model::registers::WriteError;
 use quorate_model::row::CellError;
 use quorate_pki::TlsError;
 use quorate_protocol::ring::{LayoutError, MetadataError};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
-use quorate_protocol::types::{ExpiryError, WriteId, plural};
+use quorate_protocol::types::{ExpiryError, TableKindError, WriteId, plural};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{CursorError, Failure, FailureCode, WireError};
 use quorate_transport::{BindError, SessionError};
+
+use crate::ConditionFailure;
 
 /// An error from a client request. The client has already retried any retryable failure.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +64,20 @@ pub enum ClientError {
         last: String,
         write_id: Option<WriteId>,
     },
+    /// A write to a `.cas` table was not applied because of the item's state.
+    #[error(transparent)]
+    ConditionFailed(Box<ConditionFailure>),
+    /// A write to a `.cas` table may have been applied or may still be. After any other error, it never applies.
+    ///
+    /// Repeat the write with this ID, or pass the ID to [`Client::resolve`](crate::Client::resolve).
+    #[error("the outcome of the write is unknown: {cause}; repeat or resolve it with write ID {write_id}")]
+    OutcomeUnknown { write_id: WriteId, cause: Box<Self> },
+    /// The request needs the other kind of table. Nothing was sent.
+    #[error(transparent)]
+    TableKind(#[from] TableKindError),
+    /// The client itself gave up on the request.
+    #[error(transparent)]
+    Local(Failure),
     /// A value was corrupted in transit or on disk, and no reachable owner returned an intact copy.
     #[error("{node} returned a corrupt version ({dot}): checksum mismatch; no other owner returned an intact copy")]
     Corrupt { node: String, dot: Dot },
@@ -95,7 +112,8 @@ impl ClientError {
     #[must_use]
     pub const fn code(&self) -> Option<FailureCode> {
         match self {
-            Self::Rejected { failure, .. } => Some(failure.code),
+            Self::Rejected { failure, .. } | Self::Local(failure) => Some(failure.code),
+            Self::OutcomeUnknown { .. } => Some(FailureCode::OutcomeUnknown),
             _ => None,
         }
     }
@@ -104,6 +122,15 @@ impl ClientError {
     #[must_use]
     pub const fn is_quorum_not_met(&self) -> bool {
         matches!(self.code(), Some(FailureCode::QuorumNotMet | FailureCode::TimedOut))
+    }
+}
+
+impl From<WriteError<Self>> for ClientError {
+    fn from(error: WriteError<Self>) -> Self {
+        match error {
+            WriteError::NotApplied(error) => error,
+            WriteError::OutcomeUnknown { write_id, cause } => Self::OutcomeUnknown { write_id, cause: Box::new(cause) },
+        }
     }
 }
 

@@ -5,13 +5,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
+use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
 use quorate_protocol::types::WallTime;
-use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest};
+use quorate_protocol::wire::{
+    Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, UpdateReply,
+    UpdateRequest,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::clock::wall_clock_now;
+use crate::connection::RequestKind;
 use crate::error::ClientError;
-use crate::request::{verify_checksums, write};
+use crate::request::{check_size, verify_checksums, write};
 use crate::retry::{RequestSpec, RetryingRequest, retry_delay};
 use crate::shared::ClientInner;
 
@@ -25,7 +30,7 @@ const OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ClientItemStore {
     shared: Arc<ClientInner>,
     /// Whether writes may modify reserved tables; see [`Put::as_model`](crate::Put::as_model).
-    by_model: bool,
+    pub(crate) by_model: bool,
     /// Timeout for each request, including retries.
     request_timeout: Duration,
     /// Overall deadline for all requests.
@@ -58,7 +63,7 @@ impl ItemStore for ClientItemStore {
     type Error = ClientError;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, ClientError> {
-        let retrying = RetryingRequest::new(&self.shared, &request.address, Kind::Get, None, self.next_timeout());
+        let mut retrying = RetryingRequest::new(&self.shared, &request.address, Kind::Get, None, self.next_timeout());
         let spec = RequestSpec {
             body: &request,
             reply_kind: Kind::GetReply,
@@ -72,7 +77,7 @@ impl ItemStore for ClientItemStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, ClientError> {
-        let retrying = RetryingRequest::new(&self.shared, &request.first, Kind::Range, None, self.next_timeout());
+        let mut retrying = RetryingRequest::new(&self.shared, &request.first, Kind::Range, None, self.next_timeout());
         let spec = RequestSpec {
             body: &request,
             reply_kind: Kind::RangeReply,
@@ -99,6 +104,26 @@ impl ItemStore for ClientItemStore {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).expect("the OS random number generator is available after boot");
         u128::from_be_bytes(bytes)
+    }
+}
+
+impl RegisterStore for ClientItemStore {
+    async fn send_update(
+        &self,
+        request: &UpdateRequest,
+        attempt: Attempt,
+    ) -> Result<UpdateReply, WriteError<ClientError>> {
+        check_size(request).map_err(WriteError::NotApplied)?;
+        let kind = RequestKind { kind: Kind::Update, by_model: self.by_model, attempt };
+        RetryingRequest::new(&self.shared, &request.address, kind, None, self.next_timeout()).run_update(request).await
+    }
+
+    fn session(&self) -> &RegisterSession {
+        &self.shared.register_session
+    }
+
+    fn local_error(failure: Failure) -> ClientError {
+        ClientError::Local(failure)
     }
 }
 

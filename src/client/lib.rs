@@ -62,6 +62,7 @@
 //! | `client`, `shared` | [`Client`], and the shared state that keeps the cluster map current |
 //! | `options`, `error` | [`ClientOptions`] and [`ClientError`] |
 //! | `request`, `versions` | The [`Get`] and [`Put`] builders, and their results |
+//! | `register` | Counters, and the results of conditional writes |
 //! | `batch` | Concurrent requests with individual results |
 //! | `retry`, `attempts` | The retry loop of one request, and its attempts in flight |
 //! | `cluster_map` | The view, the layout and the nodes; selection of a node for a request |
@@ -102,6 +103,7 @@ mod object_body;
 mod options;
 mod range;
 mod record;
+mod register;
 mod request;
 mod retry;
 mod row;
@@ -127,11 +129,13 @@ pub use quorate_model::records::{Attributes, RecordError};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
 pub use quorate_pki::Credentials;
 pub use quorate_protocol::merkle::Usage;
+pub use quorate_protocol::register::{Condition, Outcome, Revision};
 pub use quorate_protocol::replica::KeysCursor;
 pub use quorate_protocol::types::Address;
-pub use quorate_protocol::wire::{Cursor, CursorError};
+pub use quorate_protocol::wire::{Cursor, CursorError, Decision};
 pub use range::{Page, Range, RangeItem};
 pub use record::Record;
+pub use register::{Add, AddResult, ConditionFailure};
 pub use request::{Get, Put};
 pub use row::{CellPut, Cells, CellsPage, Row};
 pub use scan::Scan;

@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
-use quorate_protocol::types::{Address, Expiry, ExpiryError, Hlc, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Expiry, ExpiryError, Hlc, Strictness, TableKindError, WallTime, WriteId};
 use quorate_protocol::version::{Version, checksum};
-use quorate_protocol::wire::{Body, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode};
+use quorate_protocol::wire::{
+    Body, Failure, FailureCode, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode,
+};
 
 use crate::clock::wall_clock_now;
 use crate::connection::RequestKind;
@@ -16,6 +19,7 @@ use crate::error::ClientError;
 use crate::retry::{RequestSpec, RetryableFailure, RetryingRequest};
 use crate::shared::ClientInner;
 use crate::versions::{Context, Value, Versions, WriteResult};
+use crate::{ClientItemStore, register};
 
 /// A builder for a read of one item.
 #[must_use = "a request does nothing until it is sent"]
@@ -66,7 +70,10 @@ impl<'a> Get<'a> {
     /// Reads the item and returns the node's reply, with its checksums verified.
     pub(crate) async fn send_raw(self) -> Result<GetReply, ClientError> {
         let Self { shared, request, timeout } = self;
-        let retrying = RetryingRequest::new(shared, &request.address, Kind::Get, None, timeout);
+        if request.r != shared.quorums.read.unwrap_or(0) {
+            request.address.table().require_ordinary("read quorums")?;
+        }
+        let mut retrying = RetryingRequest::new(shared, &request.address, Kind::Get, None, timeout);
         let spec = RequestSpec {
             body: &request,
             reply_kind: Kind::GetReply,
@@ -107,6 +114,7 @@ pub struct Put<'a> {
     mode: WriteMode,
     value: Bytes,
     token: Bytes,
+    condition: Condition,
     w: u8,
     strictness: Strictness,
     write_id: Option<WriteId>,
@@ -119,7 +127,7 @@ pub struct Put<'a> {
 
 /// The time to live requested for a value.
 #[derive(Debug, Clone, Copy)]
-enum Ttl {
+pub(crate) enum Ttl {
     /// The table's default TTL, or no expiry if the table has none.
     TableDefault,
     /// The value expires this long after the request reaches its coordinator.
@@ -131,7 +139,7 @@ enum Ttl {
 }
 
 impl Ttl {
-    fn expiry(self) -> Result<Expiry, ExpiryError> {
+    pub(crate) fn expiry(self) -> Result<Expiry, ExpiryError> {
         match self {
             Self::TableDefault => Ok(Expiry::NEVER),
             Self::For(ttl) => Expiry::relative(ttl),
@@ -150,6 +158,7 @@ impl<'a> Put<'a> {
             mode,
             value,
             token: Bytes::new(),
+            condition: Condition::None,
             w: quorums.write.unwrap_or(0),
             strictness: quorums.strictness,
             write_id: None,
@@ -163,12 +172,35 @@ impl<'a> Put<'a> {
 
     /// Sets the causal context from an earlier read or write. The write replaces exactly the versions that the context
     /// covers, and becomes a sibling of any others.
+    ///
+    /// In a `.cas` table, the context is a revision, and this is the same as [`Put::if_revision`].
     pub fn context(mut self, context: &Context) -> Self {
         self.token = context.as_token().clone();
         if !context.is_none() {
             self.mode = if self.mode.is_delete() { WriteMode::Delete } else { WriteMode::Put };
         }
         self
+    }
+
+    /// Applies the write only if `condition` holds. The table's name must end in `.cas`.
+    pub const fn condition(mut self, condition: Condition) -> Self {
+        self.condition = condition;
+        self
+    }
+
+    /// Applies the write only if the item has no value. The table's name must end in `.cas`.
+    pub const fn if_absent(self) -> Self {
+        self.condition(Condition::Absent)
+    }
+
+    /// Applies the write only if the item has a value. The table's name must end in `.cas`.
+    pub const fn if_present(self) -> Self {
+        self.condition(Condition::Present)
+    }
+
+    /// Applies the write only if the item still has this revision. The table's name must end in `.cas`.
+    pub const fn if_revision(self, revision: Revision) -> Self {
+        self.condition(Condition::Revision(revision))
     }
 
     /// Adds the value as a sibling of the existing versions instead of replacing them, for a reader to merge later.
@@ -204,6 +236,9 @@ impl<'a> Put<'a> {
     ///
     /// The request is treated as a possible retry. The coordinator reads from a quorum first, and stores the ID in the
     /// item so that other attempts have no effect.
+    ///
+    /// For a `.cas` table, the ID must start with the current time, like a `UUIDv7` or the result of
+    /// [`Client::next_write_id`](crate::Client::next_write_id).
     pub const fn write_id(mut self, write_id: WriteId) -> Self {
         self.write_id = Some(write_id);
         self.attempt = Attempt::Repeat;
@@ -265,9 +300,49 @@ impl<'a> Put<'a> {
     }
 
     /// Sends the write or delete and waits until a quorum has acknowledged it.
+    ///
+    /// # Errors
+    /// In a `.cas` table, fails with [`ClientError::ConditionFailed`] if the condition does not hold. The write may
+    /// then have been applied only if the error is [`ClientError::OutcomeUnknown`].
     pub async fn send(self) -> Result<WriteResult, ClientError> {
+        if self.address.table().is_linearizable() || self.condition != Condition::None {
+            // Boxed, so that the future of an ordinary write stays small.
+            return Box::pin(self.send_conditional()).await;
+        }
         let Self { shared, timeout, by_model, attempt, .. } = self;
         write(shared, &self.into_request()?, by_model, attempt, timeout).await.map(WriteResult::from_reply)
+    }
+
+    async fn send_conditional(self) -> Result<WriteResult, ClientError> {
+        self.address.table().require_linearizable()?;
+        let is_delete = self.mode.is_delete();
+        let unsupported = |features| Err(TableKindError::NotOrdinary(self.address.table().clone(), features).into());
+        let condition = match (Revision::from_token(&self.token), self.condition) {
+            _ if self.w != self.shared.quorums.write.unwrap_or(0) => return unsupported("write quorums"),
+            (Some(revision), Condition::None) => Condition::Revision(revision),
+            (Some(_), _) => return unsupported("writes with both a context and a condition"),
+            (None, _) if !self.token.is_empty() || self.mode == WriteMode::Put => {
+                return unsupported("siblings or causal contexts");
+            }
+            (None, condition) => condition,
+        };
+        let change = match self.ttl.expiry()? {
+            Expiry::NEVER if is_delete => Change::Delete,
+            _ if is_delete => {
+                return Err(ClientError::Local(Failure::new(FailureCode::BadInput, "a delete cannot have a TTL")));
+            }
+            expires_at => Change::Put { value: self.value, expires_at, preserved_time: self.preserved_time },
+        };
+        let mut store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
+        store.by_model = self.by_model;
+        let decision = register::apply(&store, self.address, self.write_id, condition, change).await?;
+        Ok(WriteResult {
+            dot: decision.dot,
+            write_id: decision.write_id,
+            versions: u16::from(!is_delete),
+            context: Context::from_token(decision.revision.to_token()),
+            stored: decision.stored(),
+        })
     }
 
     fn into_request(self) -> Result<PutRequest, ExpiryError> {
@@ -288,6 +363,11 @@ impl<'a> Put<'a> {
     }
 }
 
+pub(crate) fn check_size(request: &impl Body) -> Result<(), ClientError> {
+    let (found, limit) = (HEADER_BYTES + request.body_bytes(), CLIENT_FRAME_BYTES_MAX);
+    if found > limit { Err(ClientError::TooLarge { found, limit }) } else { Ok(()) }
+}
+
 /// Sends a write, with retries. `by_model` allows writing to reserved tables; see [`Put::as_model`].
 pub(crate) async fn write(
     shared: &Arc<ClientInner>,
@@ -296,12 +376,9 @@ pub(crate) async fn write(
     attempt: Attempt,
     timeout: Duration,
 ) -> Result<PutReply, ClientError> {
-    let (found, limit) = (HEADER_BYTES + request.body_bytes(), CLIENT_FRAME_BYTES_MAX);
-    if found > limit {
-        return Err(ClientError::TooLarge { found, limit });
-    }
+    check_size(request)?;
     let request_kind = RequestKind { kind: Kind::Put, by_model, attempt };
-    let retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
+    let mut retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
     let spec =
         RequestSpec { body: request, reply_kind: Kind::PutReply, decode: |body: Bytes| Ok(PutReply::decode(body)?) };
     retrying.run(spec).await

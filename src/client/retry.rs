@@ -24,10 +24,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
+use quorate_model::registers::{OpenAttempts, WriteError};
 use quorate_protocol::latency::PeerRank;
 use quorate_protocol::types::{Address, PartitionId, WriteId, backoff};
 use quorate_protocol::version::Dot;
-use quorate_protocol::wire::{Body, FailureCode, Kind, WireError};
+use quorate_protocol::wire::{Body, FailureCode, Kind, UpdateReply, UpdateRequest, WireError};
 use quorate_transport::CallError;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
@@ -85,6 +86,7 @@ pub(crate) struct RetryingRequest<'a> {
     hedge_at: Option<Instant>,
     attempts: u32,
     rounds: u32,
+    open_attempts: OpenAttempts,
     /// A description of the most recent failed attempt.
     last_failure: Option<String>,
     /// An error from a node, returned in preference to the less informative `NoResponse`.
@@ -128,6 +130,7 @@ impl<'a> RetryingRequest<'a> {
             in_flight: Attempts::default(),
             hedge_at: None,
             attempts: 0,
+            open_attempts: OpenAttempts::new(request_kind.attempt),
             rounds: 0,
             last_failure: None,
             best_error: None,
@@ -136,8 +139,15 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
+    /// Sends and retries a write to a linearizable item, and determines whether a failed one may have been applied.
+    pub(crate) async fn run_update(mut self, request: &UpdateRequest) -> Result<UpdateReply, WriteError<ClientError>> {
+        let decode = |body| Ok(UpdateReply::decode_for(request, body)?);
+        let reply = self.run(RequestSpec { body: request, reply_kind: Kind::UpdateReply, decode }).await;
+        reply.map_err(|error| self.open_attempts.classify(request.write_id, error.code(), error))
+    }
+
     /// Sends and retries the request until it succeeds, fails permanently or times out.
-    pub(crate) async fn run<T, B, R>(mut self, spec: RequestSpec<'_, B, R>) -> Result<T, ClientError>
+    pub(crate) async fn run<T, B, R>(&mut self, spec: RequestSpec<'_, B, R>) -> Result<T, ClientError>
     where
         B: Body,
         R: Fn(Bytes) -> Result<T, RetryableFailure>,
@@ -180,7 +190,7 @@ impl<'a> RetryingRequest<'a> {
                 self.shared.map().record_forwarded(self.partition, slot);
             }
             let needs_receipt = self.request_kind.attempt == Attempt::Repeat;
-            if needs_receipt && frame.kind() == Some(Kind::PutReply) && !frame.header.is_repeat() {
+            if needs_receipt && frame.kind().is_some_and(Kind::is_write_reply) && !frame.header.is_repeat() {
                 // The node is responsive again, and may be the only one that can take the repeat.
                 self.tried.remove(&candidate);
                 self.last_failure = Some(format!("{}: replied after the write was retried", candidate.node.name));
@@ -225,12 +235,13 @@ impl<'a> RetryingRequest<'a> {
         B: Body,
         R: Fn(Bytes) -> Result<T, RetryableFailure>,
     {
-        if self.attempts > 0 && self.write_id.is_some() {
-            self.request_kind.attempt = Attempt::Repeat;
+        let is_write = self.request_kind.kind.is_write();
+        if is_write {
+            self.request_kind.attempt = self.open_attempts.start();
         }
         self.attempts += 1;
         let now = Instant::now();
-        if self.attempts == 1 && self.write_id.is_none() {
+        if self.attempts == 1 && !is_write {
             let mut tracker = self.shared.dialer.latency.lock();
             tracker.add_hedge_token();
             self.hedge_at = Some(now + tracker.hedge_check_delay(Duration::ZERO));
@@ -243,7 +254,10 @@ impl<'a> RetryingRequest<'a> {
                 self.in_flight.push(candidate, pending);
                 Ok(())
             }
-            Err(error) => self.handle_call_error(&candidate, error).await,
+            Err(error) => {
+                self.record_failure(FailureCode::NotApplied);
+                self.handle_call_error(&candidate, error).await
+            }
         }
     }
 
@@ -267,6 +281,13 @@ impl<'a> RetryingRequest<'a> {
         if self.owner_replied { NodeScope::Owners } else { NodeScope::AnyNode }
     }
 
+    /// Records the failure of an attempt. Only for an `Update` does the code tell whether it may have been applied.
+    fn record_failure(&mut self, code: FailureCode) {
+        if self.request_kind.kind == Kind::Update {
+            self.open_attempts.record_failure(code);
+        }
+    }
+
     fn record_bad_reply(&mut self, candidate: &Candidate, failure: RetryableFailure) {
         let node = candidate.node.name.clone();
         self.owner_replied |= candidate.slot.is_some();
@@ -280,6 +301,9 @@ impl<'a> RetryingRequest<'a> {
     async fn handle_call_error(&mut self, candidate: &Candidate, error: CallError) -> Result<(), ClientError> {
         let node = || candidate.node.name.clone();
         self.last_failure = Some(format!("{}: {error}", candidate.node.name));
+        if let CallError::Rejected(failure) = &error {
+            self.record_failure(failure.code);
+        }
         match error {
             CallError::Rejected(failure) if !failure.code.is_retryable() => {
                 return Err(ClientError::Rejected { node: node(), failure });
@@ -294,8 +318,10 @@ impl<'a> RetryingRequest<'a> {
                 let is_definitive =
                     matches!(code, FailureCode::QuorumNotMet | FailureCode::TimedOut | FailureCode::DiskFull);
                 // Scans keep retrying until the timeout, because one failed page could abort an export that has run for
-                // hours.
-                self.owner_replied |= is_definitive && candidate.slot.is_some() && self.request_kind.kind != Kind::Scan;
+                // hours. So do writes to linearizable items, because a later attempt can still learn their outcome.
+                let persists = self.request_kind.kind == Kind::Scan
+                    || self.request_kind.kind == Kind::Update && code != FailureCode::DiskFull;
+                self.owner_replied |= is_definitive && candidate.slot.is_some() && !persists;
                 if code == FailureCode::Stale && self.refresh_layout().await {
                     // The new layout may have different owners, or the same owners in different slots.
                     self.tried = TriedNodes::default();

@@ -60,7 +60,7 @@ impl Scan {
                 ListingStep::End => return Ok(None),
                 ListingStep::Fetch(request) => request,
             };
-            let retrying = RetryingRequest::for_partition(
+            let mut retrying = RetryingRequest::for_partition(
                 &self.shared,
                 request.partition,
                 Kind::Scan.into(),

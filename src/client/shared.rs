@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use quorate_model::item_store::QuorumOptions;
+use quorate_model::registers::RegisterSession;
 use quorate_protocol::ring::Layout;
 use quorate_protocol::types::WriteId;
 use quorate_protocol::wire::ViewReply;
@@ -41,6 +42,7 @@ pub(crate) struct ClientInner {
     refresh_pending: AtomicBool,
     /// The unique part of the next write ID. Starts at a random number.
     write_counter: AtomicU64,
+    pub(crate) register_session: RegisterSession,
 }
 
 impl ClientInner {
@@ -63,6 +65,7 @@ impl ClientInner {
             changed,
             refresh_lock: tokio::sync::Mutex::default(),
             refresh_pending: AtomicBool::new(false),
+            register_session: RegisterSession::default(),
             write_counter: AtomicU64::new(random_seed()),
         })
     }

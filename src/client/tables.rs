@@ -158,7 +158,8 @@ impl TableAdmin {
 
     async fn partition_usage(&self, partition: PartitionId) -> Result<PartitionUsage, ClientError> {
         let shared = &self.0.0;
-        let retrying = RetryingRequest::for_partition(shared, partition, Kind::Usage.into(), shared.timeouts.request);
+        let mut retrying =
+            RetryingRequest::for_partition(shared, partition, Kind::Usage.into(), shared.timeouts.request);
         let decode = |body: Bytes| Ok(decode_usage_reply(&body)?);
         retrying.run(RequestSpec { body: &UsageRequest { partition }, reply_kind: Kind::UsageReply, decode }).await
     }

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use quorate_model::{StampedValue, WriteStamp};
+use quorate_protocol::register::Revision;
 use quorate_protocol::types::{Hlc, WallTime, WriteId};
 use quorate_protocol::version;
 use quorate_protocol::version::{ContextError, Dot};
@@ -115,6 +116,11 @@ pub struct Versions {
 }
 
 impl Versions {
+    /// Returns the revision of the present or absent item, or `None` unless the table's name ends in `.cas`.
+    pub fn revision(&self) -> Option<Revision> {
+        Revision::from_token(self.context.as_token())
+    }
+
     /// Returns the item's value if it has exactly one.
     #[must_use]
     pub fn single(&self) -> Option<&Value> {
@@ -147,6 +153,11 @@ pub struct WriteResult {
 }
 
 impl WriteResult {
+    /// Returns the revision of the write, or `None` unless the table's name ends in `.cas`.
+    pub fn revision(&self) -> Option<Revision> {
+        Revision::from_token(self.context.as_token())
+    }
+
     /// Builds the result of an acknowledged write from the coordinator's reply.
     pub(crate) fn from_reply(reply: PutReply) -> Self {
         let PutReply { dot, write_id, versions, token, stored } = reply;

@@ -103,6 +103,7 @@ impl ErrorCode {
             Self::Failed(
                 FailureCode::QuorumNotMet
                 | FailureCode::Stale
+                | FailureCode::NotApplied
                 | FailureCode::Uninitialized
                 | FailureCode::Unreadable
                 | FailureCode::Stopping,

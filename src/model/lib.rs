@@ -11,6 +11,7 @@
 //! | [`set`] | A key with a sorted set of values |
 //! | [`records`] | An item with individually updatable attributes, as in `SimpleDB` and `DynamoDB` |
 //! | [`row`] | A key with columns in families, each with its newest versions, as in Bigtable and Cassandra |
+//! | [`registers`] | Conditional writes and counters in linearizable tables |
 //! | [`objects`] | Buckets of objects of any size |
 //! | [`item_store`] | The trait through which the models read and write items |
 //! | [`json`] | JSON representation of bytes and times |
@@ -20,6 +21,7 @@ pub mod item_store;
 pub mod json;
 pub mod objects;
 pub mod records;
+pub mod registers;
 pub mod row;
 pub mod set;
 mod timestamp;

@@ -13,6 +13,7 @@
 //! |---|---|
 //! | [`types`] | Addresses, IDs, times, quorums and their limits |
 //! | [`version`] | Dots, version vectors, siblings and contexts (Dynamo 4.4) |
+//! | [`register`] | Ballots, conditions and receipts of linearizable items (`CASPaxos`) |
 //! | [`ring`] | Partitions, layouts, the roster, cluster metadata and ownership (Dynamo 4.2) |
 //! | [`wire`] | Frames and the encoding of messages |
 //! | [`view`] | An immutable snapshot of roster, layout, keys and defaults |
@@ -32,6 +33,7 @@ pub mod latency;
 pub mod membership;
 pub mod merkle;
 pub mod purge;
+pub mod register;
 pub mod replica;
 pub mod ring;
 pub mod types;

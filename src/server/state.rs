@@ -10,13 +10,14 @@ use bytes::Bytes;
 use quorate_config::ServerConfig;
 use quorate_http::{ClientIdentity, HttpCounters};
 use quorate_model::item_store::Attempt;
+use quorate_model::registers::RegisterSession;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, LayoutId, ReplicaRole, partition_of};
 use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     AccessKeys, Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeMoves, NodeStatsReply, NodeStatus,
-    PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary, PutRequest, RangeRequest, ScanRequest,
+    PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
 };
 use quorate_shard::DiskLevel;
 use quorate_storage::{CompactionControl, SharedStats};
@@ -59,6 +60,8 @@ pub(crate) struct NodeShared {
     pub(crate) admission: Admission,
     /// The wall-clock readings that other members reported.
     pub(crate) peer_clocks: PeerClocks,
+    /// The write IDs for this node's own writes to linearizable items.
+    pub(crate) register_session: RegisterSession,
     /// Memory budgets for client streams, which cover unread replies and partially received frames.
     pub(crate) budgets: SessionBudgets,
     /// The monitor of free space on the data directory's file system.
@@ -112,6 +115,7 @@ impl NodeShared {
             reachability: Arc::default(),
             admission: Admission::default(),
             peer_clocks: PeerClocks::default(),
+            register_session: RegisterSession::default(),
             budgets: SessionBudgets {
                 replies: MemoryBudget::new(REPLY_BYTES_MAX),
                 partial_frames: MemoryBudget::new(PARTIAL_FRAME_BYTES_MAX),
@@ -329,12 +333,15 @@ impl NodeShared {
         let shard = shard_of(&view, kind, &body, self.inboxes.len());
         let inbox = self.inboxes.get(shard).or(self.inboxes.first()).expect("a node has at least one shard");
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        let frame = Frame::new(map_header(Header::new(kind, 0, timeout_ms, view.layout.id())), body);
+        let frame = Frame::new(map_header(Header::new(kind, 0, timeout_ms, view.layout.id()).as_unrouted()), body);
         let (tx, rx) = oneshot::channel();
         let (reply_to, arrived) = (ReplyTo::Local(tx, permit), self.clock.now().instant);
         inbox.push_batched(ShardInput::Request { reply_to, frame, arrived }).await;
         match tokio::time::timeout(timeout + TIMEOUT_SLACK, rx).await {
             Ok(Ok(frame)) => Ok(frame),
+            Ok(Err(_)) if kind == Kind::Update => {
+                Err(Failure::new(FailureCode::OutcomeUnknown, "this node shut down while the write was in progress"))
+            }
             Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node")),
             Err(_) => Err(Failure::new(
                 FailureCode::TimedOut,
@@ -524,6 +531,7 @@ fn shard_of(view: &View, kind: Kind, body: &Bytes, shards: usize) -> usize {
     let address: Option<Address> = match kind {
         Kind::Get => GetRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Put => PutRequest::decode(body.clone()).ok().map(|request| request.address),
+        Kind::Update => UpdateRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Range => RangeRequest::decode(body.clone()).ok().map(|request| request.first),
         Kind::Scan => {
             return ScanRequest::decode(body.clone()).map_or(0, |scan| scan.partition.as_index() % shards);

@@ -455,7 +455,7 @@ impl AntiEntropy {
             return self.skip_unavailable(cx, exchange_id, key);
         }
         // The `repair` module handles corrupt copies. This exchange cannot report that the replicas match.
-        let Ok(ours) = copy else { return self.finish_item(cx, exchange_id, key, SyncResult::Unreadable) };
+        let Ok(ours) = copy else { return self.skip_corrupt(cx, exchange_id, key, address) };
         // The exchange may have been canceled by a new purge epoch while the copy was being read.
         let Some(pair) = self.running.get(&exchange_id).map(|running| running.pair) else { return };
         let their_item = theirs.as_ref().map(|theirs| theirs.item.clone());
@@ -559,9 +559,7 @@ impl AntiEntropy {
                         Err(_) => return self.fail_exchange(cx, exchange),
                     },
                     Some(ReadResult::Unreadable) => return self.skip_unavailable(cx, exchange, &key),
-                    Some(ReadResult::Corrupt) => {
-                        return self.finish_item(cx, exchange, &key, SyncResult::Unreadable);
-                    }
+                    Some(ReadResult::Corrupt) => return self.skip_corrupt(cx, exchange, &key, &address),
                     // The request was for the complete item.
                     Some(ReadResult::Header(_) | ReadResult::Partial(_)) | None => {
                         return self.fail_exchange(cx, exchange);
@@ -614,6 +612,14 @@ impl AntiEntropy {
             running.has_read_error = true;
         }
         self.finish_item(cx, exchange_id, key, SyncResult::Unreadable);
+    }
+
+    /// Skips a corrupt item. A linearizable one never counts as compared: I17 (votes are durable).
+    fn skip_corrupt(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, key: &ItemKey, address: &Address) {
+        match address.table().is_linearizable() && !cx.env().accepts_lost_votes() {
+            true => self.skip_unavailable(cx, exchange_id, key),
+            false => self.finish_item(cx, exchange_id, key, SyncResult::Unreadable),
+        }
     }
 
     fn fail_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {

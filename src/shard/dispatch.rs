@@ -17,10 +17,10 @@ use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemKey, ItemPage, ReadError, ReadId};
 use quorate_protocol::types::{Instant, NodeId, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, Kind};
+use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind};
 
 use crate::anti_entropy::AntiEntropy;
-use crate::env::{Correlation, ShardEnv, Source, Ticket};
+use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, decode_failure};
 use crate::handoff::Handoff;
 use crate::key_hints::KeyHints;
 use crate::local::{LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
@@ -28,6 +28,7 @@ use crate::orphan_hints::OrphanHintRecovery;
 use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
 use crate::recheck::Recheck;
+use crate::registers::{Acceptor, RegisterCoordinator};
 use crate::repair;
 use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans, accept_usage};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
@@ -39,6 +40,8 @@ use crate::transfer::PartitionTransfer;
 pub(crate) struct Dispatcher {
     pub(crate) requests: RequestCoordinator,
     pub(crate) ranges: RangeCoordinator,
+    pub(crate) registers: RegisterCoordinator,
+    acceptor: Acceptor,
     replica_reads: ReplicaReader,
     replica_writes: ReplicaWriter,
     pub(crate) scans: Scans,
@@ -59,6 +62,8 @@ impl Dispatcher {
         Self {
             requests: RequestCoordinator::new(env.config.shards),
             ranges: RangeCoordinator::default(),
+            registers: RegisterCoordinator::default(),
+            acceptor: Acceptor::default(),
             replica_reads: ReplicaReader::default(),
             replica_writes: ReplicaWriter::default(),
             scans: Scans::default(),
@@ -111,6 +116,9 @@ impl Dispatcher {
                 self.restart_requests(cx, partition);
             }
             ShardEvent::PeerConfigUpdated(partition) => self.restart_requests(cx, partition),
+            ShardEvent::RegisterExpired(partition, key) => {
+                self.registers.handle_expired(cx, &mut self.requests.replicator.stats, partition, key);
+            }
             ShardEvent::Purged => self.anti_entropy.wake_by(cx.now().instant),
         }
     }
@@ -144,6 +152,7 @@ impl Dispatcher {
             cx.local_mut().corrupt_mut().abandon_all();
             self.anti_entropy.handle_new_epoch(cx);
             self.confirmation.handle_new_epoch(now);
+            self.registers.restart(cx, &mut self.requests.replicator.stats, |_| true);
         }
     }
 
@@ -152,6 +161,7 @@ impl Dispatcher {
         RequestRestarter(&mut self.requests).restart_partition(cx, partition);
         self.ranges.restart_partition(cx, partition);
         self.scans.restart(cx, partition);
+        self.registers.restart(cx, &mut self.requests.replicator.stats, |other| other == partition);
     }
 
     /// Handles a request frame from a client or a peer, and replies with an error if the request is rejected.
@@ -179,7 +189,16 @@ impl Dispatcher {
                 cx.env_mut().reply(source, Frame::new(pong, Bytes::new()).to_bytes());
                 Ok(())
             }
-            Some(Kind::Get) => self.requests.handle_get(cx, source, frame),
+            Some(Kind::Get) => {
+                let request = GetRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+                if !request.address.table().is_linearizable() {
+                    return self.requests.handle_get(cx, source, frame, request);
+                }
+                let stats = &mut self.requests.replicator.stats;
+                self.registers.handle_request(cx, stats, (source, frame), request.address, None)
+            }
+            Some(Kind::Update) => self.registers.handle_update(cx, &mut self.requests.replicator.stats, source, frame),
+            Some(Kind::Peek | Kind::Prepare | Kind::Accept) => self.acceptor.handle_request(cx, source, frame),
             Some(Kind::Put) => self.requests.handle_put(cx, source, frame),
             Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
             Some(Kind::RangeDigest) => self.ranges.handle_digest_request(cx, source, frame),
@@ -223,6 +242,9 @@ impl Dispatcher {
             Correlation::Operation(_) | Correlation::Forward(_) => self.requests.handle_reply(cx, peer, frame),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
             Correlation::Scan(id) => self.scans.handle_response(cx.env_mut(), peer, id, Some(&frame)),
+            Correlation::Round(id) => {
+                self.registers.handle_response(cx, &mut self.requests.replicator.stats, (peer, id), Some(frame));
+            }
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, Some(&frame)),
             Correlation::Handoff(delivery_id) => self.handoff.handle_response(cx, peer, delivery_id, &frame),
         }
@@ -234,6 +256,9 @@ impl Dispatcher {
             Correlation::Operation(id) | Correlation::Forward(id) => self.requests.handle_peer_failure(cx, peer, id),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, None),
             Correlation::Scan(id) => self.scans.handle_response(cx.env_mut(), peer, id, None),
+            Correlation::Round(id) => {
+                self.registers.handle_response(cx, &mut self.requests.replicator.stats, (peer, id), None);
+            }
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, None),
             Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
         }
@@ -241,8 +266,14 @@ impl Dispatcher {
 
     /// Routes the response to a background request. `frame` is `None` if the request failed.
     fn handle_rpc_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
+        // A peer in a later epoch may have purged tombstones that this node's purge horizon does not stand for yet. A
+        // replica that recovered from it could repeat a revision or a write: I19 (revisions never repeat).
+        let is_comparable = |frame: &&Frame| {
+            frame.header.purge_epoch <= cx.env().purge.epoch || cx.env().has_bug(InjectedBug::RecoverFromLaterEpoch)
+        };
+        let comparable = frame.filter(is_comparable);
         if cx.local().corrupt().has_rpc(rpc_id) {
-            repair::handle_response(cx, peer, rpc_id, frame);
+            repair::handle_response(cx, peer, rpc_id, comparable);
         } else if self.recheck.has_rpc(rpc_id) {
             self.recheck.handle_response(cx, rpc_id, frame);
         } else if self.key_hints.has_rpc(rpc_id) {
@@ -250,7 +281,7 @@ impl Dispatcher {
         } else if self.transfer.has_rpc(rpc_id) {
             self.transfer.handle_response(cx, rpc_id, frame);
         } else {
-            self.anti_entropy.handle_response(cx, rpc_id, frame);
+            self.anti_entropy.handle_response(cx, rpc_id, comparable);
         }
     }
 
@@ -265,20 +296,22 @@ impl Dispatcher {
         if !up {
             self.transfer.handle_peer_down(cx.now().instant, peer);
             self.requests.handle_peer_down(cx, peer);
+            self.registers.handle_peer_down(cx, &mut self.requests.replicator.stats, peer);
         }
     }
 
     /// Returns the earliest time at which any state machine needs a tick.
     pub(crate) fn next_wake(&mut self, env: &ShardEnv, local: &LocalState) -> Option<Instant> {
         let requests = self.requests.replicator.in_flight.next_timer().into_iter().chain(self.ranges.next_wake());
-        let requests = requests.chain(self.scans.next_wake());
+        let requests = requests.chain(self.scans.next_wake()).chain(self.registers.next_wake());
         if !env.admitted {
             return requests.min();
         }
         let hints = Handoff::next_wake(env, local).into_iter().chain(self.orphan_hints.next_wake(local));
         let hints = hints.chain(self.key_hints.next_wake());
         let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
-        let background = background.chain(self.purger.next_wake()).chain(local.scrubs().next_wake());
+        let purger = self.purger.next_wake().filter(|_| self.registers.accepts_expiries());
+        let background = background.chain(purger).chain(local.scrubs().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
         let moves = moves.chain(self.anti_entropy_server.next_wake()).chain(self.recheck.next_wake());
         requests.chain(hints).chain(background).chain(moves).min()
@@ -290,6 +323,7 @@ impl Dispatcher {
         let now = cx.now();
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
+        self.registers.handle_tick(cx, &mut self.requests.replicator.stats);
         self.scans.handle_tick(cx.env_mut(), now.instant);
         if !cx.env().admitted {
             return;
@@ -308,7 +342,9 @@ impl Dispatcher {
             self.process_events(cx);
         }
         cx.poll_scrubs();
-        self.purger.handle_tick(cx);
+        if self.registers.accepts_expiries() {
+            self.purger.handle_tick(cx);
+        }
         self.confirmation.handle_tick(cx, &self.requests, &self.rebalancer);
         self.process_events(cx);
     }
@@ -352,6 +388,8 @@ impl Dispatcher {
             Ticket::Purge(id) => self.purger.handle_local_read(cx, item.0, id, copy),
             Ticket::OrphanHint(id) => self.orphan_hints.handle_local_read(cx, item, id, copy),
             Ticket::KeyHint(peer) => self.key_hints.handle_local_read(cx, item, peer, copy),
+            Ticket::Round(id) => self.registers.handle_local_read(cx, &mut self.requests.replicator.stats, id, copy),
+            Ticket::Acceptor(id) => self.acceptor.handle_local_read(cx, item, id, copy),
             Ticket::Repair => repair::handle_local_read(cx, item.1, &copy),
         }
     }
@@ -364,6 +402,9 @@ impl Dispatcher {
                 Waiter::Ticket(Ticket::Request(id)) => self.requests.handle_durable(cx, id),
                 Waiter::Ticket(Ticket::PurgeEpoch(epoch)) => self.confirmation.handle_durable(cx, epoch),
                 Waiter::Ticket(Ticket::Rebalance(id)) => self.rebalancer.handle_durable(cx, id),
+                Waiter::Ticket(Ticket::Round(id)) => {
+                    self.registers.handle_durable(cx, &mut self.requests.replicator.stats, id);
+                }
                 // The other tickets are only used for reads.
                 Waiter::Ticket(_) => {}
                 Waiter::Frame(output) => cx.env_mut().outbox.push(output),

@@ -32,6 +32,7 @@
 //! |---|---|
 //! | `dispatch` | Routing of inputs and events to the state machines, which do not call each other |
 //! | `requests` | Coordination of client requests |
+//! | `registers` | Paxos rounds and votes for linearizable items |
 //! | `replica` | Handling of peer requests (reads, merges and comparisons), scans and inspection |
 //! | `handoff` | Delivery of hints to their targets (Dynamo 4.6) |
 //! | `key_hints` | Storage and delivery of the keys whose writes another owner has missed |
@@ -55,6 +56,7 @@ mod orphan_hints;
 mod purge;
 mod rebalance;
 mod recheck;
+mod registers;
 mod repair;
 mod replica;
 mod requests;
@@ -63,6 +65,7 @@ mod transfer;
 pub use env::{CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId};
 pub use local::{DiskLevel, DiskSpace, OrphanHint, OrphanReason};
 pub use rebalance::{ABSENT_AFTER, MoveStatus};
+pub use registers::RegisterStats;
 pub use requests::{PEERS_MAX, PeerTiming, RequestStats, SlowRequest, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 
 use core::time::Duration;
@@ -208,13 +211,16 @@ impl Shard {
     /// Returns the number of requests in flight, including scans and range reads.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        self.dispatcher.requests.replicator.in_flight.len() + self.dispatcher.scans.len() + self.dispatcher.ranges.len()
+        self.dispatcher.requests.replicator.in_flight.len()
+            + self.dispatcher.scans.len()
+            + self.dispatcher.ranges.len()
+            + self.dispatcher.registers.len()
     }
 
     /// Returns the bytes of memory that in-flight requests hold.
     #[must_use]
     pub fn bytes_in_flight(&self) -> usize {
-        self.dispatcher.requests.replicator.in_flight.bytes()
+        self.dispatcher.requests.replicator.in_flight.bytes() + self.dispatcher.registers.bytes()
     }
 
     /// Sets whether this node's disk is unverified, meaning that it may have lost acknowledged writes.

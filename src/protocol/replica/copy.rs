@@ -38,6 +38,9 @@ pub fn verified_header(key: &[u8], record: &Bytes) -> Option<Bytes> {
 
 fn verify_checksums(address: &Address, item: Result<Siblings, RecordError>) -> Result<Siblings, UnreadableCopy> {
     let item = item.map_err(|error| UnreadableCopy::Corrupt(error.to_string()))?;
+    if item.register().is_some() != address.table().is_linearizable() {
+        return Err(UnreadableCopy::Corrupt("the record format does not match the kind of table".to_owned()));
+    }
     match item.versions().iter().find(|version| !version.has_valid_checksum(address)) {
         Some(version) => {
             Err(UnreadableCopy::Corrupt(format!("the checksum of version {} does not match its value", version.dot)))

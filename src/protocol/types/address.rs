@@ -29,6 +29,17 @@ pub enum AddressError {
     SortKeyTooLong(usize),
 }
 
+/// An operation that needs the other kind of table. Nothing was changed, and a retry cannot succeed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TableKindError {
+    /// The operation needs a linearizable table.
+    #[error("table {0:?} does not support conditions, counters or locks; use a table whose name ends in .cas")]
+    NotLinearizable(TableName),
+    /// The named features need an ordinary table.
+    #[error("table {0:?} is linearizable and does not support {1}; use a table whose name does not end in .cas")]
+    NotOrdinary(TableName, &'static str),
+}
+
 /// The name prefix of the internal tables in which data models, such as the object store, spread one value over several
 /// items. A direct write to one item could make the related items inconsistent.
 const MODEL_TABLE_PREFIX: &[u8] = b"quorate.";
@@ -64,6 +75,30 @@ impl TableName {
     #[must_use]
     pub fn is_model_table(&self) -> bool {
         self.0.starts_with(MODEL_TABLE_PREFIX)
+    }
+
+    /// Returns whether the table's items are linearizable, which is the case if its name ends in `.cas`.
+    ///
+    /// The name decides because it needs no agreement. A setting would spread by gossip, and a node that had not yet
+    /// received it would acknowledge ordinary writes.
+    pub fn is_linearizable(&self) -> bool {
+        self.0.ends_with(b".cas")
+    }
+
+    /// Checks that the table supports conditions, counters and locks.
+    ///
+    /// # Errors
+    /// Fails unless the name ends in `.cas`.
+    pub fn require_linearizable(&self) -> Result<(), TableKindError> {
+        if self.is_linearizable() { Ok(()) } else { Err(TableKindError::NotLinearizable(self.clone())) }
+    }
+
+    /// Checks that the table supports `features`, a plural noun for something that only ordinary tables have.
+    ///
+    /// # Errors
+    /// Fails if the name ends in `.cas`.
+    pub fn require_ordinary(&self, features: &'static str) -> Result<(), TableKindError> {
+        if self.is_linearizable() { Err(TableKindError::NotOrdinary(self.clone(), features)) } else { Ok(()) }
     }
 
     /// Returns the table name as ASCII bytes.

@@ -93,6 +93,29 @@ impl WriteId {
         Self::new((now.as_millis() as u128) << 80 | Self::TIME_ORDERED_MARKER << 64 | unique as u128)
     }
 
+    /// Creates the ID of a write to a linearizable item.
+    ///
+    /// A caller is a random number. It may have only one write in flight per item, and its sequence numbers must rise
+    /// and stay near the current time. A `UUIDv7` or the result of [`WriteId::generate`] is such an ID, with a caller
+    /// of its own.
+    #[must_use]
+    pub const fn of_caller(caller: u64, sequence: super::Hlc) -> Self {
+        Self::new((sequence.to_bits() as u128) << 64 | caller as u128)
+    }
+
+    /// Returns the lower half of the ID. See [`WriteId::of_caller`].
+    #[expect(clippy::cast_possible_truncation, reason = "the cast extracts the lower half")]
+    #[must_use]
+    pub const fn caller(self) -> u64 {
+        self.0 as u64
+    }
+
+    /// Returns the upper half of the ID. See [`WriteId::of_caller`].
+    #[must_use]
+    pub const fn sequence(self) -> super::Hlc {
+        super::Hlc::from_bits((self.0 >> 64) as u64)
+    }
+
     /// Returns the time at which the ID was generated, or `None` if it is not time-ordered.
     #[must_use]
     pub fn created_at(self) -> Option<super::WallTime> {

@@ -23,6 +23,10 @@ impl Siblings {
     /// Turns the values that expired at or before `cutoff` into tombstones with the same dot and timestamp. Returns
     /// their number.
     pub fn expire(&mut self, cutoff: WallTime) -> usize {
+        // The owners of a linearizable item must agree on its expiry, so only a round may delete the value.
+        if self.register.is_some() {
+            return 0;
+        }
         let expired = self.versions.iter_mut().filter(|it| !it.tombstone && it.expires_at.is_expired(cutoff));
         expired.map(|version| (version.tombstone, version.value) = (true, Bytes::new())).count()
     }
@@ -34,6 +38,9 @@ impl Siblings {
     /// GC protocol guarantees that for `horizon` (see [`crate::purge`]). A version vector of up to
     /// [`VECTOR_ENTRIES_KEPT`] entries stays as long as the item has a version.
     pub fn purge(&mut self, horizon: Hlc) {
+        if self.register.is_some() {
+            return self.purge_register(horizon);
+        }
         self.versions.retain(|version| purge_stamp(version).is_none_or(|stamp| stamp >= horizon));
         self.receipts.purge(horizon, |receipt| has_other_attempt(&self.versions, receipt));
         if self.has_prunable_vector() {
@@ -45,14 +52,15 @@ impl Siblings {
     #[must_use]
     pub fn due_times(&self) -> DueTimes {
         let values = self.versions.iter().filter(|version| !version.tombstone);
+        let expiry = values.filter_map(|version| version.expires_at.time()).min();
+        if self.register.is_some() {
+            return DueTimes { expiry, purge: self.register_purge_at() };
+        }
         let tombstones = self.versions.iter().filter_map(purge_stamp);
         let receipts = self.receipts.entries().iter().filter(|receipt| !has_other_attempt(&self.versions, receipt));
         let receipts = receipts.map(|receipt| receipt.stamp).chain(self.receipts.evicted().map(|it| it.stamp));
         let entries = if self.has_prunable_vector() { self.vector.entries() } else { &[] };
-        DueTimes {
-            expiry: values.filter_map(|version| version.expires_at.time()).min(),
-            purge: tombstones.chain(receipts).chain(entries.iter().map(|entry| entry.stamp)).min(),
-        }
+        DueTimes { expiry, purge: tombstones.chain(receipts).chain(entries.iter().map(|entry| entry.stamp)).min() }
     }
 
     fn has_prunable_vector(&self) -> bool {

@@ -29,6 +29,8 @@ use crate::types::limits::{MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, V
 use crate::types::{Expiry, Hlc, WallTime, WriteId};
 
 const FORMAT: u8 = 2;
+/// The format of a linearizable item, whose header ends with a [`super::RegisterHeader`] instead of receipts.
+const FORMAT_REGISTER: u8 = 3;
 const PREFIX_BYTES: usize = 13;
 const LENGTH_AT: Range<usize> = 1..5;
 const CHECKSUM_AT: Range<usize> = 5..13;
@@ -60,7 +62,7 @@ pub enum RecordError {
     #[error("the item record has trailing data of length {0}")]
     Trailing(usize),
     /// The encoded item has an unknown format version.
-    #[error("item record format {0} is not supported (expected {FORMAT})")]
+    #[error("item record format {0} is not supported (expected {FORMAT} or {FORMAT_REGISTER})")]
     Format(u8),
     /// An element count in the encoded item exceeds its limit.
     #[error("the item record declares {found} {what}; the limit is {bound}")]
@@ -97,7 +99,7 @@ impl Siblings {
     fn header_bytes(&self) -> usize {
         let versions: usize = self.versions().iter().map(|version| version_bytes(flags_of(version))).sum();
         let receipts = match self.receipts.is_empty() {
-            true => 0,
+            true => self.register().map_or(0, super::RegisterHeader::encoded_bytes),
             false => {
                 2 + self.receipts.entries().len() * RECEIPT_BYTES + self.receipts.evicted().map_or(0, |_| EVICTED_BYTES)
             }
@@ -108,7 +110,7 @@ impl Siblings {
     /// Appends the encoded item record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
-        out.put_u8(FORMAT);
+        out.put_u8(if self.register.is_some() { FORMAT_REGISTER } else { FORMAT });
         out.put_u32(length_u32(self.header_bytes()));
         out.put_u64(0);
         out.put_u16(count_u16(self.vector().len()));
@@ -126,7 +128,10 @@ impl Siblings {
                 out.put_u64(time.to_bits());
             }
         }
-        encode_receipts(&self.receipts, out);
+        match self.register() {
+            Some(register) => register.encode(out),
+            None => encode_receipts(&self.receipts, out),
+        }
         let checksum = xxh3_64(&out[start + PREFIX_BYTES..]);
         out[start + CHECKSUM_AT.start..start + CHECKSUM_AT.end].copy_from_slice(&checksum.to_be_bytes());
         for version in self.versions() {
@@ -171,13 +176,12 @@ impl Siblings {
             at = end;
             versions.push(version);
         }
-        let receipts = decode_receipts(header)?;
         if at != record.len() {
             return Err(RecordError::Trailing(record.len() - at));
         }
+        let item = assemble(record, vector, versions, header)?;
         // Verify the checksum last, so that mutated input from the fuzzers reaches all of the code above.
-        verify_header(record)?;
-        assemble(vector, versions, receipts)
+        verify_header(record).map(|()| item)
     }
 }
 
@@ -208,13 +212,12 @@ impl ItemHeader {
             }
             versions.push(version);
         }
-        let receipts = decode_receipts(header)?;
         let values = payload_bytes(encoded)?;
         if values > 0 {
             return Err(RecordError::Trailing(values));
         }
         verify_header(encoded)?;
-        Ok(Self { item: assemble(vector, versions, receipts)?, missing_values })
+        Ok(Self { item: assemble(encoded, vector, versions, header)?, missing_values })
     }
 
     /// Returns the length in bytes of each version's value, as recorded in an encoded item header.
@@ -288,7 +291,7 @@ fn expiry_of(hash_and_expiry: u64) -> Expiry {
 
 pub(super) fn header_of(record: &[u8]) -> Result<&[u8], RecordError> {
     let (&format, _) = record.split_first().ok_or(RecordError::Truncated)?;
-    if format != FORMAT {
+    if format != FORMAT && format != FORMAT_REGISTER {
         return Err(RecordError::Format(format));
     }
     let end = record.len() - payload_bytes(record)?;
@@ -368,14 +371,28 @@ fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
     receipts.ok_or(RecordError::Canonical("receipts are empty or not sorted"))
 }
 
-fn assemble(vector: VersionVector, versions: Vec<Version>, receipts: Receipts) -> Result<Siblings, RecordError> {
+/// Builds an item from the decoded parts of `record` and the `rest` of its header.
+fn assemble(
+    record: &[u8],
+    vector: VersionVector,
+    versions: Vec<Version>,
+    rest: &[u8],
+) -> Result<Siblings, RecordError> {
     let item =
         Siblings::from_parts(vector, versions).ok_or(RecordError::Canonical("versions are not sorted by dot"))?;
-    Ok(Siblings { receipts, ..item })
+    match record.first() {
+        Some(&FORMAT_REGISTER) => item.with_register(rest),
+        _ => Ok(Siblings { receipts: decode_receipts(rest)?, ..item }),
+    }
 }
 
 /// Decodes an element count and checks it against `bound` and the remaining input.
-fn decode_count(header: &mut &[u8], what: &'static str, bound: usize, bytes_each: usize) -> Result<usize, RecordError> {
+pub(super) fn decode_count(
+    header: &mut &[u8],
+    what: &'static str,
+    bound: usize,
+    bytes_each: usize,
+) -> Result<usize, RecordError> {
     let count = usize::from(header.try_get_u16().map_err(|_| RecordError::Truncated)?);
     if count > bound {
         return Err(RecordError::Bound { what, found: count, bound });
@@ -443,6 +460,6 @@ fn length_u32(length: usize) -> u32 {
     u32::try_from(length).expect("decoding limits keep an item below 4 GiB")
 }
 
-fn count_u16(count: usize) -> u16 {
+pub(super) fn count_u16(count: usize) -> u16 {
     u16::try_from(count).expect("decoding and write limits keep counts within a u16")
 }

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::register::RegisterHeader;
 use super::{CausalContext, Dot, Receipt, Receipts, RequestFingerprint, VectorEntry, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 
@@ -135,6 +136,8 @@ pub struct Siblings {
     pub(super) vector: VersionVector,
     pub(super) versions: Vec<Version>,
     pub(super) receipts: Receipts,
+    /// The acceptor state of a linearizable item, which has at most one version and uses no other field.
+    pub(super) register: Option<Box<RegisterHeader>>,
 }
 
 /// The result of reading an item as a client sees it: the values that are neither deleted nor expired, and the causal
@@ -168,7 +171,7 @@ impl Siblings {
     #[must_use]
     pub fn from_parts(vector: VersionVector, versions: Vec<Version>) -> Option<Self> {
         let rising = versions.windows(2).all(|pair| matches!(pair, [a, b] if a.dot < b.dot));
-        rising.then_some(Self { vector, versions, receipts: Receipts::default() })
+        rising.then_some(Self { vector, versions, ..Self::default() })
     }
 
     /// Returns the version vector of the replaced writes.
@@ -198,7 +201,7 @@ impl Siblings {
     /// Returns whether the item has no state at all, so that nothing needs to be stored for it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.versions.is_empty() && self.vector.is_empty() && self.receipts.is_empty()
+        self.versions.is_empty() && self.vector.is_empty() && self.receipts.is_empty() && self.register.is_none()
     }
 
     /// Returns a version vector that covers all current and replaced versions of the item.
@@ -273,6 +276,7 @@ impl Siblings {
         let same = |(ours, theirs): (&Version, &Version)| ours.same_metadata(theirs);
         self.vector == other.vector
             && self.receipts == other.receipts
+            && self.register == other.register
             && self.versions.len() == other.versions.len()
             && self.versions.iter().zip(&other.versions).all(same)
     }
@@ -355,6 +359,7 @@ impl Siblings {
             None => self.vector.covers(version.dot),
         };
         older.receipts.is_empty()
+            && older.register.is_none()
             && self.vector.includes(&older.vector)
             && older.versions.iter().all(is_known)
             && !self.versions.iter().any(|version| older.has_replaced(version.dot))
@@ -372,6 +377,9 @@ impl Siblings {
     /// - A sibling is dropped if a retry deduplication receipt shows that it duplicates an overwritten write.
     /// - A value that expiry has turned into a tombstone in either copy is a tombstone in the result.
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
+        if self.register.is_some() || other.register.is_some() {
+            return self.join_register(other);
+        }
         let before = self.clone();
         // Last-writer-wins ignores causality. Coordinators timestamp a write above the versions that it replaces, so a
         // replaced version never wins, and a maximum does not depend on the order of joins.

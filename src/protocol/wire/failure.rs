@@ -43,11 +43,14 @@ pub enum FailureCode {
     /// The write would exceed the limit on the number or size of the item's siblings. This attempt was not applied.
     /// Read the item, and write with the causal context of that read.
     TooManySiblings,
+    /// Too few owners of a linearizable item were available. This attempt of the write was not applied and never will
+    /// be.
+    NotApplied,
 }
 
 impl FailureCode {
     /// All failure codes, so that metrics can report zero for codes that have not occurred.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::BadInput,
         Self::TooLarge,
         Self::NotAllowed,
@@ -63,6 +66,7 @@ impl FailureCode {
         Self::DiskFull,
         Self::OutcomeUnknown,
         Self::TooManySiblings,
+        Self::NotApplied,
     ];
 
     /// Returns the code's name as it appears in error responses and metrics.
@@ -84,7 +88,15 @@ impl FailureCode {
             Self::DiskFull => "disk_full",
             Self::OutcomeUnknown => "outcome_unknown",
             Self::TooManySiblings => "too_many_siblings",
+            Self::NotApplied => "not_applied",
         }
+    }
+
+    /// Returns whether an `Update` that failed with this code may have been applied or may still be. Any other code
+    /// rules that out for the failed attempt, but says nothing about other attempts of the write.
+    #[must_use]
+    pub const fn may_have_applied(self) -> bool {
+        matches!(self, Self::QuorumNotMet | Self::TimedOut | Self::OutcomeUnknown)
     }
 
     /// Returns whether a retry with the same write ID may succeed later or on another node.
@@ -98,6 +110,7 @@ impl FailureCode {
             | Self::Uninitialized
             | Self::Unreadable
             | Self::Stopping
+            | Self::NotApplied
             | Self::DiskFull => true,
             Self::BadInput
             | Self::TooLarge

@@ -28,6 +28,8 @@ const FLAG_REPEAT: u16 = 4;
 const FLAG_HEADER_ONLY: u16 = 8;
 /// The frame flag that lets a higher-level data model, such as the object store, write to its reserved internal tables.
 const FLAG_MODEL: u16 = 16;
+/// The request comes from the HTTP or S3 API of the receiving node, so no client has chosen a coordinator for it.
+const FLAG_UNROUTED: u16 = 32;
 /// The frame flag that allows a replica to acknowledge several replicated writes with one reply.
 const FLAG_BATCHED_ACKS: u16 = 64;
 
@@ -149,6 +151,19 @@ impl Header {
     #[must_use]
     pub const fn as_model_write(mut self) -> Self {
         self.flags |= FLAG_MODEL;
+        self
+    }
+
+    /// Returns whether the receiver should choose the coordinator of the request, even if it is an owner.
+    #[must_use]
+    pub const fn is_unrouted(&self) -> bool {
+        self.flags & FLAG_UNROUTED != 0
+    }
+
+    /// Leaves the choice of the coordinator to the receiver.
+    #[must_use]
+    pub const fn as_unrouted(mut self) -> Self {
+        self.flags |= FLAG_UNROUTED;
         self
     }
 

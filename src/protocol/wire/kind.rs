@@ -126,6 +126,10 @@ kinds! {
     AccessKeys = 44,
     /// The access keys that the member knows.
     AccessKeysReply = 45,
+    /// Changes a linearizable item if a condition holds: a [`super::UpdateRequest`].
+    Update = 46,
+    /// The outcome of a write to a linearizable item: a [`super::UpdateReply`].
+    UpdateReply = 47,
     /// Requests a replica's copy of an item.
     Read = 48,
     /// The replica's copy of an item.
@@ -166,6 +170,14 @@ kinds! {
     Page = 70,
     /// The next batch of complete items for a node that is copying a partition.
     PageReply = 71,
+    /// Asks an owner to confirm the coordinator's copy of a linearizable item.
+    Peek = 72,
+    /// Asks an owner to promise a ballot for a linearizable item (Paxos phase 1).
+    Prepare = 73,
+    /// Asks an owner to accept a proposal for a linearizable item (Paxos phase 2).
+    Accept = 74,
+    /// The reply to a `Peek`, a `Prepare` or an `Accept`: a [`super::Vote`].
+    Vote = 75,
     /// Starts a compaction of all of a node's data, or requests its progress: a [`super::CompactRequest`].
     Compact = 80,
     /// The progress of the latest requested compaction, if any: a [`super::CompactionProgress`].
@@ -197,6 +209,7 @@ impl Kind {
             | Self::Tables
             | Self::Get
             | Self::Put
+            | Self::Update
             | Self::Scan
             | Self::Usage
             | Self::Range => true,
@@ -216,6 +229,9 @@ impl Kind {
             | Self::RangeDigest
             | Self::Merge
             | Self::Hint
+            | Self::Peek
+            | Self::Prepare
+            | Self::Accept
             | Self::Compare
             | Self::Diff
             | Self::ReplicaConfig
@@ -242,6 +258,8 @@ impl Kind {
             | Self::MetadataReply
             | Self::GetReply
             | Self::PutReply
+            | Self::UpdateReply
+            | Self::Vote
             | Self::ScanReply
             | Self::UsageReply
             | Self::InspectReply
@@ -256,6 +274,18 @@ impl Kind {
             | Self::ReplicaConfigReply
             | Self::PageReply => false,
         }
+    }
+
+    /// Returns whether this is a client's write, whose retries must be marked as repeats.
+    #[must_use]
+    pub const fn is_write(self) -> bool {
+        matches!(self, Self::Put | Self::Update)
+    }
+
+    /// Returns whether this is the reply to a client's write, other than an error.
+    #[must_use]
+    pub const fn is_write_reply(self) -> bool {
+        matches!(self, Self::PutReply | Self::UpdateReply)
     }
 
     /// Returns whether this frame kind is a reply.
@@ -279,6 +309,8 @@ impl Kind {
                 | Self::MetadataReply
                 | Self::GetReply
                 | Self::PutReply
+                | Self::UpdateReply
+                | Self::Vote
                 | Self::ScanReply
                 | Self::UsageReply
                 | Self::InspectReply

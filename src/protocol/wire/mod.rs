@@ -26,7 +26,9 @@ mod replica_config;
 mod replication;
 mod request;
 mod stats;
+mod update;
 mod usage;
+mod vote;
 
 pub use access_keys::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest, AccessSecret};
 pub use body::{Body, Sink};
@@ -54,7 +56,9 @@ pub use request::{
     GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, StoredCopies, StoredCopy, WriteMode,
 };
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
+pub use update::{Decision, UpdateReply, UpdateRequest};
 pub use usage::{UsageRequest, decode_usage_reply};
+pub use vote::{PeekRequest, PrepareRequest, Vote};
 
 #[cfg(test)]
 mod tests;
@@ -68,6 +72,11 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         GetReply::decode(body.clone()).is_ok(),
         PutRequest::decode(body.clone()).is_ok(),
         PutReply::decode(body.clone()).is_ok(),
+        UpdateRequest::decode(body.clone()).is_ok(),
+        UpdateReply::decode(body.clone()).is_ok(),
+        PeekRequest::decode(body.clone()).is_ok(),
+        PrepareRequest::decode(body.clone()).is_ok(),
+        Vote::decode(body.clone()).is_ok(),
         ScanRequest::decode(body.clone()).is_ok(),
         ScanReply::decode(body.clone()).is_ok(),
         UsageRequest::decode(body.clone()).is_ok(),

@@ -24,6 +24,7 @@ use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
 use crate::merkle::index_order;
+use crate::register::Revision;
 use crate::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, SingleValue, TokenSigner, Version};
 
@@ -42,7 +43,7 @@ pub struct GetRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetReply {
     /// The causal context token to send with a subsequent write. For an absent item the context is empty, so a write
-    /// that uses it does not replace anything written since the read.
+    /// that uses it does not replace anything written since the read. A linearizable item has its revision here.
     pub token: Bytes,
     /// The concurrent live versions in dot order.
     pub versions: Vec<Version>,
@@ -215,7 +216,7 @@ fn explicit_expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     }
 }
 
-fn preserved_time(reader: &mut Reader) -> Result<Option<Hlc>, WireError> {
+pub(super) fn preserved_time(reader: &mut Reader) -> Result<Option<Hlc>, WireError> {
     Ok(Some(Hlc::from_bits(reader.u64("preserved time")?)).filter(|time| *time != Hlc::ZERO))
 }
 
@@ -267,6 +268,11 @@ impl Body for GetReply {
 }
 
 impl GetReply {
+    /// Returns the revision of a linearizable item, whether present or absent, or `None` for an ordinary item.
+    pub fn revision(&self) -> Option<Revision> {
+        Revision::from_token(&self.token)
+    }
+
     fn has_expiries(&self) -> bool {
         self.versions.iter().any(|version| version.expires_at != Expiry::NEVER)
     }

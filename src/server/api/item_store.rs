@@ -6,11 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_http::ClientIdentity;
 use quorate_model::item_store::{Attempt, ItemStore, drop_corrupt_items};
+use quorate_model::registers::{OpenAttempts, RegisterSession, RegisterStore, WriteError};
 use quorate_pki::Role;
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, WireError,
-    decode_control,
+    Body, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
+    UpdateReply, UpdateRequest, WireError, decode_control,
 };
 use tokio::time::Instant;
 
@@ -54,6 +55,7 @@ impl NodeItemStore {
         &self,
         (kind, expected): (Kind, Kind),
         body: Bytes,
+        attempts: &mut OpenAttempts,
         decode: impl Fn(Bytes) -> Result<T, WireError> + Send + Sync,
     ) -> Result<T, Failure> {
         let admission = self.shared.admission.for_http_client(&self.client);
@@ -63,25 +65,27 @@ impl NodeItemStore {
             large => Some(admission.admit_queued(large).await?),
         };
         let deadline = Instant::now() + TIMEOUT;
-        let mut next_attempt = Attempt::First;
-        let retry = if kind == Kind::Put { Attempt::Repeat } else { Attempt::First };
+
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let reply = match permit.take().map_or_else(|| admission.admit(body.len()), Ok) {
+            let failure = match permit.take().map_or_else(|| admission.admit(body.len()), Ok) {
                 Ok(permit) => {
-                    let attempt = std::mem::replace(&mut next_attempt, retry);
-                    self.shared
-                        .call_as_model(permit, (kind, body.clone()), attempt, remaining.min(ATTEMPT_TIMEOUT))
-                        .await
+                    let attempt = if kind.is_write() { attempts.start() } else { Attempt::First };
+                    let timeout = remaining.min(ATTEMPT_TIMEOUT);
+                    let rejection =
+                        match self.shared.call_as_model(permit, (kind, body.clone()), attempt, timeout).await {
+                            Ok(frame) if frame.kind() == Some(expected) => match decode(frame.body) {
+                                Ok(reply) => return Ok(reply),
+                                Err(error) => Err(error),
+                            },
+                            Ok(frame) => decode_control::<Failure>(&frame.body, "error"),
+                            Err(failure) => Ok(failure),
+                        };
+                    if let (Kind::Update, Ok(failure)) = (kind, &rejection) {
+                        attempts.record_failure(failure.code);
+                    }
+                    rejection.unwrap_or_else(|error| malformed_reply(&error))
                 }
-                Err(failure) => Err(failure),
-            };
-            let failure = match reply {
-                Ok(frame) if frame.kind() == Some(expected) => match decode(frame.body) {
-                    Ok(reply) => return Ok(reply),
-                    Err(error) => malformed_reply(&error),
-                },
-                Ok(frame) => decode_control(&frame.body, "error").unwrap_or_else(|error| malformed_reply(&error)),
                 Err(failure) => failure,
             };
             let delay =
@@ -104,16 +108,24 @@ impl ItemStore for NodeItemStore {
             let reply = GetReply::decode(body)?;
             if is_intact(&reply, &request.address) { Ok(reply) } else { Err(CHECKSUM_MISMATCH) }
         };
-        self.call((Kind::Get, Kind::GetReply), body, decode).await
+        self.call((Kind::Get, Kind::GetReply), body, &mut OpenAttempts::new(Attempt::First), decode).await
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutReply, Failure> {
-        self.call((Kind::Put, Kind::PutReply), encode_put(request), PutReply::decode).await
+        self.call(
+            (Kind::Put, Kind::PutReply),
+            encode_put(request),
+            &mut OpenAttempts::new(Attempt::First),
+            PutReply::decode,
+        )
+        .await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
         let body = request.to_body();
-        let mut reply = self.call((Kind::Range, Kind::RangeReply), body, RangeReply::decode).await?;
+        let mut reply = self
+            .call((Kind::Range, Kind::RangeReply), body, &mut OpenAttempts::new(Attempt::First), RangeReply::decode)
+            .await?;
         drop_corrupt_items(&request, &mut reply);
         Ok(reply)
     }
@@ -134,6 +146,22 @@ impl ItemStore for NodeItemStore {
 
     fn random_id(&self) -> u128 {
         u128::from_be_bytes(random())
+    }
+}
+
+impl RegisterStore for NodeItemStore {
+    async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
+        let (mut attempts, decode) = (OpenAttempts::new(attempt), |body| UpdateReply::decode_for(request, body));
+        let reply = self.call((Kind::Update, Kind::UpdateReply), request.to_body(), &mut attempts, decode).await;
+        reply.map_err(|failure| attempts.classify(request.write_id, Some(failure.code), failure))
+    }
+
+    fn session(&self) -> &RegisterSession {
+        &self.shared.register_session
+    }
+
+    fn local_error(failure: Failure) -> Failure {
+        failure
     }
 }
 

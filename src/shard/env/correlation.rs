@@ -13,6 +13,8 @@ const RPC_BIT: u64 = 1 << 61;
 const RANGE_BITS: u64 = HANDOFF_BIT | RPC_BIT;
 /// The bit that, together with `RANGE_BITS`, marks the correlation ID of a scan request.
 const SCAN_BIT: u64 = 1 << 60;
+/// The bit that, together with `RANGE_BITS`, marks the correlation ID of a request for a vote.
+const ROUND_BIT: u64 = 1 << 59;
 
 /// A decoded correlation ID, which identifies the state machine and request that a response belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +27,8 @@ pub(crate) enum Correlation {
     Range(u64),
     /// A request sent for a partition scan, with the scan ID.
     Scan(u64),
+    /// A request for a vote on a linearizable item, with the ID of the round's step.
+    Round(u64),
     /// A background request, such as one for anti-entropy or for repairing a corrupt item, with its RPC ID.
     Rpc(u64),
     /// A hint delivery, with its ID. ID 0 marks a request whose response is ignored.
@@ -39,6 +43,7 @@ impl Correlation {
         }
         match correlation & RANGE_BITS {
             RANGE_BITS if correlation & SCAN_BIT != 0 => Self::Scan(correlation & (SCAN_BIT - 1)),
+            RANGE_BITS if correlation & ROUND_BIT != 0 => Self::Round(correlation & (ROUND_BIT - 1)),
             RANGE_BITS => Self::Range(correlation & !RANGE_BITS),
             RPC_BIT => Self::Rpc(correlation & (RPC_BIT - 1)),
             HANDOFF_BIT => Self::Handoff(correlation & (RPC_BIT - 1)),
@@ -49,6 +54,11 @@ impl Correlation {
     /// Returns the correlation ID for a hint delivery.
     pub(crate) const fn handoff(id: u64) -> u64 {
         HANDOFF_BIT | (id & (RPC_BIT - 1))
+    }
+
+    /// Returns the correlation ID for the requests of one step of a Paxos round.
+    pub(crate) const fn round(id: u64) -> u64 {
+        RANGE_BITS | ROUND_BIT | id
     }
 
     /// Returns the correlation ID for a background request.

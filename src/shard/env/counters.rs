@@ -40,6 +40,12 @@ counters! {
     overwrites_without_read_quorum: u64 => "quorate_overwrites_without_read_quorum_total",
     /// Number of writes without a causal context that replaced a concurrent one. A high rate indicates a hot key.
     concurrent_overwrites: u64 => "quorate_concurrent_overwrites_total",
+    /// Number of rounds for linearizable items that another coordinator outbid.
+    cas_refusals: u64 => "quorate_cas_refusals_total",
+    /// Number of writes to linearizable items that were answered from the receipt of an earlier attempt.
+    cas_replays: u64 => "quorate_cas_replays_total",
+    /// Number of times that a coordinator took over a linearizable item whose previous round had not finished.
+    cas_unfinished_items: u64 => "quorate_cas_unfinished_items_total",
     /// Number of values written with a TTL.
     expiring_writes: u64 => "quorate_expiring_writes_total",
     /// Number of values replaced by a tombstone because their TTL expired.

@@ -41,10 +41,10 @@ pub const REQUEST_KIND_LABELS: [&str; 8] = ["get", "put", "scan", "read", "merge
 pub(crate) const fn kind_label(kind: Kind) -> &'static str {
     match kind {
         Kind::Get => "get",
-        Kind::Put => "put",
+        Kind::Put | Kind::Update => "put",
         Kind::Scan | Kind::Range => "scan",
-        Kind::Read | Kind::PreRead | Kind::RangeDigest => "read",
-        Kind::Merge => "merge",
+        Kind::Read | Kind::PreRead | Kind::RangeDigest | Kind::Peek => "read",
+        Kind::Merge | Kind::Prepare | Kind::Accept => "merge",
         Kind::Hint => "hint",
         Kind::Compare | Kind::Diff => "exchange",
         _ => "other",

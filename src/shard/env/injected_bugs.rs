@@ -111,11 +111,61 @@ pub enum InjectedBug {
     /// Deliberately violates H13 (moves rotate actors): a node keeps issuing dots with the same actor after the replica
     /// configuration changed.
     KeepActorOnMove,
+    /// Violates I16 (registers are linearizable): an acceptor accepts a proposal below its promise.
+    AcceptBelowPromise,
+    /// Violates I16 (registers are linearizable): a proposer ignores the records in the replies to its `Prepare`.
+    KeepOwnBase,
+    /// Violates I16 (registers are linearizable): a proposer skips `Prepare` under another proposer's ballot.
+    ReuseForeignBallot,
+    /// Violates I16 (registers are linearizable): a copy that is not at rest confirms a read.
+    ReadIgnoresPromise,
+    /// Violates I16 (registers are linearizable): a coordinator reports a failed condition without a quorum.
+    FailOnOwnCopy,
+    /// Violates I16 (registers are linearizable): a read is answered by a round that began before it arrived.
+    JoinRunningRound,
+    /// Violates I16 (registers are linearizable): a coordinator hides an expired value instead of deleting it.
+    ExpireWithoutWrite,
+    /// Violates I16 (registers are linearizable): a round needs no majority in the pending replica sets.
+    VoteCurrentSetOnly,
+    /// Violates I16 (registers are linearizable): a range read returns a row that is not at rest.
+    RangeIgnoresPromise,
+    /// Violates I16 (registers are linearizable): a new ballot may be lower than that of a purged tombstone.
+    BallotBelowCut,
+    /// Violates I17 (votes are durable): a vote counts before its record is fsynced.
+    VoteBeforeFsync,
+    /// Violates I17 (votes are durable): a vote waits for an fsync only under `sync` durability.
+    VoteByDurability,
+    /// Violates I17 (votes are durable): a coordinator does not store its own promise.
+    OwnPromiseLast,
+    /// Violates I17 (votes are durable): an unverified replica votes and coordinates.
+    VoteWhileUnverified,
+    /// Violates I17 (votes are durable): a replica is verified after an exchange with any one owner.
+    RecoverFromOneOwner,
+    /// Violates I17 (votes are durable): a merge ignores the promise in the other replica's record.
+    JoinDropsPromise,
+    /// Violates I17 (votes are durable): a recent promise is purged along with an old tombstone.
+    PurgeRecentPromise,
+    /// Violates I17 (votes are durable): a corrupt linearizable item counts as compared or as empty.
+    SkipCorruptRegister,
+    /// Violates I18 (conditional writes are exactly-once): a proposer ignores the receipts of earlier rounds.
+    OmitCallerReceipts,
+    /// Violates I18 (conditional writes are exactly-once): a repeat whose condition fails leaves no receipt.
+    OmitFailureReceipts,
+    /// Violates I18 (conditional writes are exactly-once): a write whose receipt was evicted is executed again.
+    IgnoreReceiptHorizon,
+    /// Violates I18 (conditional writes are exactly-once): a write whose receipt was purged is executed again.
+    ForgetPurgedReceipts,
+    /// Violates I18 (conditional writes are exactly-once): a proposed write fails with `NotApplied`.
+    ReportUnknownAsNotApplied,
+    /// Violates I19 (revisions never repeat): a purged item has the revision of an item that was never written.
+    ForgetPurgedRevision,
+    /// Violates I19 (revisions never repeat): a replica recovers from owners whose purge horizon is ahead of its own.
+    RecoverFromLaterEpoch,
 }
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 38] = [
+    pub const ALL: [Self; 63] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -154,5 +204,30 @@ impl InjectedBug {
         Self::KeepObsoleteKeyHints,
         Self::LeaveWithoutDrain,
         Self::KeepActorOnMove,
+        Self::AcceptBelowPromise,
+        Self::KeepOwnBase,
+        Self::ReuseForeignBallot,
+        Self::ReadIgnoresPromise,
+        Self::FailOnOwnCopy,
+        Self::JoinRunningRound,
+        Self::ExpireWithoutWrite,
+        Self::VoteCurrentSetOnly,
+        Self::RangeIgnoresPromise,
+        Self::BallotBelowCut,
+        Self::VoteBeforeFsync,
+        Self::VoteByDurability,
+        Self::OwnPromiseLast,
+        Self::VoteWhileUnverified,
+        Self::RecoverFromOneOwner,
+        Self::JoinDropsPromise,
+        Self::PurgeRecentPromise,
+        Self::SkipCorruptRegister,
+        Self::OmitCallerReceipts,
+        Self::OmitFailureReceipts,
+        Self::IgnoreReceiptHorizon,
+        Self::ForgetPurgedReceipts,
+        Self::ReportUnknownAsNotApplied,
+        Self::ForgetPurgedRevision,
+        Self::RecoverFromLaterEpoch,
     ];
 }

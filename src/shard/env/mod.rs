@@ -367,7 +367,7 @@ impl ShardEnv {
         if !self.owns(partition) {
             return Ok(Destination::Remote(partition, frame));
         }
-        if self.stopping && matches!(frame.kind(), Some(Kind::Get | Kind::Put)) {
+        if self.stopping && matches!(frame.kind(), Some(Kind::Get | Kind::Put | Kind::Update)) {
             return Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node"));
         }
         Ok(Destination::Local(partition, hash, frame.header))
@@ -538,6 +538,16 @@ impl ShardEnv {
     /// Returns the fallbacks of `partition`, in preference-list order.
     pub(crate) fn fallbacks(&mut self, partition: PartitionId) -> Arc<[u16]> {
         self.partition_table.fallbacks(partition, &self.view)
+    }
+
+    /// Returns a majority of N, which is the quorum for linearizable items.
+    pub(crate) fn majority(&self) -> u8 {
+        self.view.layout.parameters().replicas / 2 + 1
+    }
+
+    /// Returns whether a recovery may proceed without the votes in a corrupt linearizable item.
+    pub(crate) fn accepts_lost_votes(&self) -> bool {
+        self.config.accept_loss || self.has_bug(InjectedBug::SkipCorruptRegister)
     }
 
     /// Validates a request's R and W, substituting the cluster's default for a value of zero.

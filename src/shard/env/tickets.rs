@@ -42,6 +42,10 @@ pub(crate) enum Ticket {
     Transfer(u64),
     /// The fsync of a partition's new replica configuration.
     Rebalance(u64),
+    /// The read or the fsync of the coordinator's own copy in the step of a Paxos round with this ID.
+    Round(u64),
+    /// A read of the local copy for a vote in another owner's round.
+    Acceptor(u64),
 }
 
 /// A table that holds the state of suspended operations until their disk read or fsync completes, keyed by an ID that

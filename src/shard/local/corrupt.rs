@@ -36,10 +36,10 @@ pub(crate) struct CorruptItem {
     pub(crate) record: Bytes,
     /// The owners that have not replied yet.
     waiting: BTreeSet<u16>,
-    /// The number of owners that could not read their copies of the item. `also_corrupt` counts the owners whose copies
-    /// are corrupt too.
+    /// The number of owners that could not read their copies of the item. `also_lost` counts the owners whose copies
+    /// are corrupt too or, for a linearizable item, unverified.
     unavailable: u8,
-    also_corrupt: u8,
+    also_lost: u8,
     /// The merge of the copies received so far.
     pub(crate) merged: Siblings,
     /// Whether the local item was still corrupt when it was reread after all other owners had replied. If so, the
@@ -52,7 +52,14 @@ impl CorruptItem {
     /// Returns the number of replicas, including this node, that have contributed no copy to the repair of a corrupt
     /// item.
     pub(crate) const fn missing_copies(&self) -> u8 {
-        1 + self.unavailable + self.also_corrupt
+        1 + self.unavailable + self.also_lost
+    }
+
+    /// Returns whether the missing copies, with those of removed owners, could have formed a majority.
+    fn may_lack_majority(&self, env: &ShardEnv) -> bool {
+        let owners = env.owners(self.partition);
+        let removed = owners.peers().filter(|peer| env.is_removed(*peer)).count();
+        usize::from(self.missing_copies()) + removed >= usize::from(env.majority())
     }
 }
 
@@ -99,7 +106,7 @@ impl CorruptItems {
             record,
             waiting: others,
             unavailable: 0,
-            also_corrupt: 0,
+            also_lost: 0,
             merged: Siblings::default(),
             confirmed: false,
             deadline: now.instant.after(REPAIR_TIMEOUT),
@@ -115,7 +122,14 @@ impl CorruptItems {
 
     /// Ends the repair of an item and returns its state.
     pub(crate) fn end_repair(&mut self, key: &ItemKey) -> Option<CorruptItem> {
-        self.items.remove(key)
+        let corrupt = self.items.remove(key)?;
+        // A late reply must not count toward the next repair of the item.
+        self.rpcs.retain(|_, repaired| repaired != key);
+        Some(corrupt)
+    }
+
+    pub(super) fn abandon_partition(&mut self, partition: PartitionId) {
+        self.retain(|corrupt| corrupt.partition != partition);
     }
 
     pub(crate) fn abandon_all(&mut self) {
@@ -124,8 +138,12 @@ impl CorruptItems {
 
     /// Abandons the repairs whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Now) {
+        self.retain(|corrupt| corrupt.deadline > now.instant);
+    }
+
+    fn retain(&mut self, keep: impl Fn(&CorruptItem) -> bool) {
         let Self { items, rpcs } = self;
-        items.retain(|_, corrupt| corrupt.deadline > now.instant);
+        items.retain(|_, corrupt| keep(corrupt));
         rpcs.retain(|_, key| items.contains_key(key));
     }
 }
@@ -136,11 +154,19 @@ impl ShardContext<'_> {
         &mut self,
         key: &ItemKey,
         peer: u16,
-        reply: Option<ReadReply>,
+        mut reply: Option<ReadReply>,
     ) -> Option<(PartitionId, Address)> {
-        let items = &mut self.local.corrupt.items;
-        let corrupt = items.get_mut(key)?;
+        let corrupt = self.local.corrupt.items.get_mut(key)?;
         let initial_policy = self.env.initial_policy(corrupt.address.table());
+        let restores_votes = corrupt.address.table().is_linearizable();
+        // An unverified owner cannot finish its own recovery while this copy is corrupt, so waiting for it would deadlock.
+        // Its copy counts as lost instead.
+        if let Some(reply) = &mut reply
+            && restores_votes
+            && matches!(reply.result, ReadResult::Absent | ReadResult::Found(_))
+        {
+            corrupt.also_lost += u8::from(std::mem::take(&mut reply.unverified));
+        }
         let item = match reply {
             Some(ReadReply { result: ReadResult::Absent, unverified: false }) => Some(Siblings::default()),
             Some(ReadReply { result: ReadResult::Found(record), unverified: false }) => {
@@ -151,18 +177,23 @@ impl ShardContext<'_> {
                 Some(Siblings::default())
             }
             Some(ReadReply { result: ReadResult::Corrupt, .. }) => {
-                corrupt.also_corrupt += 1;
+                corrupt.also_lost += 1;
                 Some(Siblings::default())
             }
             _ => None,
         };
         // I4 (unknown is not absent): abandon the repair. The next read of the item starts a new one.
         let Some(item) = item else {
-            items.remove(key);
+            self.local.corrupt.end_repair(key);
             return None;
         };
         // The repair is abandoned at its deadline. Until then, no new one starts.
         if corrupt.unavailable > 0 && corrupt.missing_copies() >= self.env.view.write_quorum {
+            return None;
+        }
+        // I17 (votes are durable): the owner that cannot read its copy may be the coordinator that has this node's vote.
+        let may_lose_votes = corrupt.unavailable > 0 || corrupt.may_lack_majority(self.env);
+        if restores_votes && may_lose_votes && !self.env.accepts_lost_votes() {
             return None;
         }
         corrupt.merged.join(&item, initial_policy);

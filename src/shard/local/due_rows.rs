@@ -1,5 +1,6 @@
 //! Maintenance of the expiry and purge indexes, and the in-memory summary that determines when to read them.
 
+use crate::env::InjectedBug;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,6 +124,9 @@ impl ShardContext<'_> {
         let (versions, entries) = (item.versions().len(), item.vector().len());
         self.env.counters.values_expired += cutoff.map_or(0, |cutoff| item.expire(cutoff)) as u64;
         item.purge(self.env.purge.horizon);
+        if item.versions().len() < versions && self.env.has_bug(InjectedBug::PurgeRecentPromise) {
+            item.forget_promise();
+        }
         self.env.counters.tombstones_purged += (versions - item.versions().len()) as u64;
         self.env.counters.vector_entries_pruned += (entries - item.vector().len()) as u64;
         stored.record = item.to_record();

@@ -44,11 +44,12 @@ pub(crate) struct DurabilityQueue {
     pub(super) turn_waiters: Vec<Waiter>,
     /// The commits that await an fsync, in ascending order: sequence number, waiters and written keys.
     unsynced_commits: VecDeque<(u64, Vec<Waiter>, Vec<ItemKey>)>,
-    /// The sequence number of the latest commit that wrote each item, until that commit is fsynced.
+    /// The sequence number of the latest commit that wrote each item, until that commit is fsynced. Unless the
+    /// durability is `sync`, only linearizable items are tracked.
     pub(super) unsynced_items: BTreeMap<ItemKey, u64>,
     /// The operations and replies that must wait for the shard's next commit to be fsynced, even though the configured
     /// durability is not `sync`.
-    pub(super) fsync_waiters: Vec<Waiter>,
+    fsync_waiters: Vec<Waiter>,
     /// The sequence number up to which all commits are fsynced.
     durable_sequence: u64,
 }
@@ -97,31 +98,32 @@ impl DurabilityQueue {
         }
     }
 
+    /// Suspends `waiter` until the current turn and all earlier ones are fsynced, under any durability.
+    pub(super) fn await_next_fsync(&mut self, waiter: Waiter) {
+        match self.is_sync() {
+            true => self.turn_waiters.push(waiter),
+            false => self.fsync_waiters.push(waiter),
+        }
+    }
+
     /// Records that the writes to the keys in `written` were committed with the number `sequence`. Returns the waiting
     /// operations and replies that can now proceed, as two lists to process in order.
     pub(super) fn commit(&mut self, sequence: u64, written: Vec<ItemKey>) -> [Vec<Waiter>; 2] {
-        let waiters = std::mem::take(&mut self.turn_waiters);
+        let (mut waiters, mut committed) = (std::mem::take(&mut self.turn_waiters), Vec::new());
         if !self.is_sync() {
-            let fsync_waiters = std::mem::take(&mut self.fsync_waiters);
-            if sequence <= self.durable_sequence {
-                return [fsync_waiters, waiters];
-            }
-            if !fsync_waiters.is_empty() {
-                self.unsynced_commits.push_back((sequence, fsync_waiters, Vec::new()));
-            }
-            return [Vec::new(), waiters];
+            committed = std::mem::replace(&mut waiters, std::mem::take(&mut self.fsync_waiters));
+        }
+        // A turn without writes may reuse a sequence that is already fsynced, and that fsync is not reported again.
+        if written.is_empty() && sequence <= self.durable_sequence {
+            return [waiters, committed];
         }
         for key in &written {
             self.unsynced_items.insert(key.clone(), sequence);
         }
-        // A turn without writes may reuse a sequence that is already fsynced, and that fsync is not reported again.
-        if written.is_empty() && sequence <= self.durable_sequence {
-            return [Vec::new(), waiters];
-        }
         if !written.is_empty() || !waiters.is_empty() {
             self.unsynced_commits.push_back((sequence, waiters, written));
         }
-        [Vec::new(), Vec::new()]
+        [Vec::new(), committed]
     }
 
     /// Returns whether any commit is waiting for an fsync.

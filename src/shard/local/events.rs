@@ -29,6 +29,8 @@ pub(crate) enum ShardEvent {
     OwnershipChanged(PartitionId),
     /// A peer that had an outdated replica configuration for the partition has adopted the current one.
     PeerConfigUpdated(PartitionId),
+    /// The value of a linearizable item has expired, and needs a round to delete it.
+    RegisterExpired(PartitionId, ItemKey),
     /// A partition's old tombstones have been removed, so anti-entropy can resume for it.
     Purged,
 }

@@ -29,6 +29,7 @@ mod pending;
 mod readiness;
 mod scrub;
 mod state;
+mod votes;
 
 pub(crate) use disk_space::is_object_gc_record;
 pub use disk_space::{DiskLevel, DiskSpace};
@@ -235,9 +236,14 @@ impl ShardContext<'_> {
         }
         self.env.counters.sibling_warnings += u64::from(stored.item.versions().len() == VERSIONS_WARN);
         self.env.counters.version_vector_warnings += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
+        let is_register = stored.item.register().is_some();
+        if is_register {
+            // The copies that a repair has fetched may predate this write, and could not restore it as a vote.
+            self.local.corrupt.end_repair(key);
+        }
         let log = self.local.partitions.get_mut(&partition).expect("an item is stored only in a local partition");
-        for version in stored.item.versions().iter().filter(|it| before.is_none_or(|before| !before.item.knows(it.dot)))
-        {
+        let is_new = |dot| !is_register && before.is_none_or(|before| !before.item.knows(dot));
+        for version in stored.item.versions().iter().filter(|version| is_new(version.dot)) {
             log.record(key, version);
         }
         let stored = Some(stored).filter(|stored| !stored.item.is_empty());
@@ -345,8 +351,12 @@ impl ShardContext<'_> {
         &self,
         address: &Address,
         ours: Option<&StoredItem>,
-        theirs: StoredItem,
+        mut theirs: StoredItem,
     ) -> Option<StoredItem> {
+        if self.env.has_bug(InjectedBug::JoinDropsPromise) {
+            theirs.item.forget_promise();
+            theirs.record = theirs.item.to_record();
+        }
         let initial_policy = self.env.initial_policy(address.table());
         let are_siblings =
             |item: &Siblings| item.versions().iter().all(|it| it.policy(initial_policy) == ConflictPolicy::Siblings);
@@ -422,7 +432,7 @@ impl ShardContext<'_> {
         match self.local.durability.is_sync() {
             true => self.reply_when_durable(source, key, bytes),
             // This mode does not track which commit wrote the item, but the next fsync covers all commits.
-            false => self.local.durability.fsync_waiters.push(Waiter::Frame(Output::Reply { source, bytes })),
+            false => self.reply_after_next_fsync(source, bytes),
         }
     }
 
@@ -444,10 +454,7 @@ impl ShardContext<'_> {
     /// Notifies the operation tagged `ticket` once the current event-loop turn and all earlier ones are fsynced,
     /// regardless of the configured durability.
     pub(crate) fn notify_when_fsynced(&mut self, ticket: Ticket) {
-        match self.local.durability.is_sync() {
-            true => self.local.durability.turn_waiters.push(Waiter::Ticket(ticket)),
-            false => self.local.durability.fsync_waiters.push(Waiter::Ticket(ticket)),
-        }
+        self.local.durability.await_next_fsync(Waiter::Ticket(ticket));
     }
 
     /// Returns the key among `keys` whose write will be fsynced last, or `None` if none is waiting for an fsync.
@@ -546,6 +553,9 @@ impl ShardContext<'_> {
     /// read. If that was the last required anti-entropy exchange, the partition counts toward read quorums again.
     pub(crate) fn mark_compared(&mut self, pair: ExchangePair) {
         self.local.readiness.mark_compared(pair);
+        if self.env.has_bug(InjectedBug::RecoverFromOneOwner) {
+            pairs_of(self.env, pair.partition).for_each(|other| self.local.readiness.mark_compared(other));
+        }
         self.local.verify_if_complete(self.env, pair.partition);
     }
 

@@ -34,6 +34,11 @@ impl StoredItem {
         Self { item, record, full_digest: None }
     }
 
+    pub(crate) fn encode(item: Siblings) -> Self {
+        let record = item.to_record();
+        Self::new(item, record)
+    }
+
     /// Creates a header-only item from a cached header. Returns `None` if the header is corrupt.
     pub(super) fn from_header(header: Bytes, digest: RecordDigest) -> Option<Self> {
         let (item, _) = ItemHeader::decode(&header).ok()?.into_parts();
@@ -154,10 +159,12 @@ impl PendingItems {
         self.written.keys().chain(&self.removed).filter(|key| key.is_hint()).cloned().collect()
     }
 
-    /// Clears the uncommitted state after a commit, and returns the written keys in arbitrary order.
-    pub(super) fn finish_commit(&mut self) -> Vec<ItemKey> {
+    /// Clears the uncommitted state after a commit, and returns the keys of the written items that `needs_fsync`
+    /// selects, in arbitrary order.
+    pub(super) fn finish_commit(&mut self, needs_fsync: impl Fn(&Siblings) -> bool) -> Vec<ItemKey> {
         self.removed.clear();
-        let written = self.written.drain().map(|(key, _)| key).collect();
+        let written =
+            self.written.drain().filter(|(_, stored)| needs_fsync(&stored.item)).map(|(key, _)| key).collect();
         self.written.shrink_to(WRITTEN_CAPACITY);
         written
     }

@@ -10,7 +10,7 @@ use quorate_protocol::replica::{
     TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
 };
 use quorate_protocol::ring::RemovedBy;
-use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::types::{ActorId, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use rand_core::Rng;
 
@@ -37,6 +37,8 @@ pub(crate) struct LocalState {
     /// one per tombstone GC round for its hints. An item's hints from different rounds are stored separately, so they
     /// must not share an actor ID.
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
+    /// The proposer ID in this node's ballots for each partition. It is replaced along with the actors.
+    pub(super) proposers: BTreeMap<PartitionId, ActorId>,
     pub(super) items: PendingItems,
     pub(super) trees: MerkleTrees,
     pub(super) scrubs: Scrubs,
@@ -98,6 +100,7 @@ impl LocalState {
         let mut local = Self {
             partitions,
             issuers: BTreeMap::new(),
+            proposers: BTreeMap::new(),
             items: PendingItems::default(),
             trees,
             scrubs,
@@ -246,13 +249,15 @@ impl LocalState {
         if !env.has_bug(InjectedBug::KeepActorOnMove) {
             self.rotate_actors(partition);
         }
-        // An unverified copy must be compared with all of the new owners.
+        // A corrupt or unverified copy must be compared with all of the new owners.
+        self.corrupt.abandon_partition(partition);
         self.readiness.change_owners(partition, env.remaining_owners(partition));
     }
 
     /// Makes future writes to `partition` use new actor IDs in version vectors, by discarding its dot generators.
     pub(super) fn rotate_actors(&mut self, partition: PartitionId) {
         self.issuers.retain(|(issued_for, _), _| *issued_for != partition);
+        self.proposers.remove(&partition);
     }
 
     /// Counts a row that was found on disk at startup, if it is a hint of this shard.
@@ -295,6 +300,7 @@ impl LocalState {
 
     /// Excludes every local partition from read quorums until it has completed anti-entropy with every other owner.
     pub(crate) fn mark_all_unverified(&mut self, env: &ShardEnv) {
+        self.proposers.clear();
         // A partition without other owners stays unverified, because no node can supply the missing writes.
         let with_owners = |&partition| (partition, env.remaining_owners(partition).collect());
         self.readiness.mark_all_unverified(self.partitions.keys().map(with_owners));
@@ -324,7 +330,7 @@ impl LocalState {
             let pair = view.peer_of(node).map(|peer| ExchangePair { partition, peer: peer.as_u16() });
             node == view.me || pair.is_some_and(|pair| self.readiness.is_partner_unverified(pair))
         };
-        let quorum = view.layout.parameters().replicas / 2 + 1;
+        let quorum = env.majority();
         let mut sets = env.replica_config(partition).replica_sets();
         if !has_no_source && !sets.any(|set| set.has_unaccepted_loss(quorum, &view.registry, is_unverified)) {
             self.readiness.mark_verified(partition, |verified| {
@@ -398,7 +404,8 @@ impl LocalState {
     /// and replies to resume, in order.
     pub(crate) fn finish_commit(&mut self, sequence: u64) -> [Vec<Waiter>; 2] {
         self.due_rows.finish_commit();
-        self.durability.commit(sequence, self.items.finish_commit())
+        let written = self.items.finish_commit(|item| self.durability.is_sync() || item.register().is_some());
+        self.durability.commit(sequence, written)
     }
 }
 

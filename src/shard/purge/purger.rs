@@ -3,6 +3,7 @@
 //! Each partition has two on-disk indexes ([`DueIndex`]) that list its records by the time at which they can shrink.
 //! The purger reads the rows that are due, one partition at a time, and stores each of their records again, which
 //! applies `Siblings::expire` and `Siblings::purge`. It sends no messages: every owner does the same on its own.
+//! Only the expiry of a linearizable item needs a round, which the purger requests from `registers`.
 //!
 //! The purger is not throttled. Its work is proportional to earlier client writes, and the disk would fill up if it
 //! could fall behind them.
@@ -15,7 +16,7 @@ use quorate_protocol::replica::{DueIndex, ItemKey, ItemPage, ItemRange, Mutation
 use quorate_protocol::types::{Instant, PartitionId};
 
 use crate::env::{Ticket, TicketTable};
-use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, latch_full_error};
+use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, ShardEvent, latch_full_error};
 
 /// Maximum number of expiry or tombstone GC index rows processed per tick. It is no less than the number of requests
 /// that one event-loop iteration can handle, so that cleanup keeps up with a saturated shard.
@@ -170,6 +171,11 @@ impl Purger {
 fn process_row(cx: &mut ShardContext<'_>, partition: PartitionId, row: &Row, copy: LocalCopy) {
     let Ok(stored) = copy else { return cx.local_mut().due_rows_mut().lower_bound(partition, row.index, row.position) };
     match stored.filter(|stored| row.index.position(stored.item.due_times()) == Some(row.position)) {
+        // The row stays until a round has deleted the value, so the next pass must look at it again.
+        Some(stored) if row.index == DueIndex::Expiry && stored.item.register().is_some() => {
+            cx.notify(ShardEvent::RegisterExpired(partition, row.key.clone()));
+            cx.local_mut().due_rows_mut().lower_bound(partition, row.index, row.position);
+        }
         Some(stored) if row.position < cx.due_limit(row.index) => cx.store_if_due(partition, &row.key, &stored),
         Some(_) => cx.local_mut().due_rows_mut().lower_bound(partition, row.index, row.position),
         // The record has been rewritten since the row was listed, or it was lost.

@@ -79,6 +79,8 @@ impl ReplicaWriter {
     ) -> Result<(), Failure> {
         cx.env_mut().counters.hint_requests += 1;
         let HintRequest { target, address, record } = request;
+        let ordinary = address.table().require_ordinary("hints");
+        ordinary.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         if target == cx.env().view.me || !cx.env().owner_nodes(partition).any(|owner| owner == target) {
             let message = format!("invalid hint target: node {target} is not an owner of partition {partition}");
             return Err(Failure::new(FailureCode::Stale, message));
@@ -158,7 +160,7 @@ impl ReplicaWriter {
                 return;
             }
         };
-        if let Some(ours) = ours.as_ref().filter(|_| !key.is_hint()) {
+        if let Some(ours) = ours.as_ref().filter(|ours| !key.is_hint() && ours.item.register().is_none()) {
             cx.log_late_writes((partition, key), &ours.item, &theirs.item);
         }
         let before = ours.as_ref().map_or(0, StoredItem::stored_bytes);

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use quorate_protocol::coordinator::{JointQuorum, QuorumStatus, SlotSet};
 use quorate_protocol::merkle::index_order;
 use quorate_protocol::replica::{ItemKey, ReadError, ReadId, ScanPage, ScanRange};
-use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::types::{Instant, PartitionId, TableName};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest};
 
@@ -147,7 +147,7 @@ impl Scans {
                 _ => failed.insert(slot),
             }
         }
-        let (quorums, counted) = (owners.quorums(scan_quorum(cx.env())), SlotSet::default());
+        let (quorums, counted) = (owners.quorums(scan_quorum(cx.env(), &request)), SlotSet::default());
         let scan = CoordinatedScan { source, frame, request, owners, quorums, counted, failed, pages: Vec::new() };
         self.advance(cx.env_mut(), scan_id, scan);
     }
@@ -240,7 +240,7 @@ impl CoordinatedScan {
         let message = format!(
             "read quorum not met: a complete scan needs {} of the owners of partition {} ({} did not reply or may \
              lack acknowledged writes); retry when more nodes are up",
-            usize::from(scan_quorum(env)).min(self.owners.count()),
+            usize::from(scan_quorum(env, &self.request)).min(self.owners.count()),
             self.request.partition,
             names.join(", ")
         );
@@ -251,12 +251,18 @@ impl CoordinatedScan {
 
 /// Returns the number of owners that a scan needs: N - W + 1, and at least R. It uses the cluster's default W, because
 /// the scanning client's own W does not apply to other clients' writes.
-fn scan_quorum(env: &ShardEnv) -> u8 {
+fn scan_quorum(env: &ShardEnv, request: &ScanRequest) -> u8 {
     if env.has_bug(InjectedBug::ScanWithoutQuorum) {
         return 1;
     }
     let view = &env.view;
-    view.read_quorum.max(view.layout.parameters().replicas.saturating_sub(view.write_quorum) + 1)
+    // Linearizable items are written to a majority, whatever W is. An empty table name selects all tables.
+    let w = match TableName::new(request.table.clone()) {
+        Ok(table) if table.is_linearizable() => return env.majority(),
+        Ok(_) => view.write_quorum,
+        Err(_) => view.write_quorum.min(env.majority()),
+    };
+    view.read_quorum.max(view.layout.parameters().replicas.saturating_sub(w) + 1)
 }
 
 /// Merges the pages of keys that the owners returned for a scan into one page of at most `limit` keys. If some owners

@@ -27,7 +27,9 @@
 
 use quorate_protocol::types::{PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, decode_control};
+use quorate_protocol::wire::{
+    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, decode_control, encode_control,
+};
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
 use super::replicate::Replicator;
@@ -139,7 +141,7 @@ impl Forwarder {
         let id = replicator.in_flight.insert_forward(forward);
         self.try_next_owner(replicator, cx, id);
         cx.env_mut().track_request(partition, now);
-        if kind != Kind::Put {
+        if !kind.is_write() {
             let delay = cx.env().peers.latency.hedge_check_delay(core::time::Duration::ZERO);
             replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
         }
@@ -159,7 +161,8 @@ impl Forwarder {
             }
             (forward.peer, forward.sent_at) = (peer, now.instant);
             let header = forward.header(id, now, cx.env()).as_forwarded();
-            (forward.attempted, forward.repeated) = (true, header.is_repeat());
+            forward.repeated = header.is_repeat();
+            forward.record_attempt();
             let bytes = Frame::new(header, forward.body.clone()).to_bytes();
             let partition = forward.partition;
             // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.
@@ -189,12 +192,11 @@ impl Forwarder {
             return;
         }
         let (verb, source, correlation) = (forward.verb(), forward.source, forward.correlation);
-        let code = forward.last_failure.as_ref().map_or(FailureCode::QuorumNotMet, |failure| failure.code);
-        replicator.slow_log.record_forward(cx, &forward, Some(code));
-        let failure = forward.last_failure.unwrap_or_else(|| {
-            let partition = forward.partition;
-            Failure::new(FailureCode::QuorumNotMet, format!("cannot reach any owner of partition {partition}"))
-        });
+        let failure = forward.final_failure(forward.last_failure.clone().unwrap_or_else(|| {
+            let code = if forward.kind == Kind::Update { FailureCode::NotApplied } else { FailureCode::QuorumNotMet };
+            Failure::new(code, format!("cannot reach any owner of partition {}", forward.partition))
+        }));
+        replicator.slow_log.record_forward(cx, &forward, Some(failure.code));
         replicator.send_failure(cx, verb, source, correlation, &failure);
     }
 
@@ -216,41 +218,44 @@ impl Forwarder {
         }
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
             forward.stale_owners = true;
+            forward.record_refusal(peer);
             return self.try_next_owner(replicator, cx, id);
         }
+        let failure = (frame.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&frame.body, "error"));
+        let failure = failure.and_then(Result::ok);
+        let code = failure.as_ref().map(|failure| failure.code);
+        if code.is_some_and(|code| !code.may_have_applied()) {
+            forward.record_refusal(peer);
+        }
         // These errors describe the state of one node, so another owner may succeed.
-        if frame.kind() == Some(Kind::Error)
-            && let Ok(failure) = decode_control::<Failure>(&frame.body, "error")
+        if let Some(code) = code
             && matches!(
-                failure.code,
-                FailureCode::Stale
+                code,
+                FailureCode::NotApplied
+                    | FailureCode::Stale
                     | FailureCode::Unreadable
                     | FailureCode::Stopping
                     | FailureCode::Uninitialized
                     | FailureCode::DiskFull
             )
         {
-            forward.last_failure = Some(failure);
+            forward.last_failure = failure;
             self.try_next_owner(replicator, cx, id);
             return;
         }
-        let lacks_receipt = forward.repeated && frame.kind() == Some(Kind::PutReply) && !frame.header.is_repeat();
+        let lacks_receipt =
+            forward.repeated && frame.kind().is_some_and(Kind::is_write_reply) && !frame.header.is_repeat();
         if lacks_receipt && !cx.env().has_bug(InjectedBug::AcceptFirstAttemptReply) {
             forward.candidates.push(peer);
             return self.try_next_owner(replicator, cx, id);
         }
         forward.peer = peer;
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
-        let decoded_failure =
-            (frame.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&frame.body, "error"));
-        replicator.slow_log.record_forward(
-            cx,
-            &forward,
-            decoded_failure.and_then(Result::ok).map(|failure| failure.code),
-        );
+        replicator.slow_log.record_forward(cx, &forward, code);
+        let body = failure.map_or(frame.body, |failure| encode_control(&forward.final_failure(failure)));
         // The `forwarded` flag tells the client that it should send such requests to another node in the future.
         let header = Header { correlation: forward.correlation, ..frame.header }.as_forwarded();
-        cx.env_mut().reply(forward.source, Frame::new(header, frame.body).to_bytes());
+        cx.env_mut().reply(forward.source, Frame::new(header, body).to_bytes());
     }
 
     /// Handles an owner's timeout by trying the next owner.
@@ -295,7 +300,7 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
     replicator.slow_log.record_forward(cx, &forward, Some(FailureCode::TimedOut));
     let name = cx.env().view.name_of(forward.peer);
     let message = match forward.kind {
-        Kind::Put => {
+        Kind::Put | Kind::Update => {
             format!("{name} did not reply in time; the write may still take effect; retry with the same write ID")
         }
         _ => format!("{name} did not reply in time"),

@@ -148,13 +148,15 @@ pub(super) use range::RangeCoordinator;
 pub(super) use restart::RequestRestarter;
 pub use slow_log::{PeerTiming, SlowRequest};
 pub use stats::{PEERS_MAX, RequestStats, TABLES_MAX, TableRequestStats, Verb, VerbStats};
+pub(super) use validate::validate_table;
+pub(super) use write::{checksum_mismatch, validate_times, validate_value_size};
 
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{ConflictPolicy, PartitionId, Strictness};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, Frame, GetRequest, Header, Kind, PutRequest};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest};
 
 use self::forward::{Forwarder, hedge_forward, on_forward_deadline};
 use self::idempotency::try_handle_retry;
@@ -167,7 +169,6 @@ use self::overwrite::{extend_context_if_full, is_pre_read_stale, recheck_if_dela
 use self::read::{NextStep, ReadCoordinator};
 use self::replicate::Replicator;
 use self::timers::TimerKind;
-use self::validate::validate_table;
 use self::write::{apply_write, covers_context, merge_remote_item, validate_put};
 use crate::env::{Destination, InjectedBug, Source, decode_failure};
 use crate::local::{LocalCopy, LocalRead, ShardContext, is_object_gc_record, latch_full_failure};
@@ -196,9 +197,9 @@ impl RequestCoordinator {
         cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
+        request: GetRequest,
     ) -> Result<(), Failure> {
         let body = frame.body.clone();
-        let request = GetRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
         match cx.env_mut().route(source, &request.address, frame)? {
             // H7 (joining owners defer).
             Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {
@@ -224,6 +225,8 @@ impl RequestCoordinator {
         let body = frame.body.clone();
         let request = PutRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
         validate_table(&request.address, &frame.header)?;
+        let ordinary = request.address.table().require_ordinary("sets, records, rows or siblings");
+        ordinary.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         match cx.env_mut().route(source, &request.address, frame)? {
             // H7 (joining owners defer).
             Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {

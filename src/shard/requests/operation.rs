@@ -19,7 +19,7 @@ use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{Address, Instant, PartitionId, Strictness};
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, Header, Kind, PutRequest};
+use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest};
 
 use super::stats::Verb;
 use super::timings::RequestTimings;
@@ -422,6 +422,8 @@ pub(crate) struct ForwardedRequest {
     /// Whether the put has been forwarded with the retry flag. If so, a success reply is accepted only if it also has
     /// that flag, because only flagged attempts store the write ID in the item for deduplication.
     pub(super) repeated: bool,
+    /// The owner of each attempt that has not been refused, and may therefore still be applied.
+    pub(super) open_attempts: Vec<PeerIndex>,
     /// Whether an owner replied with a different replica configuration. The request restarts once the two nodes
     /// agree on the owners.
     pub(super) stale_owners: bool,
@@ -451,7 +453,32 @@ impl ForwardedRequest {
     pub(super) fn header(&self, correlation: u64, now: Now, env: &ShardEnv) -> Header {
         let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), env.view.layout.id());
         let header = header.with_purge_epoch(env.purge.epoch);
-        if self.attempted && self.kind == Kind::Put { header.as_repeat() } else { header }
+        let is_repeat = self.kind.is_write() && (self.attempted || !self.open_attempts.is_empty());
+        if is_repeat { header.as_repeat() } else { header }
+    }
+
+    /// Records that an attempt was sent to `self.peer`. Only an `Update` can be refused in a way that rules it out.
+    pub(super) fn record_attempt(&mut self) {
+        match self.kind {
+            Kind::Update => self.open_attempts.push(self.peer),
+            _ => self.attempted = true,
+        }
+    }
+
+    /// Records that `peer` has refused an attempt.
+    pub(super) fn record_refusal(&mut self, peer: PeerIndex) {
+        if let Some(at) = self.open_attempts.iter().position(|open| *open == peer) {
+            self.open_attempts.swap_remove(at);
+        }
+    }
+
+    /// Returns the error for the client, which must not rule out a write while one of its attempts is open: I18
+    /// (conditional writes are exactly-once).
+    pub(super) fn final_failure(&self, failure: Failure) -> Failure {
+        if self.open_attempts.is_empty() || failure.code.may_have_applied() {
+            return failure;
+        }
+        Failure::new(FailureCode::TimedOut, format!("{failure}; an owner that did not reply may still apply the write"))
     }
 
     /// Creates a request to forward to an owner, not yet registered or sent. It starts with a strict quorum, which
@@ -483,6 +510,7 @@ impl ForwardedRequest {
             purge_epoch: PurgeEpoch::NONE,
             attempted: false,
             repeated: false,
+            open_attempts: Vec::new(),
             stale_owners: false,
             last_failure: None,
             started_at,

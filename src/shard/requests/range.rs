@@ -35,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_protocol::coordinator::{Slot, SlotSet};
 use quorate_protocol::merkle::running_hash;
+use quorate_protocol::register::Revision;
 use quorate_protocol::replica::{
     ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row, sort_key_suffix,
 };
@@ -189,7 +190,10 @@ impl RangeCoordinator {
         request: RangeRequest,
         (partition, hash): (PartitionId, KeyHash),
     ) -> Result<(), Failure> {
-        let r = cx.env().quorum(request.r, 0)?.r();
+        let r = match request.first.table().is_linearizable() {
+            true => cx.env().majority(),
+            false => cx.env().quorum(request.r, 0)?.r(),
+        };
         let owners = *cx.env().owners(partition);
         let local_slot = owners.slot_of(cx.env().view.my_index());
         let local_slot = local_slot.expect("a range is routed here only if this node owns its partition");
@@ -245,7 +249,13 @@ impl RangeCoordinator {
                 let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash) };
                 let header = cx.env().response_header(Kind::RangeDigestReply, correlation);
                 let bytes = Frame::encode(header, &reply);
-                cx.env_mut().reply(source, bytes);
+                // A matching row of a linearizable item counts as a vote: I17 (votes are durable).
+                let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, it)| it.table().is_linearizable());
+                let keys = || page.rows().map(|row| row.key);
+                match keys().next().is_some_and(is_linearizable) && keys().any(|key| cx.is_unsynced(key)) {
+                    true => cx.reply_after_next_fsync(source, bytes),
+                    false => cx.env_mut().reply(source, bytes),
+                }
             }
             (Some(RangeReader::Local { query_id, .. }), Err(error)) => self.forward_range(cx, query_id, &error),
             (Some(RangeReader::Local { query_id, was_unverified }), Ok(page)) => {
@@ -492,13 +502,14 @@ impl RangeCoordinator {
             }
             // `None` marks the item for a point read.
             let item = row.and_then(|row| query.decode_item(&last_sort_key, row));
-            let reply = item.filter(|item| cx.can_evaluate_expiry(item)).map(|item| {
+            let reply = item.filter(|item| cx.can_evaluate_expiry(item) && !needs_round(cx, item)).map(|item| {
+                let revision = item.register().map(|_| Revision::new(item.hlc().to_bits()).to_token());
                 let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
                 if query.request.without_values {
                     visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
                 }
                 GetReply {
-                    token: signer.token(&visible.context, &last_sort_key),
+                    token: revision.unwrap_or_else(|| signer.token(&visible.context, &last_sort_key)),
                     versions: visible.live,
                     horizon: Hlc::ZERO,
                 }
@@ -634,6 +645,14 @@ impl RangeQuery {
         }
         true
     }
+}
+
+/// Returns whether `item` is linearizable and a quorum of equal copies does not prove its state. Such a copy may hold a
+/// proposal that is never chosen, or a value whose expiry the owners have yet to agree on.
+fn needs_round(cx: &ShardContext<'_>, item: &Siblings) -> bool {
+    let Some(version) = item.register().and(item.versions().first()) else { return false };
+    version.expires_at.is_expired(cx.now().wall_time)
+        || !item.is_at_rest() && !cx.env().has_bug(InjectedBug::RangeIgnoresPromise)
 }
 
 /// Validates the limits and bounds of a range request.

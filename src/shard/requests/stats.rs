@@ -56,7 +56,7 @@ impl Verb {
     pub(crate) fn from_kind(kind: Kind) -> Option<Self> {
         match kind {
             Kind::Get => Some(Self::Get),
-            Kind::Put => Some(Self::Put),
+            Kind::Put | Kind::Update => Some(Self::Put),
             _ => None,
         }
     }
@@ -108,6 +108,8 @@ pub struct RequestStats {
     pub tables: BTreeMap<TableName, TableRequestStats>,
     /// Combined request counts for the tables that exceed the limit on individually counted tables.
     pub other_tables: TableRequestStats,
+    /// Statistics for linearizable items. Their requests also count as gets and puts.
+    pub registers: crate::RegisterStats,
 }
 
 impl RequestStats {

@@ -14,7 +14,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Header, PutRequest};
 ///
 /// Only the data model itself may write to such a table. A forwarded request is accepted, because the forwarding node
 /// has already checked it and does not pass on the header flag that marks a model write.
-pub(super) fn validate_table(address: &Address, header: &Header) -> Result<(), Failure> {
+pub(crate) fn validate_table(address: &Address, header: &Header) -> Result<(), Failure> {
     let table = address.table();
     if !table.is_model_table() || header.is_model_write() || header.forwarded() {
         return Ok(());

@@ -28,7 +28,20 @@ use crate::local::{ShardContext, StoredItem};
 /// The checks cover the value's size, the checksum, the expiry time and the context token. An empty token stands for
 /// the empty context.
 pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Result<CausalContext, Failure> {
-    let (value_bytes, limit) = (request.value.len(), cx.env().config.value_bytes_max);
+    validate_value_size(cx, &request.value)?;
+    if request.checksum != checksum(&request.address, request.write_id, request.mode.is_delete(), &request.value) {
+        return Err(checksum_mismatch());
+    }
+    validate_times(cx, request.expires_at, request.preserved_time)?;
+    if request.token.is_empty() {
+        return Ok(CausalContext::default());
+    }
+    CausalContext::from_token(&request.token, &request.address, &cx.env().view.token_keys)
+        .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
+}
+
+pub(crate) fn validate_value_size(cx: &ShardContext<'_>, value: &[u8]) -> Result<(), Failure> {
+    let (value_bytes, limit) = (value.len(), cx.env().config.value_bytes_max);
     if value_bytes > limit {
         let message = format!(
             "value of {value_bytes} bytes is too large; the limit is {limit} (value_bytes_max); split the \
@@ -36,17 +49,26 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
         );
         return Err(Failure::new(FailureCode::TooLarge, message));
     }
-    let tombstone = request.mode.is_delete();
-    if request.checksum != checksum(&request.address, request.write_id, tombstone, &request.value) {
-        let message = "checksum mismatch: the address, write ID or value was corrupted in transit; retry the request";
-        return Err(Failure::new(FailureCode::BadInput, message));
-    }
+    Ok(())
+}
+
+pub(crate) fn checksum_mismatch() -> Failure {
+    let message = "checksum mismatch: the address, write ID or value was corrupted in transit; retry the request";
+    Failure::new(FailureCode::BadInput, message)
+}
+
+/// Rejects an expiry time in the past or too far ahead, and a preserved write time in the future.
+pub(crate) fn validate_times(
+    cx: &ShardContext<'_>,
+    expires_at: Expiry,
+    preserved_time: Option<Hlc>,
+) -> Result<(), Failure> {
     // A node with a wrong clock forwards a put that has a time, and must not reject it first.
     let now = cx.env().corrected_wall_time(cx.now());
-    if let Err(error) = request.expires_at.validate(now) {
+    if let Err(error) = expires_at.validate(now) {
         return Err(Failure::new(FailureCode::BadInput, error.to_string()));
     }
-    if let Some(ahead) = request.preserved_time.map(|time| time.ahead_of(above_cut(cx, now)))
+    if let Some(ahead) = preserved_time.map(|time| time.ahead_of(above_cut(cx, now)))
         && ahead > HLC_AHEAD_MAX
     {
         let (ahead, limit) = (ahead.as_secs(), HLC_AHEAD_MAX.as_secs());
@@ -56,11 +78,7 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
         );
         return Err(Failure::new(FailureCode::BadInput, message));
     }
-    if request.token.is_empty() {
-        return Ok(CausalContext::default());
-    }
-    CausalContext::from_token(&request.token, &request.address, &cx.env().view.token_keys)
-        .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
+    Ok(())
 }
 
 /// Returns the merge of the local copy (`existing`) and the copies that the put has read from peers, if any.

@@ -1,0 +1,155 @@
+//! Writes to linearizable items, which are the items of tables whose names end in `.cas`.
+//!
+//! [`write`] sends one conditional write, and always reports one of four results: applied, condition failed, not
+//! applied or outcome unknown. Reads use [`ItemStore::get`], whose reply has the item's revision.
+
+mod callers;
+
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Address, WriteId};
+use quorate_protocol::wire::{Decision, Failure, FailureCode, UpdateReply, UpdateRequest};
+
+use self::callers::CallerPool;
+use crate::item_store::{Attempt, ItemStore};
+
+/// Maximum number of write IDs that one write tries. The second is normally in range.
+const WRITE_IDS_MAX: usize = 4;
+
+/// An [`ItemStore`] that can also write linearizable items.
+pub trait RegisterStore: ItemStore {
+    /// Sends a write, and retries it under the same write ID until it has a reply or times out.
+    ///
+    /// An implementation tracks its attempts with [`OpenAttempts`], and decodes with [`UpdateReply::decode_for`].
+    fn send_update(
+        &self,
+        request: &UpdateRequest,
+        attempt: Attempt,
+    ) -> impl Future<Output = Result<UpdateReply, WriteError<Self::Error>>> + Send;
+
+    /// Returns the state that all clones of this store share.
+    fn session(&self) -> &RegisterSession;
+
+    /// Converts a failure that was detected before or between requests.
+    fn local_error(failure: Failure) -> Self::Error;
+}
+
+/// The state that all writers of linearizable items in one client or node share.
+#[derive(Debug, Default)]
+pub struct RegisterSession {
+    callers: CallerPool,
+}
+
+/// A write to a linearizable item that got no [`Decision`].
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum WriteError<E> {
+    /// The write was not applied and never will be. It is safe to send it as a new write.
+    #[error(transparent)]
+    NotApplied(E),
+    /// The write may have been applied or may still be, even after a read that does not show it. To find out, send it
+    /// again with [`write_with_id`], or send [`Change::Resolve`] in the same way.
+    #[error("the outcome of write {write_id} is unknown: {cause}")]
+    OutcomeUnknown {
+        /// The ID of the write.
+        write_id: WriteId,
+        /// The error of the last attempt.
+        cause: E,
+    },
+}
+
+/// The attempts of one write that may have been applied or may still be.
+#[derive(Debug, Clone, Copy)]
+pub struct OpenAttempts {
+    /// Whether the application supplied the write ID, and may have sent it before.
+    is_supplied: bool,
+    count: u32,
+}
+
+impl OpenAttempts {
+    /// Starts tracking a write whose first attempt is of the given kind.
+    #[must_use]
+    pub fn new(first: Attempt) -> Self {
+        Self { is_supplied: first == Attempt::Repeat, count: 0 }
+    }
+
+    /// Records that an attempt is being sent, and returns how it must be marked.
+    pub const fn start(&mut self) -> Attempt {
+        self.count += 1;
+        if self.is_supplied || self.count > 1 { Attempt::Repeat } else { Attempt::First }
+    }
+
+    /// Records that a node replied to an attempt with `code`. An attempt without a valid reply stays open.
+    pub const fn record_failure(&mut self, code: FailureCode) {
+        if !code.may_have_applied() {
+            self.count -= 1;
+        }
+    }
+
+    /// Classifies the error with which the write is given up. `code` is its failure code, if it has one.
+    pub fn classify<E>(self, write_id: WriteId, code: Option<FailureCode>, cause: E) -> WriteError<E> {
+        // A request that is invalid was invalid in earlier attempts too.
+        let is_invalid = code.is_some_and(|code| !code.is_retryable());
+        match self.count > 0 || self.is_supplied && !is_invalid {
+            true => WriteError::OutcomeUnknown { write_id, cause },
+            false => WriteError::NotApplied(cause),
+        }
+    }
+}
+
+/// Applies `change` to a linearizable item if `condition` holds. A failed condition is a [`Decision`], not an error.
+///
+/// If the future is dropped, the write may still be applied.
+///
+/// # Errors
+/// Fails if the table's name does not end in `.cas`, or if no majority of the item's owners decides in time.
+pub async fn write<S: RegisterStore>(
+    store: &S,
+    address: Address,
+    condition: Condition,
+    change: Change,
+) -> Result<Decision, WriteError<S::Error>> {
+    check_table::<S>(&address)?;
+    let callers = &store.session().callers;
+    let new_caller = || store.new_write_id().caller();
+    let write_id = callers.take(&address, store.now(), new_caller);
+    let mut request = UpdateRequest::new(address, write_id, condition, change);
+    for _ in 0..WRITE_IDS_MAX {
+        // After an error, the caller is not used again. Its next write would replace the receipt of this one.
+        match store.send_update(&request, Attempt::First).await? {
+            UpdateReply::Decided(decision) => {
+                callers.put_back(&request.address, request.write_id);
+                return Ok(decision);
+            }
+            UpdateReply::Renumber(sequence) => {
+                callers.adjust_clock(store.now(), sequence);
+                request.write_id = WriteId::of_caller(new_caller(), sequence);
+                request.checksum = request.expected_checksum();
+            }
+        }
+    }
+    let message = format!("{WRITE_IDS_MAX} write IDs in a row were out of range; check the clocks of the nodes");
+    Err(WriteError::NotApplied(S::local_error(Failure::new(FailureCode::NotApplied, message))))
+}
+
+/// Like [`write`], but with a write ID that may have been sent before. See [`WriteId::of_caller`] for its form.
+///
+/// # Errors
+/// Fails like [`write`]. The outcome is also unknown if the ID is older than the receipts that the item has kept.
+pub async fn write_with_id<S: RegisterStore>(
+    store: &S,
+    request: &UpdateRequest,
+) -> Result<Decision, WriteError<S::Error>> {
+    check_table::<S>(&request.address)?;
+    match store.send_update(request, Attempt::Repeat).await? {
+        UpdateReply::Decided(decision) => Ok(decision),
+        UpdateReply::Renumber(_) => {
+            let failure = Failure::new(FailureCode::OutcomeUnknown, "a node treated a repeat as a first attempt");
+            Err(WriteError::OutcomeUnknown { write_id: request.write_id, cause: S::local_error(failure) })
+        }
+    }
+}
+
+fn check_table<S: RegisterStore>(address: &Address) -> Result<(), WriteError<S::Error>> {
+    let checked = address.table().require_linearizable();
+    checked
+        .map_err(|error| WriteError::NotApplied(S::local_error(Failure::new(FailureCode::BadInput, error.to_string()))))
+}

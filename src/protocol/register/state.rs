@@ -1,0 +1,205 @@
+//! The sequential semantics of a linearizable item, which a coordinator applies to a batch of requests.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{CallerReceipt, CallerReceipts, Change, Condition, Outcome, ProposalId, Revision};
+use crate::types::{Address, Expiry, Hlc, WallTime, WriteId};
+use crate::version::{Siblings, Version, checksum};
+use crate::wire::{GetReply, UpdateRequest};
+
+/// The times that a coordinator needs to evaluate a batch. They never decide the order of writes.
+#[derive(Debug, Clone, Copy)]
+pub struct RegisterClock {
+    /// The wall-clock time, from which TTLs are counted.
+    pub now: WallTime,
+    /// The cut of the purge epoch, which is a lower bound for new revisions.
+    pub cut: Hlc,
+    /// The time for which a receipt is kept, and by which a write ID may be ahead.
+    pub receipt_window: Duration,
+    /// The expiry of a value that is written now without a TTL.
+    pub default_expiry: Expiry,
+}
+
+impl RegisterClock {
+    fn timestamp(&self) -> Hlc {
+        Hlc::at(self.now).max(self.cut)
+    }
+
+    fn expiry(&self, requested: Expiry) -> Expiry {
+        match requested {
+            Expiry::EXPLICIT_NEVER => Expiry::NEVER,
+            Expiry::NEVER => self.default_expiry,
+            explicit => explicit.resolve(self.now),
+        }
+    }
+}
+
+/// The result of evaluating one attempt of a write. It is valid only once the round has its quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Evaluation {
+    /// The write was evaluated by this attempt.
+    Executed(CallerReceipt),
+    /// The write was evaluated by an earlier attempt.
+    Replayed(CallerReceipt),
+    /// The write ID was used for a different request.
+    Conflict,
+    /// The sequence number is too low or too high, so this attempt was not executed. Holds a number that is in range.
+    OutOfRange(Hlc),
+}
+
+/// The state of a linearizable item on which the owners agree: value, revision and receipts.
+#[derive(Debug, Clone)]
+pub struct RegisterState {
+    value: Option<Version>,
+    revision: Hlc,
+    /// The receipts of recent writes.
+    pub receipts: CallerReceipts,
+    is_changed: bool,
+}
+
+impl RegisterState {
+    /// Returns the state of a replica's copy.
+    ///
+    /// An item without a version may have been purged. A tombstone is purged only when its revision and all of its
+    /// sequence numbers are below the purge horizon, so `purge_horizon` takes the place of both.
+    #[must_use]
+    pub fn of(item: &Siblings, purge_horizon: Hlc) -> Self {
+        let (value, revision, receipts) = match item.versions().first().zip(item.register()) {
+            Some((version, header)) => {
+                ((!version.tombstone).then(|| version.clone()), version.hlc, header.receipts().clone())
+            }
+            None => (None, purge_horizon, CallerReceipts::empty(purge_horizon)),
+        };
+        Self { value, revision, receipts, is_changed: false }
+    }
+
+    /// Returns whether the state differs from the copy that it was created from, and must therefore be proposed.
+    pub const fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
+    /// Returns the current revision.
+    pub const fn revision(&self) -> Revision {
+        Revision::new(self.revision.to_bits())
+    }
+
+    /// Returns the reply to a read of the current state.
+    pub fn read(&self) -> GetReply {
+        let versions = self.value.iter().cloned().collect();
+        GetReply { token: self.revision().to_token(), versions, horizon: Hlc::ZERO }
+    }
+
+    /// Deletes the value if it has expired, and returns whether it had.
+    pub fn expire(&mut self, clock: &RegisterClock) -> bool {
+        let is_expired = self.value.as_ref().is_some_and(|value| !value.is_live(clock.now));
+        if is_expired {
+            self.replace(None, clock);
+            self.mark_changed(clock);
+        }
+        is_expired
+    }
+
+    /// Evaluates an attempt of a write. `is_repeat` says whether another attempt may exist.
+    ///
+    /// A repeat leaves a receipt even if it is not applied. Otherwise a delayed attempt could apply after the client
+    /// has been told that the condition failed.
+    pub fn apply(&mut self, request: &UpdateRequest, is_repeat: bool, clock: &RegisterClock) -> Evaluation {
+        let (write_id, fingerprint) = (request.write_id, request.fingerprint());
+        let is_resolve = request.change == Change::Resolve;
+        let latest = self.receipts.latest_of(write_id.caller());
+        if let Some(&receipt) = latest.filter(|receipt| receipt.write_id == write_id) {
+            let is_same = is_resolve || receipt.outcome == Outcome::Canceled || receipt.fingerprint == fingerprint;
+            return if is_same { Evaluation::Replayed(receipt) } else { Evaluation::Conflict };
+        }
+        let (sequence, needs_receipt) = (write_id.sequence(), is_repeat || is_resolve);
+        let in_range = self.receipts.horizon().tick(clock.timestamp().wall_time());
+        let is_forgotten = sequence <= self.receipts.horizon() || latest.is_some_and(|it| it.write_id > write_id);
+        // A first attempt can still get a new ID. Its receipt would be evicted too early for its retries.
+        let is_behind = !needs_receipt && clock.timestamp().ahead_of(sequence.wall_time()) > clock.receipt_window / 2;
+        if is_forgotten || is_behind || sequence.ahead_of(in_range.wall_time()) > clock.receipt_window {
+            return Evaluation::OutOfRange(in_range);
+        }
+        let outcome = self.execute(request, clock);
+        let receipt = CallerReceipt { write_id, fingerprint, outcome, revision: self.revision() };
+        if outcome.is_applied() || needs_receipt {
+            self.mark_changed(clock);
+            self.receipts.insert(receipt);
+        }
+        Evaluation::Executed(receipt)
+    }
+
+    /// Returns the record that proposes this state. A value that is proposed again keeps its revision.
+    pub fn into_proposal(mut self, address: &Address, id: ProposalId, clock: &RegisterClock) -> Siblings {
+        self.receipts.evict_excess();
+        let purge_at = clock.timestamp().max(id.ballot.number).max(self.revision).max(self.receipts.highest());
+        let version = self.value.unwrap_or_else(|| {
+            let write_id = WriteId::new(0);
+            Version { tombstone: true, ..new_version(write_id, Bytes::new(), checksum(address, write_id, true, &[])) }
+        });
+        Siblings::proposal(id, Version { hlc: self.revision, ..version }, self.receipts, purge_at)
+    }
+
+    fn execute(&mut self, request: &UpdateRequest, clock: &RegisterClock) -> Outcome {
+        let holds = match request.condition {
+            Condition::None => true,
+            Condition::Absent => self.value.is_none(),
+            Condition::Present => self.value.is_some(),
+            Condition::Revision(revision) => revision == self.revision(),
+        };
+        let (value, outcome) = match &request.change {
+            Change::Resolve => return Outcome::Canceled,
+            _ if !holds => return Outcome::ConditionFailed,
+            Change::Delete => (None, Outcome::Applied),
+            &Change::Put { ref value, expires_at, preserved_time } => {
+                let version = new_version(request.write_id, value.clone(), request.checksum);
+                (Some(Version { expires_at: clock.expiry(expires_at), preserved_time, ..version }), Outcome::Applied)
+            }
+            Change::Add { delta, bounds, expires_at } => {
+                let parse = |version: &Version| str::from_utf8(&version.value).ok()?.parse::<i64>().ok();
+                let Some(old) = self.value.as_ref().map_or(Some(0), parse) else { return Outcome::NotANumber };
+                let Some(sum) = old.checked_add(*delta).filter(|sum| bounds.contains(sum)) else {
+                    return Outcome::OutOfBounds;
+                };
+                let expires_at = self.value.as_ref().map_or_else(|| clock.expiry(*expires_at), |old| old.expires_at);
+                let value = Bytes::from(sum.to_string());
+                let checksum = checksum(&request.address, request.write_id, false, &value);
+                (Some(Version { expires_at, ..new_version(request.write_id, value, checksum) }), Outcome::Added(sum))
+            }
+        };
+        self.replace(value, clock);
+        outcome
+    }
+
+    fn replace(&mut self, value: Option<Version>, clock: &RegisterClock) {
+        self.revision = self.revision.tick(clock.timestamp().wall_time());
+        self.value = value.map(|version| Version { hlc: self.revision, ..version });
+    }
+
+    /// Records that the state must be proposed. The first change of a batch also evicts the old receipts.
+    fn mark_changed(&mut self, clock: &RegisterClock) {
+        if !std::mem::replace(&mut self.is_changed, true) {
+            let window = u64::try_from(clock.receipt_window.as_millis()).unwrap_or(u64::MAX);
+            let oldest = clock.timestamp().wall_time().as_millis().saturating_sub(window);
+            self.receipts.evict_up_to(Hlc::at(WallTime::from_millis(oldest)));
+        }
+    }
+}
+
+/// Returns a version whose dot and revision are yet to be assigned.
+const fn new_version(write_id: WriteId, value: Bytes, checksum: u64) -> Version {
+    Version {
+        dot: ProposalId::NONE.dot(),
+        hlc: Hlc::ZERO,
+        write_id,
+        tombstone: false,
+        expires_at: Expiry::NEVER,
+        context_hash: 0,
+        policy_flipped: false,
+        replaceable: false,
+        preserved_time: None,
+        checksum,
+        value,
+    }
+}

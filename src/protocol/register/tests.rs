@@ -1,0 +1,1 @@
+//! Tests of the sequential semantics and of the join of linearizable items.

@@ -1,0 +1,188 @@
+//! The Paxos acceptor state in the record of a linearizable item.
+//!
+//! Such a record has at most one version, no version vector, and this in place of the receipts of an ordinary record:
+//!
+//! ```text
+//!   promised ballot u128 | ballot number of the version u64 | purge-at u64 | receipt horizon u64
+//!   | count u16 | (write id u128 | fingerprint u32 | outcome u8 | sum i64 | revision u64) per receipt
+//! ```
+//!
+//! The join keeps the highest proposal and the highest promise. Anti-entropy, partition transfers and repairs
+//! therefore carry votes along with values, and need no knowledge of Paxos.
+
+use bytes::{Buf, BufMut};
+
+use super::record::{count_u16, decode_count};
+use super::{RecordError, Siblings, Version};
+use crate::register::{Ballot, CALLERS_MAX, CallerReceipt, CallerReceipts, Outcome, ProposalId, Revision};
+use crate::types::{Hlc, WriteId};
+
+const FIXED_BYTES: usize = 42;
+const RECEIPT_BYTES: usize = 37;
+
+/// The part of a linearizable item's record that is not in its [`Version`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegisterHeader {
+    /// The highest ballot that the replica has promised. It is never below the ballot of the version.
+    promised: Ballot,
+    /// The number of the version's ballot. The proposer is the actor of the version's dot.
+    ballot_number: Hlc,
+    /// The timestamp that the purge horizon must pass before the version is purged, if it is a tombstone.
+    purge_at: Hlc,
+    receipts: CallerReceipts,
+}
+
+impl RegisterHeader {
+    const fn promise_only(promised: Ballot) -> Self {
+        Self { promised, ballot_number: Hlc::ZERO, purge_at: Hlc::ZERO, receipts: CallerReceipts::empty(Hlc::ZERO) }
+    }
+
+    /// Returns the receipts that were proposed with the version.
+    #[must_use]
+    pub const fn receipts(&self) -> &CallerReceipts {
+        &self.receipts
+    }
+
+    pub(super) fn encoded_bytes(&self) -> usize {
+        FIXED_BYTES + self.receipts.entries().len() * RECEIPT_BYTES
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u128(self.promised.to_bits());
+        out.put_u64(self.ballot_number.to_bits());
+        out.put_u64(self.purge_at.to_bits());
+        out.put_u64(self.receipts.horizon().to_bits());
+        out.put_u16(count_u16(self.receipts.entries().len()));
+        for receipt in self.receipts.entries() {
+            let (tag, sum) = receipt.outcome.to_parts();
+            out.put_u128(receipt.write_id.as_u128());
+            out.put_u32(receipt.fingerprint);
+            out.put_u8(tag);
+            out.put_i64(sum);
+            out.put_u64(receipt.revision.as_u64());
+        }
+    }
+
+    fn decode(mut rest: &[u8]) -> Result<Self, RecordError> {
+        if rest.len() < FIXED_BYTES {
+            return Err(RecordError::Truncated);
+        }
+        let promised = Ballot::from_bits(rest.get_u128());
+        let [ballot_number, purge_at, horizon] = [(); 3].map(|()| Hlc::from_bits(rest.get_u64()));
+        let count = decode_count(&mut rest, "receipts", CALLERS_MAX, RECEIPT_BYTES)?;
+        let mut entries = Vec::with_capacity(count);
+        for _ in 0..count {
+            entries.push(CallerReceipt {
+                write_id: WriteId::new(rest.get_u128()),
+                fingerprint: rest.get_u32(),
+                outcome: Outcome::from_parts(rest.get_u8(), rest.get_i64())
+                    .ok_or(RecordError::Canonical("unknown outcome in a receipt"))?,
+                revision: Revision::new(rest.get_u64()),
+            });
+        }
+        if !rest.is_empty() {
+            return Err(RecordError::Trailing(rest.len()));
+        }
+        let receipts = CallerReceipts::from_sorted(entries, horizon);
+        let receipts = receipts.ok_or(RecordError::Canonical("receipts are not sorted by caller"))?;
+        Ok(Self { promised, ballot_number, purge_at, receipts })
+    }
+}
+
+impl Siblings {
+    /// Creates the record of a proposal, which is at rest.
+    pub(crate) fn proposal(id: ProposalId, version: Version, receipts: CallerReceipts, purge_at: Hlc) -> Self {
+        let header = RegisterHeader { promised: id.ballot, ballot_number: id.ballot.number, purge_at, receipts };
+        let versions = vec![Version { dot: id.dot(), ..version }];
+        Self { versions, register: Some(Box::new(header)), ..Self::default() }
+    }
+
+    /// Returns the acceptor state of a linearizable item, or `None` if the item is ordinary or empty.
+    #[must_use]
+    pub fn register(&self) -> Option<&RegisterHeader> {
+        self.register.as_deref()
+    }
+
+    /// Returns the highest ballot that this copy has promised, or [`Ballot::NONE`].
+    #[must_use]
+    pub fn promised(&self) -> Ballot {
+        self.register().map_or(Ballot::NONE, |header| header.promised)
+    }
+
+    /// Returns the ID of the proposal that this copy holds, or [`ProposalId::NONE`]. It may not have been chosen.
+    #[must_use]
+    pub fn proposal_id(&self) -> ProposalId {
+        self.register().zip(self.versions.first()).map_or(ProposalId::NONE, |(header, Version { dot, .. })| {
+            ProposalId {
+                ballot: Ballot { number: header.ballot_number, proposer: dot.actor() },
+                counter: dot.counter(),
+            }
+        })
+    }
+
+    /// Returns whether this copy has promised no ballot above that of its proposal.
+    ///
+    /// Only such a copy counts as a vote for its proposal. Any other may have received the proposal from anti-entropy
+    /// after it had promised to reject it.
+    #[must_use]
+    pub fn is_at_rest(&self) -> bool {
+        self.promised() == self.proposal_id().ballot
+    }
+
+    /// Raises the promise to `ballot`, and returns whether it was lower.
+    pub fn promise(&mut self, ballot: Ballot) -> bool {
+        let is_higher = ballot > self.promised();
+        if is_higher {
+            self.register.get_or_insert_with(|| Box::new(RegisterHeader::promise_only(ballot))).promised = ballot;
+        }
+        is_higher
+    }
+
+    /// Discards a promise that is above the ballot of the proposal. Only injected bugs do this.
+    #[doc(hidden)]
+    pub fn forget_promise(&mut self) {
+        let ballot = self.proposal_id().ballot;
+        self.register.take_if(|_| ballot == Ballot::NONE);
+        self.register.iter_mut().for_each(|header| header.promised = ballot);
+    }
+
+    /// Merges another copy of a linearizable item into this one, and returns whether this one changed.
+    pub fn join_register(&mut self, other: &Self) -> bool {
+        let (promised, is_newer) = (self.promised(), other.proposal_id() > self.proposal_id());
+        if is_newer {
+            self.clone_from(other);
+        }
+        self.promise(promised.max(other.promised())) || is_newer
+    }
+
+    /// Returns the timestamp that the purge horizon must pass before [`Self::purge_register`] changes the item.
+    pub(super) fn register_purge_at(&self) -> Option<Hlc> {
+        let header = self.register()?;
+        self.versions.first().map_or(Some(header.promised.number), |it| it.tombstone.then_some(header.purge_at))
+    }
+
+    /// Removes a tombstone and then a promise that are below `horizon`. A recent promise outlives an old tombstone,
+    /// because its round may still be running.
+    pub(super) fn purge_register(&mut self, horizon: Hlc) {
+        if self.register_purge_at().is_some_and(|at| at < horizon) {
+            let promised = std::mem::take(self).promised();
+            if promised.number >= horizon {
+                self.promise(promised);
+            }
+        }
+    }
+
+    /// Completes a decoded item with the acceptor state at the end of its header.
+    pub(super) fn with_register(self, encoded: &[u8]) -> Result<Self, RecordError> {
+        let header = RegisterHeader::decode(encoded)?;
+        let is_valid = match self.versions.len() {
+            0 => header.promised != Ballot::NONE && header == RegisterHeader::promise_only(header.promised),
+            count => count == 1,
+        };
+        let item = Self { register: Some(Box::new(header)), ..self };
+        match is_valid && item.vector.is_empty() && item.promised() >= item.proposal_id().ballot {
+            true => Ok(item),
+            false => Err(RecordError::Canonical("the acceptor state does not match the versions")),
+        }
+    }
+}

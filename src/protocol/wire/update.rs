@@ -1,0 +1,251 @@
+//! A client's write to a linearizable item, and its reply. Reads use `Get`.
+//!
+//! ```text
+//!   Update       address | write id u128 | checksum u64 | condition | change
+//!     condition  0 none, 1 absent, 2 present, or 3 | revision u64
+//!     change     0 put | expiry u64 | preserved time u64 (0 for none) | len u32 | value
+//!                1 delete
+//!                2 add | expiry u64 | delta i64 | min i64 | max i64
+//!                3 resolve
+//!   UpdateReply  0 renumber | sequence number u64
+//!                or outcome u8 | sum i64 | revision u64 | write id u128 | dot u128 | flags u8 (1 replayed, 2 contended)
+//!                | count u16 | voter u128* | a GetReply, unless the write was applied
+//! ```
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::body::put_bytes_u32;
+use super::codec::Reader;
+use super::{Body, GetReply, Sink, StoredCopies, StoredCopy, WireError};
+use crate::register::{Change, Condition, Outcome, Revision};
+use crate::types::{Address, Expiry, Hlc, NodeId, WriteId};
+use crate::version::{Dot, checksum};
+
+const TAG_RENUMBER: u8 = 0;
+const FLAG_REPLAYED: u8 = 1;
+const FLAG_CONTENDED: u8 = 2;
+
+/// A client's request to change a linearizable item if a condition holds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpdateRequest {
+    /// The address of the item.
+    pub address: Address,
+    /// The ID that all attempts of the write share. See [`WriteId::of_caller`].
+    pub write_id: WriteId,
+    /// The end-to-end checksum of the address, the write ID and the value of a put.
+    pub checksum: u64,
+    /// The state that the item must have.
+    pub condition: Condition,
+    /// The change to apply.
+    pub change: Change,
+}
+
+/// The reply to an [`UpdateRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum UpdateReply {
+    /// The write has a final outcome.
+    Decided(Decision),
+    /// A first attempt was not executed because its sequence number is out of range, usually due to the client's clock.
+    /// The client should send the write again, with a new caller and this sequence number.
+    Renumber(Hlc),
+}
+
+/// The final result of a write to a linearizable item.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Decision {
+    /// Whether the write was applied, and if not, why.
+    pub outcome: Outcome,
+    /// The item's revision immediately after the write was evaluated.
+    pub revision: Revision,
+    /// The ID of the write.
+    pub write_id: WriteId,
+    /// The dot of the proposal on which `voters` agreed.
+    pub dot: Dot,
+    /// Whether the outcome comes from the receipt of an earlier attempt.
+    pub replayed: bool,
+    /// Whether other writers are competing for the item. A winner that writes in a loop should then pause briefly.
+    pub contended: bool,
+    /// The owners that formed the quorum.
+    pub voters: Vec<NodeId>,
+    /// A linearizable read of the item, present if and only if the write was not applied. If `replayed` is set, it may
+    /// be newer than `revision`.
+    pub current: Option<GetReply>,
+}
+
+impl Decision {
+    /// Returns the voters as the copies of an applied write. Votes are fsynced under every durability setting.
+    pub fn stored(&self) -> StoredCopies {
+        let copy = |&node| StoredCopy { node, primary: true, fsynced: true };
+        StoredCopies { copies: self.voters.iter().map(copy).collect() }
+    }
+}
+
+impl UpdateRequest {
+    /// Creates a request and computes its checksum.
+    pub fn new(address: Address, write_id: WriteId, condition: Condition, change: Change) -> Self {
+        let request = Self { address, write_id, checksum: 0, condition, change };
+        Self { checksum: request.expected_checksum(), ..request }
+    }
+
+    /// Returns the checksum that the request has if it is intact.
+    pub fn expected_checksum(&self) -> u64 {
+        let value = self.change.value();
+        checksum(&self.address, self.write_id, value.is_none(), value.map_or(&[], |value| value))
+    }
+
+    /// Returns a hash that distinguishes a retry from another request with the same write ID. It excludes the expiry,
+    /// which a caller may compute anew for each attempt.
+    #[expect(clippy::cast_possible_truncation, reason = "any 32 bits of the hash will do")]
+    pub(crate) fn fingerprint(&self) -> u32 {
+        let (tag, revision) = condition_parts(self.condition);
+        let [delta, min, max] = match &self.change {
+            Change::Add { delta, bounds, .. } => [*delta, *bounds.start(), *bounds.end()].map(i64::cast_unsigned),
+            // No addition has an empty range.
+            Change::Put { .. } | Change::Delete | Change::Resolve => [0, 1, 0],
+        };
+        let words = [self.checksum, tag.into(), revision.unwrap_or_default().as_u64(), delta, min, max];
+        xxh3_64(words.map(u64::to_be_bytes).as_flattened()) as u32
+    }
+
+    /// Decodes the message from a frame body. Fails if the body is malformed.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let request = Self {
+            address: reader.address()?,
+            write_id: WriteId::new(reader.u128("write ID")?),
+            checksum: reader.u64("checksum")?,
+            condition: match reader.u8("condition")? {
+                0 => Condition::None,
+                1 => Condition::Absent,
+                2 => Condition::Present,
+                3 => Condition::Revision(Revision::new(reader.u64("revision")?)),
+                other => return Err(WireError::Field { what: "condition", found: other.into() }),
+            },
+            change: decode_change(&mut reader)?,
+        };
+        reader.finish()?;
+        Ok(request)
+    }
+}
+
+const fn condition_parts(condition: Condition) -> (u8, Option<Revision>) {
+    match condition {
+        Condition::None => (0, None),
+        Condition::Absent => (1, None),
+        Condition::Present => (2, None),
+        Condition::Revision(revision) => (3, Some(revision)),
+    }
+}
+
+fn decode_change(reader: &mut Reader) -> Result<Change, WireError> {
+    let expiry = |found| Expiry::from_request(found).ok_or(WireError::Field { what: "expiry", found });
+    Ok(match reader.u8("change")? {
+        0 => Change::Put {
+            expires_at: expiry(reader.u64("expiry")?)?,
+            preserved_time: super::request::preserved_time(reader)?,
+            value: reader.bytes_u32("value")?,
+        },
+        1 => Change::Delete,
+        2 => Change::Add {
+            expires_at: expiry(reader.u64("expiry")?)?,
+            delta: reader.u64("delta")?.cast_signed(),
+            bounds: reader.u64("minimum")?.cast_signed()..=reader.u64("maximum")?.cast_signed(),
+        },
+        3 => Change::Resolve,
+        other => return Err(WireError::Field { what: "change", found: other.into() }),
+    })
+}
+
+impl Body for UpdateRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
+        out.put_u128(self.write_id.as_u128());
+        out.put_u64(self.checksum);
+        let (tag, revision) = condition_parts(self.condition);
+        out.put_u8(tag);
+        if let Some(revision) = revision {
+            out.put_u64(revision.as_u64());
+        }
+        match &self.change {
+            Change::Put { value, expires_at, preserved_time } => {
+                out.put_u8(0);
+                out.put_u64(expires_at.as_millis());
+                out.put_u64(preserved_time.map_or(0, Hlc::to_bits));
+                put_bytes_u32(out, value);
+            }
+            Change::Delete => out.put_u8(1),
+            Change::Add { delta, bounds, expires_at } => {
+                out.put_u8(2);
+                out.put_u64(expires_at.as_millis());
+                for number in [delta, bounds.start(), bounds.end()] {
+                    out.put_u64(number.cast_unsigned());
+                }
+            }
+            Change::Resolve => out.put_u8(3),
+        }
+    }
+}
+
+impl Body for UpdateReply {
+    fn encode(&self, out: &mut impl Sink) {
+        let decision = match self {
+            Self::Decided(decision) => decision,
+            Self::Renumber(sequence) => {
+                out.put_u8(TAG_RENUMBER);
+                return out.put_u64(sequence.to_bits());
+            }
+        };
+        let (tag, sum) = decision.outcome.to_parts();
+        out.put_u8(tag);
+        out.put_u64(sum.cast_unsigned());
+        out.put_u64(decision.revision.as_u64());
+        out.put_u128(decision.write_id.as_u128());
+        out.put_u128(decision.dot.to_bits());
+        out.put_u8((u8::from(decision.replayed) * FLAG_REPLAYED) | (u8::from(decision.contended) * FLAG_CONTENDED));
+        out.put_u16(u16::try_from(decision.voters.len()).expect("voters are bounded by the roster"));
+        decision.voters.iter().for_each(|voter| out.put_u128(voter.as_u128()));
+        if let Some(current) = &decision.current {
+            current.encode(out);
+        }
+    }
+}
+
+impl UpdateReply {
+    /// Decodes the reply to `request`, and verifies that it fits the request and that any value is intact.
+    pub fn decode_for(request: &UpdateRequest, body: Bytes) -> Result<Self, WireError> {
+        let reply = Self::decode(body)?;
+        if let Self::Decided(Decision { outcome, write_id, current, .. }) = &reply {
+            let mut versions = current.iter().flat_map(|current| &current.versions);
+            let is_mismatch = matches!((&request.change, outcome), (Change::Add { .. }, Outcome::Applied));
+            if *write_id != request.write_id || is_mismatch {
+                return Err(WireError::Field { what: "outcome for this write", found: outcome.to_parts().0.into() });
+            }
+            if !versions.all(|it| it.has_valid_checksum(&request.address)) {
+                return Err(WireError::Field { what: "version checksum", found: 0 });
+            }
+        }
+        Ok(reply)
+    }
+
+    /// Decodes the message from a frame body. Fails if the body is malformed.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let (tag, operand) = (reader.u8("outcome")?, reader.u64("outcome")?);
+        if tag == TAG_RENUMBER {
+            return reader.finish().map(|()| Self::Renumber(Hlc::from_bits(operand)));
+        }
+        let outcome = Outcome::from_parts(tag, operand.cast_signed());
+        let outcome = outcome.ok_or(WireError::Field { what: "outcome", found: tag.into() })?;
+        let (revision, write_id) = (Revision::new(reader.u64("revision")?), WriteId::new(reader.u128("write ID")?));
+        let (dot, flags) = (reader.dot()?, reader.u8("flags")?);
+        let (replayed, contended) = (flags & FLAG_REPLAYED != 0, flags & FLAG_CONTENDED != 0);
+        let voters = (0..reader.count(size_of::<u128>(), "voters")?).map(|_| reader.u128("voter").map(NodeId::new));
+        let voters = voters.collect::<Result<_, _>>()?;
+        let current = match outcome.is_applied() {
+            true => reader.finish().map(|()| None)?,
+            false => Some(GetReply::decode(reader.rest())?),
+        };
+        Ok(Self::Decided(Decision { outcome, revision, write_id, dot, replayed, contended, voters, current }))
+    }
+}

@@ -1,0 +1,117 @@
+//! The Paxos messages between the coordinator of a linearizable item and its other owners.
+//!
+//! ```text
+//!   proposal id  ballot u128 | counter u64
+//!   Peek         address | proposal id
+//!   Prepare      address | ballot u128 | proposal id
+//!   Accept       address | record, as in a Merge
+//!   Vote         granted u8 | promised ballot u128 | optional record
+//! ```
+
+use bytes::Bytes;
+
+use super::codec::Reader;
+use super::{Body, Sink, WireError};
+use crate::register::{Ballot, ProposalId};
+use crate::types::Address;
+
+/// A request to confirm, without writing, that an owner's copy is at rest on the coordinator's proposal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeekRequest {
+    /// The address of the item.
+    pub address: Address,
+    /// The proposal in the coordinator's copy.
+    pub known: ProposalId,
+}
+
+/// A request to promise a ballot (Paxos phase 1).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PrepareRequest {
+    /// The address of the item.
+    pub address: Address,
+    /// The ballot to promise.
+    pub ballot: Ballot,
+    /// The proposal in the coordinator's copy. The owner returns its record only if that has a higher one.
+    pub known: ProposalId,
+}
+
+/// An owner's reply to a `Peek`, a `Prepare` or an `Accept`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Vote {
+    /// Whether the owner counts toward the quorum. If so, it has fsynced its copy.
+    pub granted: bool,
+    /// The highest ballot that the owner had promised before the request.
+    pub promised: Ballot,
+    /// The owner's record, if it granted a `Prepare` and has a higher proposal than the coordinator. Otherwise empty.
+    pub record: Bytes,
+}
+
+impl Body for ProposalId {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u128(self.ballot.to_bits());
+        out.put_u64(self.counter);
+    }
+}
+
+fn ballot(reader: &mut Reader) -> Result<Ballot, WireError> {
+    reader.u128("ballot").map(Ballot::from_bits)
+}
+
+fn proposal_id(reader: &mut Reader) -> Result<ProposalId, WireError> {
+    Ok(ProposalId { ballot: ballot(reader)?, counter: reader.u64("proposal counter")? })
+}
+
+impl Body for PeekRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
+        self.known.encode(out);
+    }
+}
+
+impl PeekRequest {
+    /// Decodes the message from a frame body. Fails if the body is malformed.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let request = Self { address: reader.address()?, known: proposal_id(&mut reader)? };
+        reader.finish().map(|()| request)
+    }
+}
+
+impl Body for PrepareRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
+        out.put_u128(self.ballot.to_bits());
+        self.known.encode(out);
+    }
+}
+
+impl PrepareRequest {
+    /// Decodes the message from a frame body. Fails if the body is malformed.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let request =
+            Self { address: reader.address()?, ballot: ballot(&mut reader)?, known: proposal_id(&mut reader)? };
+        reader.finish().map(|()| request)
+    }
+}
+
+impl Body for Vote {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u8(self.granted.into());
+        out.put_u128(self.promised.to_bits());
+        out.put_slice(&self.record);
+    }
+}
+
+impl Vote {
+    /// Decodes the message from a frame body, leaving the item record encoded. Fails if the body is malformed.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let granted = match reader.u8("vote")? {
+            0 => false,
+            1 => true,
+            other => return Err(WireError::Field { what: "vote", found: other.into() }),
+        };
+        Ok(Self { granted, promised: ballot(&mut reader)?, record: reader.rest() })
+    }
+}

@@ -1,0 +1,51 @@
+//! The local side of Paxos votes: proposer IDs, and the wait for the fsync of a linearizable item.
+
+use bytes::Bytes;
+use quorate_protocol::replica::ItemKey;
+use quorate_protocol::types::{ActorId, PartitionId};
+use rand_core::Rng;
+
+use super::{ShardContext, Waiter};
+use crate::env::{InjectedBug, Output, Source, Ticket};
+
+impl ShardContext<'_> {
+    /// Returns the proposer ID for this node's ballots in `partition`.
+    ///
+    /// The ID lives in memory only, and changes when the node loses a record or the owners change. A local copy that
+    /// is at rest on a ballot with this ID therefore holds the last proposal of that ballot.
+    pub(crate) fn proposer(&mut self, partition: PartitionId) -> ActorId {
+        *self.local.proposers.entry(partition).or_insert_with(|| ActorId::new(self.env.rng.next_u64()))
+    }
+
+    /// Returns whether the linearizable item at `key` is fsynced. If not, `ticket` is notified once it is.
+    pub(crate) fn poll_vote(&mut self, key: &ItemKey, ticket: Ticket) -> bool {
+        self.hold_vote(key, Waiter::Ticket(ticket)).is_some()
+    }
+
+    /// Sends a reply once the linearizable item at `key` is fsynced. It does not wait for other items.
+    pub(crate) fn reply_with_vote(&mut self, source: Source, key: &ItemKey, bytes: Bytes) {
+        if let Some(Waiter::Frame(output)) = self.hold_vote(key, Waiter::Frame(Output::Reply { source, bytes })) {
+            self.env.outbox.push(output);
+        }
+    }
+
+    /// Sends a reply once all writes so far are fsynced, regardless of the configured durability.
+    pub(crate) fn reply_after_next_fsync(&mut self, source: Source, bytes: Bytes) {
+        self.local.durability.await_next_fsync(Waiter::Frame(Output::Reply { source, bytes }));
+    }
+
+    /// Suspends `waiter` until the item is fsynced, or returns it if there is nothing to wait for.
+    fn hold_vote(&mut self, key: &ItemKey, waiter: Waiter) -> Option<Waiter> {
+        let durability = &mut self.local.durability;
+        if self.env.has_bug(InjectedBug::VoteBeforeFsync)
+            || self.env.has_bug(InjectedBug::VoteByDurability) && !durability.is_sync()
+        {
+            return Some(waiter);
+        }
+        if !self.local.items.is_written(key) {
+            return durability.enqueue(key, false, waiter);
+        }
+        durability.await_next_fsync(waiter);
+        None
+    }
+}

@@ -1,0 +1,169 @@
+//! The Paxos acceptor, which votes on the `Peek`, `Prepare` and `Accept` requests of other owners.
+//!
+//! Its only state is the item record. A granted vote waits for the fsync of that record under every durability
+//! setting, and a replica that may have forgotten a vote gives none: I17 (votes are durable).
+
+use bytes::Bytes;
+use quorate_protocol::register::{Ballot, ProposalId};
+use quorate_protocol::replica::{ItemKey, decode_verified};
+use quorate_protocol::types::{Address, PartitionId};
+use quorate_protocol::version::Siblings;
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, Header, Kind, MergeRequest, PeekRequest, PrepareRequest, Vote,
+};
+
+use super::request::validate_linearizable;
+use crate::env::{Destination, InjectedBug, ShardEnv, Source, Ticket, TicketTable, decode_failure};
+use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure};
+
+/// The decoded body of a request for a vote.
+#[derive(Debug)]
+enum VoteRequest {
+    Peek(ProposalId),
+    Prepare { ballot: Ballot, known: ProposalId },
+    Accept(StoredItem),
+}
+
+/// The state machine that votes in the rounds of other coordinators.
+#[derive(Debug, Default)]
+pub(crate) struct Acceptor {
+    /// The requests that are waiting for a disk read of the local copy.
+    pending: TicketTable<(Source, Header, VoteRequest)>,
+}
+
+impl Acceptor {
+    pub(crate) fn handle_request(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let (address, request) = VoteRequest::decode(&frame)?;
+        validate_linearizable(&address)?;
+        let (partition, key, header) = match cx.env_mut().route_peer_request(source, &address, frame)? {
+            Destination::Local(partition, hash, header) => (partition, ItemKey::new(&address, hash), header),
+            Destination::Remote(partition, _) => return Err(cx.env().not_an_owner(partition)),
+            Destination::Handled => return Ok(()),
+        };
+        let read = match cx.read_cached_header((partition, &key), |ours| !request.needs_value(ours)) {
+            Some(item_header) => LocalRead::Ready(Ok(Some(item_header))),
+            None => cx.read_local((partition, &key, &address), Ticket::Acceptor(self.pending.next_id())),
+        };
+        match read {
+            LocalRead::Ready(copy) => vote(cx, (source, &header), (partition, &key), request, copy)?,
+            LocalRead::Pending => self.pending.insert((source, header, request)),
+            LocalRead::QueueFull => return Err(latch_full_failure()),
+        }
+        Ok(())
+    }
+
+    /// Votes once the local copy has been read, unless the owners or the purge epoch have changed in the meantime.
+    pub(crate) fn handle_local_read(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        item: (PartitionId, &ItemKey),
+        id: u64,
+        copy: LocalCopy,
+    ) {
+        let Some((source, header, request)) = self.pending.remove(id) else { return };
+        if cx.env_mut().reject_if_stale(source, &header, item.0) {
+            return;
+        }
+        let checked = cx.env_mut().check_purge_epoch(&header);
+        if let Err(failure) = checked.and_then(|()| vote(cx, (source, &header), item, request, copy)) {
+            cx.env_mut().reply_failure(source, header.correlation, &failure);
+        }
+    }
+}
+
+impl VoteRequest {
+    fn decode(frame: &Frame) -> Result<(Address, Self), Failure> {
+        let (body, malformed) = (frame.body.clone(), |error| decode_failure(&error));
+        match frame.kind() {
+            Some(Kind::Peek) => {
+                let PeekRequest { address, known } = PeekRequest::decode(body).map_err(malformed)?;
+                Ok((address, Self::Peek(known)))
+            }
+            Some(Kind::Prepare) => {
+                let PrepareRequest { address, ballot, known } = PrepareRequest::decode(body).map_err(malformed)?;
+                Ok((address, Self::Prepare { ballot, known }))
+            }
+            _ => {
+                let MergeRequest { address, record } = MergeRequest::decode(body).map_err(malformed)?;
+                match decode_verified(&address, &record) {
+                    Ok(item) if item.is_at_rest() => Ok((address, Self::Accept(StoredItem::new(item, record)))),
+                    _ => Err(Failure::new(FailureCode::BadInput, "cannot accept a corrupt or invalid proposal")),
+                }
+            }
+        }
+    }
+
+    /// Returns whether the vote stores or returns the value of the local copy, so that its header is not enough.
+    fn needs_value(&self, ours: &Siblings) -> bool {
+        matches!(self, Self::Prepare { .. }) && !ours.is_deleted()
+    }
+}
+
+/// Fails if this node's copy of `partition` may have forgotten votes.
+pub(super) fn check_may_vote(cx: &ShardContext<'_>, partition: PartitionId) -> Result<(), Failure> {
+    if cx.env().admitted && (!cx.is_unverified(partition) || cx.env().has_bug(InjectedBug::VoteWhileUnverified)) {
+        return Ok(());
+    }
+    let message = format!(
+        "this node cannot vote in partition {partition} until it has compared its data with all other owners; retry \
+         on another node"
+    );
+    Err(Failure::new(FailureCode::Unreadable, message))
+}
+
+/// Returns whether a quorum of copies like `item` proves that no other state has been chosen.
+pub(super) fn confirms_read(env: &ShardEnv, item: &Siblings) -> bool {
+    item.is_at_rest() || item.versions().is_empty() || env.has_bug(InjectedBug::ReadIgnoresPromise)
+}
+
+fn vote(
+    cx: &mut ShardContext<'_>,
+    (source, header): (Source, &Header),
+    (partition, key): (PartitionId, &ItemKey),
+    request: VoteRequest,
+    copy: LocalCopy,
+) -> Result<(), Failure> {
+    check_may_vote(cx, partition)?;
+    let stored = copy.map_err(|error| {
+        Failure::new(FailureCode::Unreadable, format!("cannot vote: this node's copy is unreadable: {error}"))
+    })?;
+    let empty = Siblings::default();
+    let ours = stored.as_ref().map_or(&empty, |stored| &stored.item);
+    let mut vote = Vote { granted: false, promised: ours.promised(), record: Bytes::new() };
+    let changed = match request {
+        VoteRequest::Peek(known) => {
+            vote.granted = ours.proposal_id() == known && confirms_read(cx.env(), ours);
+            None
+        }
+        // An equal ballot is granted again, because anti-entropy may have delivered the promise first.
+        VoteRequest::Prepare { ballot, known } => {
+            vote.granted = ballot >= ours.promised();
+            if vote.granted && ours.proposal_id() > known {
+                vote.record = ours.to_record();
+            }
+            let mut item = ours.clone();
+            item.promise(ballot).then(|| StoredItem::encode(item))
+        }
+        VoteRequest::Accept(proposal) => {
+            vote.granted =
+                proposal.item.promised() >= ours.promised() || cx.env().has_bug(InjectedBug::AcceptBelowPromise);
+            (vote.granted && proposal.item.proposal_id() > ours.proposal_id()).then_some(proposal)
+        }
+    };
+    if let Some(changed) = changed {
+        // Only the value counts, so that reads and deletes keep working on a nearly full disk.
+        cx.check_space_for_merge(stored.as_ref().map_or(0, StoredItem::stored_bytes), changed.item.value_bytes())?;
+        cx.store(partition, key, stored.as_ref(), changed);
+    }
+    let bytes = Frame::encode(cx.env().response_header(Kind::Vote, header.correlation), &vote);
+    match vote.granted {
+        true => cx.reply_with_vote(source, key, bytes),
+        false => cx.env_mut().reply(source, bytes),
+    }
+    Ok(())
+}

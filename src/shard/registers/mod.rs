@@ -1,0 +1,275 @@
+//! Linearizable items: the Paxos rounds for tables whose names end in `.cas`.
+//!
+//! Any verified owner coordinates the requests that reach it, and several may do so at once. Clients and forwarding
+//! nodes prefer the first owner only because a coordinator that keeps an item saves a round trip per write.
+//! `src/docs/linearizability.md` has the protocol, and `quorate_protocol::register` the sequential semantics.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `proposer` | The rounds of one item |
+//! | `tally` | The collection of votes for one message |
+//! | `acceptor` | This node's votes in the rounds of other owners |
+//! | `request` | Validation of a client request, and its reply |
+//! | `stats` | Counters and histograms |
+//!
+//! # Invariants
+//!
+//! - I16 (registers are linearizable): every proposal descends from every chosen one with a lower ID.
+//! - I17 (votes are durable): a vote is fsynced before it counts, and a replica that may have lost one abstains.
+//! - I18 (conditional writes are exactly-once): all attempts of a write have one outcome, which is reported truthfully.
+
+mod acceptor;
+mod proposer;
+mod request;
+mod stats;
+mod tally;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_protocol::latency::PeerRank;
+use quorate_protocol::replica::ItemKey;
+use quorate_protocol::types::{Address, Instant, PartitionId};
+use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{Failure, Frame, Header, Kind, UpdateRequest, Vote};
+
+pub(crate) use self::acceptor::Acceptor;
+use self::proposer::{Proposer, ProposerShared, RoundContext};
+use self::request::{RegisterRequest, validate_linearizable, validate_update};
+use self::stats::RegisterResult;
+pub use self::stats::RegisterStats;
+use crate::env::{Destination, RETRY_AFTER, Source, decode_failure};
+use crate::local::{LocalCopy, ShardContext, ShardEvent};
+use crate::requests::{RequestStats, validate_table};
+
+/// Maximum number of requests for linearizable items per shard: eight full batches.
+const REQUESTS_MAX: usize = 8_192;
+/// Total size of those requests above which further ones are rejected. Proposals need as much memory again.
+const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Number of concurrent expiry rounds at which the purger waits. That many share an fsync.
+const EXPIRY_ROUNDS_MAX: usize = 256;
+/// Time limit of a round that deletes an expired value. The next pass of the purger tries again.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state machine that coordinates the requests for the linearizable items of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct RegisterCoordinator {
+    /// The proposers that have work, by the ID of their current step.
+    proposers: BTreeMap<u64, Box<Proposer>>,
+    step_ids: BTreeMap<ItemKey, u64>,
+    /// The wake-up time and step ID of each proposer.
+    timers: BTreeSet<(Instant, u64)>,
+    expiry_rounds: usize,
+    shared: ProposerShared,
+}
+
+impl RegisterCoordinator {
+    /// Returns the number of client requests in flight.
+    pub(crate) const fn len(&self) -> usize {
+        self.shared.requests
+    }
+
+    /// Returns the total size of the client requests in flight, in bytes.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.shared.request_bytes
+    }
+
+    /// Returns whether the purger may report more expired values.
+    pub(crate) const fn accepts_expiries(&self) -> bool {
+        self.expiry_rounds < EXPIRY_ROUNDS_MAX
+    }
+
+    /// Handles an `Update` frame. An error means that the request was not started.
+    pub(crate) fn handle_update(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let update = UpdateRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        validate_linearizable(&update.address)?;
+        validate_table(&update.address, &frame.header)?;
+        self.handle_request(cx, stats, (source, frame), update.address.clone(), Some(update))
+    }
+
+    /// Coordinates or forwards a write, or a read if `update` is `None`.
+    pub(crate) fn handle_request(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        (source, frame): (Source, Frame),
+        address: Address,
+        update: Option<UpdateRequest>,
+    ) -> Result<(), Failure> {
+        let (partition, key) = match cx.env_mut().route(source, &address, frame.clone())? {
+            Destination::Local(partition, hash, header) if !prefers_other_owner(cx, partition, &header) => {
+                (partition, ItemKey::new(&address, hash))
+            }
+            Destination::Local(partition, ..) | Destination::Remote(partition, _) => {
+                cx.notify(ShardEvent::ForwardToOwner { source, frame, partition });
+                return Ok(());
+            }
+            Destination::Handled => return Ok(()),
+        };
+        update.iter().try_for_each(|update| validate_update(cx, update))?;
+        if self.len() >= REQUESTS_MAX || self.bytes() >= REQUEST_BYTES_MAX {
+            let message = format!(
+                "too many requests for .cas tables in this shard (limit: {REQUESTS_MAX} requests or \
+                 {REQUEST_BYTES_MAX} bytes); retry at a lower rate"
+            );
+            return Err(Failure::overloaded(message, RETRY_AFTER));
+        }
+        let counters = &mut cx.env_mut().counters;
+        *(if update.is_some() { &mut counters.puts } else { &mut counters.gets }) += 1;
+        let request = RegisterRequest::new(source, frame, update);
+        stats.record_start(request.verb(), address.table());
+        let proposer = self.take_or_create(partition, key, address);
+        self.run(cx, stats, proposer, |proposer, cx| proposer.enqueue(cx, request));
+        Ok(())
+    }
+
+    /// Starts a round that deletes an expired value. Only the first owner that is up does so, to avoid contention.
+    pub(crate) fn handle_expired(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        partition: PartitionId,
+        key: ItemKey,
+    ) {
+        let Some((_, address)) = key.parts().filter(|_| earlier_owners(cx, partition).next().is_none()) else { return };
+        let (proposer, deadline) =
+            (self.take_or_create(partition, key, address), cx.now().instant.after(EXPIRY_TIMEOUT));
+        self.run(cx, stats, proposer, |proposer, _| proposer.schedule_expiry(deadline));
+    }
+
+    /// Handles an owner's response to a request for its vote. `frame` is `None` if the request could not be sent.
+    pub(crate) fn handle_response(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        (peer, step_id): (PeerIndex, u64),
+        frame: Option<Frame>,
+    ) {
+        // The peer has a different replica configuration. The round restarts once the two nodes agree.
+        if frame.as_ref().and_then(Frame::kind) != Some(Kind::ReplicaConfigReply) {
+            self.resume(cx, stats, step_id, |proposer, _| {
+                let frame = frame.filter(|frame| frame.kind() == Some(Kind::Vote));
+                proposer.handle_vote(peer, frame.and_then(|frame| Vote::decode(frame.body).ok()));
+            });
+        }
+    }
+
+    pub(crate) fn handle_local_read(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        step_id: u64,
+        copy: LocalCopy,
+    ) {
+        self.resume(cx, stats, step_id, |proposer, cx| proposer.handle_local_read(cx, copy));
+    }
+
+    pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, step_id: u64) {
+        self.resume(cx, stats, step_id, |proposer, cx| proposer.handle_durable(cx));
+    }
+
+    pub(crate) fn handle_peer_down(&mut self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, peer: PeerIndex) {
+        for step_id in self.proposers.keys().copied().collect::<Vec<_>>() {
+            self.handle_response(cx, stats, (peer, step_id), None);
+        }
+    }
+
+    /// Restarts the rounds in the selected partitions. No round outlives its replica configuration or its purge epoch.
+    pub(crate) fn restart(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        is_selected: impl Fn(PartitionId) -> bool,
+    ) {
+        let selected = self.proposers.values().filter(|proposer| is_selected(proposer.partition));
+        for step_id in selected.map(|proposer| proposer.step_id).collect::<Vec<_>>() {
+            self.resume(cx, stats, step_id, |proposer, _| proposer.restart());
+        }
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>, stats: &mut RequestStats) {
+        while let Some(&(_, step_id)) = self.timers.first().filter(|(at, _)| *at <= cx.now().instant) {
+            self.resume(cx, stats, step_id, Proposer::handle_timer);
+        }
+    }
+
+    /// Passes an input to the proposer that is in the step `step_id`, if there still is one.
+    fn resume(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        step_id: u64,
+        input: impl FnOnce(&mut Proposer, &mut RoundContext<'_, '_>),
+    ) {
+        if let Some(proposer) = self.take(step_id) {
+            self.run(cx, stats, proposer, input);
+        }
+    }
+
+    fn take_or_create(&mut self, partition: PartitionId, key: ItemKey, address: Address) -> Box<Proposer> {
+        let existing = self.step_ids.get(&key).copied().and_then(|step_id| self.take(step_id));
+        existing.unwrap_or_else(|| Box::new(Proposer::new(partition, key, address)))
+    }
+
+    /// Removes a proposer and its timer. The caller must pass it to [`Self::run`].
+    fn take(&mut self, step_id: u64) -> Option<Box<Proposer>> {
+        let proposer = self.proposers.remove(&step_id)?;
+        self.timers.remove(&(proposer.wake_at().expect("an idle proposer is not kept"), step_id));
+        self.expiry_rounds -= usize::from(proposer.expiry_deadline.is_some());
+        Some(proposer)
+    }
+
+    /// Passes an input to a proposer, and keeps the proposer if it still has work.
+    fn run(
+        &mut self,
+        shard: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        mut proposer: Box<Proposer>,
+        input: impl FnOnce(&mut Proposer, &mut RoundContext<'_, '_>),
+    ) {
+        let (cx, previous_step) = (&mut RoundContext { shard, stats, shared: &mut self.shared }, proposer.step_id);
+        input(&mut proposer, cx);
+        proposer.advance(cx);
+        let Some(wake_at) = proposer.wake_at() else {
+            self.step_ids.remove(&proposer.key);
+            return;
+        };
+        if proposer.step_id != previous_step {
+            self.step_ids.insert(proposer.key.clone(), proposer.step_id);
+        }
+        self.timers.insert((wake_at, proposer.step_id));
+        self.expiry_rounds += usize::from(proposer.expiry_deadline.is_some());
+        self.proposers.insert(proposer.step_id, proposer);
+    }
+}
+
+/// Returns whether this owner should forward a request that it could coordinate.
+///
+/// It does so if its clock is wrong, because it then cannot expire values. It also routes the requests of its own HTTP
+/// and S3 APIs, which would otherwise make every owner a coordinator.
+fn prefers_other_owner(cx: &ShardContext<'_>, partition: PartitionId, header: &Header) -> bool {
+    let (env, now) = (cx.env(), cx.now());
+    if header.forwarded() {
+        false
+    } else if env.clock_skew_ms(now).is_some() {
+        env.coordinators(partition).any(|peer| env.peers.is_up(peer))
+    } else {
+        header.is_unrouted() && earlier_owners(cx, partition).any(|it| env.peers.rank(it, now.instant) < PeerRank::Slow)
+    }
+}
+
+/// Returns the owners that are up and precede this node in the preference list.
+fn earlier_owners<'a>(cx: &'a ShardContext<'_>, partition: PartitionId) -> impl Iterator<Item = PeerIndex> + 'a {
+    let env = cx.env();
+    env.owners(partition).peers().take_while(|peer| *peer != env.view.my_index()).filter(|peer| env.peers.is_up(*peer))
+}

@@ -1,0 +1,524 @@
+//! The Paxos proposer of one item, which runs one round at a time for all waiting requests.
+//!
+//! A round applies its batch to the local copy, and takes the first path that fits:
+//!
+//! ```text
+//!   nothing changed, and the copy is at rest or has no version    Peek
+//!   the copy is at rest on a ballot of this proposer              Accept
+//!   otherwise, or after a refusal                                 Prepare, apply the batch again, Accept
+//! ```
+//!
+//! Nothing is answered before the round has its quorum, because the local copy may be stale or may hold a proposal
+//! that is never chosen. A request that arrives during a round waits for the next one.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::coordinator::QuorumStatus;
+use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
+use quorate_protocol::replica::{ItemKey, decode_verified};
+use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, backoff};
+use quorate_protocol::version::Siblings;
+use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, Header, Kind, MergeRequest, PeekRequest, PrepareRequest, Vote,
+};
+use rand_core::Rng;
+
+use super::acceptor::{check_may_vote, confirms_read};
+use super::request::{RegisterRequest, RoundSummary};
+use super::tally::Tally;
+use crate::env::{Correlation, InjectedBug, Ticket, remaining_ms};
+use crate::local::{LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
+use crate::requests::{RequestStats, Verb};
+
+/// Maximum number of requests in one round. The receipts of a whole batch must fit into the record.
+const BATCH_MAX: usize = CALLERS_MAX;
+/// Maximum pause after a refusal, unless votes take longer than this.
+const BACKOFF_MAX: Duration = Duration::from_millis(50);
+/// Bounds on the assumed duration of a vote. Timers are no more precise, and a stall must not cause long pauses.
+const VOTE_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
+
+/// The state that all proposers of a shard share.
+#[derive(Debug, Default)]
+pub(super) struct ProposerShared {
+    last_step_id: u64,
+    /// Moving average of the time to collect a quorum for a `Prepare` or an `Accept`.
+    vote_time: Duration,
+    /// The number of requests that the proposers hold, and the total size of their frames.
+    pub(super) requests: usize,
+    pub(super) request_bytes: usize,
+}
+
+impl ProposerShared {
+    fn release(&mut self, request: RegisterRequest) -> RegisterRequest {
+        self.requests -= 1;
+        self.request_bytes -= request.frame.body.len();
+        request
+    }
+}
+
+/// Everything outside of a [`Proposer`] that it needs to handle one input.
+pub(super) struct RoundContext<'a, 'b> {
+    pub(super) shard: &'a mut ShardContext<'b>,
+    pub(super) stats: &'a mut RequestStats,
+    pub(super) shared: &'a mut ProposerShared,
+}
+
+/// The step of a round that a proposer is in.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly every round votes, and the proposer is already boxed")]
+enum Step {
+    /// No round is running.
+    Idle,
+    /// Reading the local copy, either to begin a round or to propose under a ballot that a quorum has promised.
+    Reading(Option<Promises>),
+    Voting(Phase, Tally),
+    /// Pausing until the given time, so that another coordinator can finish.
+    Pausing(Instant),
+}
+
+/// The message on which the owners are voting.
+#[derive(Debug)]
+enum Phase {
+    Peek(ProposalId),
+    Prepare(Promises),
+    Accept(ProposalId),
+}
+
+/// A ballot, and the join of the records that the owners returned when they promised it.
+#[derive(Debug)]
+struct Promises {
+    ballot: Ballot,
+    highest: Siblings,
+}
+
+/// The coordinator's state for one item. It exists only while there is work.
+#[derive(Debug)]
+pub(super) struct Proposer {
+    /// The ID of the current step. Votes, disk reads and fsyncs of earlier steps carry other IDs and are ignored.
+    pub(super) step_id: u64,
+    pub(super) partition: PartitionId,
+    pub(super) key: ItemKey,
+    address: Address,
+    step: Step,
+    batch: Vec<RegisterRequest>,
+    queue: VecDeque<RegisterRequest>,
+    /// The deadline of a round that deletes an expired value, which runs even without requests.
+    pub(super) expiry_deadline: Option<Instant>,
+    /// A lower bound on all deadlines.
+    next_deadline: Instant,
+    /// The highest ballot that another owner has reported.
+    highest_seen: Ballot,
+    /// The number of rounds that were refused since the last successful one.
+    refusals: u32,
+    /// Whether the proposer has paused for another coordinator's promise since it last sent a message.
+    has_yielded: bool,
+}
+
+impl Proposer {
+    pub(super) const fn new(partition: PartitionId, key: ItemKey, address: Address) -> Self {
+        Self {
+            step_id: 0,
+            partition,
+            key,
+            address,
+            step: Step::Idle,
+            batch: Vec::new(),
+            queue: VecDeque::new(),
+            expiry_deadline: None,
+            next_deadline: Instant::from_nanos(u64::MAX),
+            highest_seen: Ballot::NONE,
+            refusals: 0,
+            has_yielded: false,
+        }
+    }
+
+    /// Returns the time at which [`Self::handle_timer`] is due, or `None` if the proposer has no work.
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        match &self.step {
+            Step::Idle => None,
+            Step::Reading(_) => Some(self.next_deadline),
+            Step::Voting(_, tally) => Some(tally.timeout_at.min(self.next_deadline)),
+            Step::Pausing(until) => Some(self.next_deadline.min(*until)),
+        }
+    }
+
+    pub(super) fn enqueue(&mut self, cx: &mut RoundContext<'_, '_>, mut request: RegisterRequest) {
+        cx.shared.requests += 1;
+        cx.shared.request_bytes += request.frame.body.len();
+        self.next_deadline = self.next_deadline.min(request.deadline);
+        if cx.shard.env().has_bug(InjectedBug::JoinRunningRound)
+            && self.batch.last().is_some_and(|earlier| request.copy_read(earlier))
+        {
+            return self.batch.push(request);
+        }
+        match self.step {
+            Step::Idle => self.batch = vec![request],
+            _ => self.queue.push_back(request),
+        }
+    }
+
+    /// Schedules a round that deletes the value if it has expired.
+    pub(super) fn schedule_expiry(&mut self, deadline: Instant) {
+        self.expiry_deadline = Some(deadline);
+        self.next_deadline = self.next_deadline.min(deadline);
+    }
+
+    /// Abandons the current round. [`Self::advance`] then begins a new one for the same requests.
+    pub(super) fn restart(&mut self) {
+        self.step = Step::Idle;
+    }
+
+    /// Runs rounds until the proposer has to wait or has no work. Must be called after every input.
+    pub(super) fn advance(&mut self, cx: &mut RoundContext<'_, '_>) {
+        loop {
+            match &mut self.step {
+                Step::Idle if !self.batch.is_empty() || !self.queue.is_empty() || self.expiry_deadline.is_some() => {
+                    self.read_local(cx, None);
+                }
+                Step::Voting(_, tally) if tally.status() == QuorumStatus::Pending => return tally.ask_enough(cx.shard),
+                Step::Voting(..) => self.finish_vote(cx),
+                Step::Idle | Step::Reading(_) | Step::Pausing(_) => return,
+            }
+        }
+    }
+
+    fn next_step_id(&mut self, cx: &mut RoundContext<'_, '_>) -> u64 {
+        cx.shared.last_step_id += 1;
+        self.step_id = cx.shared.last_step_id;
+        self.step_id
+    }
+
+    fn read_local(&mut self, cx: &mut RoundContext<'_, '_>, promises: Option<Promises>) {
+        if let Err(failure) = check_may_coordinate(cx.shard, self.partition) {
+            return self.hand_over(cx, &failure);
+        }
+        let ticket = Ticket::Round(self.next_step_id(cx));
+        self.step = Step::Reading(promises);
+        match cx.shard.read_local((self.partition, &self.key, &self.address), ticket) {
+            LocalRead::Ready(copy) => self.handle_local_read(cx, copy),
+            LocalRead::Pending => {}
+            LocalRead::QueueFull => self.handle_local_read(cx, Err(latch_full_error())),
+        }
+    }
+
+    pub(super) fn handle_local_read(&mut self, cx: &mut RoundContext<'_, '_>, copy: LocalCopy) {
+        let Step::Reading(promises) = std::mem::replace(&mut self.step, Step::Idle) else { return };
+        let copy = copy.map_err(|error| {
+            Failure::new(FailureCode::Unreadable, format!("this node cannot coordinate the request: {error}"))
+        });
+        let stored = match check_may_coordinate(cx.shard, self.partition).and(copy) {
+            Ok(stored) => stored,
+            Err(failure) => return self.hand_over(cx, &failure),
+        };
+        // Requests may still join after a `Prepare`, because the `Accept` is sent after their arrival.
+        let count = self.queue.len().min(BATCH_MAX.saturating_sub(self.batch.len()));
+        self.batch.extend(self.queue.drain(..count));
+        let step_id = self.next_step_id(cx);
+        let tally = Tally::new(cx.shard, self.partition, step_id);
+        match promises {
+            // Failing before anything is stored keeps the outcome of the writes known.
+            _ if tally.status() == QuorumStatus::Failed => self.fail_batch(cx, &tally),
+            None => self.begin_round(cx, stored.as_ref(), tally),
+            Some(promises) => self.continue_round(cx, stored.as_ref(), tally, &promises),
+        }
+    }
+
+    fn begin_round(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>, tally: Tally) {
+        let empty = Siblings::default();
+        let item = stored.map_or(&empty, |stored| &stored.item);
+        let (state, known) = (self.evaluate(cx.shard, item), item.proposal_id());
+        let is_own_ballot = item.promised().proposer == cx.shard.proposer(self.partition);
+        let env = cx.shard.env();
+        let skips_vote =
+            env.has_bug(InjectedBug::FailOnOwnCopy) && self.batch.iter().all(|request| request.verb() == Verb::Put);
+        let may_reuse_ballot = (is_own_ballot || env.has_bug(InjectedBug::ReuseForeignBallot) && !item.is_empty())
+            && item.is_at_rest()
+            && self.highest_seen <= item.promised();
+        if !state.is_changed() && (self.batch.is_empty() || skips_vote) {
+            self.reply(cx, known, &tally);
+        } else if !state.is_changed() && self.refusals == 0 && confirms_read(env, item) {
+            cx.stats.registers.peek_rounds += 1;
+            let request = PeekRequest { address: self.address.clone(), known };
+            let frame = Frame::encode(self.header(cx.shard, Kind::Peek), &request);
+            self.start_vote(cx.shard, Phase::Peek(known), tally, frame);
+        } else if may_reuse_ballot {
+            cx.stats.registers.accept_rounds += 1;
+            self.propose(cx.shard, stored, tally, known.ballot, state);
+        } else if !item.is_at_rest() && !is_own_ballot && !std::mem::replace(&mut self.has_yielded, true) {
+            // Another coordinator is between its two phases. Outbidding it every time would starve it.
+            let vote_time = cx.shared.vote_time.max(VOTE_TIME.0);
+            self.pause(cx.shard, vote_time * 2, vote_time);
+        } else {
+            cx.stats.registers.prepare_rounds += 1;
+            cx.shard.env_mut().counters.cas_unfinished_items += u64::from(!item.is_at_rest());
+            self.prepare(cx.shard, stored, tally, item.clone());
+        }
+    }
+
+    /// Promises a new ballot locally, and asks the other owners to promise it too.
+    ///
+    /// The local promise is committed before the requests leave. An owner that later loses its own promise therefore
+    /// gets it back from this node: I17 (votes are durable).
+    fn prepare(&mut self, cx: &mut ShardContext<'_>, stored: Option<&StoredItem>, tally: Tally, mut item: Siblings) {
+        let cut = if cx.env().has_bug(InjectedBug::BallotBelowCut) { Hlc::ZERO } else { cx.env().purge.cut };
+        let number = item.promised().max(self.highest_seen).number.tick(cut.wall_time());
+        let ballot = Ballot { number, proposer: cx.proposer(self.partition) };
+        let request = PrepareRequest { address: self.address.clone(), ballot, known: item.proposal_id() };
+        if item.promise(ballot) && !cx.env().has_bug(InjectedBug::OwnPromiseLast) {
+            cx.cache_next_write();
+            cx.store(self.partition, &self.key, stored, StoredItem::encode(item));
+        }
+        let frame = Frame::encode(self.header(cx, Kind::Prepare), &request);
+        self.start_vote(cx, Phase::Prepare(Promises { ballot, highest: Siblings::default() }), tally, frame);
+    }
+
+    /// Proposes the batch on top of the highest proposal in the quorum that has promised the ballot.
+    fn continue_round(
+        &mut self,
+        cx: &mut RoundContext<'_, '_>,
+        stored: Option<&StoredItem>,
+        tally: Tally,
+        Promises { ballot, highest }: &Promises,
+    ) {
+        let mut base = stored.map(|stored| stored.item.clone()).unwrap_or_default();
+        if !cx.shard.env().has_bug(InjectedBug::KeepOwnBase) {
+            base.join_register(highest);
+        }
+        if base.promised() > *ballot || ballot.proposer != cx.shard.proposer(self.partition) {
+            return self.back_off(cx);
+        }
+        let state = self.evaluate(cx.shard, &base);
+        self.propose(cx.shard, stored, tally, *ballot, state);
+    }
+
+    /// Accepts `state` locally, and asks all other owners to accept it too.
+    fn propose(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stored: Option<&StoredItem>,
+        tally: Tally,
+        ballot: Ballot,
+        state: RegisterState,
+    ) {
+        self.batch.iter_mut().for_each(RegisterRequest::mark_proposed);
+        let id = ProposalId { ballot, counter: self.step_id };
+        let item = state.into_proposal(&self.address, id, &self.clock(cx));
+        let frame = MergeRequest::encode_frame(self.header(cx, Kind::Accept), &self.address, &item);
+        let record = frame.slice(frame.len() - item.record_bytes()..);
+        cx.cache_next_write();
+        cx.store(self.partition, &self.key, stored, StoredItem::new(item, record));
+        self.start_vote(cx, Phase::Accept(id), tally, frame);
+    }
+
+    /// Applies expiry and then the batch to `base`, and returns the resulting state.
+    fn evaluate(&mut self, cx: &ShardContext<'_>, base: &Siblings) -> RegisterState {
+        let (env, clock) = (cx.env(), self.clock(cx));
+        let mut state = RegisterState::of(base, env.purge.horizon);
+        inject_state_bug(cx, base, &clock, &mut state);
+        // Expiry is permanent, so it needs a clock that other members have confirmed.
+        if env.is_clock_trusted(cx.now()) {
+            state.expire(&clock);
+        }
+        self.batch.iter_mut().for_each(|request| request.evaluate(env, &mut state, &clock));
+        state
+    }
+
+    fn clock(&self, cx: &ShardContext<'_>) -> RegisterClock {
+        let (env, now) = (cx.env(), cx.env().corrected_wall_time(cx.now()));
+        let default_expiry = env.view.default_expiry(self.address.table(), now);
+        RegisterClock { now, cut: env.purge.cut, receipt_window: env.config.skew_max, default_expiry }
+    }
+
+    fn header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {
+        let deadline = self.batch.iter().map(|request| request.deadline).chain(self.expiry_deadline).max();
+        let budget = remaining_ms(cx.now(), deadline.unwrap_or_default());
+        cx.env().request_header(kind, Correlation::round(self.step_id), budget, self.partition)
+    }
+
+    fn start_vote(&mut self, cx: &mut ShardContext<'_>, phase: Phase, mut tally: Tally, frame: bytes::Bytes) {
+        tally.set_frame(frame);
+        match phase {
+            Phase::Accept(_) => tally.ask_all(cx),
+            Phase::Peek(_) | Phase::Prepare(_) => cx.env_mut().track_request(self.partition, tally.started_at),
+        }
+        if cx.poll_vote(&self.key, Ticket::Round(self.step_id)) {
+            tally.record(cx.env().view.my_index(), Some(true));
+        }
+        (self.step, self.has_yielded) = (Step::Voting(phase, tally), false);
+    }
+
+    /// Counts this node's own vote, whose record has been fsynced.
+    pub(super) fn handle_durable(&mut self, cx: &RoundContext<'_, '_>) {
+        if let Step::Voting(_, tally) = &mut self.step {
+            tally.record(cx.shard.env().view.my_index(), Some(true));
+        }
+    }
+
+    /// Counts the vote of `peer`. `None` means that it cannot vote.
+    pub(super) fn handle_vote(&mut self, peer: PeerIndex, vote: Option<Vote>) {
+        let Step::Voting(phase, tally) = &mut self.step else { return };
+        let granted = vote.and_then(|vote| {
+            self.highest_seen = self.highest_seen.max(vote.promised);
+            if let Phase::Prepare(promises) = phase
+                && !vote.record.is_empty()
+            {
+                promises.highest.join_register(&decode_verified(&self.address, &vote.record).ok()?);
+            }
+            Some(vote.granted)
+        });
+        tally.record(peer, granted);
+    }
+
+    /// Ends the current vote, because it has its quorum or is not expected to get one.
+    fn finish_vote(&mut self, cx: &mut RoundContext<'_, '_>) {
+        let Step::Voting(phase, tally) = std::mem::replace(&mut self.step, Step::Idle) else { return };
+        if tally.status() != QuorumStatus::Met {
+            return match phase {
+                _ if !tally.was_refused() => self.fail_batch(cx, &tally),
+                Phase::Peek(_) => self.refusals += 1,
+                Phase::Prepare(_) | Phase::Accept(_) => self.back_off(cx),
+            };
+        }
+        if let Err(failure) = check_may_vote(cx.shard, self.partition) {
+            return self.hand_over(cx, &failure);
+        }
+        if !matches!(phase, Phase::Peek(_)) {
+            let elapsed = cx.shard.now().instant.since(tally.started_at).min(VOTE_TIME.1);
+            cx.shared.vote_time = (cx.shared.vote_time * 3 + elapsed) / 4;
+        }
+        match phase {
+            Phase::Peek(id) => self.reply(cx, id, &tally),
+            Phase::Prepare(promises) => self.read_local(cx, Some(promises)),
+            Phase::Accept(id) => {
+                for peer in tally.unavailable_peers() {
+                    let pair = ExchangePair { partition: self.partition, peer: peer.as_u16() };
+                    cx.shard.notify(ShardEvent::WriteMissed(pair, self.key.clone()));
+                }
+                self.reply(cx, id, &tally);
+            }
+        }
+    }
+
+    fn reply(&mut self, cx: &mut RoundContext<'_, '_>, chosen: ProposalId, tally: &Tally) {
+        let has_writes = self.batch.iter().any(|request| request.verb() == Verb::Put);
+        let summary = RoundSummary {
+            dot: chosen.dot(),
+            voters: if has_writes { tally.voters(cx.shard.env()) } else { Vec::new() },
+            contended: self.refusals > 0 || self.batch.iter().chain(&self.queue).any(RegisterRequest::is_competing),
+        };
+        (self.refusals, self.expiry_deadline) = (0, None);
+        cx.stats.registers.batch_size.record(self.batch.len() as u64);
+        self.batch.drain(..).for_each(|request| cx.shared.release(request).reply(cx.shard, cx.stats, &summary));
+    }
+
+    fn fail_batch(&mut self, cx: &mut RoundContext<'_, '_>, tally: &Tally) {
+        let reason = tally.describe_missing(cx.shard.env());
+        self.expiry_deadline = None;
+        for request in self.batch.drain(..) {
+            cx.shared.release(request).fail_undecided(cx.shard, cx.stats, &reason);
+        }
+    }
+
+    /// Passes all requests to another owner, because this node cannot coordinate them.
+    fn hand_over(&mut self, cx: &mut RoundContext<'_, '_>, failure: &Failure) {
+        self.expiry_deadline = None;
+        for request in self.batch.drain(..).chain(self.queue.drain(..)) {
+            let request = cx.shared.release(request);
+            if request.is_proposed {
+                // Only the sender can retry it. An error from the next owner would claim that nothing was applied.
+                request.fail_undecided(cx.shard, cx.stats, &failure.message);
+            } else if request.frame.header.forwarded() && failure.code != FailureCode::Stale {
+                request.fail(cx.shard, cx.stats, failure);
+            } else {
+                let RegisterRequest { source, frame, .. } = request;
+                cx.shard.notify(ShardEvent::ForwardToOwner { source, frame, partition: self.partition });
+            }
+        }
+    }
+
+    /// Pauses after a ballot was outbid, for a random time whose range doubles with each refusal.
+    fn back_off(&mut self, cx: &mut RoundContext<'_, '_>) {
+        cx.shard.env_mut().counters.cas_refusals += 1;
+        self.refusals += 1;
+        let vote_time = cx.shared.vote_time.max(VOTE_TIME.0);
+        self.pause(cx.shard, Duration::ZERO, backoff(vote_time, self.refusals, BACKOFF_MAX.max(vote_time * 4)));
+    }
+
+    fn pause(&mut self, cx: &mut ShardContext<'_>, minimum: Duration, jitter: Duration) {
+        let delay = minimum + jitter * (cx.env_mut().rng.next_u32() % 1_024 + 1) / 1_024;
+        self.step = Step::Pausing(cx.now().instant.after(delay));
+    }
+
+    pub(super) fn handle_timer(&mut self, cx: &mut RoundContext<'_, '_>) {
+        let now = cx.shard.now().instant;
+        if self.next_deadline <= now {
+            self.fail_overdue(cx);
+        }
+        match &mut self.step {
+            Step::Pausing(until) if *until <= now => self.restart(),
+            Step::Voting(_, tally) if tally.timeout_at <= now => {
+                // The owner that refused is responsive, so a higher ballot is more promising than a long wait.
+                match tally.was_refused() && now.since(tally.started_at) >= cx.shared.vote_time * 4 {
+                    true => self.finish_vote(cx),
+                    false => tally.handle_timeout(cx.shard),
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Fails the requests whose deadline has passed, and abandons a round that has none left.
+    fn fail_overdue(&mut self, cx: &mut RoundContext<'_, '_>) {
+        let now = cx.shard.now().instant;
+        let reason = match &self.step {
+            Step::Voting(_, tally) => tally.describe_missing(cx.shard.env()),
+            Step::Reading(_) => "timed out while reading this node's copy of the item".to_owned(),
+            Step::Idle | Step::Pausing(_) => "timed out while other nodes were coordinating the item".to_owned(),
+        };
+        let is_overdue = |request: &mut RegisterRequest| request.deadline <= now;
+        let mut queue = Vec::from(std::mem::take(&mut self.queue));
+        for request in self.batch.extract_if(.., is_overdue).chain(queue.extract_if(.., is_overdue)) {
+            cx.shared.release(request).fail_undecided(cx.shard, cx.stats, &reason);
+        }
+        self.queue = queue.into();
+        self.expiry_deadline.take_if(|deadline| *deadline <= now);
+        let deadlines = self.batch.iter().chain(&self.queue).map(|request| request.deadline);
+        self.next_deadline = deadlines.chain(self.expiry_deadline).min().unwrap_or(Instant::from_nanos(u64::MAX));
+        if self.batch.is_empty() && self.expiry_deadline.is_none() {
+            self.restart();
+        }
+    }
+}
+
+/// Fails unless this node is a verified member of the current replica set of `partition`.
+fn check_may_coordinate(cx: &ShardContext<'_>, partition: PartitionId) -> Result<(), Failure> {
+    let (env, owners) = (cx.env(), cx.env().owners(partition));
+    if !owners.slot_of(env.view.my_index()).is_some_and(|slot| owners.current().contains(slot)) {
+        return Err(env.not_an_owner(partition));
+    }
+    env.check_owner_limit(partition).and_then(|()| check_may_vote(cx, partition))
+}
+
+/// Applies the injected bug, if any, that changes the state from which a round starts.
+fn inject_state_bug(cx: &ShardContext<'_>, base: &Siblings, clock: &RegisterClock, state: &mut RegisterState) {
+    match cx.env().injected_bug() {
+        Some(InjectedBug::OmitCallerReceipts) => state.receipts = CallerReceipts::default(),
+        Some(InjectedBug::IgnoreReceiptHorizon) if !base.versions().is_empty() => {
+            state.receipts =
+                CallerReceipts::from_sorted(state.receipts.entries().to_vec(), Hlc::ZERO).unwrap_or_default();
+        }
+        Some(InjectedBug::ForgetPurgedReceipts) if base.versions().is_empty() => {
+            state.receipts = CallerReceipts::default();
+        }
+        Some(InjectedBug::ForgetPurgedRevision) => {
+            state.receipts = std::mem::replace(state, RegisterState::of(base, Hlc::ZERO)).receipts;
+        }
+        Some(InjectedBug::ExpireWithoutWrite) if base.versions().iter().any(|it| !it.is_live(clock.now)) => {
+            state.receipts = std::mem::replace(state, RegisterState::of(&Siblings::default(), base.hlc())).receipts;
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,185 @@
+//! A client's request for a linearizable item: its validation, evaluation and reply.
+
+use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, RegisterClock, RegisterState};
+use quorate_protocol::types::{Address, Expiry, Instant, NodeId};
+use quorate_protocol::version::Dot;
+use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest};
+
+use super::RegisterResult;
+use crate::env::{InjectedBug, ShardEnv, Source, deadline_of};
+use crate::local::ShardContext;
+use crate::requests::{RequestStats, Verb, checksum_mismatch, validate_times, validate_value_size};
+
+/// A read or a write that is waiting for a round or is part of one.
+#[derive(Debug)]
+pub(super) struct RegisterRequest {
+    pub(super) source: Source,
+    /// The original frame, kept so that the request can be forwarded.
+    pub(super) frame: Frame,
+    pub(super) deadline: Instant,
+    /// The decoded write, or `None` for a read.
+    update: Option<UpdateRequest>,
+    /// Whether the write has been part of a proposal, which any coordinator may still complete.
+    pub(super) is_proposed: bool,
+    evaluation: Option<Evaluation>,
+    /// The state that the request saw in its batch, unless it is an applied write.
+    read: Option<GetReply>,
+}
+
+/// The facts about a successful round that every reply to a write reports.
+pub(super) struct RoundSummary {
+    pub(super) dot: Dot,
+    pub(super) voters: Vec<NodeId>,
+    pub(super) contended: bool,
+}
+
+impl RegisterRequest {
+    pub(super) fn new(source: Source, frame: Frame, update: Option<UpdateRequest>) -> Self {
+        let deadline = deadline_of(source, &frame.header);
+        Self { source, frame, deadline, update, is_proposed: false, evaluation: None, read: None }
+    }
+
+    pub(super) const fn verb(&self) -> Verb {
+        if self.update.is_some() { Verb::Put } else { Verb::Get }
+    }
+
+    /// Returns whether another attempt or an earlier proposal of this write may exist.
+    fn is_repeat(&self) -> bool {
+        let is_resolve = self.update.as_ref().is_some_and(|update| update.change == Change::Resolve);
+        self.frame.header.is_repeat() || self.is_proposed || is_resolve
+    }
+
+    /// Returns whether this is a write that has lost, or may yet lose, against another one.
+    pub(super) fn is_competing(&self) -> bool {
+        match self.evaluation {
+            Some(Evaluation::Executed(receipt)) => receipt.outcome == Outcome::ConditionFailed,
+            Some(_) => false,
+            None => self.update.as_ref().is_some_and(|update| update.condition != Condition::None),
+        }
+    }
+
+    /// Applies the request to `state`, and keeps the result until the round has its quorum.
+    pub(super) fn evaluate(&mut self, env: &ShardEnv, state: &mut RegisterState, clock: &RegisterClock) {
+        let is_repeat = self.is_repeat() && !env.has_bug(InjectedBug::OmitFailureReceipts);
+        self.evaluation = self.update.as_ref().map(|update| state.apply(update, is_repeat, clock));
+        self.read = match self.evaluation {
+            Some(Evaluation::Executed(it) | Evaluation::Replayed(it)) if it.outcome.is_applied() => None,
+            _ => Some(state.read()),
+        };
+    }
+
+    /// Takes over the result of a read that started earlier. Only `InjectedBug::JoinRunningRound` does this.
+    pub(super) fn copy_read(&mut self, earlier: &Self) -> bool {
+        self.read.clone_from(&earlier.read);
+        self.read.is_some() && self.update.is_none()
+    }
+
+    /// Records that the state which includes this request's evaluation is being proposed.
+    pub(super) fn mark_proposed(&mut self) {
+        self.is_proposed |= matches!(self.evaluation, Some(Evaluation::Executed(it)) if it.outcome.is_applied());
+    }
+
+    /// Sends the result of the last evaluation, which a quorum has confirmed.
+    pub(super) fn reply(mut self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, round: &RoundSummary) {
+        let header = |kind| cx.env().response_header(kind, self.frame.header.correlation);
+        let Some(evaluation) = self.evaluation else {
+            let read = self.read.as_ref().expect("a round replies only to the requests that it has evaluated");
+            let bytes = Frame::encode(header(Kind::GetReply), read);
+            return self.succeed(cx, stats, RegisterResult::Read, bytes);
+        };
+        let header = header(Kind::UpdateReply);
+        let (result, reply) = match evaluation {
+            Evaluation::Executed(receipt) | Evaluation::Replayed(receipt) => {
+                let decision = Decision {
+                    outcome: receipt.outcome,
+                    revision: receipt.revision,
+                    write_id: receipt.write_id,
+                    dot: round.dot,
+                    replayed: matches!(evaluation, Evaluation::Replayed(_)),
+                    contended: round.contended,
+                    voters: round.voters.clone(),
+                    current: self.read.take(),
+                };
+                cx.env_mut().counters.cas_replays += u64::from(decision.replayed);
+                (RegisterResult::of(receipt.outcome), UpdateReply::Decided(decision))
+            }
+            Evaluation::OutOfRange(next) if !self.is_repeat() => {
+                (RegisterResult::NotApplied, UpdateReply::Renumber(next))
+            }
+            Evaluation::OutOfRange(_) => {
+                let message = format!(
+                    "the write ID is too old to be recognized, or more than {} s in the future; a write ID for a .cas \
+                     table must start with the current time, as a UUIDv7 does; read the item to see its state",
+                    cx.env().config.skew_max.as_secs()
+                );
+                return self.fail(cx, stats, &Failure::new(FailureCode::OutcomeUnknown, message));
+            }
+            Evaluation::Conflict => {
+                let message = "the write ID was already used for a different request; use a new ID for each write";
+                return self.fail(cx, stats, &Failure::new(FailureCode::Conflict, message));
+            }
+        };
+        let header = if self.frame.header.is_repeat() { header.as_repeat() } else { header };
+        self.succeed(cx, stats, result, Frame::encode(header, &reply));
+    }
+
+    fn succeed(
+        &self,
+        cx: &mut ShardContext<'_>,
+        stats: &mut RequestStats,
+        result: RegisterResult,
+        reply: bytes::Bytes,
+    ) {
+        let latency = cx.now().instant.since(self.source.arrived);
+        stats.record_success(self.verb(), latency);
+        stats.registers.latency.record_time(latency);
+        stats.registers.record_result(result);
+        cx.env_mut().reply(self.source, reply);
+    }
+
+    /// Fails a request that no quorum has confirmed, and says whether it may still be applied.
+    pub(super) fn fail_undecided(self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, reason: &str) {
+        let failure = if self.update.is_none() {
+            Failure::new(FailureCode::QuorumNotMet, reason)
+        } else if self.is_proposed && !cx.env().has_bug(InjectedBug::ReportUnknownAsNotApplied) {
+            Failure::new(FailureCode::QuorumNotMet, format!("{reason}; the write was proposed and may still apply"))
+        } else {
+            Failure::new(FailureCode::NotApplied, reason)
+        };
+        self.fail(cx, stats, &failure);
+    }
+
+    pub(super) fn fail(self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, failure: &Failure) {
+        stats.record_failure(self.verb(), failure.code);
+        stats.registers.record_result(match self.update {
+            None => RegisterResult::ReadFailed,
+            Some(_) if failure.code.may_have_applied() => RegisterResult::OutcomeUnknown,
+            Some(_) => RegisterResult::NotApplied,
+        });
+        cx.env_mut().reply_failure(self.source, self.frame.header.correlation, failure);
+    }
+}
+
+pub(super) fn validate_linearizable(address: &Address) -> Result<(), Failure> {
+    address.table().require_linearizable().map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
+}
+
+/// Runs the checks on a write that do not need the stored item.
+pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> Result<(), Failure> {
+    let invalid = |message| Err(Failure::new(FailureCode::BadInput, message));
+    if update.checksum != update.expected_checksum() {
+        return Err(checksum_mismatch());
+    }
+    let (expires_at, preserved_time): (Expiry, _) = match &update.change {
+        Change::Put { value, expires_at, preserved_time } => {
+            validate_value_size(cx, value)?;
+            (*expires_at, *preserved_time)
+        }
+        Change::Add { bounds, .. } if bounds.is_empty() => return invalid("the minimum is greater than the maximum"),
+        Change::Add { expires_at, .. } => (*expires_at, None),
+        Change::Resolve if update.condition != Condition::None => return invalid("a resolve cannot have a condition"),
+        Change::Delete | Change::Resolve => return Ok(()),
+    };
+    validate_times(cx, expires_at, preserved_time)?;
+    cx.check_space_for_new("new values")
+}

@@ -1,0 +1,142 @@
+//! The collection of votes for one `Peek`, `Prepare` or `Accept`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::coordinator::{JointQuorum, QuorumStatus, Slot, SlotSet};
+use quorate_protocol::types::{Instant, NodeId, PartitionId};
+use quorate_protocol::view::PeerIndex;
+
+use crate::env::{Correlation, InjectedBug, Output, Owners, ShardEnv};
+use crate::local::ShardContext;
+
+/// Minimum time after which a request is sent again to the owners that have not voted. It doubles with each resend.
+const RESEND_AFTER: Duration = Duration::from_millis(500);
+
+/// The votes that a coordinator has requested and received for one message.
+#[derive(Debug)]
+pub(super) struct Tally {
+    partition: PartitionId,
+    correlation: u64,
+    frame: Bytes,
+    owners: Owners,
+    quorum: JointQuorum,
+    contacted: SlotSet,
+    granted: SlotSet,
+    refused: SlotSet,
+    /// The owners that are down or replied with an error.
+    unavailable: SlotSet,
+    pub(super) started_at: Instant,
+    /// The time at which [`Self::handle_timeout`] is due.
+    pub(super) timeout_at: Instant,
+    resend_after: Duration,
+}
+
+impl Tally {
+    /// Creates a tally in which only this node has been asked. `id` is the ID of the round's step.
+    pub(super) fn new(cx: &ShardContext<'_>, partition: PartitionId, id: u64) -> Self {
+        let (env, now) = (cx.env(), cx.now().instant);
+        let (owners, me) = (*env.owners(partition), env.view.my_index());
+        let is_down = |slot: &Slot| owners.peer(*slot) != me && !env.peers.is_up(owners.peer(*slot));
+        Self {
+            partition,
+            correlation: Correlation::round(id),
+            frame: Bytes::new(),
+            owners,
+            quorum: env.quorums(&owners, env.majority(), InjectedBug::VoteCurrentSetOnly),
+            contacted: owners.slot_of(me).into_iter().collect(),
+            granted: SlotSet::default(),
+            refused: SlotSet::default(),
+            unavailable: owners.slots().filter(is_down).collect(),
+            started_at: now,
+            timeout_at: now.after(env.peers.latency.hedge_check_delay(Duration::ZERO)),
+            resend_after: RESEND_AFTER,
+        }
+    }
+
+    pub(super) fn set_frame(&mut self, frame: Bytes) {
+        self.frame = frame;
+    }
+
+    /// Sends the request to as many more owners as a quorum needs, most responsive first.
+    pub(super) fn ask_enough(&mut self, cx: &mut ShardContext<'_>) {
+        let (now, failed) = (cx.now().instant, self.refused.union(self.unavailable));
+        loop {
+            let (missing, needed) = self.quorum.missing(self.contacted.difference(failed));
+            if missing == 0 {
+                return;
+            }
+            let rank = |slot: &Slot| cx.env().peers.rank(self.owners.peer(*slot), now);
+            let Some(slot) = needed.difference(self.contacted.union(failed)).iter().min_by_key(rank) else { return };
+            self.ask(cx, slot);
+            cx.env_mut().ping(self.owners.peer(slot), self.partition, now);
+        }
+    }
+
+    /// Sends the request to every owner that is up and has not been asked.
+    pub(super) fn ask_all(&mut self, cx: &mut ShardContext<'_>) {
+        for slot in self.owners.slots() {
+            if !self.contacted.contains(slot) && cx.env().peers.is_up(self.owners.peer(slot)) {
+                self.ask(cx, slot);
+            }
+        }
+    }
+
+    fn ask(&mut self, cx: &mut ShardContext<'_>, slot: Slot) {
+        self.contacted.insert(slot);
+        self.unavailable.remove(slot);
+        let (now, env, peer) = (cx.now().instant, cx.env_mut(), self.owners.peer(slot));
+        env.peers.latency.record_transfer(peer, self.frame.len(), now);
+        let Self { partition, correlation, .. } = *self;
+        env.outbox.push(Output::Send { peer, partition, correlation, bytes: self.frame.clone() });
+    }
+
+    /// Asks the remaining owners because the vote is taking longer than usual.
+    pub(super) fn handle_timeout(&mut self, cx: &mut ShardContext<'_>) {
+        let (now, waited) = (cx.now().instant, cx.now().instant.since(self.started_at));
+        if waited >= self.resend_after {
+            (self.resend_after, self.contacted) = (waited * 2, self.granted.union(self.refused));
+            self.owners.slot_of(cx.env().view.my_index()).into_iter().for_each(|me| self.contacted.insert(me));
+        }
+        self.ask_all(cx);
+        self.timeout_at = now.after(cx.env().peers.latency.hedge_check_delay(waited));
+    }
+
+    /// Records the first reply of `peer`: whether it granted its vote, or `None` if it cannot vote.
+    pub(super) fn record(&mut self, peer: PeerIndex, granted: Option<bool>) {
+        let replied = self.granted.union(self.refused).union(self.unavailable);
+        let Some(slot) = self.owners.slot_of(peer).filter(|slot| !replied.contains(*slot)) else { return };
+        match granted {
+            Some(true) => self.granted.insert(slot),
+            Some(false) => self.refused.insert(slot),
+            None => self.unavailable.insert(slot),
+        }
+    }
+
+    pub(super) fn status(&self) -> QuorumStatus {
+        self.quorum.status(self.granted, self.refused.union(self.unavailable))
+    }
+
+    pub(super) fn was_refused(&self) -> bool {
+        self.refused.count() > 0
+    }
+
+    pub(super) fn voters(&self, env: &ShardEnv) -> Vec<NodeId> {
+        let slots = self.owners.slots().filter(|slot| self.granted.contains(*slot));
+        slots.filter_map(|slot| env.view.node_of(self.owners.peer(slot))).collect()
+    }
+
+    pub(super) fn unavailable_peers(&self) -> impl Iterator<Item = PeerIndex> {
+        self.owners.slots().filter(|slot| self.unavailable.contains(*slot)).map(|slot| self.owners.peer(slot))
+    }
+
+    /// Describes the missing votes for an error message.
+    pub(super) fn describe_missing(&self, env: &ShardEnv) -> String {
+        let (missing, reason) = match self.status() {
+            QuorumStatus::Failed => (self.unavailable, ": unreachable, unreadable, unverified or out of disk space"),
+            _ => (self.quorum.slots().difference(self.granted), " did not vote in time"),
+        };
+        let names: Vec<String> = missing.iter().map(|slot| env.view.name_of(self.owners.peer(slot))).collect();
+        format!("no majority among the owners of partition {} ({}{reason})", self.partition, names.join(", "))
+    }
+}
