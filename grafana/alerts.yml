@@ -60,6 +60,22 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} does not count toward read quorums"
           description: "The node may have lost acknowledged writes. It counts again after anti-entropy has compared it with all other owners."
           runbook: "Run `quorate status` and restart any member that is down. See deploy/README.md#unverified-node."
+      - alert: QuorateNodeCannotVote
+        expr: quorate_cas_partitions_without_vote > 0 and on (cluster) sum by (cluster) (quorate_cas_operations_total) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} cannot vote in {{ $value }} of its partitions"
+          description: "Items in .cas tables tolerate one failure less until the node has compared its data with all other owners."
+          runbook: "Run `quorate status` and restart any member that is down. See deploy/README.md#linearizable-tables."
+      - alert: QuorateUnknownOutcomes
+        expr: sum by (cluster) (rate(quorate_cas_operations_total{result="outcome_unknown"}[5m])) > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: writes to .cas tables end with unknown outcomes"
+          description: "Coordinators keep losing their majority after they have proposed a write. Clients must repeat or resolve such writes."
+          runbook: "Run `quorate status` and restart any member that is down. See deploy/README.md#linearizable-tables."
       - alert: QuorateMetadataMismatch
         expr: quorate_members_metadata_mismatch > 0
         for: 15m

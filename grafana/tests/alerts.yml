@@ -286,6 +286,47 @@ tests:
         description: The node may have lost acknowledged writes. It counts again after anti-entropy has
           compared it with all other owners.
         runbook: Run `quorate status` and restart any member that is down. See deploy/README.md#unverified-node.
+- name: a node without a vote fires only in a cluster that uses .cas tables
+  interval: 1m
+  input_series:
+  - series: quorate_cas_partitions_without_vote{cluster="c", node="n1"}
+    values: 8x30
+  - series: quorate_cas_operations_total{cluster="c", node="n2", result="applied"}
+    values: 0x10 5x20
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: QuorateNodeCannotVote
+    exp_alerts: []
+  - eval_time: 20m
+    alertname: QuorateNodeCannotVote
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        severity: ticket
+      exp_annotations:
+        summary: 'c: n1 cannot vote in 8 of its partitions'
+        description: Items in .cas tables tolerate one failure less until the node has compared its data with all other owners.
+        runbook: Run `quorate status` and restart any member that is down. See deploy/README.md#linearizable-tables.
+- name: lasting unknown outcomes fire, and those of one failover do not
+  interval: 1m
+  input_series:
+  - series: quorate_cas_operations_total{cluster="c", node="n1", result="outcome_unknown"}
+    values: 0 50x19 50+3x20
+  alert_rule_test:
+  - eval_time: 12m
+    alertname: QuorateUnknownOutcomes
+    exp_alerts: []
+  - eval_time: 38m
+    alertname: QuorateUnknownOutcomes
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: ticket
+      exp_annotations:
+        summary: 'c: writes to .cas tables end with unknown outcomes'
+        description: Coordinators keep losing their majority after they have proposed a write. Clients must repeat or resolve such writes.
+        runbook: Run `quorate status` and restart any member that is down. See deploy/README.md#linearizable-tables.
 - name: a lasting metadata mismatch fires
   interval: 1m
   input_series:

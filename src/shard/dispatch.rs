@@ -117,7 +117,7 @@ impl Dispatcher {
             }
             ShardEvent::PeerConfigUpdated(partition) => self.restart_requests(cx, partition),
             ShardEvent::RegisterExpired(partition, key) => {
-                self.registers.handle_expired(cx, &mut self.requests.replicator.stats, partition, key);
+                self.registers.handle_expired(cx, &mut self.requests.replicator.monitor, partition, key);
             }
             ShardEvent::Purged => self.anti_entropy.wake_by(cx.now().instant),
         }
@@ -152,7 +152,7 @@ impl Dispatcher {
             cx.local_mut().corrupt_mut().abandon_all();
             self.anti_entropy.handle_new_epoch(cx);
             self.confirmation.handle_new_epoch(now);
-            self.registers.restart(cx, &mut self.requests.replicator.stats, |_| true);
+            self.registers.restart(cx, &mut self.requests.replicator.monitor, |_| true);
         }
     }
 
@@ -161,7 +161,7 @@ impl Dispatcher {
         RequestRestarter(&mut self.requests).restart_partition(cx, partition);
         self.ranges.restart_partition(cx, partition);
         self.scans.restart(cx, partition);
-        self.registers.restart(cx, &mut self.requests.replicator.stats, |other| other == partition);
+        self.registers.restart(cx, &mut self.requests.replicator.monitor, |other| other == partition);
     }
 
     /// Handles a request frame from a client or a peer, and replies with an error if the request is rejected.
@@ -170,13 +170,14 @@ impl Dispatcher {
         let outcome = match cx.check_deadline(source, &header) {
             Ok(()) => cx.env_mut().check_purge_epoch(&header).and_then(|()| self.accept(cx, source, frame)),
             Err(failure) => {
-                self.requests.replicator.slow_log.record_expired(cx, source, &frame, failure.code);
+                let slow_log = &mut self.requests.replicator.monitor.slow_log;
+                slow_log.record_frame(cx, source, &frame, cx.now().instant, Some(failure.code));
                 Err(failure)
             }
         };
         if let Err(failure) = outcome {
             if let Some(verb) = Kind::from_u8(header.kind).and_then(Verb::from_kind) {
-                self.requests.replicator.stats.record_failure(verb, failure.code);
+                self.requests.replicator.monitor.stats.record_failure(verb, failure.code);
             }
             cx.env_mut().reply_failure(source, header.correlation, &failure);
         }
@@ -194,10 +195,12 @@ impl Dispatcher {
                 if !request.address.table().is_linearizable() {
                     return self.requests.handle_get(cx, source, frame, request);
                 }
-                let stats = &mut self.requests.replicator.stats;
-                self.registers.handle_request(cx, stats, (source, frame), request.address, None)
+                let monitor = &mut self.requests.replicator.monitor;
+                self.registers.handle_request(cx, monitor, (source, frame), request.address, None)
             }
-            Some(Kind::Update) => self.registers.handle_update(cx, &mut self.requests.replicator.stats, source, frame),
+            Some(Kind::Update) => {
+                self.registers.handle_update(cx, &mut self.requests.replicator.monitor, source, frame)
+            }
             Some(Kind::Peek | Kind::Prepare | Kind::Accept) => self.acceptor.handle_request(cx, source, frame),
             Some(Kind::Put) => self.requests.handle_put(cx, source, frame),
             Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
@@ -243,7 +246,7 @@ impl Dispatcher {
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
             Correlation::Scan(id) => self.scans.handle_response(cx.env_mut(), peer, id, Some(&frame)),
             Correlation::Round(id) => {
-                self.registers.handle_response(cx, &mut self.requests.replicator.stats, (peer, id), Some(frame));
+                self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), Some(frame));
             }
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, Some(&frame)),
             Correlation::Handoff(delivery_id) => self.handoff.handle_response(cx, peer, delivery_id, &frame),
@@ -257,7 +260,7 @@ impl Dispatcher {
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, None),
             Correlation::Scan(id) => self.scans.handle_response(cx.env_mut(), peer, id, None),
             Correlation::Round(id) => {
-                self.registers.handle_response(cx, &mut self.requests.replicator.stats, (peer, id), None);
+                self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), None);
             }
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, None),
             Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
@@ -296,7 +299,7 @@ impl Dispatcher {
         if !up {
             self.transfer.handle_peer_down(cx.now().instant, peer);
             self.requests.handle_peer_down(cx, peer);
-            self.registers.handle_peer_down(cx, &mut self.requests.replicator.stats, peer);
+            self.registers.handle_peer_down(cx, &mut self.requests.replicator.monitor, peer);
         }
     }
 
@@ -323,7 +326,7 @@ impl Dispatcher {
         let now = cx.now();
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
-        self.registers.handle_tick(cx, &mut self.requests.replicator.stats);
+        self.registers.handle_tick(cx, &mut self.requests.replicator.monitor);
         self.scans.handle_tick(cx.env_mut(), now.instant);
         if !cx.env().admitted {
             return;
@@ -388,7 +391,7 @@ impl Dispatcher {
             Ticket::Purge(id) => self.purger.handle_local_read(cx, item.0, id, copy),
             Ticket::OrphanHint(id) => self.orphan_hints.handle_local_read(cx, item, id, copy),
             Ticket::KeyHint(peer) => self.key_hints.handle_local_read(cx, item, peer, copy),
-            Ticket::Round(id) => self.registers.handle_local_read(cx, &mut self.requests.replicator.stats, id, copy),
+            Ticket::Round(id) => self.registers.handle_local_read(cx, &mut self.requests.replicator.monitor, id, copy),
             Ticket::Acceptor(id) => self.acceptor.handle_local_read(cx, item, id, copy),
             Ticket::Repair => repair::handle_local_read(cx, item.1, &copy),
         }
@@ -403,7 +406,7 @@ impl Dispatcher {
                 Waiter::Ticket(Ticket::PurgeEpoch(epoch)) => self.confirmation.handle_durable(cx, epoch),
                 Waiter::Ticket(Ticket::Rebalance(id)) => self.rebalancer.handle_durable(cx, id),
                 Waiter::Ticket(Ticket::Round(id)) => {
-                    self.registers.handle_durable(cx, &mut self.requests.replicator.stats, id);
+                    self.registers.handle_durable(cx, &mut self.requests.replicator.monitor, id);
                 }
                 // The other tickets are only used for reads.
                 Waiter::Ticket(_) => {}

@@ -188,7 +188,7 @@ impl Shard {
     /// Returns the client request stats, accumulated since the shard was created.
     #[must_use]
     pub fn request_stats(&self) -> &RequestStats {
-        &self.dispatcher.requests.replicator.stats
+        &self.dispatcher.requests.replicator.monitor.stats
     }
 
     /// Returns the peers that this shard avoids because they reply much later than the others.
@@ -291,12 +291,12 @@ impl Shard {
     ///
     /// Faster requests only pay for a few timestamps in their in-flight entry, regardless of the threshold.
     pub fn set_slow_threshold(&mut self, threshold: Option<Duration>) {
-        self.dispatcher.requests.replicator.slow_log.threshold = threshold;
+        self.dispatcher.requests.replicator.monitor.slow_log.threshold = threshold;
     }
 
     /// Removes and returns the slow requests recorded since the last call.
     pub fn take_slow_requests(&mut self) -> Vec<SlowRequest> {
-        std::mem::take(&mut self.dispatcher.requests.replicator.slow_log.entries)
+        std::mem::take(&mut self.dispatcher.requests.replicator.monitor.slow_log.entries)
     }
 
     /// Handles a request frame from a client or a peer.

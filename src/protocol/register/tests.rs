@@ -1,1 +1,150 @@
 //! Tests of the sequential semantics and of the join of linearizable items.
+
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::replica::decode_verified;
+use crate::types::{ActorId, Address, Expiry, Hlc, WallTime, WriteId};
+use crate::version::{ItemHeader, Siblings};
+use crate::wire::UpdateRequest;
+
+const NOW: u64 = 1_000_000;
+
+fn clock(now: u64) -> RegisterClock {
+    let (now, receipt_window) = (WallTime::from_millis(now), Duration::from_secs(300));
+    RegisterClock { now, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER }
+}
+
+fn address(table: &'static str) -> Address {
+    Address::new(table.into(), "k".into(), "".into()).unwrap()
+}
+
+fn request(caller: u64, millis: u64, condition: Condition, change: Change) -> UpdateRequest {
+    let write_id = WriteId::of_caller(caller, Hlc::at(WallTime::from_millis(millis)));
+    UpdateRequest::new(address("t.cas"), write_id, condition, change)
+}
+
+fn absent() -> RegisterState {
+    RegisterState::of(&Siblings::default(), Hlc::ZERO)
+}
+
+fn ballot(number: u64) -> Ballot {
+    Ballot { number: Hlc::at(WallTime::from_millis(number)), proposer: ActorId::new(number) }
+}
+
+/// Generates copies of one item. Copies with the same proposal ID have the same proposal.
+fn copies() -> impl Strategy<Value = Siblings> {
+    (1..5_u64, 0..3_u64, 0..6_u64).prop_map(|(number, counter, promised)| {
+        let (mut state, mut item) = (absent(), Siblings::default());
+        let change = if counter == 1 { Change::put(number.to_string()) } else { Change::Delete };
+        state.apply(&request(counter, number, Condition::None, change), false, &clock(number));
+        if counter > 0 {
+            item =
+                state.into_proposal(&address("t.cas"), ProposalId { ballot: ballot(number), counter }, &clock(number));
+        }
+        item.promise(ballot(promised));
+        item
+    })
+}
+
+fn join(a: &Siblings, b: &Siblings) -> Siblings {
+    let mut joined = a.clone();
+    assert_eq!(joined.join_register(b), joined != *a);
+    joined
+}
+
+proptest! {
+    #[test]
+    fn register_join_is_a_semilattice(a in copies(), b in copies(), c in copies()) {
+        prop_assert_eq!(join(&a, &a), a.clone());
+        prop_assert_eq!(join(&a, &b), join(&b, &a));
+        prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
+        prop_assert_eq!(join(&a, &b).promised(), a.promised().max(b.promised()));
+    }
+
+    #[test]
+    fn register_record_decodes_only_in_a_linearizable_table(item in copies()) {
+        let record = item.to_record();
+        prop_assert_eq!(record.len(), item.record_bytes());
+        prop_assert!(ItemHeader::decode(&ItemHeader::extract(&record)?)?.item().same_metadata(&item));
+        prop_assert_eq!(decode_verified(&address("t"), &record).is_ok(), item.is_empty());
+        prop_assert_eq!(decode_verified(&address("t.cas"), &record).ok(), Some(item).filter(|it| !it.is_empty()));
+    }
+
+    #[test]
+    fn purge_changes_a_register_exactly_when_it_is_due(item in copies(), horizon in 0..8_u64) {
+        let (mut purged, horizon) = (item.clone(), ballot(horizon).number);
+        purged.purge(horizon);
+        let is_due = |item: &Siblings| item.due_times().purge.is_some_and(|at| at < horizon);
+        prop_assert_eq!((purged != item, is_due(&purged)), (is_due(&item), false));
+        prop_assert_eq!(purged.is_deleted(), item.is_deleted());
+        prop_assert!(purged.promised() == item.promised() || item.promised().number < horizon);
+    }
+}
+
+#[test]
+fn only_applied_writes_raise_the_revision() {
+    let bounded = |delta| Change::Add { delta, bounds: 0..=5, expires_at: Expiry::NEVER };
+    let never_written = Condition::Revision(absent().revision());
+    let steps = [
+        (Condition::Present, Change::Delete, Outcome::ConditionFailed),
+        (never_written, bounded(5), Outcome::Added(5)),
+        (Condition::None, bounded(1), Outcome::OutOfBounds),
+        (Condition::None, Change::add(i64::MAX), Outcome::OutOfBounds),
+        (Condition::Present, Change::add(-7), Outcome::Added(-2)),
+        (Condition::Absent, Change::put("x"), Outcome::ConditionFailed),
+        (Condition::None, Change::put("1.5"), Outcome::Applied),
+        (Condition::None, Change::add(1), Outcome::NotANumber),
+        (Condition::None, Change::Delete, Outcome::Applied),
+        (never_written, Change::put("x"), Outcome::ConditionFailed),
+        (Condition::None, Change::Resolve, Outcome::Canceled),
+        (Condition::Absent, Change::put("x"), Outcome::Applied),
+    ];
+    let mut state = absent();
+    for (step, (condition, change, outcome)) in (0..).zip(steps) {
+        let (before, request) = (state.revision(), request(1, NOW + step, condition, change));
+        let Evaluation::Executed(receipt) = state.apply(&request, true, &clock(NOW - step)) else { panic!("{step}") };
+        assert_eq!((receipt.outcome, receipt.revision > before), (outcome, outcome.is_applied()), "{step}");
+        assert_eq!(state.apply(&request, false, &clock(NOW)), Evaluation::Replayed(receipt));
+    }
+    assert_eq!(state.receipts.entries().len(), 1);
+}
+
+#[test]
+fn counter_keeps_the_expiry_of_the_addition_that_created_it() {
+    let (mut state, expires_at) = (absent(), Expiry::relative(Duration::from_millis(10)).unwrap());
+    for now in [NOW, NOW + 9] {
+        let add = Change::Add { delta: 1, bounds: 0..=9, expires_at };
+        assert!(!state.expire(&clock(now)));
+        state.apply(&request(1, now, Condition::None, add), false, &clock(now));
+    }
+    assert!(state.expire(&clock(NOW + 10)) && state.read().versions.is_empty());
+}
+
+#[test]
+fn reused_or_implausible_write_ids_are_not_executed() {
+    let mut state = absent();
+    let mut add = |caller, millis, delta| {
+        state.apply(&request(caller, millis, Condition::None, Change::add(delta)), false, &clock(NOW))
+    };
+    assert!(matches!(add(1, NOW, 1), Evaluation::Executed(_)));
+    assert_eq!(add(1, NOW, 2), Evaluation::Conflict);
+    for (caller, millis) in [(1, NOW - 1), (2, NOW - 200_000), (2, NOW + 400_000), (2, u64::MAX)] {
+        assert_eq!(add(caller, millis, 1), Evaluation::OutOfRange(Hlc::at(clock(NOW).now)));
+    }
+}
+
+#[test]
+fn excess_receipts_are_evicted_oldest_first_and_raise_the_horizon() {
+    let add = |caller| request(caller, NOW + caller, Condition::None, Change::add(1));
+    let mut state = absent();
+    for caller in 0..CALLERS_MAX as u64 + 2 {
+        state.apply(&add(caller), false, &clock(NOW));
+    }
+    let item = state.into_proposal(&address("t.cas"), ProposalId { ballot: ballot(1), counter: 1 }, &clock(NOW));
+    let mut state = RegisterState::of(&Siblings::decode(&item.to_record()).unwrap(), Hlc::ZERO);
+    assert!(matches!(state.apply(&add(1), true, &clock(NOW)), Evaluation::OutOfRange(_)));
+    assert!(matches!(state.apply(&add(2), true, &clock(NOW)), Evaluation::Replayed(_)));
+}

@@ -16,6 +16,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata};
 use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeState};
+use quorate_protocol::register::{
+    Ballot, Change, Condition, Outcome, ProposalId, RegisterClock, RegisterState, Revision,
+};
 use quorate_protocol::replica::{ChangeLog, DueIndex, ItemKey};
 use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
@@ -27,13 +30,14 @@ use quorate_protocol::version::{
     Version, checksum,
 };
 use quorate_protocol::wire::{
-    AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, DiffReply, DiffRequest, DiskEpoch,
+    AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, Decision, DiffReply, DiffRequest, DiskEpoch,
     EncodedItems, EncodedPage, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, FrameDecoder, GetReply,
     GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, InspectResult, KeysReply, Kind,
     MergeReplies, MergeRequest, NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply,
-    PreReadRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply, RangeRequest, ReadReply,
-    ReadRequest, ReadResult, ScanReply, ScanRequest, ShardStatsReply, StoredCopies, StoredCopy, TableRecord, ViewReply,
-    WriteMode, buckets_of, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    PreReadRequest, PrepareRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply,
+    RangeRequest, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest, ShardStatsReply, StoredCopies,
+    StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, buckets_of, decode_control,
+    decode_with_layout, encode_control, encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -224,6 +228,35 @@ fn client_requests() {
         }
         drop(GetRequest::decode(bytes.clone()));
         drop(ScanRequest::decode(bytes.clone()));
+    });
+}
+
+#[test]
+fn linearizable_writes_and_votes() {
+    let (now, receipt_window) = (WallTime::from_millis(5), std::time::Duration::from_secs(1));
+    let clock = RegisterClock { now, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
+    let (write_id, revision) = (WriteId::generate(now, 1), Revision::default());
+    let [put, add] = [Change::put("1"), Change::add(1)]
+        .map(|change| UpdateRequest::new(address(), write_id, Condition::Revision(revision), change));
+    let mut state = RegisterState::of(&Siblings::default(), Hlc::ZERO);
+    state.apply(&put, false, &clock);
+    let (outcome, voters, current) = (Outcome::ConditionFailed, vec![NodeId::new(1)], Some(state.read()));
+    let decision =
+        Decision { outcome, revision, write_id, dot: dot(1, 2), replayed: true, contended: false, voters, current };
+    let (ballot, reply) = (Ballot::from_bits(7), UpdateReply::Decided(decision));
+    let known = ProposalId { ballot, counter: 1 };
+    let prepare = PrepareRequest { address: address(), ballot, known };
+    let record = state.clone().into_proposal(&address(), known, &clock).to_record();
+    let vote = Vote { granted: true, promised: ballot, record };
+    assert_eq!(UpdateReply::decode_for(&put, reply.to_body()).as_ref(), Ok(&reply));
+    fuzz(&[body!(put), body!(add), body!(reply), body!(prepare), body!(vote)], |bytes| {
+        if let Ok(update) = UpdateRequest::decode(bytes.clone()) {
+            assert_eq!(update.to_body(), bytes);
+            state.clone().apply(&update, false, &clock);
+        }
+        drop(UpdateReply::decode_for(&put, bytes.clone()));
+        drop(PrepareRequest::decode(bytes.clone()));
+        drop(Vote::decode(bytes.clone()).map(|vote| Siblings::decode(&vote.record)));
     });
 }
 

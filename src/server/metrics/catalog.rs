@@ -16,7 +16,9 @@
 use quorate_shard::{CounterMetric, Counters};
 use quorate_storage::ItemCacheStats;
 
-use super::families::{by_verb, expired, failures, merge_histograms, purge_blockers, responses, round_trips, tables};
+use super::families::{
+    by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, responses, round_trips, tables,
+};
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
 
@@ -345,6 +347,41 @@ const METRICS: &[Metric] = &[
     gauge("quorate_unverified", "1 if this node may have lost writes and does not count toward read quorums.", |n| {
         f64::from(u8::from(n.status.unverified))
     }),
+    family(
+        "quorate_cas_operations_total",
+        Counter,
+        &["result"],
+        "Number of attempts of requests for linearizable items that this node coordinated, by result.",
+        cas_results,
+    ),
+    family(
+        "quorate_cas_rounds_total",
+        Counter,
+        &["path"],
+        "Number of Paxos rounds, by their first message. Only those that prepare take two round trips.",
+        |n, out| {
+            out.push(&["peek"], n.sum(|s| s.request_stats.registers.peek_rounds) as f64);
+            out.push(&["accept"], n.sum(|s| s.request_stats.registers.accept_rounds) as f64);
+            out.push(&["prepare"], n.sum(|s| s.request_stats.registers.prepare_rounds) as f64);
+        },
+    ),
+    family("quorate_cas_batch_size", Distribution, &[], "Number of requests per successful Paxos round.", |n, out| {
+        out.push_histogram(&[], &merge_histograms(n.request_stats().map(|s| &s.registers.batch_size)));
+    }),
+    family(
+        "quorate_cas_seconds",
+        Distribution,
+        &[],
+        "Latency of decided requests for linearizable items.",
+        |n, out| {
+            out.push_histogram(&[], &merge_histograms(n.request_stats().map(|s| &s.registers.latency)));
+        },
+    ),
+    gauge(
+        "quorate_cas_partitions_without_vote",
+        "Number of partitions in which this node cannot vote on linearizable items because it is unverified.",
+        |n| n.sum(|s| s.unverified_partitions) as f64,
+    ),
     gauge("quorate_boot_generation", "Number of times a server has started on this data directory.", |n| {
         n.status.generation.as_u64() as f64
     }),

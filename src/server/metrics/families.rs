@@ -99,3 +99,14 @@ pub(super) fn round_trips(stats: &NodeStats, out: &mut Samples) {
         }
     }
 }
+
+/// Adds the number of requests for linearizable items that had each result.
+pub(super) fn cas_results(stats: &NodeStats, out: &mut Samples) {
+    let mut sums = BTreeMap::<&str, u64>::new();
+    for (result, count) in stats.request_stats().flat_map(|request_stats| request_stats.registers.results()) {
+        *sums.entry(result).or_default() += count;
+    }
+    for (result, count) in sums {
+        out.push(&[result], count as f64);
+    }
+}

@@ -78,6 +78,7 @@ impl ShardReport {
             hints,
             hint_bytes,
             key_hints: self.key_hints,
+            unverified_partitions: self.unverified_partitions.len() as u64,
             oldest_hint: self.oldest_hint + elapsed,
             oldest_scrub: self.oldest_scrub,
             in_sync_ages: self.in_sync.iter().map(age).collect(),

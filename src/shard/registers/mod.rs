@@ -40,7 +40,7 @@ use self::stats::RegisterResult;
 pub use self::stats::RegisterStats;
 use crate::env::{Destination, RETRY_AFTER, Source, decode_failure};
 use crate::local::{LocalCopy, ShardContext, ShardEvent};
-use crate::requests::{RequestStats, validate_table};
+use crate::requests::{RequestMonitor, validate_table};
 
 /// Maximum number of requests for linearizable items per shard: eight full batches.
 const REQUESTS_MAX: usize = 8_192;
@@ -83,21 +83,21 @@ impl RegisterCoordinator {
     pub(crate) fn handle_update(
         &mut self,
         cx: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
         let update = UpdateRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         validate_linearizable(&update.address)?;
         validate_table(&update.address, &frame.header)?;
-        self.handle_request(cx, stats, (source, frame), update.address.clone(), Some(update))
+        self.handle_request(cx, monitor, (source, frame), update.address.clone(), Some(update))
     }
 
     /// Coordinates or forwards a write, or a read if `update` is `None`.
     pub(crate) fn handle_request(
         &mut self,
         cx: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         (source, frame): (Source, Frame),
         address: Address,
         update: Option<UpdateRequest>,
@@ -122,10 +122,10 @@ impl RegisterCoordinator {
         }
         let counters = &mut cx.env_mut().counters;
         *(if update.is_some() { &mut counters.puts } else { &mut counters.gets }) += 1;
-        let request = RegisterRequest::new(source, frame, update);
-        stats.record_start(request.verb(), address.table());
+        let request = RegisterRequest::new(cx.now().instant, source, frame, update);
+        monitor.stats.record_start(request.verb(), address.table());
         let proposer = self.take_or_create(partition, key, address);
-        self.run(cx, stats, proposer, |proposer, cx| proposer.enqueue(cx, request));
+        self.run(cx, monitor, proposer, |proposer, cx| proposer.enqueue(cx, request));
         Ok(())
     }
 
@@ -133,27 +133,27 @@ impl RegisterCoordinator {
     pub(crate) fn handle_expired(
         &mut self,
         cx: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         partition: PartitionId,
         key: ItemKey,
     ) {
         let Some((_, address)) = key.parts().filter(|_| earlier_owners(cx, partition).next().is_none()) else { return };
         let (proposer, deadline) =
             (self.take_or_create(partition, key, address), cx.now().instant.after(EXPIRY_TIMEOUT));
-        self.run(cx, stats, proposer, |proposer, _| proposer.schedule_expiry(deadline));
+        self.run(cx, monitor, proposer, |proposer, _| proposer.schedule_expiry(deadline));
     }
 
     /// Handles an owner's response to a request for its vote. `frame` is `None` if the request could not be sent.
     pub(crate) fn handle_response(
         &mut self,
         cx: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         (peer, step_id): (PeerIndex, u64),
         frame: Option<Frame>,
     ) {
         // The peer has a different replica configuration. The round restarts once the two nodes agree.
         if frame.as_ref().and_then(Frame::kind) != Some(Kind::ReplicaConfigReply) {
-            self.resume(cx, stats, step_id, |proposer, _| {
+            self.resume(cx, monitor, step_id, |proposer, _| {
                 let frame = frame.filter(|frame| frame.kind() == Some(Kind::Vote));
                 proposer.handle_vote(peer, frame.and_then(|frame| Vote::decode(frame.body).ok()));
             });
@@ -163,20 +163,25 @@ impl RegisterCoordinator {
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         step_id: u64,
         copy: LocalCopy,
     ) {
-        self.resume(cx, stats, step_id, |proposer, cx| proposer.handle_local_read(cx, copy));
+        self.resume(cx, monitor, step_id, |proposer, cx| proposer.handle_local_read(cx, copy));
     }
 
-    pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, step_id: u64) {
-        self.resume(cx, stats, step_id, |proposer, cx| proposer.handle_durable(cx));
+    pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, step_id: u64) {
+        self.resume(cx, monitor, step_id, |proposer, cx| proposer.handle_durable(cx));
     }
 
-    pub(crate) fn handle_peer_down(&mut self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, peer: PeerIndex) {
+    pub(crate) fn handle_peer_down(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        monitor: &mut RequestMonitor,
+        peer: PeerIndex,
+    ) {
         for step_id in self.proposers.keys().copied().collect::<Vec<_>>() {
-            self.handle_response(cx, stats, (peer, step_id), None);
+            self.handle_response(cx, monitor, (peer, step_id), None);
         }
     }
 
@@ -184,12 +189,12 @@ impl RegisterCoordinator {
     pub(crate) fn restart(
         &mut self,
         cx: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         is_selected: impl Fn(PartitionId) -> bool,
     ) {
         let selected = self.proposers.values().filter(|proposer| is_selected(proposer.partition));
         for step_id in selected.map(|proposer| proposer.step_id).collect::<Vec<_>>() {
-            self.resume(cx, stats, step_id, |proposer, _| proposer.restart());
+            self.resume(cx, monitor, step_id, |proposer, _| proposer.restart());
         }
     }
 
@@ -197,9 +202,9 @@ impl RegisterCoordinator {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>, stats: &mut RequestStats) {
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor) {
         while let Some(&(_, step_id)) = self.timers.first().filter(|(at, _)| *at <= cx.now().instant) {
-            self.resume(cx, stats, step_id, Proposer::handle_timer);
+            self.resume(cx, monitor, step_id, Proposer::handle_timer);
         }
     }
 
@@ -207,12 +212,12 @@ impl RegisterCoordinator {
     fn resume(
         &mut self,
         cx: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         step_id: u64,
         input: impl FnOnce(&mut Proposer, &mut RoundContext<'_, '_>),
     ) {
         if let Some(proposer) = self.take(step_id) {
-            self.run(cx, stats, proposer, input);
+            self.run(cx, monitor, proposer, input);
         }
     }
 
@@ -233,11 +238,11 @@ impl RegisterCoordinator {
     fn run(
         &mut self,
         shard: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         mut proposer: Box<Proposer>,
         input: impl FnOnce(&mut Proposer, &mut RoundContext<'_, '_>),
     ) {
-        let (cx, previous_step) = (&mut RoundContext { shard, stats, shared: &mut self.shared }, proposer.step_id);
+        let (cx, previous_step) = (&mut RoundContext { shard, monitor, shared: &mut self.shared }, proposer.step_id);
         input(&mut proposer, cx);
         proposer.advance(cx);
         let Some(wake_at) = proposer.wake_at() else {

@@ -31,7 +31,7 @@ use super::request::{RegisterRequest, RoundSummary};
 use super::tally::Tally;
 use crate::env::{Correlation, InjectedBug, Ticket, remaining_ms};
 use crate::local::{LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
-use crate::requests::{RequestStats, Verb};
+use crate::requests::{RequestMonitor, Verb};
 
 /// Maximum number of requests in one round. The receipts of a whole batch must fit into the record.
 const BATCH_MAX: usize = CALLERS_MAX;
@@ -62,7 +62,7 @@ impl ProposerShared {
 /// Everything outside of a [`Proposer`] that it needs to handle one input.
 pub(super) struct RoundContext<'a, 'b> {
     pub(super) shard: &'a mut ShardContext<'b>,
-    pub(super) stats: &'a mut RequestStats,
+    pub(super) monitor: &'a mut RequestMonitor,
     pub(super) shared: &'a mut ProposerShared,
 }
 
@@ -240,19 +240,19 @@ impl Proposer {
         if !state.is_changed() && (self.batch.is_empty() || skips_vote) {
             self.reply(cx, known, &tally);
         } else if !state.is_changed() && self.refusals == 0 && confirms_read(env, item) {
-            cx.stats.registers.peek_rounds += 1;
+            cx.monitor.stats.registers.peek_rounds += 1;
             let request = PeekRequest { address: self.address.clone(), known };
             let frame = Frame::encode(self.header(cx.shard, Kind::Peek), &request);
             self.start_vote(cx.shard, Phase::Peek(known), tally, frame);
         } else if may_reuse_ballot {
-            cx.stats.registers.accept_rounds += 1;
+            cx.monitor.stats.registers.accept_rounds += 1;
             self.propose(cx.shard, stored, tally, known.ballot, state);
         } else if !item.is_at_rest() && !is_own_ballot && !std::mem::replace(&mut self.has_yielded, true) {
             // Another coordinator is between its two phases. Outbidding it every time would starve it.
             let vote_time = cx.shared.vote_time.max(VOTE_TIME.0);
             self.pause(cx.shard, vote_time * 2, vote_time);
         } else {
-            cx.stats.registers.prepare_rounds += 1;
+            cx.monitor.stats.registers.prepare_rounds += 1;
             cx.shard.env_mut().counters.cas_unfinished_items += u64::from(!item.is_at_rest());
             self.prepare(cx.shard, stored, tally, item.clone());
         }
@@ -410,15 +410,15 @@ impl Proposer {
             contended: self.refusals > 0 || self.batch.iter().chain(&self.queue).any(RegisterRequest::is_competing),
         };
         (self.refusals, self.expiry_deadline) = (0, None);
-        cx.stats.registers.batch_size.record(self.batch.len() as u64);
-        self.batch.drain(..).for_each(|request| cx.shared.release(request).reply(cx.shard, cx.stats, &summary));
+        cx.monitor.stats.registers.batch_size.record(self.batch.len() as u64);
+        self.batch.drain(..).for_each(|request| cx.shared.release(request).reply(cx.shard, cx.monitor, &summary));
     }
 
     fn fail_batch(&mut self, cx: &mut RoundContext<'_, '_>, tally: &Tally) {
         let reason = tally.describe_missing(cx.shard.env());
         self.expiry_deadline = None;
         for request in self.batch.drain(..) {
-            cx.shared.release(request).fail_undecided(cx.shard, cx.stats, &reason);
+            cx.shared.release(request).fail_undecided(cx.shard, cx.monitor, &reason);
         }
     }
 
@@ -429,9 +429,9 @@ impl Proposer {
             let request = cx.shared.release(request);
             if request.is_proposed {
                 // Only the sender can retry it. An error from the next owner would claim that nothing was applied.
-                request.fail_undecided(cx.shard, cx.stats, &failure.message);
+                request.fail_undecided(cx.shard, cx.monitor, &failure.message);
             } else if request.frame.header.forwarded() && failure.code != FailureCode::Stale {
-                request.fail(cx.shard, cx.stats, failure);
+                request.fail(cx.shard, cx.monitor, failure);
             } else {
                 let RegisterRequest { source, frame, .. } = request;
                 cx.shard.notify(ShardEvent::ForwardToOwner { source, frame, partition: self.partition });
@@ -481,7 +481,7 @@ impl Proposer {
         let is_overdue = |request: &mut RegisterRequest| request.deadline <= now;
         let mut queue = Vec::from(std::mem::take(&mut self.queue));
         for request in self.batch.extract_if(.., is_overdue).chain(queue.extract_if(.., is_overdue)) {
-            cx.shared.release(request).fail_undecided(cx.shard, cx.stats, &reason);
+            cx.shared.release(request).fail_undecided(cx.shard, cx.monitor, &reason);
         }
         self.queue = queue.into();
         self.expiry_deadline.take_if(|deadline| *deadline <= now);

@@ -8,7 +8,7 @@ use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Ki
 use super::RegisterResult;
 use crate::env::{InjectedBug, ShardEnv, Source, deadline_of};
 use crate::local::ShardContext;
-use crate::requests::{RequestStats, Verb, checksum_mismatch, validate_times, validate_value_size};
+use crate::requests::{RequestMonitor, Verb, checksum_mismatch, validate_times, validate_value_size};
 
 /// A read or a write that is waiting for a round or is part of one.
 #[derive(Debug)]
@@ -16,6 +16,7 @@ pub(super) struct RegisterRequest {
     pub(super) source: Source,
     /// The original frame, kept so that the request can be forwarded.
     pub(super) frame: Frame,
+    started_at: Instant,
     pub(super) deadline: Instant,
     /// The decoded write, or `None` for a read.
     update: Option<UpdateRequest>,
@@ -34,9 +35,9 @@ pub(super) struct RoundSummary {
 }
 
 impl RegisterRequest {
-    pub(super) fn new(source: Source, frame: Frame, update: Option<UpdateRequest>) -> Self {
+    pub(super) fn new(started_at: Instant, source: Source, frame: Frame, update: Option<UpdateRequest>) -> Self {
         let deadline = deadline_of(source, &frame.header);
-        Self { source, frame, deadline, update, is_proposed: false, evaluation: None, read: None }
+        Self { source, frame, started_at, deadline, update, is_proposed: false, evaluation: None, read: None }
     }
 
     pub(super) const fn verb(&self) -> Verb {
@@ -80,12 +81,12 @@ impl RegisterRequest {
     }
 
     /// Sends the result of the last evaluation, which a quorum has confirmed.
-    pub(super) fn reply(mut self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, round: &RoundSummary) {
+    pub(super) fn reply(mut self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, round: &RoundSummary) {
         let header = |kind| cx.env().response_header(kind, self.frame.header.correlation);
         let Some(evaluation) = self.evaluation else {
             let read = self.read.as_ref().expect("a round replies only to the requests that it has evaluated");
             let bytes = Frame::encode(header(Kind::GetReply), read);
-            return self.succeed(cx, stats, RegisterResult::Read, bytes);
+            return self.succeed(cx, monitor, RegisterResult::Read, bytes);
         };
         let header = header(Kind::UpdateReply);
         let (result, reply) = match evaluation {
@@ -112,33 +113,34 @@ impl RegisterRequest {
                      table must start with the current time, as a UUIDv7 does; read the item to see its state",
                     cx.env().config.skew_max.as_secs()
                 );
-                return self.fail(cx, stats, &Failure::new(FailureCode::OutcomeUnknown, message));
+                return self.fail(cx, monitor, &Failure::new(FailureCode::OutcomeUnknown, message));
             }
             Evaluation::Conflict => {
                 let message = "the write ID was already used for a different request; use a new ID for each write";
-                return self.fail(cx, stats, &Failure::new(FailureCode::Conflict, message));
+                return self.fail(cx, monitor, &Failure::new(FailureCode::Conflict, message));
             }
         };
         let header = if self.frame.header.is_repeat() { header.as_repeat() } else { header };
-        self.succeed(cx, stats, result, Frame::encode(header, &reply));
+        self.succeed(cx, monitor, result, Frame::encode(header, &reply));
     }
 
     fn succeed(
         &self,
         cx: &mut ShardContext<'_>,
-        stats: &mut RequestStats,
+        monitor: &mut RequestMonitor,
         result: RegisterResult,
         reply: bytes::Bytes,
     ) {
         let latency = cx.now().instant.since(self.source.arrived);
-        stats.record_success(self.verb(), latency);
-        stats.registers.latency.record_time(latency);
-        stats.registers.record_result(result);
+        monitor.stats.record_success(self.verb(), latency);
+        monitor.stats.registers.latency.record_time(latency);
+        monitor.stats.registers.record_result(result);
+        monitor.slow_log.record_frame(cx, self.source, &self.frame, self.started_at, None);
         cx.env_mut().reply(self.source, reply);
     }
 
     /// Fails a request that no quorum has confirmed, and says whether it may still be applied.
-    pub(super) fn fail_undecided(self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, reason: &str) {
+    pub(super) fn fail_undecided(self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, reason: &str) {
         let failure = if self.update.is_none() {
             Failure::new(FailureCode::QuorumNotMet, reason)
         } else if self.is_proposed && !cx.env().has_bug(InjectedBug::ReportUnknownAsNotApplied) {
@@ -146,16 +148,17 @@ impl RegisterRequest {
         } else {
             Failure::new(FailureCode::NotApplied, reason)
         };
-        self.fail(cx, stats, &failure);
+        self.fail(cx, monitor, &failure);
     }
 
-    pub(super) fn fail(self, cx: &mut ShardContext<'_>, stats: &mut RequestStats, failure: &Failure) {
-        stats.record_failure(self.verb(), failure.code);
-        stats.registers.record_result(match self.update {
+    pub(super) fn fail(self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, failure: &Failure) {
+        monitor.stats.record_failure(self.verb(), failure.code);
+        monitor.stats.registers.record_result(match self.update {
             None => RegisterResult::ReadFailed,
             Some(_) if failure.code.may_have_applied() => RegisterResult::OutcomeUnknown,
             Some(_) => RegisterResult::NotApplied,
         });
+        monitor.slow_log.record_frame(cx, self.source, &self.frame, self.started_at, Some(failure.code));
         cx.env_mut().reply_failure(self.source, self.frame.header.correlation, failure);
     }
 }

@@ -196,7 +196,7 @@ impl Forwarder {
             let code = if forward.kind == Kind::Update { FailureCode::NotApplied } else { FailureCode::QuorumNotMet };
             Failure::new(code, format!("cannot reach any owner of partition {}", forward.partition))
         }));
-        replicator.slow_log.record_forward(cx, &forward, Some(failure.code));
+        replicator.monitor.slow_log.record_forward(cx, &forward, Some(failure.code));
         replicator.send_failure(cx, verb, source, correlation, &failure);
     }
 
@@ -251,7 +251,7 @@ impl Forwarder {
         }
         forward.peer = peer;
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
-        replicator.slow_log.record_forward(cx, &forward, code);
+        replicator.monitor.slow_log.record_forward(cx, &forward, code);
         let body = failure.map_or(frame.body, |failure| encode_control(&forward.final_failure(failure)));
         // The `forwarded` flag tells the client that it should send such requests to another node in the future.
         let header = Header { correlation: forward.correlation, ..frame.header }.as_forwarded();
@@ -297,7 +297,7 @@ pub(super) fn hedge_forward(replicator: &mut Replicator, cx: &mut ShardContext<'
 /// Fails a forwarded request whose deadline has passed. A put may still take effect, and the error says so.
 pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
     let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
-    replicator.slow_log.record_forward(cx, &forward, Some(FailureCode::TimedOut));
+    replicator.monitor.slow_log.record_forward(cx, &forward, Some(FailureCode::TimedOut));
     let name = cx.env().view.name_of(forward.peer);
     let message = match forward.kind {
         Kind::Put | Kind::Update => {

@@ -147,6 +147,7 @@ pub(crate) use in_flight::{InFlightRequests, OPERATIONS_MAX};
 pub(super) use range::RangeCoordinator;
 pub(super) use restart::RequestRestarter;
 pub use slow_log::{PeerTiming, SlowRequest};
+pub(super) use stats::RequestMonitor;
 pub use stats::{PEERS_MAX, RequestStats, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 pub(super) use validate::validate_table;
 pub(super) use write::{checksum_mismatch, validate_times, validate_value_size};

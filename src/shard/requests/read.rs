@@ -237,7 +237,7 @@ impl ReadCoordinator {
         // Only owners have a slot, so `None` means that the peer is a fallback.
         let slot = operation.owners.slot_of(peer);
         if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
-            replicator.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, now.instant));
+            replicator.monitor.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, now.instant));
             operation.timings.record_reply(slot, now);
         }
         let reply = match ReadReply::decode(frame.body) {
@@ -558,7 +558,7 @@ impl ReadCoordinator {
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
         let (ClientRequest::Get { w, .. }, Some(read)) = (&operation.request, &operation.read) else { return };
-        replicator.stats.record_quorum(Verb::Get, cx.now().instant.since(operation.sent_at));
+        replicator.monitor.stats.record_quorum(Verb::Get, cx.now().instant.since(operation.sent_at));
         let up_to_date = match read.quorum.response() {
             GetResponse::Reply => return replicator.finish_get(cx, id),
             GetResponse::Fail { .. } => return replicator.fail(cx, id),

@@ -35,8 +35,7 @@ use super::fallback::{hint_failed_owners, send_hint};
 use super::in_flight::{InFlightRequests, shard_bytes_max};
 use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage};
 use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_put_reply};
-use super::slow_log::SlowLog;
-use super::stats::{RequestStats, Verb};
+use super::stats::{RequestMonitor, Verb};
 use super::timers::TimerKind;
 use crate::env::{BUDGET_MS_DEFAULT, InjectedBug, Source, Ticket};
 use crate::local::{LocalCopy, ShardContext, StoredItem};
@@ -48,15 +47,14 @@ use crate::local::{LocalCopy, ShardContext, StoredItem};
 #[derive(Debug)]
 pub(crate) struct Replicator {
     pub(crate) in_flight: InFlightRequests,
-    pub(crate) stats: RequestStats,
-    pub(crate) slow_log: SlowLog,
+    pub(crate) monitor: RequestMonitor,
 }
 
 impl Replicator {
     /// Creates the replicator for one of the node's `shards` shards, which share the node's memory budget.
     pub(super) fn new(shards: u16) -> Self {
         let in_flight = InFlightRequests::new(shard_bytes_max(shards));
-        Self { in_flight, stats: RequestStats::default(), slow_log: SlowLog::default() }
+        Self { in_flight, monitor: RequestMonitor::default() }
     }
 
     /// Admits an operation and returns its ID.
@@ -67,7 +65,7 @@ impl Replicator {
         self.in_flight.check_capacity()?;
         cx.env().check_owner_limit(operation.partition)?;
         operation.timings.record_start(cx.now());
-        self.stats.record_start(operation.request.verb(), operation.address.table());
+        self.monitor.stats.record_start(operation.request.verb(), operation.address.table());
         Ok(self.in_flight.insert(operation))
     }
 
@@ -207,7 +205,7 @@ impl Replicator {
             cx.env_mut().counters.responses_ignored += 1;
             return;
         };
-        self.stats.record_round_trip(peer, latency);
+        self.monitor.stats.record_round_trip(peer, latency);
         operation.timings.record_reply(slot, cx.now());
         write.add_result(slot, ReplicaAck::Stored { fsynced: reply.fsynced });
         self.poll_write(cx, id);
@@ -340,11 +338,11 @@ impl Replicator {
     pub(super) fn finish_get(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let now = cx.now();
         let Some(operation) = self.in_flight.remove(id) else { return };
-        self.slow_log.record(now, &operation, None);
+        self.monitor.slow_log.record(now, &operation, None);
         cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         if let Some(live_versions) = send_get_reply(cx, &operation) {
-            self.stats.record_versions(live_versions);
-            self.stats.record_success(Verb::Get, now.instant.since(operation.arrived_at));
+            self.monitor.stats.record_versions(live_versions);
+            self.monitor.stats.record_success(Verb::Get, now.instant.since(operation.arrived_at));
         }
     }
 
@@ -352,9 +350,9 @@ impl Replicator {
     fn finish_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let now = cx.now();
         let Some(operation) = self.in_flight.get_mut(id) else { return };
-        self.stats.record_quorum(Verb::Put, now.instant.since(operation.sent_at));
-        self.stats.record_success(Verb::Put, now.instant.since(operation.arrived_at));
-        self.slow_log.record(now, operation, None);
+        self.monitor.stats.record_quorum(Verb::Put, now.instant.since(operation.sent_at));
+        self.monitor.stats.record_success(Verb::Put, now.instant.since(operation.arrived_at));
+        self.monitor.slow_log.record(now, operation, None);
         cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         send_put_reply(cx, operation);
         let all_replied = operation.write.as_ref().is_none_or(WriteQuorum::all_replied);
@@ -379,7 +377,7 @@ impl Replicator {
         cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         repair_missed_owners(cx, &operation);
         let failure = quorum_failure(cx, &operation);
-        self.slow_log.record(now, &operation, Some(failure.code));
+        self.monitor.slow_log.record(now, &operation, Some(failure.code));
         self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, &failure);
     }
 
@@ -401,7 +399,7 @@ impl Replicator {
         correlation: u64,
         failure: &Failure,
     ) {
-        self.stats.record_failure(verb, failure.code);
+        self.monitor.stats.record_failure(verb, failure.code);
         cx.env_mut().reply_failure(source, correlation, failure);
     }
 }

@@ -28,7 +28,7 @@ use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Instant, PartitionId, TableName, WriteId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{FailureCode, Frame, GetRequest, Kind, PutRequest};
+use quorate_protocol::wire::{FailureCode, Frame, GetRequest, Kind, PutRequest, UpdateRequest};
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
 use super::stats::Verb;
@@ -188,17 +188,19 @@ impl SlowLog {
         );
     }
 
-    /// Logs a get or put whose deadline passed before the shard could start it, if it was slow.
-    pub(crate) fn record_expired(
+    /// Logs a get or write without per-peer timings, if it was slow: one that expired in the queue, or one for a
+    /// linearizable item.
+    pub(crate) fn record_frame(
         &mut self,
         cx: &ShardContext<'_>,
         source: Source,
         frame: &Frame,
-        failure: FailureCode,
+        started_at: Instant,
+        failure: Option<FailureCode>,
     ) {
         let Some(kind) = frame.kind().filter(|kind| Verb::from_kind(*kind).is_some()) else { return };
         let request = (kind, &frame.body, frame.header.correlation);
-        self.record_uncoordinated(cx, source, request, cx.now().instant, None, Some(failure));
+        self.record_uncoordinated(cx, source, request, started_at, None, failure);
     }
 
     /// Logs a get or put that this shard did not coordinate, if it was slow. The details are decoded from the request
@@ -237,6 +239,10 @@ impl SlowLog {
 fn decode_summary(kind: Kind, body: &bytes::Bytes) -> Option<(Verb, Address, Option<WriteId>)> {
     match Verb::from_kind(kind)? {
         Verb::Get => GetRequest::decode(body.clone()).ok().map(|request| (Verb::Get, request.address, None)),
+        Verb::Put if kind == Kind::Update => {
+            let request = UpdateRequest::decode(body.clone()).ok()?;
+            Some((Verb::Put, request.address, Some(request.write_id)))
+        }
         Verb::Put => {
             let request = PutRequest::decode(body.clone()).ok()?;
             Some((Verb::Put, request.address, Some(request.write_id)))

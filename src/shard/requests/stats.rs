@@ -93,6 +93,13 @@ impl TableRequestStats {
     }
 }
 
+/// The statistics and the slow-request log, to which coordinators report their client requests.
+#[derive(Debug, Default)]
+pub(crate) struct RequestMonitor {
+    pub(crate) stats: RequestStats,
+    pub(crate) slow_log: super::slow_log::SlowLog,
+}
+
 /// Request statistics of one shard, accumulated since the process started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestStats {

@@ -22,7 +22,7 @@ use quorate_protocol::version::{ConflictPolicy, Siblings, checksum};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
     Body, ClusterSpec, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply, InspectRequest, Kind,
-    PutReply, PutRequest, RangeReply, ScanReply, TableRecord, WriteMode, decode_control,
+    PutReply, PutRequest, RangeReply, ScanReply, TableRecord, UpdateReply, WriteMode, decode_control,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -58,6 +58,7 @@ pub(super) struct Packet {
 pub(super) enum Response {
     Get(GetReply),
     Put(PutReply),
+    Update(UpdateReply),
     Inspect(InspectReply),
     Range(RangeReply),
     Scan(ScanReply),
@@ -403,6 +404,7 @@ impl TestCluster {
                 let response = match frame.kind() {
                     Some(Kind::GetReply) => Response::Get(GetReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::PutReply) => Response::Put(PutReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::UpdateReply) => Response::Update(UpdateReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::InspectReply) => Response::Inspect(InspectReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::RangeReply) => Response::Range(RangeReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::ScanReply) => Response::Scan(ScanReply::decode(frame.body.clone()).unwrap()),

@@ -26,6 +26,7 @@ mod purge;
 mod range;
 mod rebalance;
 mod recheck;
+mod registers;
 mod replica;
 mod retries;
 mod scan;

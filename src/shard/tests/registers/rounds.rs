@@ -1,0 +1,222 @@
+//! Tests of I16 (registers are linearizable), of the fast paths and of progress.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::register::{Change, Condition, Outcome};
+use quorate_protocol::types::{Durability, Expiry, WallTime};
+use quorate_protocol::wire::{Body, FailureCode, Frame, Header, Kind, MergeRequest, RangeRequest};
+
+use super::{ALL, Scenario, check, check_on, decision, number};
+use crate::InjectedBug;
+use crate::tests::anti_entropy::{locate, run_exchanges, shard, three_nodes};
+use crate::tests::cluster::{Packet, Response, address, put_request};
+use crate::tests::purge::{assert_nothing_stored, ranked_owners, restart};
+use crate::tests::rebalance::{change_layout, joint_phase_exchanges, three_owners_of};
+
+/// Returns the number of rounds that a node began with a `Peek`, an `Accept` and a `Prepare`.
+fn rounds(s: &Scenario, at: usize) -> [u64; 3] {
+    let stats = &shard(&s.cluster, at).request_stats().registers;
+    [stats.peek_rounds, stats.accept_rounds, stats.prepare_rounds]
+}
+
+/// Merges one node's record into another's, as anti-entropy does.
+fn copy(s: &mut Scenario, from: usize, to: usize) {
+    let header = shard(&s.cluster, from).env.request_header(Kind::Merge, 0, 0, locate(&s.cluster, &s.k).0);
+    let frame = Frame::from_trusted(MergeRequest::encode_frame(header, &s.k, &s.stored(from)));
+    s.cluster.deliver(Packet { from, to, frame });
+}
+
+/// Reads the item as a client of a range read does.
+fn read_by_range(s: &mut Scenario, at: usize, nodes: &[usize]) -> Option<i64> {
+    let id = s.cluster.send_request(at, Kind::Range, RangeRequest::from(s.k.clone()).to_body().into());
+    let Response::Range(mut page) = s.finish(id, nodes)? else { return None };
+    number(page.items.pop()?.1.map(Response::Get).or_else(|| s.read(at, nodes)))
+}
+
+fn put_for_a_second(s: &mut Scenario) {
+    let expires_at = Expiry::relative(Duration::from_secs(1)).unwrap();
+    s.write(0, &ALL, Condition::None, Change::Put { value: "7".into(), expires_at, preserved_time: None });
+}
+
+#[test]
+fn one_of_64_put_if_absent_wins_across_coordinators() {
+    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let send = |client: usize| {
+        let request = s.request(Condition::Absent, Change::put(client.to_string()));
+        s.send(client % 3, &request)
+    };
+    let ids: Vec<u64> = (0..64).map(send).collect();
+    let losers: Vec<_> = ids.into_iter().filter_map(|id| decision(s.finish(id, &ALL)).current).collect();
+    let winner = s.get();
+    assert_eq!(losers.len(), 63);
+    assert!(losers.iter().all(|seen| seen.token == winner.token && seen.versions[0].value == winner.versions[0].value));
+}
+
+#[test]
+fn read_of_an_absent_item_writes_nothing() {
+    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let revision = s.get().revision().unwrap();
+    assert_eq!(s.write(1, &ALL, Condition::Present, Change::Delete).outcome, Outcome::ConditionFailed);
+    assert_nothing_stored(&s.cluster);
+    assert_eq!(s.write(2, &ALL, Condition::Revision(revision), Change::put("v")).outcome, Outcome::Applied);
+}
+
+#[test]
+fn second_write_takes_one_round_trip() {
+    check(&[], ([1, 1, 1], [1, 0, 0]), |s| {
+        let id = s.send_add(0, 1);
+        let is_accept = |packet: &Packet| matches!(packet.frame.kind(), Some(Kind::Accept | Kind::Vote));
+        assert_eq!(number(s.run(id, is_accept)), Some(2));
+        assert_eq!([0, 1].map(|at| number(s.read(at, &ALL))), [Some(2); 2]);
+        assert_eq!(read_by_range(s, 1, &ALL), Some(2));
+        (rounds(s, 0), rounds(s, 1))
+    });
+}
+
+#[test]
+fn requests_that_wait_for_a_hot_item_share_one_round() {
+    check(&[], [0, 2, 1], |s| {
+        let ids: Vec<u64> = (0..300).map(|_| s.send_add(0, 1)).collect();
+        assert!(ids.into_iter().map(|id| number(s.finish(id, &ALL)).unwrap()).eq(2..302));
+        assert_eq!((shard(&s.cluster, 0).in_flight(), shard(&s.cluster, 0).bytes_in_flight()), (0, 0));
+        rounds(s, 0)
+    });
+}
+
+/// Two clients add in a closed loop through different owners. Each frame takes a millisecond.
+#[test]
+fn two_coordinators_both_make_progress() {
+    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let (mut ids, mut counts) = ([0, 1].map(|at| s.send_add(at, 1)), [0; 2]);
+    for _ in 0..2_000 {
+        for packet in std::mem::take(&mut s.cluster.network) {
+            s.cluster.deliver(packet);
+        }
+        s.cluster.advance(Duration::from_millis(1));
+        for at in 0..2 {
+            if let Some(response) = s.cluster.responses.remove(&ids[at]) {
+                assert!(number(Some(response)).is_some());
+                (ids[at], counts[at]) = (s.send_add(at, 1), counts[at] + 1);
+            }
+        }
+    }
+    assert!(counts.iter().all(|count| *count > 100), "{counts:?}");
+    let last = ids.map(|id| number(s.finish(id, &ALL))).into_iter().max().flatten();
+    assert_eq!(last, Some(counts[0] + counts[1] + 2));
+}
+
+#[test]
+fn unrouted_requests_go_to_the_first_owner_that_is_up() {
+    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let owners = ranked_owners(&s.cluster, &s.k);
+    for first in 0..2 {
+        for &at in &owners[first..] {
+            let body = s.request(Condition::None, Change::add(1)).to_body();
+            let id = s.cluster.send_with_header(at, Kind::Update, body.into(), Header::as_unrouted);
+            assert!(number(s.finish(id, &ALL)).is_some());
+        }
+        assert_eq!(rounds(&s, owners[first]), [0, 2 - first as u64, 1]);
+        s.cluster.crash(owners[first]);
+    }
+}
+
+#[test]
+fn each_kind_of_table_refuses_the_other_kind_of_write() {
+    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let plain = s.cluster.put(0, &put_request(&s.k, 1, "v", &Bytes::new()));
+    s.k = address("k");
+    let id = s.send_add(0, 1);
+    for failure in [plain, s.cluster.wait_response(id)].map(Response::unwrap_failure) {
+        assert!(failure.code == FailureCode::BadInput && failure.message.contains(".cas"), "{failure}");
+    }
+    assert_nothing_stored(&s.cluster);
+}
+
+#[test]
+fn i16_outbid_proposal_is_evaluated_again() {
+    check(&[InjectedBug::AcceptBelowPromise], Some(12), |s| {
+        let delayed = s.send_add(0, 10);
+        assert_eq!(s.add(1, &[1, 2]), Some(2));
+        number(s.finish(delayed, &[0, 2]))
+    });
+}
+
+#[test]
+fn i16_stale_coordinator_builds_on_the_chosen_value() {
+    check(&[InjectedBug::KeepOwnBase, InjectedBug::ReuseForeignBallot], Some(3), |s| {
+        s.add(0, &[0, 1]);
+        s.add(2, &[1, 2])
+    });
+}
+
+#[test]
+fn i16_condition_does_not_fail_on_a_stale_copy() {
+    check(&[InjectedBug::FailOnOwnCopy], Outcome::Applied, |s| {
+        let revision = s.write(0, &[0, 1], Condition::None, Change::add(1)).revision;
+        s.write(2, &[1, 2], Condition::Revision(revision), Change::Delete).outcome
+    });
+}
+
+/// Nodes 0 and 2 hold the same proposal, but node 2 has promised to reject it. A read may show it only by choosing it.
+#[test]
+fn copied_proposal_below_a_promise_is_not_read() {
+    check(&[InjectedBug::ReadIgnoresPromise, InjectedBug::RangeIgnoresPromise], (Some(11), Some(111)), |s| {
+        s.send_add(0, 10);
+        restart(&mut s.cluster, 0);
+        s.cluster.inject_bug(s.bug);
+        let rival = s.send_add(1, 100);
+        s.deliver(rival, &[Kind::Prepare, Kind::Vote], &[1, 2]);
+        copy(s, 0, 2);
+        copy(s, 2, 0);
+        (read_by_range(s, 0, &[0, 2]), number(s.finish(rival, &[1, 2])))
+    });
+}
+
+#[test]
+fn i16_read_does_not_join_a_round_that_began_earlier() {
+    check(&[InjectedBug::JoinRunningRound], Some(2), |s| {
+        let earlier = s.cluster.send_get(0, &s.k, 0);
+        s.deliver(earlier, &[Kind::Peek], &ALL);
+        s.add(1, &[1, 2]);
+        number(s.read(0, &ALL))
+    });
+}
+
+#[test]
+fn i16_round_needs_a_majority_of_the_pending_replica_set() {
+    check_on(
+        || three_owners_of(4),
+        &[InjectedBug::VoteCurrentSetOnly],
+        (Some(2), None),
+        |s| {
+            s.cluster.drop_filter = joint_phase_exchanges(&s.cluster);
+            change_layout(&mut s.cluster, &[0, 1, 3]);
+            run_exchanges(&mut s.cluster);
+            (s.add(3, &ALL), s.add(0, &[0, 2]))
+        },
+    );
+}
+
+#[test]
+fn expired_value_stays_gone_for_a_slow_clock() {
+    check(&[InjectedBug::ExpireWithoutWrite], [Some(7), Some(0), Some(0)], |s| {
+        put_for_a_second(s);
+        let written = s.cluster.now.wall_time.as_millis();
+        [(0, 0), (1, 2_000), (2, 0)].map(|(at, ahead)| {
+            s.cluster.now.wall_time = WallTime::from_millis(written + ahead);
+            read_by_range(s, at, &ALL).or(Some(0))
+        })
+    });
+}
+
+#[test]
+fn expired_value_is_removed_without_a_request() {
+    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    put_for_a_second(&mut s);
+    s.cluster.jump_time(Duration::from_secs(400));
+    (0..3).for_each(|at| s.cluster.sample_clocks(at));
+    run_exchanges(&mut s.cluster);
+    s.cluster.purge();
+    assert_nothing_stored(&s.cluster);
+}
