@@ -16,6 +16,8 @@
 //! If the reply to a write says that it was retried, a sloppy read or one that began before that reply may have shown
 //! an earlier attempt, and its context need not cover the acknowledged one. See `src/docs/consistency.md`.
 //!
+//! Items of `.cas` tables have their own checker, in [`register`].
+//!
 //! # Usage
 //!
 //! Keep one [`ItemHistory`] per item. Record a write before it is first sent, and a reply after it has arrived. All
@@ -28,6 +30,7 @@
 //!   have been replaced, so only the first rule applies. A workload should move on to new items from time to time.
 //! - A reply takes time linear in the number of writes to its item.
 
+pub mod register;
 #[cfg(test)]
 mod tests;
 
