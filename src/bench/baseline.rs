@@ -111,8 +111,8 @@ impl Baseline {
     #[must_use]
     pub fn cpu_us_for(&self, run: &RunReport) -> Option<f64> {
         let (bytes, in_flight) = (mean_value_bytes(run), mean_in_flight(run)?);
-        let OpMix { get, put, delete, scan, range, read_modify_write, insert } = run.settings.mix;
-        if scan + range > 0 {
+        let OpMix { get, put, delete, scan, range, read_modify_write, insert, add } = run.settings.mix;
+        if scan + range + add > 0 {
             return None;
         }
         let (reads, writes) = (get + read_modify_write, put + delete + insert + read_modify_write);

@@ -48,7 +48,8 @@ pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
     let count = timeline.iter().map(|second| second.operations).sum::<u64>();
     let p99 = p99s_us.iter().sum::<f64>() / p99s_us.len().max(1) as f64;
     let latency = distribution(count, p99);
-    let operations = OpStats { count, errors: BTreeMap::new(), latency: latency.clone(), service: latency };
+    let operations =
+        OpStats { count, errors: BTreeMap::new(), failed_conditions: 0, latency: latency.clone(), service: latency };
     let process = |name: &str, cpu_us: u64| ProcessStats {
         name: name.to_owned(),
         is_server: name != "client",

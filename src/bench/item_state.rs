@@ -238,6 +238,12 @@ impl ItemState {
             .expect("the table name was validated and the keys are short")
     }
 
+    /// Returns the address of the counter that all workers of all processes share.
+    pub(crate) fn counter_address(&self) -> Address {
+        Address::new(self.table.as_bytes().clone(), "counter".into(), Bytes::new())
+            .expect("the table name was validated")
+    }
+
     /// Prepares to check a range read for stale values. Returns the last acknowledged write of each item that a read
     /// starting at `first` may cover. Only items that this process writes are included, and none without `--verify`.
     pub(crate) fn begin_range(&self, first: u64) -> Vec<(u64, Option<AckedSequence>)> {

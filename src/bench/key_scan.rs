@@ -124,6 +124,7 @@ impl KeyScan {
             let put = if was_sent.replace(true) { put.write_id(id) } else { put.unused_write_id(id) };
             let put = match context {
                 Some(context) => put.context(context),
+                None if address.table().is_linearizable() => put,
                 None => put.sibling(),
             };
             put.timeout(self.timeout).send().await
@@ -140,6 +141,8 @@ impl KeyScan {
     async fn adopt_key(&self, key: u64) -> Result<bool, LoadError> {
         let read = self.read(key).await.map_err(|source| LoadError::prepare(key, "read", source))?;
         match self.items.borrow_mut().adopt(key, &read, &self.values) {
+            // A revision does not tell a deleted item from one that was never written.
+            true if read.revision().is_some() => Ok(!read.is_absent()),
             true => Ok(!read.context.has_seen_nothing()),
             false => Err(LoadError::ForeignValue { key }),
         }

@@ -23,14 +23,16 @@ pub enum OpKind {
     Range,
     /// Reads an item and then writes it with the causal context returned by that read.
     ReadModifyWrite,
-    /// Writes a new item.
+    /// Writes a new item. In a `.cas` table, it does so only if the item is absent.
     Insert,
+    /// Adds 1 to a counter that all workers share. Needs a `.cas` table.
+    Add,
 }
 
 impl OpKind {
     /// All operation types, in report order.
-    pub const ALL: [Self; 7] =
-        [Self::Get, Self::Put, Self::Delete, Self::Scan, Self::Range, Self::ReadModifyWrite, Self::Insert];
+    pub const ALL: [Self; 8] =
+        [Self::Get, Self::Put, Self::Delete, Self::Scan, Self::Range, Self::ReadModifyWrite, Self::Insert, Self::Add];
 
     /// Returns the operation's name in reports and on the command line.
     #[must_use]
@@ -43,6 +45,7 @@ impl OpKind {
             Self::Range => "range",
             Self::ReadModifyWrite => "rmw",
             Self::Insert => "insert",
+            Self::Add => "add",
         }
     }
 
@@ -56,6 +59,7 @@ impl OpKind {
             Self::Range => 4,
             Self::ReadModifyWrite => 5,
             Self::Insert => 6,
+            Self::Add => 7,
         }
     }
 }
@@ -77,6 +81,8 @@ pub struct OpMix {
     pub read_modify_write: u32,
     /// Relative weight of puts of new keys (YCSB D and E).
     pub insert: u32,
+    /// Relative weight of additions to one shared counter.
+    pub add: u32,
 }
 
 impl OpMix {
@@ -91,6 +97,7 @@ impl OpMix {
             OpKind::Range => self.range,
             OpKind::ReadModifyWrite => self.read_modify_write,
             OpKind::Insert => self.insert,
+            OpKind::Add => self.add,
         }
     }
 
@@ -103,6 +110,7 @@ impl OpMix {
             OpKind::Range => &mut self.range,
             OpKind::ReadModifyWrite => &mut self.read_modify_write,
             OpKind::Insert => &mut self.insert,
+            OpKind::Add => &mut self.add,
         }
     }
 
@@ -117,7 +125,7 @@ impl OpMix {
         OpKind::ALL.into_iter().filter(|kind| self.weight(*kind) > 0)
     }
 
-    /// Returns whether the workload includes any operation that modifies items.
+    /// Returns whether the workload includes any operation that modifies items other than the shared counter.
     #[must_use]
     pub const fn has_writes(&self) -> bool {
         self.put > 0 || self.delete > 0 || self.read_modify_write > 0 || self.insert > 0

@@ -34,8 +34,17 @@ pub(crate) struct CompletedOp {
     /// The time at which the request was actually sent.
     pub(crate) sent: Instant,
     pub(crate) completed: Instant,
-    /// The name of the error, if the operation failed.
-    pub(crate) error: Option<&'static str>,
+    pub(crate) outcome: OpOutcome,
+}
+
+/// The outcome of a completed benchmark operation.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum OpOutcome {
+    Success,
+    /// The cluster served a conditional write and did not apply it, which is not an error.
+    ConditionFailed,
+    /// The operation failed with the named error.
+    Error(&'static str),
 }
 
 /// A collector of the latencies and errors of one load generator process.
@@ -55,6 +64,7 @@ struct OpHistograms {
     latency: Histogram<u64>,
     service: Histogram<u64>,
     errors: BTreeMap<&'static str, u64>,
+    failed_conditions: u64,
 }
 
 impl Recorder {
@@ -78,24 +88,28 @@ impl Recorder {
 
     /// Records the latency and outcome of a completed operation.
     pub(crate) fn record(&mut self, op: CompletedOp) {
-        let CompletedOp { kind, slot, sent, completed, error } = op;
+        let CompletedOp { kind, slot, sent, completed, outcome } = op;
+        let is_error = matches!(outcome, OpOutcome::Error(_));
         let latency = micros(slot.intended, completed);
         if !slot.is_measured {
-            return self.warmup.record(completed, latency, error.is_some());
+            return self.warmup.record(completed, latency, is_error);
         }
-        self.measured.record(completed, latency, error.is_some());
+        self.measured.record(completed, latency, is_error);
         let counts = self.kinds.get_mut(kind.index()).expect("the array has an entry for every operation type");
         let counts = counts.get_or_insert_with(|| OpHistograms {
             latency: histogram(),
             service: histogram(),
             errors: BTreeMap::new(),
+            failed_conditions: 0,
         });
         counts.latency.saturating_record(latency);
         if self.loop_kind == LoopKind::Open {
             counts.service.saturating_record(micros(sent, completed));
         }
-        if let Some(name) = error {
-            *counts.errors.entry(name).or_default() += 1;
+        match outcome {
+            OpOutcome::Success => {}
+            OpOutcome::ConditionFailed => counts.failed_conditions += 1,
+            OpOutcome::Error(name) => *counts.errors.entry(name).or_default() += 1,
         }
     }
 
@@ -118,14 +132,17 @@ impl Recorder {
     /// if they were requested, the latency histograms of each second.
     pub(crate) fn finish(self) -> (BTreeMap<String, OpStats>, Vec<SecondStats>, Vec<LatencyDistribution>) {
         let operations = OpKind::ALL.into_iter().zip(self.kinds).filter_map(|(kind, counts)| {
-            let OpHistograms { latency, service, errors } = counts?;
+            let OpHistograms { latency, service, errors, failed_conditions } = counts?;
             let latency = LatencyDistribution::from_histogram(&latency);
             let service = match self.loop_kind {
                 LoopKind::Closed => latency.clone(),
                 LoopKind::Open => LatencyDistribution::from_histogram(&service),
             };
             let errors = errors.into_iter().map(|(name, count)| (name.to_owned(), count)).collect();
-            Some((kind.name().to_owned(), OpStats { count: latency.count(), errors, latency, service }))
+            Some((
+                kind.name().to_owned(),
+                OpStats { count: latency.count(), errors, failed_conditions, latency, service },
+            ))
         });
         let operations = operations.collect();
         let (seconds, distributions) = self.measured.finish();
@@ -217,7 +234,13 @@ mod tests {
     fn completed_op(started_at: Instant, intended_ms: u64, sent_ms: u64, completed_ms: u64) -> CompletedOp {
         let at = |ms| started_at + Duration::from_millis(ms);
         let slot = SendSlot { intended: at(intended_ms), taken: at(sent_ms), is_measured: true };
-        CompletedOp { kind: OpKind::Put, slot, sent: at(sent_ms), completed: at(completed_ms), error: None }
+        CompletedOp {
+            kind: OpKind::Put,
+            slot,
+            sent: at(sent_ms),
+            completed: at(completed_ms),
+            outcome: OpOutcome::Success,
+        }
     }
 
     #[test]
@@ -238,7 +261,8 @@ mod tests {
     fn errors_are_counted_by_name_and_included_in_latencies() {
         let started_at = Instant::now();
         let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Percentiles, started_at, started_at, 2);
-        recorder.record(CompletedOp { error: Some("no_response"), ..completed_op(started_at, 0, 0, 1500) });
+        recorder
+            .record(CompletedOp { outcome: OpOutcome::Error("no_response"), ..completed_op(started_at, 0, 0, 1500) });
         recorder.record(completed_op(started_at, 0, 0, 10));
         let (operations, seconds, _) = recorder.finish();
         let put = &operations["put"];

@@ -107,6 +107,8 @@ pub struct OpStats {
     pub count: u64,
     /// Number of failed operations by error name, including timeouts.
     pub errors: BTreeMap<String, u64>,
+    /// Number of writes to a `.cas` table whose condition did not hold. They are part of `count`, but not of `errors`.
+    pub failed_conditions: u64,
     /// Time from the intended (open loop) or actual (closed loop) send time to completion. Includes failed operations.
     pub latency: LatencyDistribution,
     /// Service time: the time from actually sending a request to its completion.

@@ -144,7 +144,9 @@ impl RunSettings {
             (_, true) => " replace",
             (false, false) => "",
         };
-        format!("{} {size}{group}{keys}{write_mode}, {pace}", self.mix)
+        let is_linearizable = TableName::new(self.table.clone().into()).is_ok_and(|table| table.is_linearizable());
+        let table = if is_linearizable { " linearizable" } else { "" };
+        format!("{} {size}{group}{keys}{write_mode}{table}, {pace}", self.mix)
     }
 
     /// Validates the benchmark settings.
@@ -152,7 +154,7 @@ impl RunSettings {
     /// # Errors
     /// Returns the first invalid field, with its limit and a remedy.
     pub fn check(&self) -> Result<(), SettingsError> {
-        TableName::new(Bytes::copy_from_slice(self.table.as_bytes()))?;
+        self.check_table()?;
         if self.mix.total_weight() == 0 {
             return Err(SettingsError::field("mix", "all operation weights are zero; use a mix such as get=95,put=5"));
         }
@@ -167,6 +169,20 @@ impl RunSettings {
         self.check_times()?;
         self.check_in_flight()?;
         self.check_verify()
+    }
+
+    fn check_table(&self) -> Result<(), SettingsError> {
+        let table = TableName::new(Bytes::copy_from_slice(self.table.as_bytes()))?;
+        if table.is_linearizable() && self.blind {
+            return Err(SettingsError::field("blind", "a .cas table has no siblings; omit --blind or use --replace"));
+        }
+        if !table.is_linearizable() && self.mix.add > 0 {
+            return Err(SettingsError::field(
+                "mix",
+                "add needs a table whose name ends in .cas; use --table bench.cas",
+            ));
+        }
+        Ok(())
     }
 
     fn check_value(&self) -> Result<(), SettingsError> {
@@ -234,6 +250,12 @@ impl RunSettings {
         if self.blind {
             let reason = "cannot verify blind writes because they are unordered; omit --blind";
             return Err(SettingsError::field("verify", reason));
+        }
+        if self.mix.add > 0 {
+            return Err(SettingsError::field(
+                "verify",
+                "cannot verify the counter; omit --verify or remove add from --mix",
+            ));
         }
         if self.value.min() < VALUE_TAG_BYTES {
             let reason = format!(

@@ -220,6 +220,7 @@ fn collect_warnings(run: &RunReport, counters: WriteCounters, cores: usize) -> V
 impl OpStats {
     fn merge(&mut self, other: &Self) {
         self.count += other.count;
+        self.failed_conditions += other.failed_conditions;
         for (name, count) in &other.errors {
             *self.errors.entry(name.clone()).or_default() += count;
         }

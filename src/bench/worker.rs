@@ -13,7 +13,7 @@ use quorate_protocol::types::Address;
 use crate::item_state::{ItemState, SampledKey};
 use crate::keys::KeySampler;
 use crate::operations::{OpKind, OpMix};
-use crate::recorder::{CompletedOp, Recorder};
+use crate::recorder::{CompletedOp, OpOutcome, Recorder};
 use crate::rng::WorkloadRng;
 use crate::schedule::{Scheduler, SendSlot};
 use crate::values::{ValueGenerator, ValueTag};
@@ -31,6 +31,8 @@ enum WriteMode {
     Overwrite,
     /// Replaces nothing and adds a sibling.
     Blind,
+    /// Creates an item in a `.cas` table unless it exists.
+    IfAbsent,
 }
 
 /// State shared by all worker tasks of a load generator process.
@@ -93,9 +95,14 @@ impl WorkerContext {
                 OpKind::Range => self.range(slot).await,
                 OpKind::ReadModifyWrite => self.read_modify_write(slot).await,
                 OpKind::Insert => self.insert(slot).await,
+                OpKind::Add => self.add(slot).await,
             };
-            let error = result.err().map(|error| error_name(&error));
-            self.recorder.borrow_mut().record(CompletedOp { kind, slot, sent, completed: Instant::now(), error });
+            let outcome = match result {
+                Ok(()) => OpOutcome::Success,
+                Err(ClientError::ConditionFailed(_)) => OpOutcome::ConditionFailed,
+                Err(error) => OpOutcome::Error(error_name(&error)),
+            };
+            self.recorder.borrow_mut().record(CompletedOp { kind, slot, sent, completed: Instant::now(), outcome });
         }
     }
 
@@ -162,14 +169,24 @@ impl WorkerContext {
             let (number, key) = items.begin_insert();
             (number, key, items.address(key))
         };
-        let result = self.write(slot, key, address, WriteKind::Put, &WriteMode::Blind).await;
+        let mode = if address.table().is_linearizable() { WriteMode::IfAbsent } else { WriteMode::Blind };
+        let result = self.write(slot, key, address, WriteKind::Put, &mode).await;
         let mut items = self.items.borrow_mut();
+        if let Err(ClientError::ConditionFailed(failure)) = &result {
+            // The search for the inserts of earlier runs stops at a long sequence of deleted items.
+            items.adopt(key, &failure.current, &self.values);
+        }
         items.release(key);
         // Complete failed inserts too, or later keys would never become readable. Reading an absent key is valid.
-        let more = items.end_insert(number);
+        let readable = items.end_insert(number);
         let mut generator = self.generator.borrow_mut();
-        (0..more).for_each(|_| generator.sampler.grow());
+        (0..readable).for_each(|_| generator.sampler.grow());
         (slot.taken, result)
+    }
+
+    async fn add(&self, slot: SendSlot) -> OpResult {
+        let address = self.items.borrow().counter_address();
+        (slot.taken, self.client.add(address, 1).timeout(self.timeout).send().await.map(drop))
     }
 
     /// Reads consecutive items of one key and, with `--verify`, checks the result.
@@ -241,6 +258,7 @@ impl WorkerContext {
             WriteMode::WithContext(context) => put.context(context),
             WriteMode::Overwrite => put,
             WriteMode::Blind => put.sibling(),
+            WriteMode::IfAbsent => put.if_absent(),
         };
         let written = put.timeout(self.timeout).send().await;
         let mut items = self.items.borrow_mut();

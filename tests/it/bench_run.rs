@@ -187,6 +187,35 @@ fn healthy_cluster_passes_verification_and_resource_usage_is_reported() {
 }
 
 #[test]
+fn cas_table_is_verified_and_failed_conditions_are_not_errors() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let common = ["--table", "bench.cas", "--keys", "20", "--warmup", "0s", "--duration", "1s", "--timeout", "20s"];
+    let start = |name, more: &[&str]| Bench::start(&cluster, name, &[&common, more].concat());
+    let finish = |mut bench: Bench| {
+        let (code, run) = bench.wait();
+        assert!(code == Some(0) && run.operations["all"].errors.is_empty(), "{run:?}");
+        run.operations
+    };
+    let alone = finish(start("alone", &["--mix", "get,put,rmw,insert", "--verify"]));
+    assert_eq!(alone["all"].failed_conditions, 0);
+
+    // Another client keeps overwriting an item whose revision the run has cached.
+    let runtime = runtime();
+    let client = cluster.client(&runtime);
+    let item = |key: &'static str| Address::new("bench.cas".into(), key.into(), Bytes::new()).expect("a valid address");
+    let contended = thread::scope(|scope| {
+        let run = scope.spawn(|| finish(start("contended", &["--mix", "put,add", "--distribution", "zipfian"])));
+        while !run.is_finished() {
+            runtime.block_on(client.put(item("key-000000000000"), "other").send()).expect("the request failed");
+        }
+        run.join().expect("the run failed")
+    });
+    assert!(contended["put"].failed_conditions > 0, "{contended:?}");
+    let sum = runtime.block_on(client.add(item("counter"), 0).send()).expect("the request failed").sum;
+    assert_eq!(u64::try_from(sum), Ok(contended["add"].count));
+}
+
+#[test]
 fn several_processes_share_a_run_and_their_counts_add_up() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let arguments = ["bench", "run", "--processes", "2", "--keys", "301", "--in-flight", "9", "--verify", "--json"];

@@ -93,9 +93,12 @@ pub(super) fn baseline(page: &mut HtmlPage, report: &Report) {
     page.line("</section>");
 }
 
-/// Writes the number of errors of each kind in a benchmark run to the HTML report.
+/// Writes the numbers of failed conditions and of errors of each kind in a benchmark run to the HTML report.
 pub(super) fn errors(page: &mut HtmlPage, run: &RunReport) {
     let Ok(all) = run.all() else { return };
+    if all.failed_conditions > 0 {
+        page.line(&format!("<p>Failed conditions: {}</p>", format_compact(all.failed_conditions as f64)));
+    }
     if all.errors.is_empty() {
         return;
     }

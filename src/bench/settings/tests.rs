@@ -59,6 +59,9 @@ fn invalid_settings_report_field_limit_and_remedy() {
         (error_after(|s| (s.verify, s.blind) = (true, true)), ["verify: ", "--blind"]),
         (error_after(|s| (s.verify, s.value) = (true, ValueSize::Fixed(31))), ["value-size: ", "at least 32"]),
         (error_after(|s| (s.verify, s.key_count) = (true, 60_000_000)), ["keys: ", "50000000"]),
+        (error_after(|s| s.mix.add = 1), ["mix: ", "--table bench.cas"]),
+        (error_after(|s| (s.table, s.blind) = ("t.cas".to_owned(), true)), ["blind: ", "no siblings"]),
+        (error_after(|s| (s.table, s.mix.add, s.verify) = ("t.cas".to_owned(), 1, true)), ["verify: ", "remove add"]),
     ] {
         assert!(expected.iter().all(|expected| error.contains(expected)), "{expected:?}: {error}");
     }

@@ -46,8 +46,13 @@ fn sample_totals(latencies: [&[u64]; 2], errors: u64) -> RunTotals {
     };
     let latency = counts(&latencies.concat());
     let named = (errors > 0).then(|| ("no_response".to_owned(), errors));
-    let operations =
-        OpStats { count: latency.count(), errors: named.into_iter().collect(), service: latency.clone(), latency };
+    let operations = OpStats {
+        count: latency.count(),
+        errors: named.into_iter().collect(),
+        failed_conditions: 0,
+        service: latency.clone(),
+        latency,
+    };
     RunTotals {
         operations: BTreeMap::from([("put".to_owned(), operations)]),
         seconds: vec![second(0, latencies[0]), second(1, latencies[1])],

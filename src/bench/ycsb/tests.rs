@@ -5,7 +5,7 @@ use crate::rng::WorkloadRng;
 
 #[test]
 fn mix_round_trips_through_text() {
-    for text in ["get=95,put=5", "put", "get=1,put=2,delete=3,scan=4,range=5,rmw=6,insert=7"] {
+    for text in ["get=95,put=5", "put", "get=1,put=2,delete=3,scan=4,range=5,rmw=6,insert=7,add=8"] {
         assert_eq!(text.parse::<OpMix>().unwrap().to_string(), text);
     }
     assert_eq!("get=5, put=5".parse::<OpMix>().unwrap(), OpMix { get: 5, put: 5, ..OpMix::default() });

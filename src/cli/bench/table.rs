@@ -209,7 +209,7 @@ fn latency_rows(run: &RunReport) -> Vec<Vec<String>> {
     // Omit the total if there is only one operation type.
     let selected = if found.len() == 2 { found.get(..1).unwrap_or_default() } else { &found };
     for (name, operations) in selected {
-        let OpStats { count, errors, latency, service } = operations;
+        let OpStats { count, errors, latency, service, .. } = operations;
         let rate = format!("{:.1}", *count as f64 / run.seconds.max(0.001));
         let errors: u64 = errors.values().sum();
         let label = if is_open { "latency" } else { "" };
@@ -255,6 +255,9 @@ fn details(run: &RunReport) -> Vec<String> {
     for (kind, operations) in run.operations.iter().filter(|(kind, _)| *kind != ALL_OPERATIONS) {
         for (name, count) in &operations.errors {
             lines.push(format!("{kind} errors: {count} {name}"));
+        }
+        if operations.failed_conditions > 0 {
+            lines.push(format!("{kind}: {}", plural(operations.failed_conditions, "failed condition")));
         }
     }
     if run.versions.samples > 0 {

@@ -11,7 +11,13 @@ use super::*;
 fn operations(us: u64, errors: u64) -> OpStats {
     let named = (errors > 0).then(|| ("no_response".to_owned(), errors));
     let latency = LatencyDistribution(vec![(us, 990), (us * 10, 10)]);
-    OpStats { count: 1000, errors: named.into_iter().collect(), service: latency.clone(), latency }
+    OpStats {
+        count: 1000,
+        errors: named.into_iter().collect(),
+        failed_conditions: 0,
+        service: latency.clone(),
+        latency,
+    }
 }
 
 fn report(pace: Pacing) -> Report {
