@@ -44,8 +44,8 @@ ALL := --ignore-default-filter
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_)/)
 LONG_PROCESS := test(/^(bench_report::|bench_run::two_builds_|chaos::.*_in_one_direction_)/)
 
-.PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-moves clean \
-	deps deps-compilers deps-test deps-system deps-package fmt clippy build-dev unit doctest build-sim sim process \
+.PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
+	deps deps-compilers deps-test deps-system deps-package deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system
 
 help: ## list the targets
@@ -72,7 +72,7 @@ package: deps-package ## build a Debian package in target/debian
 deps: ## install missing compilers and compile RocksDB, once per machine
 	@.ci/deps build
 
-deps-compilers deps-test deps-system deps-package:
+deps-compilers deps-test deps-system deps-package deps-etcd:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
@@ -152,6 +152,9 @@ bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate ben
 
 bench-scale: deps ## slow nodes, repair and data larger than the caches, in under 25 minutes; ARGS select scenarios
 	@exec cargo bench $(LOCKED) --bench scale -- $(ARGS)
+
+bench-etcd: deps-etcd ## compare linearizable tables with a three-member etcd cluster, in two minutes
+	@exec cargo bench $(LOCKED) --bench scale -- etcd $(ARGS)
 
 bench-moves: deps ## measure the speed of rebalancing and its effect on requests
 	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture rebalance_speed::

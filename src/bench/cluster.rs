@@ -69,6 +69,16 @@ pub struct LocalClusterOptions {
     pub http_data: bool,
     /// Additional settings for the `[storage]` section of each node's configuration, as names and string values.
     pub storage: Vec<(&'static str, &'static str)>,
+    /// The offset from a node's real ports to its advertised ports, on which the caller runs a proxy. Zero without one.
+    pub proxy_port_offset: u16,
+}
+
+impl LocalClusterOptions {
+    /// Returns the address that a node advertises if it listens on `real`.
+    #[must_use]
+    pub const fn advertised(&self, real: SocketAddr) -> SocketAddr {
+        SocketAddr::new(real.ip(), real.port() + self.proxy_port_offset)
+    }
 }
 
 impl Default for LocalClusterOptions {
@@ -86,6 +96,7 @@ impl Default for LocalClusterOptions {
             s3: false,
             http_data: false,
             storage: Vec::new(),
+            proxy_port_offset: 0,
         }
     }
 }
@@ -114,7 +125,12 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts the nodes, bootstraps the cluster and waits until all N replicas have acknowledged a probe write.
     pub async fn start(options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
-        let mut cluster = Self::prepare(options)?;
+        Self::start_on(PortBlock::reserve().ok_or(LocalClusterError::NoFreePorts)?, options).await
+    }
+
+    /// Like [`Self::start`], but on ports that the caller has reserved.
+    pub async fn start_on(ports: PortBlock, options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
+        let mut cluster = Self::prepare(ports, options)?;
         for server in &mut cluster.servers {
             server.start()?;
         }
@@ -206,8 +222,8 @@ impl LocalCluster {
         self.servers.iter_mut().try_for_each(ServerProcess::check_alive)
     }
 
-    /// Reserves ports and writes certificates and configuration files, without starting any process.
-    fn prepare(options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
+    /// Writes certificates and configuration files, without starting any process.
+    fn prepare(ports: PortBlock, options: &LocalClusterOptions) -> Result<Self, LocalClusterError> {
         check_options(options)?;
         let program = match &options.server {
             Some(path) => path.clone(),
@@ -215,7 +231,6 @@ impl LocalCluster {
                 std::env::current_exe().map_err(|source| LocalClusterError::file("the current executable", source))?
             }
         };
-        let ports = PortBlock::reserve().ok_or(LocalClusterError::NoFreePorts)?;
         let dir = ScratchDir::create(options.dir.as_deref())?;
         let now = CertTime::now();
         let ca = Authority::create(&dir.0, random_cluster()?, AUTHORITY_LIFETIME, now)?;
@@ -227,7 +242,7 @@ impl LocalCluster {
             let (control, http) = (ports.control(number.into()), ports.http(number.into()));
             dir.write(&format!("{name}.toml"), &render_config(options, &name, control, http))?;
             servers.push(ServerProcess::new(&name, &program, &dir.0));
-            addresses.push(control);
+            addresses.push(options.advertised(control));
         }
         let client = issue_credentials(&ca, &dir, "client", Role::Client("bench".to_owned()))?;
         let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".to_owned()))?;
@@ -335,7 +350,8 @@ fn check_options(options: &LocalClusterOptions) -> Result<(), LocalClusterError>
 
 fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr, http: SocketAddr) -> String {
     let LocalClusterOptions { durability, shards, read_quorum, write_quorum, .. } = options;
-    let s3 = if options.s3 { format!("[s3]\nlisten = \"{control}\"\ntls = \"off\"\n") } else { String::new() };
+    let advertise = options.advertised(control);
+    let s3 = if options.s3 { format!("[s3]\nlisten = \"{advertise}\"\ntls = \"off\"\n") } else { String::new() };
     let http_data = match options.http_data {
         true => format!("[http.data]\nmode = \"loopback\"\ntoken_file = \"{TOKEN_FILE}\"\n"),
         false => String::new(),
@@ -346,7 +362,8 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
     let storage: Vec<_> = storage.iter().map(|(name, value)| format!("{name} = \"{value}\"\n")).collect();
     let storage = storage.concat();
     format!(
-        "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\nshards = {shards}\n\
+        "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\nadvertise = \"{advertise}\"\n\
+         shards = {shards}\n\
          durability = \"{durability}\"\nread_quorum = {read_quorum}\nwrite_quorum = {write_quorum}\n\
          [tls]\ncertificate = \"{name}.crt\"\nkey = \"{name}.key\"\nca = \"{CERTIFICATE_FILE}\"\n\
          [http]\nlisten = \"{http}\"\n{http_data}[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\

@@ -25,6 +25,18 @@ pub(crate) struct Cluster {
     pub nodes: LocalCluster,
 }
 
+/// A group of server processes under test.
+pub(crate) trait Servers {
+    /// Returns the total usage of the running servers.
+    fn usage(&self) -> Result<Usage>;
+}
+
+impl Servers for Cluster {
+    fn usage(&self) -> Result<Usage> {
+        Usage::of(self.nodes.monitored_processes().iter().map(|server| server.pid))
+    }
+}
+
 /// The resources that processes have used since they started.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
@@ -89,11 +101,6 @@ impl Cluster {
     pub(crate) async fn start(options: &LocalClusterOptions) -> Result<Self> {
         let nodes = LocalCluster::start(options).await?;
         Ok(Self { client: Client::connect(nodes.client_options()).await?, nodes })
-    }
-
-    /// Returns the total usage of the running servers.
-    pub(crate) fn usage(&self) -> Result<Usage> {
-        Usage::of(self.nodes.monitored_processes().iter().map(|server| server.pid))
     }
 
     /// Opens an HTTP connection to the node with this index.

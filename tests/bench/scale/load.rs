@@ -13,7 +13,7 @@ use quorate_protocol::types::Address;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::MIB;
-use crate::cluster::{Cluster, Usage};
+use crate::cluster::{Servers, Usage};
 
 /// The time limit of a write while data is loaded, which must outlast a write stall.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,6 +79,7 @@ pub(crate) async fn get(client: &Client, address: Address) -> Result<()> {
 
 /// The result of a round of closed-loop load.
 pub(crate) struct Round {
+    pub operations: f64,
     pub per_second: f64,
     /// The usage of all servers, divided by the number of operations.
     pub per_operation: Usage,
@@ -86,7 +87,7 @@ pub(crate) struct Round {
 
 /// Has each worker run `operation` repeatedly for `duration`. Operations are numbered from 0.
 pub(crate) async fn closed_loop<W>(
-    cluster: &Cluster,
+    cluster: &impl Servers,
     duration: Duration,
     workers: &mut [W],
     operation: impl AsyncFn(&mut W, u64) -> Result<()>,
@@ -101,6 +102,7 @@ pub(crate) async fn closed_loop<W>(
     workers.iter_mut().map(&run).collect::<FuturesUnordered<_>>().try_collect::<()>().await?;
     let (Usage { cpu_us, read, written }, count) = (cluster.usage()? - before, count.get() as f64);
     Ok(Round {
+        operations: count,
         per_second: count / started.elapsed().as_secs_f64(),
         per_operation: Usage { cpu_us: cpu_us / count, read: read / count, written: written / count },
     })

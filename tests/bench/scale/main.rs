@@ -1,11 +1,12 @@
-//! Benchmarks of a slow node, repair, disk space and data that exceeds the caches (`make bench-scale`).
+//! Benchmarks of a slow node, repair, disk space, data that exceeds the caches, and linearizable tables.
 //!
 //! ```text
 //!   make bench-scale
 //!   make bench-scale ARGS='repair listing --scale 0.1'
+//!   make bench-etcd
 //! ```
 //!
-//! Every result is a ratio of two measurements from the same run, printed as a row of a Markdown table with its target.
+//! Most results are ratios of two measurements from the same run. Each is a row of a Markdown table, with its target.
 //! Byte counts are reproducible. Latency and CPU time are medians of alternating rounds and need an otherwise idle
 //! machine. A missed target is reported in its row; only an error makes the program fail.
 //!
@@ -14,7 +15,14 @@
 
 #![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
 
+mod cas;
 mod cluster;
+mod etcd;
+mod failover;
+#[path = "../../it/support/fault_proxy.rs"]
+#[expect(dead_code, reason = "only the process tests drop packets")]
+mod fault_proxy;
+mod grpc;
 mod http;
 mod load;
 mod repair;
@@ -36,10 +44,10 @@ use crate::repair::Hints;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Measures a slow node, repair, disk space and data that exceeds the caches. Needs 5 GiB of disk space.
+/// Measures a slow node, repair, disk space, large data and linearizable tables. Needs 5 GiB of disk space.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Scenarios to run. Defaults to all.
+    /// Scenarios to run. Defaults to all but etcd.
     scenarios: Vec<Scenario>,
     /// Factor for data sizes, request rates and the duration of rounds. The targets apply to a factor of 1.
     #[arg(long, default_value_t = 1.0)]
@@ -79,6 +87,12 @@ enum Scenario {
     Listing,
     /// A queue whose consumer keeps its cursor.
     Queue,
+    /// CPU time of requests to a .cas table, relative to an ordinary table.
+    CasCost,
+    /// Time until a .cas item is served normally after its first owner was killed, paused or slowed down.
+    CasFailover,
+    /// Request rates of a .cas table, relative to etcd. Needs `etcd` in the PATH.
+    Etcd,
     /// Disk space after everything was deleted. The nodes idle while later scenarios run.
     Space,
     /// Bytes read after a crash, and to repair 2% of the keys.
@@ -116,7 +130,10 @@ async fn main() -> Result<()> {
 }
 
 async fn run(options: &Options) -> Result<()> {
-    let scenarios = if options.scenarios.is_empty() { Scenario::value_variants() } else { &options.scenarios };
+    let mut scenarios = options.scenarios.clone();
+    if scenarios.is_empty() {
+        scenarios.extend(Scenario::value_variants().iter().filter(|scenario| **scenario != Scenario::Etcd));
+    }
     let mut idle_nodes = Vec::new();
     for scenario in scenarios {
         let result = match scenario {
@@ -125,6 +142,9 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::Http => requests::http_get(options).await,
             Scenario::Listing => requests::listing_and_reverse_range(options).await,
             Scenario::Queue => requests::queue(options).await,
+            Scenario::CasCost => cas::cpu_cost(options).await,
+            Scenario::CasFailover => failover::recovery_time(options).await,
+            Scenario::Etcd => cas::versus_etcd(options).await,
             Scenario::Space => storage::delete_everything(options).await.map(|tasks| idle_nodes.extend(tasks)),
             Scenario::Repair => repair::missed_writes(options, Keys::Distinct("repair"), Hints::Enabled).await,
             Scenario::RepairWide => repair::missed_writes(options, Keys::Wide("repair"), Hints::Enabled).await,
@@ -143,7 +163,16 @@ async fn run(options: &Options) -> Result<()> {
 
 /// Prints one row of the result table. `target` is the highest acceptable result.
 fn report(figure: impl Display, result: f64, target: f64, measurements: impl Display) {
-    let verdict = if result <= target { "met" } else { "MISSED" };
+    print_row(figure, result, target, result <= target, measurements);
+}
+
+/// Prints one row of the result table. `target` is the lowest acceptable result.
+fn report_at_least(figure: impl Display, result: f64, target: f64, measurements: impl Display) {
+    print_row(figure, result, format!("at least {target}"), result >= target, measurements);
+}
+
+fn print_row(figure: impl Display, result: f64, target: impl Display, is_met: bool, measurements: impl Display) {
+    let verdict = if is_met { "met" } else { "MISSED" };
     println!("| {figure} | {result:.2} | {target}, {verdict} | {measurements} |");
 }
 

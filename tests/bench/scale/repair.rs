@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use quorate_bench::cluster::NodeAction;
 use quorate_protocol::types::Address;
 
-use crate::cluster::{Cluster, Usage, model_nodes, wait_for};
+use crate::cluster::{Cluster, Servers as _, Usage, model_nodes, wait_for};
 use crate::load::{Keys, fill, for_each, scatter, value};
 use crate::{KIB, Options, mib, report};
 

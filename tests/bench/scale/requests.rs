@@ -134,7 +134,7 @@ pub(crate) async fn queue(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn report_cpu(figure: &str, measured: Vec<f64>, reference: Vec<f64>, target: f64) {
+pub(crate) fn report_cpu(figure: &str, measured: Vec<f64>, reference: Vec<f64>, target: f64) {
     let (measured, reference) = (median(measured), median(reference));
     report(figure, measured / reference, target, format!("{measured:.1} us, {reference:.1} us"));
 }

@@ -9,7 +9,7 @@ use quorate_bench::cluster::LocalClusterOptions;
 use quorate_client::Bucket;
 use tokio::task::JoinHandle;
 
-use crate::cluster::{Cluster, model_nodes};
+use crate::cluster::{Cluster, Servers as _, model_nodes};
 use crate::load::{Keys, closed_loop, fill, for_each, get, scatter, value};
 use crate::{KIB, MIB, Options, mib, report};
 
